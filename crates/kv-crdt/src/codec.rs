@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use kv_core::slot::{SLOT_COUNT, Slot};
 use smallvec::{Array, SmallVec};
 
+use crate::chunk::{Chunk, Request};
 use crate::{
     Absent, Amount, Atom, Change, Clear, Content, Context, Count, Delta, Dot, Edit, Kind, Missing, Place,
     Register, Reset, Route, SlotCopy, Span, Tombstone, Update, string,
@@ -13,7 +14,7 @@ use crate::{
 
 /// Upper bound on decoded hybrid timestamps. No real clock reaches it, and a larger value could leave a clock
 /// no room to advance.
-const LATEST: u64 = u64::MAX / 2;
+pub(crate) const LATEST: u64 = u64::MAX / 2;
 
 /// The input cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -222,6 +223,8 @@ records! {
     Delta<'a> { slot span db clear changes edit }
     Missing<'a> { db key place atom }
     SlotCopy<'a> { slot base context absent live missing }
+    Request { slot sequence base probes has_more_probes resend can_stage }
+    Chunk<'a> { sequence merges slot_bytes pending is_congested updates scope copy omitted staged end }
 }
 
 impl Wire<'_> for Dot {
@@ -327,7 +330,7 @@ const CONTEXT: u8 = b'c';
 const ABSENT: u8 = b'a';
 const MORE_ABSENT: u8 = b'm';
 const EVICTION: u8 = b'e';
-const CAUGHT_UP: u8 = b'u';
+pub(crate) const CAUGHT_UP: u8 = b'u';
 
 impl Delta<'_> {
     /// Encodes this delta as an [`Update`] and appends it to `out`.

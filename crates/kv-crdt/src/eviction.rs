@@ -49,7 +49,7 @@ impl Tombstone {
 }
 
 /// FNV-1a, which gives the same result at all sites. A collision can at worst cause an unnecessary eviction.
-fn hash_of(db: usize, key: &[u8]) -> u32 {
+pub(crate) fn hash_of(db: usize, key: &[u8]) -> u32 {
     key.iter().fold(0x811c_9dc5 ^ db as u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }
 

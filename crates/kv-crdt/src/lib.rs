@@ -10,13 +10,17 @@
 //!
 //! - Each write produces a [`Delta`]. A site applies it once, and only after all its dependencies
 //!   ([`Delta::admit`]).
-//! - A site that is missing a dependency merges a [`SlotCopy`].
+//! - A site that is missing a dependency merges a [`SlotCopy`], in chunks if the slot is large.
 //!
 //! Both are state joins, so they are commutative and idempotent. Sites with equal contexts can differ only
 //! through eviction ([`Absent`]).
 
+#[doc(hidden)]
+pub mod chunk;
 mod codec;
 mod copy;
+#[doc(hidden)]
+pub mod deferred;
 mod delta;
 mod dot;
 mod eviction;

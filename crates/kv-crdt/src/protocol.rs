@@ -11,6 +11,8 @@
 //! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream starting at `offset` |
 //! | `SITESYNC CONTEXTS uid shard site first` | a [`State`], the next slot to request (if any), and commands with the [contexts](crate::Update::Context) from slot `first` up to that slot |
 //! | `SITESYNC COPY uid shard site wanted` | a prefix of the wanted slots, and their [copies](crate::SlotCopy) |
+//! | `SITESYNC COPYSMALL uid shard site wanted` | like `COPY`, but also lists the slots that were skipped because they need a chunked merge |
+//! | `SITESYNC CHUNK uid shard site id request` | the next chunk of the merge `id`; an empty request ends the merge |
 //!
 //! Payloads are compressed with zstd.
 //!
@@ -20,6 +22,10 @@
 //! | `KV SITE UPDATE uid shard term key update ...` | the slots that are behind; the other updates are applied in one transaction |
 //! | `KV SITE WANTED uid shard term slots` | the argument for `COPY` |
 //! | `KV SITE MERGE uid shard term copies` | `OK` |
+//! | `KV SITE LARGE uid shard term slots` | those of the slots that need a chunked merge |
+//! | `KV SITE BEGIN uid shard term id slot` | whether the chunked merge has begun; false if the slot is busy |
+//! | `KV SITE REQUEST uid shard term id` | the next request for `SITESYNC CHUNK` |
+//! | `KV SITE CHUNK uid shard term id chunk` | whether the merge is complete; an empty chunk ends the merge |
 //! | `KV SITE HEARD uid shard term heard` | `OK`; see [`Heard`] |
 //! | `KV SITE FUNCTIONS uid shard term payload` | `OK`; the libraries are replaced |
 //!

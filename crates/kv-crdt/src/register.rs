@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use smallvec::{SmallVec, smallvec};
 
+use crate::deferred::DeferredRemoval;
 use crate::{Amount, Change, Dot, Origin, Place};
 
 /// An immutable entry that one write added to one register.
@@ -212,7 +213,12 @@ impl<'a> Register<'a> {
             Some(winner) => Amount::parse(winner.bytes())?,
             None => Amount::default(),
         };
-        let counts = self.0.iter().filter_map(|atom| Some((atom.dot.origin, atom.count()?)));
+        // After an interrupted merge, a subtotal can be present together with the write that replaced it.
+        let is_current = |atom: &&Atom<'_>| {
+            let mut later = self.0.iter().rev().take_while(|other| other.dot > atom.dot);
+            !later.any(|other| other.dot.origin == atom.dot.origin && other.reset().is_none())
+        };
+        let counts = self.0.iter().filter(is_current).filter_map(|atom| Some((atom.dot.origin, atom.count()?)));
         Some(counts.fold(base, |sum, (origin, count)| {
             let resets = self.0.iter().filter_map(Atom::reset);
             let of_run = resets.filter(|reset| (reset.of.origin, reset.run) == (origin, count.run));
@@ -232,7 +238,7 @@ impl<'a> Register<'a> {
             change.removes.push(atom.dot);
             if let Some(&Count { run, total, .. }) = atom.count().filter(|_| atom.dot.origin != origin) {
                 let is_earlier =
-                    |old: &&Atom<'_>| old.reset().is_some_and(|old| old.of.origin == atom.dot.origin);
+                    |old: &&Atom<'_>| old.reset().is_some_and(|old| old.of.origin == atom.dot.origin) && DeferredRemoval::of(old).is_none();
                 change.removes.extend(self.0.iter().filter(is_earlier).map(|old| old.dot));
                 let content = Content::Reset(Box::new(Reset { of: atom.dot, run, total }));
                 change.adds.push(Atom { dot: next(), content });

@@ -1,10 +1,12 @@
 //! Validates and applies the updates of active-active replication.
 
-use kv_crdt::{Admission, Atom, Context, Delta, Edit, Kind, Malformed, Update, Wire};
+use std::borrow::Cow;
+
+use kv_crdt::{Admission, Atom, Context, Delta, Dot, Edit, Kind, Malformed, Update, Wire};
 
 use super::key::Key;
 use super::stored::{Name, is_dump, shared};
-use super::{eviction, strings};
+use super::{deferred, eviction, staging, strings};
 use crate::command::row::{self, Merge};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event, Flags};
 use crate::keyspace::{At, Keyspace, Layer};
@@ -16,7 +18,7 @@ impl From<Malformed> for CommandError {
     }
 }
 
-fn check(keyspace: &Keyspace, db: usize) -> Result<(), Malformed> {
+pub(super) fn check(keyspace: &Keyspace, db: usize) -> Result<(), Malformed> {
     (db < keyspace.databases()).then_some(()).ok_or(Malformed)
 }
 
@@ -70,7 +72,13 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
     let lacks_base =
         |edit: &Edit<'_>| shared(&Name { db: delta.db, key }.header(keyspace).0.whole) != Some(edit.base);
     let is_unreadable = || delta.whole_value().is_some_and(|atom| check_payload(atom).is_err());
+    // An unfinished merge may already have applied the effects of later writes.
+    let is_pending = || {
+        let pending = keyspace.active().and_then(|active| active.pending.get(&delta.slot));
+        pending.zip(delta.span.as_ref()).is_some_and(|(pending, span)| pending.covers(span.last))
+    };
     Ok(match delta.admit(own(delta.slot)) {
+        Admission::Apply if is_pending() => Admission::Behind,
         Admission::Apply if delta.edit.as_ref().map_or_else(is_unreadable, lacks_base) => Admission::Behind,
         admission => admission,
     })
@@ -81,10 +89,13 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
 /// # Errors
 /// If the update is malformed, or one of its commands fails.
 pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
-    let update = Update::decode(update)?;
+    let Ok(update) = Update::decode(update) else { return staging::apply(ctx, key, update) };
     let active = ctx.keyspace.active_mut();
     match update {
-        Update::Delta(delta) => apply_delta(ctx, Name { db: delta.db, key }, delta)?,
+        Update::Delta(delta) => match delta.pending() {
+            Some(pending) => active.set_pending(delta.slot, pending),
+            None => apply_delta(ctx, Name { db: delta.db, key }, delta, None)?,
+        },
         Update::Context(slot, context) => active.set_context(slot, context),
         Update::Absent(slot, absent) => active.set_absent(slot, absent),
         Update::MoreAbsent(slot, more) => active.add_absent(slot, |absent| absent.extend(&more)),
@@ -101,15 +112,31 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
     Ok(())
 }
 
-fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>) -> CommandResult {
+/// `staged` identifies the atom whose value is in [`Layer::Staged`].
+#[inline]
+pub(super) fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>, staged: Option<Dot>) -> CommandResult {
     check(ctx.keyspace, name.db)?;
+    if !deferred::applies(ctx.keyspace, name, &delta) {
+        return change_key(ctx, name, delta, staged);
+    }
+    let (slot, records) = (delta.slot, deferred::enforce(ctx.keyspace, name, &mut delta));
+    change_key(ctx, name, delta, staged)?;
+    records.into_iter().try_for_each(|record| {
+        let mut delta = Delta::local(slot, name.db);
+        deferred::carry_out(ctx.keyspace, name, record, &mut delta);
+        change_key(ctx, name, delta, None)
+    })
+}
+
+fn change_key(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>, staged: Option<Dot>) -> CommandResult {
     if !ctx.keyspace.notes_touched() && strings::apply(ctx.keyspace, name, &delta, ctx.now) {
         return Ok(());
     }
     let mut open = Key::open(ctx.keyspace, name, delta.slot, ctx.now);
+    open.staged = staged;
     match &delta.edit {
         Some(edit) if open.shared == Some(edit.base) => {
-            run(ctx, name, edit)?;
+            run(ctx, name, &edit.commands)?;
             open.is_done = true;
         }
         // The target of a slot migration receives the edited value later.
@@ -129,9 +156,9 @@ fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>) -> Comma
 }
 
 /// Runs the commands that an update carries in place of a value. The commands must not access any other key.
-fn run(ctx: &mut Ctx<'_>, name: Name<'_>, edit: &Edit<'_>) -> CommandResult {
+pub(super) fn run(ctx: &mut Ctx<'_>, name: Name<'_>, commands: &[Vec<Cow<'_, [u8]>>]) -> CommandResult {
     let db = std::mem::replace(&mut ctx.db, name.db);
-    let outcome = edit.commands.iter().try_for_each(|words| {
+    let outcome = commands.iter().try_for_each(|words| {
         let words: Vec<&[u8]> = words.iter().map(AsRef::as_ref).collect();
         let args = Args::new(&words);
         let row = row::find(args.at(0))

@@ -3,20 +3,35 @@
 use std::borrow::Cow;
 
 use kv_core::slot::Slot;
+use kv_crdt::chunk::pending_update;
 use kv_crdt::{
-    Absent, Atom, Change, Clear, Context, Delta, Dot, Kind, Malformed, Merge, Missing, Place, Register,
+    Absent, Atom, Change, Clear, Context, Delta, Dot, Merge, Missing, Place, Register,
     SlotCopy, Update, Wire,
 };
 use smallvec::{SmallVec, smallvec};
 
-use super::apply::check_payload;
+use super::join::{Join, Joined};
 use super::stored::{Name, fill, kind_of, parse, shared, shown};
-use super::{Updates, absent, context};
+use super::{Updates, absent, context, pending, staging};
 use crate::command::CommandError;
 use crate::keyspace::{Keyspace, Layer};
+use crate::transfer::CHUNK;
 
 /// Maximum number of changes per update. Also the approximate number of elements visited per [`Walk`] step.
 const MOST_CHANGES: usize = 256;
+
+/// The number of a key's elements in a hidden layer that fill about one chunk.
+pub(super) fn batch_size(keyspace: &Keyspace, name: Name<'_>, layer: Layer) -> usize {
+    let entries = [Layer::Keys, layer].into_iter().filter_map(|layer| name.entry(keyspace, layer));
+    let bytes: usize = entries.map(|entry| entry.value.memory()).sum();
+    let average = bytes / name.hash(keyspace, layer).map_or(1, |hash| hash.len().max(1));
+    (CHUNK / (1 + name.key.len() + average)).clamp(1, MOST_CHANGES)
+}
+
+/// A change that only removes atoms.
+pub(super) fn removal(place: Place<'_>, dots: impl IntoIterator<Item = Dot>) -> Change<'_> {
+    Change { place, removes: dots.into_iter().collect(), adds: SmallVec::new() }
+}
 
 /// Iterates incrementally over the atoms of a slot. An atom that exists for the whole iteration is always
 /// visited, regardless of concurrent changes.
@@ -53,12 +68,13 @@ impl Walk {
                 0
             }
             Layer::Elements | Layer::Resets => name.hash(keyspace, layer).map_or(0, |hash| {
-                hash.scan(self.within, MOST_CHANGES, |field, atoms| {
+                hash.scan(self.within, batch_size(keyspace, name, layer), |field, atoms| {
                     parse(field, atoms)
                         .into_iter()
                         .for_each(|(place, atoms)| show(layer, name, place, atoms));
                 })
             }),
+            Layer::Staged | Layer::Removed => 0,
         };
         if self.within == 0 {
             self.found.pop();
@@ -109,7 +125,7 @@ impl Walk {
 }
 
 /// Returns the atoms of a register, including the bytes that are stored only in the client-visible value.
-fn with_bytes<'a>(
+pub(super) fn with_bytes<'a>(
     keyspace: &'a Keyspace,
     name: Name<'_>,
     place: &Place<'_>,
@@ -125,16 +141,15 @@ fn with_bytes<'a>(
 }
 
 /// Batches changes that do not originate from a write into one update per key.
-struct Patch<'u> {
+pub(super) struct Patch<'u> {
     key: Vec<u8>,
     delta: Delta<'static>,
     out: &'u mut Updates,
 }
 
 impl<'u> Patch<'u> {
-    fn new(slot: Slot, out: &'u mut Updates) -> Self {
-        let delta = Delta { slot, span: None, db: 0, clear: None, changes: SmallVec::new(), edit: None };
-        Self { key: Vec::new(), delta, out }
+    pub(super) fn new(slot: Slot, out: &'u mut Updates) -> Self {
+        Self { key: Vec::new(), delta: Delta::local(slot, 0), out }
     }
 
     fn begin(&mut self, name: Name<'_>) {
@@ -145,7 +160,7 @@ impl<'u> Patch<'u> {
         }
     }
 
-    fn add(
+    pub(super) fn add(
         &mut self,
         name: Name<'_>,
         place: &Place<'_>,
@@ -162,7 +177,7 @@ impl<'u> Patch<'u> {
         }
     }
 
-    fn end(&mut self) {
+    pub(super) fn end(&mut self) {
         if self.delta.clear.is_some() || !self.delta.changes.is_empty() {
             self.out.push(&self.key, |out| self.delta.write_update(out));
             self.delta.clear = None;
@@ -203,34 +218,19 @@ pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, Comman
     if !copy.fits(&own) || own.covers_all(&copy.context) {
         return Ok(out);
     }
-    // Remove a replaced atom in the same change that adds its successor, so that the key never disappears and
-    // no false conflict is recorded.
-    let mut changes = std::collections::BTreeMap::new();
-    let (mut walk, mut merge) = (Walk::default(), Merge::new(copy, &own));
-    let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
-        let goes = |atom: &&Atom<'_>| merge.removes(name.db, name.key, place.kind, atom);
-        for dot in register.atoms().iter().filter(goes).map(|atom| atom.dot) {
-            let at: (usize, Vec<u8>, Kind, Vec<u8>) =
-                (name.db, name.key.to_vec(), place.kind, place.name.to_vec());
-            changes.entry(at).or_insert_with(|| (SmallVec::new(), SmallVec::new())).0.push(dot);
-        }
-    };
-    while walk.step(keyspace, copy.slot, &mut show) {}
-    for Missing { db, key, place, atom } in copy.adds(&own) {
-        if *db >= keyspace.databases() || keyspace.groups().slot(key) != copy.slot {
-            return Err(Malformed.into());
-        }
-        check_payload(atom)?;
-        let at = (*db, key.to_vec(), place.kind, place.name.to_vec());
-        changes.entry(at).or_default().1.push(atom.clone().into_owned());
-    }
+    let (mut walk, mut join) = (Walk::default(), Join::new(copy, &own));
+    while walk.step(keyspace, copy.slot, |_, name, place, register| join.visit(name, &place, &register)) {}
+    let Joined { changes, learnt, mut unshared } = join.finish(keyspace, &[])?;
     let mut patch = Patch::new(copy.slot, &mut out);
-    for ((db, key, kind, element), (removes, adds)) in changes {
-        patch.add(Name { db, key: &key }, &Place::new(kind, element), removes, adds);
+    for ((db, key, place), change) in changes {
+        patch.add(Name { db, key: &key }, &place, change.removes, change.adds);
     }
     patch.end();
     own.join(&copy.context);
-    let learnt = merge.finish();
+    if !unshared.is_empty() {
+        unshared.join(&pending(keyspace, copy.slot));
+        out.push(b"", |out| out.extend(pending_update(copy.slot, &unshared)));
+    }
     if learnt != Absent::default() {
         out.push(b"", |out| Update::MoreAbsent(copy.slot, learnt).write(out));
     }
@@ -263,6 +263,7 @@ pub fn grows_by_merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> bool {
 pub fn purge(keyspace: &Keyspace, slot: Slot) -> Updates {
     const KEYS: usize = 64;
     let mut out = Updates::default();
+    staging::discard(keyspace, slot, &mut out);
     let mut patch = Patch::new(slot, &mut out);
     for db in 0..keyspace.databases() {
         let keys = |layer| keyspace.iter_slot(keyspace.stored(layer, db), slot).take(KEYS);

@@ -7,13 +7,17 @@ use kv_crdt::protocol::Conflict;
 use kv_crdt::{Atom, Change, Clear, Content, Delta, Dot, Kind, Place, Register, Shown};
 
 use super::MOST_CONFLICTS;
-use super::stored::{Header, Name, fill, shared, shown};
+use super::copy::{removal, with_bytes};
+use super::stored::{Header, Name, fill, parse, shared, shown};
 use crate::keyspace::{At, Expire, Keyspace, Layer};
 use crate::rdb::payload::restore;
 use crate::value::{Hash, Set, ZSet};
 
 /// Key and element names in a conflict record are truncated to this many bytes.
 const SHOWN_NAME: usize = 256;
+
+/// Maximum number of bytes that a clear copies in order to rebuild a collection.
+const MOST_REBUILT: usize = 4 << 20;
 
 /// A key whose atoms are being changed. [`Key::close`] stores the pending changes.
 #[derive(Debug)]
@@ -25,10 +29,13 @@ pub(super) struct Key<'k> {
     pub header: Header,
     was_stored: bool,
     had_resets: bool,
+    notes_conflicts: bool,
     /// The data type that clients see for this key.
     pub kind: Option<Kind>,
     /// The ID of the key-level atom whose bytes are stored only in the client-visible value.
     pub shared: Option<Dot>,
+    /// The ID of the added atom whose value is in [`Layer::Staged`].
+    pub staged: Option<Dot>,
     /// Whether a command has already updated the visible value, so that only the atoms need to change.
     pub is_done: bool,
     /// The previous value, if the command was an increment.
@@ -54,8 +61,10 @@ impl<'k> Key<'k> {
             header,
             was_stored,
             had_resets,
+            notes_conflicts: true,
             kind,
             shared,
+            staged: None,
             is_done: false,
             before: None,
             whole_change: None,
@@ -126,20 +135,58 @@ impl<'k> Key<'k> {
         if clear.spared.is_none_or(|kind| matches!(kind, Kind::Whole | Kind::Expiry))
             && clear.seen.covers_all(&self.header.seen)
         {
-            (self.header.elements, self.header.counters) = Default::default();
-            self.header.seen = Default::default();
-            self.name.remove(keyspace, Layer::Elements);
-            let kind = self.header.kinds().next();
-            return self.show(keyspace, kind);
+            return self.remove_elements(keyspace);
+        }
+        if let Some(survivors) = self.few_survivors(keyspace, clear) {
+            let (kind, conflicts) = (self.kind, std::mem::replace(&mut self.notes_conflicts, false));
+            self.remove_elements(keyspace);
+            self.show(keyspace, kind);
+            survivors.into_iter().for_each(|change| self.change_element(keyspace, change));
+            (self.notes_conflicts, self.has_gained) = (conflicts, false);
+            return;
         }
         let is_hit =
             |kind, register: &Register<'_>| register.atoms().iter().any(|atom| clear.removes(kind, atom));
-        for place in self.name.places(keyspace, Layer::Elements, is_hit) {
-            let register = self.name.element(keyspace, &place);
-            let removed = register.atoms().iter().filter(|atom| clear.removes(place.kind, atom));
-            let removes = removed.map(|atom| atom.dot).collect();
-            self.change_element(keyspace, Change { place, removes, adds: Default::default() });
+        let mut cursor = Some(0);
+        while let Some(places) = self.name.next_places(keyspace, &mut cursor, is_hit) {
+            for place in places {
+                let (kind, atoms) = (place.kind, self.name.element(keyspace, &place).into_atoms());
+                let removed = atoms.filter(|atom| clear.removes(kind, atom)).map(|atom| atom.dot);
+                self.change_element(keyspace, removal(place, removed));
+            }
         }
+    }
+
+    fn remove_elements(&mut self, keyspace: &mut Keyspace) {
+        (self.header.elements, self.header.counters) = Default::default();
+        self.header.seen = Default::default();
+        self.name.remove(keyspace, Layer::Elements);
+        let kind = self.header.kinds().next();
+        self.show(keyspace, kind);
+    }
+
+    /// If a clear leaves only a small part of a collection, returns the changes that add that part. Rebuilding the
+    /// collection is then much faster than removing the other elements one by one.
+    fn few_survivors(&self, keyspace: &Keyspace, clear: &Clear) -> Option<Vec<Change<'static>>> {
+        let is_simple = !self.is_done && self.kind != Some(Kind::Whole) && self.header.kinds().eq(self.kind);
+        let most = is_simple.then(|| self.header.elements.iter().sum::<usize>() / 4)?;
+        let (mut survivors, mut bytes) = (Vec::new(), 0);
+        for (field, atoms) in self.name.hash(keyspace, Layer::Elements)?.iter() {
+            let (place, register) = parse(&field, &atoms)?;
+            let survives = |atom: &Atom<'_>| !clear.removes(place.kind, atom);
+            if register.atoms().iter().any(survives) {
+                let mut change = removal(Place::new(place.kind, place.name.to_vec()), []);
+                let atoms = with_bytes(keyspace, self.name, &place, register);
+                change.adds.extend(atoms.filter(survives).map(Atom::into_owned));
+                bytes += size_of::<Change<'_>>() + field.len();
+                bytes += change.adds.iter().map(|atom| atom.bytes().len()).sum::<usize>();
+                survivors.push(change);
+            }
+            if survivors.len() > most || bytes > MOST_REBUILT {
+                return None;
+            }
+        }
+        Some(survivors)
     }
 
     fn change_element(&mut self, keyspace: &mut Keyspace, change: Change<'_>) {
@@ -220,6 +267,10 @@ impl<'k> Key<'k> {
         let (value, expire) =
             (register.shown(), Expire::time(kv_crdt::expiry(register, &self.header.expiry)));
         let (at, key, name) = (At { db: self.name.db, now: self.now }, self.name.key, &*place.name);
+        if matches!(&value, Some(Shown::Atom(atom)) if Some(atom.dot) == self.staged) {
+            self.has_gained = true;
+            return self.name.relocate(keyspace, Layer::Staged, Layer::Keys, expire, self.now);
+        }
         let is_dump = matches!(&value, Some(Shown::Atom(atom)) if atom.is_dump());
         let bytes = value.as_ref().map(Shown::bytes);
         let score = |bytes| str::from_utf8(bytes).ok()?.parse().ok().filter(|score: &f64| !score.is_nan());
@@ -299,7 +350,7 @@ impl<'k> Key<'k> {
         is_of_types: bool,
         lost_here: bool,
     ) {
-        if keyspace.is_arriving(self.slot) {
+        if !self.notes_conflicts || keyspace.is_arriving(self.slot) {
             return;
         }
         let text = |name: &[u8]| name.get(..SHOWN_NAME).unwrap_or(name).escape_ascii().to_string();

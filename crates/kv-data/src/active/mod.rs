@@ -6,8 +6,16 @@
 
 mod apply;
 mod copy;
+mod deferred;
 mod eviction;
+mod join;
 mod key;
+mod large;
+mod migration;
+mod receiver;
+mod removed;
+mod sender;
+mod staging;
 mod stored;
 mod strings;
 mod upkeep;
@@ -19,9 +27,13 @@ pub use apply::{admit, apply, grows};
 pub use copy::{Walk, copy, grows_by_merge, merge, purge};
 pub use eviction::{forget_tombstones, may_have_lost, tombstones_memory};
 use kv_core::slot::{Slot, SlotSet};
+use kv_crdt::chunk::pending_update;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
+#[doc(hidden)]
+pub use {migration::Migration, receiver::Receiver, receiver::Target, sender::Sender};
 
+use crate::command::CommandError;
 use crate::keyspace::{Keyspace, Layer};
 
 /// Maximum number of conflicts that a node retains, and their retention time in milliseconds.
@@ -46,6 +58,7 @@ pub struct Site {
     pub written: Updates,
     resets: upkeep::Cursor,
     expiries: upkeep::Cursor,
+    removed: Option<removed::Cursor>,
 }
 
 /// Encoded updates, each with its key.
@@ -71,6 +84,9 @@ impl Updates {
     pub fn push_slot(&mut self, keyspace: &Keyspace, slot: Slot) {
         self.push(b"", |out| Update::Absent(slot, absent(keyspace, slot, &Context::default())).write(out));
         self.push(b"", |out| Update::Context(slot, context(keyspace, slot)).write(out));
+        if let Some(pending) = Some(pending(keyspace, slot)).filter(|pending| !pending.is_empty()) {
+            self.push(b"", |out| out.extend(pending_update(slot, &pending)));
+        }
         let has_caught_up = keyspace.active().is_some_and(|active| active.caught_up.contains(slot));
         self.push(b"", |out| Update::CaughtUp(slot, slot, has_caught_up).write(out));
     }
@@ -117,6 +133,27 @@ impl Updates {
 #[must_use]
 pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
     keyspace.active().and_then(|active| active.context(slot)).cloned().unwrap_or_default()
+}
+
+fn pending(keyspace: &Keyspace, slot: Slot) -> Context {
+    keyspace.active().and_then(|active| active.pending.get(&slot)).cloned().unwrap_or_default()
+}
+
+/// The slots with a chunked merge that is in progress or was interrupted.
+#[doc(hidden)]
+#[must_use]
+pub fn unfinished_merges(keyspace: &Keyspace) -> SlotSet {
+    let Some(active) = keyspace.active() else { return SlotSet::default() };
+    let staged = (0..keyspace.databases())
+        .filter_map(|db| keyspace.next_occupied_slot(keyspace.stored(Layer::Staged, db), 0));
+    active.pending.keys().copied().chain(staged).collect()
+}
+
+/// The error for a message that does not continue a merge in progress.
+#[doc(hidden)]
+#[must_use]
+pub fn interrupted() -> CommandError {
+    CommandError::text("STALE the merge was interrupted and will start again")
 }
 
 fn absent(keyspace: &Keyspace, slot: Slot, since: &Context) -> Absent {

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use kv_crdt::chunk::Location;
 use kv_crdt::{Atom, Content, Context, Dot, Kind, Malformed, Place, Reader, Register, Wire};
 
 use crate::keyspace::{At, Expire, Keyspace, Layer, ResidentEntry};
@@ -137,7 +138,11 @@ impl Header {
     }
 }
 
-impl Name<'_> {
+impl<'k> Name<'k> {
+    pub(super) fn of(at: &'k Location) -> Self {
+        Self { db: at.db, key: &at.key }
+    }
+
     fn at(self, keyspace: &Keyspace, layer: Layer) -> At {
         At { db: keyspace.stored(layer, self.db), now: 0 }
     }
@@ -209,6 +214,53 @@ impl Name<'_> {
         self.load(keyspace, Layer::Elements, place, &mut register);
         self.load(keyspace, Layer::Resets, place, &mut register);
         register
+    }
+
+    /// All atoms at `place`. A shared atom has no bytes.
+    pub(super) fn register(self, keyspace: &Keyspace, place: &Place<'_>) -> Register<'static> {
+        let mut register = match place.kind {
+            Kind::Whole => self.header(keyspace).0.whole,
+            Kind::Expiry => return self.header(keyspace).0.expiry,
+            _ => return self.element(keyspace, place),
+        };
+        self.load(keyspace, Layer::Resets, place, &mut register);
+        register
+    }
+
+    /// The registers of the [`Location`] with this place.
+    pub(super) fn registers(self, keyspace: &Keyspace, place: &Place<'static>) -> Vec<(Place<'static>, Register<'static>)> {
+        let places = [place.clone()].into_iter().chain((place.kind == Kind::Whole).then_some(Place::EXPIRY));
+        places.map(|place| (place.clone(), self.register(keyspace, &place))).collect()
+    }
+
+    pub(super) fn any_element(self, keyspace: &Keyspace) -> Option<Location> {
+        let (field, atoms) = self.hash(keyspace, Layer::Elements)?.iter().next()?;
+        Some(Location::new(self.db, self.key, &parse(&field, &atoms)?.0))
+    }
+
+    /// Moves the key's value from a hidden layer to another layer without copying it.
+    pub(super) fn relocate(self, keyspace: &mut Keyspace, from: Layer, to: Layer, expire: Expire, now: u64) {
+        let (source, target) = (self.at(keyspace, from), At { now, ..self.at(keyspace, to) });
+        if let Some((value, _)) = keyspace.aside(true, |keyspace| keyspace.take_value(source, self.key)) {
+            keyspace.aside(to != Layer::Keys, |keyspace| keyspace.set_value(target, self.key, value, expire));
+        }
+    }
+
+    /// Returns the next batch of the element places that satisfy `wanted`, and advances the scan cursor. Start
+    /// with `Some(0)`. A place can be returned more than once.
+    pub(super) fn next_places(
+        self,
+        keyspace: &Keyspace,
+        cursor: &mut Option<u64>,
+        wanted: impl Fn(Kind, &Register<'_>) -> bool,
+    ) -> Option<Vec<Place<'static>>> {
+        let (mut found, count) = (Vec::new(), super::copy::batch_size(keyspace, self, Layer::Elements));
+        let next = self.hash(keyspace, Layer::Elements)?.scan((*cursor)?, count, |field, atoms| {
+            let place = parse(field, atoms).filter(|(place, register)| wanted(place.kind, register));
+            found.extend(place.map(|(place, _)| Place::new(place.kind, place.name.into_owned())));
+        });
+        *cursor = Some(next).filter(|next| *next != 0);
+        Some(found)
     }
 
     /// Replaces the register at `place` in a hidden layer.

@@ -38,6 +38,7 @@ impl Site {
         let (old, position) = only_atom(ctx.keyspace, name, now)?.unzip();
         let outcome = handler(ctx, args);
         ctx.effects.take_instead().into_iter().for_each(|commands| ctx.effects.recycle(commands));
+        let mut is_covered = true;
         let is_written = ctx.effects.dirty() > 0
             && ctx.keyspace.stamp(name.db, name.key, position, |active, slot, entry| {
                 let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
@@ -55,21 +56,23 @@ impl Site {
                     expire_at,
                 };
                 self.written.push(name.key, |out| write.write_update(out));
+                let covers = |dot: &Dot| dot.origin == origin || active.context(slot).is_some_and(|it| it.covers(*dot));
+                is_covered = old.iter().all(covers) && write.evicted.is_none_or(|it| it.last_dots().iter().all(covers));
                 active.add_write(slot, dot, None);
                 dot
             });
-        if !is_written
+        if !is_covered || (!is_written
             && outcome.is_ok()
             && (old.is_some() || ends_any_value(Merge::Set, args))
-            && name.entry(ctx.keyspace, Layer::Keys).is_none()
+            && name.entry(ctx.keyspace, Layer::Keys).is_none())
         {
             self.remove_string(ctx, name, old);
         }
         Some(outcome)
     }
 
-    /// Called when the key does not exist after the command. Removes its old atom and any atoms that may have
-    /// been evicted.
+    /// Removes a key's old atom and any atoms that may have been evicted. Called if the key does not exist after
+    /// the command, or if the removal must be [deferred](super::deferred).
     #[cold]
     fn remove_string(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, old: Option<Dot>) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
@@ -79,6 +82,7 @@ impl Site {
                 |old| Change { place: Place::WHOLE, removes: [old].into(), adds: Default::default() };
             delta.changes.extend(old.map(removal));
         });
+        key.close(ctx.keyspace);
     }
 }
 

@@ -2,11 +2,12 @@
 //! replicated as an ordinary write, so the sites converge regardless of when it runs.
 
 use kv_core::slot::{Slot, SlotSet};
-use kv_crdt::{Atom, Change, Kind, Place, Register};
-use smallvec::SmallVec;
+use kv_crdt::chunk::pending_update;
+use kv_crdt::deferred::DeferredRemoval;
+use kv_crdt::{Atom, Context, Dot, Kind, Place, Register, Update, Wire};
 
-use super::Site;
-use super::copy::Walk;
+use super::{Site, Updates, context, deferred, pending, staging};
+use super::copy::{Walk, removal};
 use super::eviction::evicted;
 use super::key::Key;
 use super::stored::Name;
@@ -94,7 +95,7 @@ impl Site {
         let origin = super::origin(ctx.keyspace);
         let is_old = |_: Name<'_>, resets: &Register<'_>| {
             let is_own = |atom: &Atom<'_>| atom.reset().is_some_and(|reset| Some(reset.of.origin) == origin);
-            resets.atoms().iter().any(|atom| atom.dot.unix_ms() < before_ms || is_own(atom))
+            resets.atoms().iter().any(|atom| atom.dot.unix_ms() < before_ms || is_own(atom) || DeferredRemoval::of(atom).is_some())
         };
         let found = self.resets.find(ctx.keyspace, Layer::Resets, slots, budget, is_old);
         found
@@ -128,6 +129,22 @@ impl Site {
         found.len()
     }
 
+    /// Returns the updates that end an interrupted merge that no site has resumed. The slot may now be the only
+    /// one with the merged changes, so its context gets a new dot, which makes the other sites merge from it.
+    #[doc(hidden)]
+    pub fn abandon_merge(ctx: &mut Ctx<'_>, slot: Slot, is_owned: bool) -> Updates {
+        let (mut own, mut out) = (context(ctx.keyspace, slot), Updates::default());
+        staging::discard(ctx.keyspace, slot, &mut out);
+        if is_owned && !own.covers_all(&pending(ctx.keyspace, slot)) {
+            let active = ctx.keyspace.active_mut();
+            let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
+            own.add(active.clock.next(origin, ctx.now));
+            out.push(b"", |out| Update::Context(slot, own).write(out));
+        }
+        out.push(b"", |out| out.extend(pending_update(slot, &Context::default())));
+        out
+    }
+
     fn forget(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, place: Place<'_>, before_ms: u64) -> usize {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
         let register = if place.kind == Kind::Whole {
@@ -136,13 +153,34 @@ impl Site {
             name.element(ctx.keyspace, &place)
         };
         let origin = *ctx.keyspace.active_mut().origin.get_or_insert_with(|| ctx.random.u32(..));
-        let removes: SmallVec<_> = register.spent_resets(origin, before_ms).collect();
-        let count = removes.len();
-        if count > 0 {
-            key.is_done = true;
-            self.emit(ctx, &mut key, |_, _, _, delta, _| {
-                delta.changes.push(Change { place, removes, adds: SmallVec::new() })
+        let (context, mut count) = (context(ctx.keyspace, key.slot), 0);
+        key.is_done = true;
+        for (dot, record) in deferred::stored(ctx.keyspace, name, &place) {
+            if context.covers(dot) && context.covers(record.last) {
+                // Repeat the removal for the nodes of earlier releases, which do not enforce the record.
+                self.emit(ctx, &mut key, |keyspace, _, _, delta, _| {
+                    let place = Place::new(place.kind, place.name.to_vec());
+                    deferred::carry_out(keyspace, name, (place.clone(), record), delta);
+                    delta.changes.push(removal(place, [dot]));
+                });
+                count += 1;
+            }
+        }
+        // If the context does not cover a write even though all sites were heard from later, no site has it.
+        let is_settled = |dot: &Dot| {
+            let is_record = |atom: &Atom<'_>| atom.dot == *dot && DeferredRemoval::of(atom).is_some();
+            (context.covers(*dot) && !register.atoms().iter().any(is_record))
+                || dot.unix_ms() < self.heard_ms.min(before_ms)
+        };
+        let removes: Vec<_> = register.spent_resets(origin, before_ms).filter(is_settled).collect();
+        count += removes.len();
+        if !removes.is_empty() {
+            self.emit(ctx, &mut key, |_, _, dots, delta, _| {
+                dots.is_cleanup = true;
+                delta.changes.push(removal(place, removes));
             });
+        }
+        if count > 0 {
             key.close(ctx.keyspace);
         }
         count

@@ -8,13 +8,14 @@ use kv_crdt::{
 };
 use smallvec::SmallVec;
 
-use super::Site;
 use super::eviction::evicted;
 use super::key::Key;
+use super::removed::MOST_COUNTERS;
+use super::{Site, deferred};
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
-use crate::keyspace::{ExpiryMode, Keyspace, Layer};
+use crate::keyspace::{Expire, ExpiryMode, Keyspace, Layer};
 use crate::rdb::payload::restore;
 use crate::value::ValueRef;
 
@@ -36,11 +37,15 @@ pub(super) struct Dots {
     origin: Origin,
     now: u64,
     last: Option<Dot>,
+    /// Whether the update clears counters whose resets are written [in the background](super::removed).
+    postpones_resets: bool,
+    /// Whether the update only deletes records that are no longer needed.
+    pub is_cleanup: bool,
 }
 
 impl Dots {
     #[inline]
-    fn next(&mut self) -> Dot {
+    pub(super) fn next(&mut self) -> Dot {
         *self.last.insert(self.clock.next(self.origin, self.now))
     }
 
@@ -65,7 +70,13 @@ impl Dots {
             return;
         }
         delta.clear = Some(Clear { seen: key.header.seen.clone(), spared });
-        if key.header.counters > 0 {
+        if key.header.counters == 0 || key.header.seen.last_dots().iter().all(|dot| dot.origin == self.origin) {
+            return;
+        }
+        self.postpones_resets = key.header.counters > MOST_COUNTERS
+            && spared.is_none_or(|kind| matches!(kind, Kind::Whole | Kind::Expiry))
+            && key.name.entry(keyspace, Layer::Removed).is_none();
+        if !self.postpones_resets {
             let counts = |kind, register: &Register<'_>| Some(kind) != spared && register.has_counts();
             for place in key.name.places(keyspace, Layer::Elements, counts) {
                 let change = self.write(&key.name.element(keyspace, &place), place, None);
@@ -350,18 +361,24 @@ impl Site {
     ) {
         let active = ctx.keyspace.active_mut();
         let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
-        let mut dots = Dots { clock: active.clock, origin, now: ctx.now, last: None };
+        let mut dots = Dots { clock: active.clock, origin, now: ctx.now, last: None, postpones_resets: false, is_cleanup: false };
         let (slot, db) = (key.slot, key.name.db);
         let mut delta = Delta { slot, span: None, db, clear: None, changes: SmallVec::new(), edit: None };
         build(ctx.keyspace, key, &mut dots, &mut delta, &&());
         if delta.clear.is_none() && delta.changes.is_empty() {
             return;
         }
-        let last = dots.last.unwrap_or_else(|| dots.next());
-        let context = ctx.keyspace.active().and_then(|active| active.context(slot));
-        delta.span = Some(context.map_or_else(|| Context::default().span(last), |it| it.span(last)));
+        let none = Context::default();
+        let context = ctx.keyspace.active().and_then(|active| active.context(slot)).unwrap_or(&none);
+        if !dots.is_cleanup && deferred::is_needed(&delta, context) {
+            deferred::record(ctx.keyspace, (key.name, &key.header.whole), context, &mut delta, || dots.next());
+        }
+        delta.span = Some(context.span(dots.last.unwrap_or_else(|| dots.next())));
         let bytes = self.written.push(key.name.key, |out| delta.write_update(out));
         drop(delta);
+        if dots.postpones_resets {
+            key.name.relocate(ctx.keyspace, Layer::Elements, Layer::Removed, Expire::Never, 0);
+        }
         if let Ok(Update::Delta(delta)) = Update::decode(bytes) {
             key.apply(ctx.keyspace, delta);
         }

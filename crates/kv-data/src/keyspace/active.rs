@@ -4,9 +4,11 @@
 //! and memory accounting cover them. A key with a single atom needs no hidden entries, because its dot is
 //! stored inline.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Weak;
 
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_crdt::chunk::Location;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 
@@ -33,14 +35,22 @@ pub(crate) enum Layer {
     Elements,
     /// One hash per key, holding the reset records for removed increments.
     Resets,
+    /// Large values that a merge has not received completely yet.
+    Staged,
+    /// The former [`Layer::Elements`] of deleted collections whose reset records are still being written.
+    Removed,
 }
 
 impl Layer {
+    const COUNT: usize = Self::Removed as usize + 1;
+
+    /// The layers that store atoms. The others are empty most of the time.
     pub(crate) const ALL: [Self; 4] = [Self::Keys, Self::Headers, Self::Elements, Self::Resets];
 }
 
 /// The slot metadata in a snapshot: each slot's context and absent atoms, and the slot ranges that have
-/// caught up.
+/// caught up. If a slot is listed twice in a row, the first entry has its pending context. Earlier releases
+/// overwrite that entry with the second one.
 pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
 
 /// The location at which an entry was found. The entry may have moved since.
@@ -68,6 +78,10 @@ pub(crate) struct Active {
     pub(crate) conflicts_total: u64,
     /// Expired keys found by the expiry cycle.
     pub(crate) due: Vec<(usize, Box<[u8]>)>,
+    /// The [pending contexts](kv_crdt::chunk::pending_update) of the slots with an unfinished merge.
+    pub(crate) pending: BTreeMap<Slot, Context>,
+    /// The keys whose large values a merge or slot migration is reading.
+    pub(crate) being_read: Vec<Weak<Location>>,
 }
 
 /// Per-slot metadata.
@@ -122,10 +136,13 @@ impl Active {
     /// Serializes every slot that was ever written as [`StoredSlots`], without building an intermediate copy
     /// of all tombstones.
     pub(crate) fn write_slots(&self, out: &mut Vec<u8>) {
-        let written = || (0..SLOT_COUNT).zip(&self.slots).filter(|(_, known)| !known.context.is_empty());
+        let written = || (0..SLOT_COUNT).zip(&self.slots).filter(|(slot, known)| !known.context.is_empty() || self.pending.contains_key(slot));
         out.reserve(self.memory);
-        written().count().write(out);
+        (written().count() + self.pending.len()).write(out);
         for (slot, known) in written() {
+            if let Some(pending) = self.pending.get(&slot) {
+                (slot, (pending.clone(), None::<Absent>)).write(out);
+            }
             (slot, (known.context.clone(), known.absent.as_deref().cloned())).write(out);
         }
         Vec::from_iter(self.caught_up.ranges().iter().map(|range| (range.first, range.last))).write(out);
@@ -226,7 +243,34 @@ impl Active {
         let written = |origin| self.context(slot).map_or(0, |old| old.time_of(origin));
         self.origin = self.origin.filter(|origin| new.time_of(*origin) >= written(*origin));
         self.clock.observe(new.latest());
+        if self.pending.get(&slot).is_some_and(|pending| new.covers_all(pending)) {
+            self.pending.remove(&slot);
+        }
         self.change(slot, |known| known.context = new);
+    }
+
+    pub(crate) fn set_pending(&mut self, slot: Slot, pending: Context) {
+        self.extend_to(slot);
+        self.clock.observe(pending.latest());
+        if pending.is_empty() {
+            self.pending.remove(&slot);
+        } else {
+            self.pending.insert(slot, pending);
+        }
+    }
+
+    /// The reverse of [`Active::write_slots`].
+    pub(crate) fn load_slots(&mut self, (slots, caught_up): StoredSlots) {
+        caught_up.into_iter().for_each(|(first, last)| self.set_caught_up(first, last, true));
+        let mut slots = slots.into_iter().peekable();
+        while let Some((slot, (context, absent))) = slots.next() {
+            if slots.peek().is_some_and(|(next, _)| *next == slot) {
+                self.set_pending(slot, context);
+            } else {
+                self.set_context(slot, context);
+                self.set_absent(slot, absent.unwrap_or_default());
+            }
+        }
     }
 
     pub(super) fn memory(&self) -> usize {
@@ -247,7 +291,7 @@ impl Keyspace {
     #[cold]
     pub fn activate(&mut self) {
         if self.active.is_none() {
-            self.dbs.resize_with(self.databases * Layer::ALL.len(), || None);
+            self.dbs.resize_with(self.databases * Layer::COUNT, || None);
             self.active = Some(Box::default());
         }
     }

@@ -162,14 +162,9 @@ impl Loader<'_, '_> {
         Ok(())
     }
 
-    fn set_contexts(&mut self, (contexts, caught_up): StoredSlots) -> Result<(), RdbErrorKind> {
+    fn set_contexts(&mut self, slots: StoredSlots) -> Result<(), RdbErrorKind> {
         let mut inserter = self.batches.inserter()?;
-        let active = inserter.keyspace.active_mut();
-        caught_up.into_iter().for_each(|(first, last)| active.set_caught_up(first, last, true));
-        for (slot, (context, absent)) in contexts {
-            active.set_context(slot, context);
-            active.set_absent(slot, absent.unwrap_or_default());
-        }
+        inserter.keyspace.active_mut().load_slots(slots);
         self.stored = inserter.keyspace.stored_databases();
         Ok(())
     }
