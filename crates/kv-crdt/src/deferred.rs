@@ -51,7 +51,10 @@ impl DeferredRemoval {
     #[must_use]
     pub fn atom(self, dot: Dot) -> Atom<'static> {
         let run = u64::MAX - EXTENTS.iter().take_while(|extent| **extent != self.extent).count() as u64;
-        Atom { dot, content: Content::Reset(Box::new(Reset { of: self.last, run, total: Amount::default() })) }
+        Atom {
+            dot,
+            content: Content::Reset(Box::new(Reset { of: self.last, run, total: Amount::default() })),
+        }
     }
 
     /// The equivalent clear, if the removal applies to the whole key.

@@ -23,7 +23,7 @@
 //! | `KV SITE WANTED uid shard term slots` | the argument for `COPY` |
 //! | `KV SITE MERGE uid shard term copies` | `OK` |
 //! | `KV SITE LARGE uid shard term slots` | those of the slots that need a chunked merge |
-//! | `KV SITE BEGIN uid shard term id slot` | whether the chunked merge has begun; false if the slot is busy |
+//! | `KV SITE BEGIN uid shard term id slot` | `OK`; starts the chunked merge `id` |
 //! | `KV SITE REQUEST uid shard term id` | the next request for `SITESYNC CHUNK` |
 //! | `KV SITE CHUNK uid shard term id chunk` | whether the merge is complete; an empty chunk ends the merge |
 //! | `KV SITE HEARD uid shard term heard` | `OK`; see [`Heard`] |

@@ -218,7 +218,8 @@ impl<'a> Register<'a> {
             let mut later = self.0.iter().rev().take_while(|other| other.dot > atom.dot);
             !later.any(|other| other.dot.origin == atom.dot.origin && other.reset().is_none())
         };
-        let counts = self.0.iter().filter(is_current).filter_map(|atom| Some((atom.dot.origin, atom.count()?)));
+        let counts =
+            self.0.iter().filter(is_current).filter_map(|atom| Some((atom.dot.origin, atom.count()?)));
         Some(counts.fold(base, |sum, (origin, count)| {
             let resets = self.0.iter().filter_map(Atom::reset);
             let of_run = resets.filter(|reset| (reset.of.origin, reset.run) == (origin, count.run));
@@ -237,8 +238,10 @@ impl<'a> Register<'a> {
         for atom in self.0.iter().filter(|atom| atom.reset().is_none_or(|reset| reset.of.origin == origin)) {
             change.removes.push(atom.dot);
             if let Some(&Count { run, total, .. }) = atom.count().filter(|_| atom.dot.origin != origin) {
-                let is_earlier =
-                    |old: &&Atom<'_>| old.reset().is_some_and(|old| old.of.origin == atom.dot.origin) && DeferredRemoval::of(old).is_none();
+                let is_earlier = |old: &&Atom<'_>| {
+                    old.reset().is_some_and(|old| old.of.origin == atom.dot.origin)
+                        && DeferredRemoval::of(old).is_none()
+                };
                 change.removes.extend(self.0.iter().filter(is_earlier).map(|old| old.dot));
                 let content = Content::Reset(Box::new(Reset { of: atom.dot, run, total }));
                 change.adds.push(Atom { dot: next(), content });

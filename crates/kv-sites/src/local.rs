@@ -95,7 +95,7 @@ impl LocalMaster {
                 Err(Error::Node { node, why }) if why.starts_with("OOM") => {
                     let message = format!(
                         "{node} does not have enough memory for the other site's data and cannot evict \
-                         keys; raise maxmemory or the memory limit, or add shards"
+                         keys ({why}); raise maxmemory or the memory limit, or add shards"
                     );
                     return Err(Error::Sites(Problem { reason: "NoRoomForData".to_owned(), message }));
                 }

@@ -36,7 +36,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for pieces of a stream or snapshot, allowing for a slow network.
 const TRANSFER: Duration = Duration::from_secs(10);
 
-/// Timeout for a slot copy, which arrives in a single reply.
+/// Timeout for slot copies and chunks. An earlier release sends a slot of any size in a single reply.
 const LONGEST_TRANSFER: Duration = Duration::from_secs(60);
 
 /// Maximum reply size, for example of a slot copy. Equal to a node's default maximum argument length.
@@ -263,6 +263,16 @@ impl PeerMaster {
     /// Pipelines the commands. Returns the replies that precede the first failure, or an error if the first
     /// command fails.
     async fn call_all(&mut self, commands: &[Command], limit: Duration) -> Result<Vec<Reply>> {
+        self.pipeline(commands, limit, false).await
+    }
+
+    /// Like `call_all`, but any failure is an error if `needs_all` is set.
+    async fn pipeline(
+        &mut self,
+        commands: &[Command],
+        limit: Duration,
+        needs_all: bool,
+    ) -> Result<Vec<Reply>> {
         let peer = &self.link.peer;
         let address = peer.masters().masters.get(&self.shard).cloned();
         let address =
@@ -276,7 +286,7 @@ impl PeerMaster {
         for answer in join_all(requests.iter().map(|request| client.call(request, limit))).await {
             match answer {
                 Ok(reply) => replies.push(reply),
-                Err(error) if replies.is_empty() => {
+                Err(error) if needs_all || replies.is_empty() => {
                     peer.doubt.notify_one();
                     return Err(peer.explain(&address, &error));
                 }
@@ -363,11 +373,11 @@ impl PeerMaster {
         self.unpack(reply, MAX_REPLY_BYTES)
     }
 
-    /// Requests slot copies, to be decoded with [`PeerMaster::unpack_copies`]. Only the first request is
-    /// guaranteed a reply.
-    pub(crate) async fn copies(&mut self, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<Reply>> {
+    /// Sends `COPY` or `COPYSMALL` requests, whose replies [`PeerMaster::unpack_copies`] decodes. Only the first
+    /// request is guaranteed a reply.
+    pub(crate) async fn copies(&mut self, word: &str, site: &str, wanted: &[Vec<u8>]) -> Result<Vec<Reply>> {
         let copy = |wanted: &Vec<u8>| {
-            let mut command = self.command_of("COPY", site);
+            let mut command = self.command_of(word, site);
             command.bytes(wanted);
             command
         };
@@ -375,12 +385,24 @@ impl PeerMaster {
         self.call_all(&commands, LONGEST_TRANSFER).await
     }
 
-    /// The slots that a reply covers, and their copies.
-    pub(crate) fn unpack_copies(&self, reply: &Reply) -> Result<(SlotSet, Vec<u8>)> {
+    /// Like [`PeerMaster::copies`], for the requests of the chunked merge `id`.
+    pub(crate) async fn chunks(&mut self, site: &str, id: u64, requests: &[Vec<u8>]) -> Result<Vec<Reply>> {
+        let chunk = |request: &Vec<u8>| {
+            let mut command = self.command_of("CHUNK", site);
+            command.arg(id).bytes(request);
+            command
+        };
+        let commands: Vec<_> = requests.iter().map(chunk).collect();
+        let is_end = requests.iter().all(Vec::is_empty);
+        self.pipeline(&commands, if is_end { TIMEOUT } else { LONGEST_TRANSFER }, true).await
+    }
+
+    /// The header of a reply, and its slot copies or chunk.
+    pub(crate) fn unpack_copies<T: DeserializeOwned>(&self, reply: &Reply) -> Result<(T, Vec<u8>)> {
         if unpacked_length(reply) > MAX_REPLY_BYTES {
             let most = MAX_REPLY_BYTES >> 20;
             return Err(self.link.peer.unreachable(format_args!(
-                "a slot copy is larger than {most} MB; remove or split the large keys at that site"
+                "a slot copy is larger than {most} MB; update spec.image at all sites"
             )));
         }
         self.unpack(reply, MAX_REPLY_BYTES)

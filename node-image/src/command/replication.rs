@@ -130,6 +130,9 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     if acks && server.clients.get(key).is_some_and(|client| client.feed().is_none()) {
         return Ok(()); // ignore an ACK from a client that is not a replica
     }
+    if let Some(client) = server.clients.get_mut(key).filter(|_| args.is(1, "capa")) {
+        client.can_stage |= (2..args.len()).any(|index| args.is(index, "kv-staging"));
+    }
     let Some(feed) = server.clients.make_replica(key, now) else { return Ok(()) };
     for index in (1..args.len()).step_by(2) {
         match args.at(index).to_ascii_lowercase().as_slice() {

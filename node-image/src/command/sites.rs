@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 
 use kv_core::id::ClusterUid;
+use kv_core::slot::SlotSet;
 use kv_data::active::conflicts;
 use zstd::bulk::Compressor;
 
@@ -12,7 +13,7 @@ use super::stream::json;
 use super::{Args, CommandError, CommandResult};
 use crate::persist::rdb::payload::dump_libraries;
 use crate::resp::Reply;
-use crate::server::replication::peers::{context_page, copy_slots};
+use crate::server::replication::peers::{MergeTarget, context_page, copy_slots};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 /// The zstd compression level. Kept low because compression runs on the data thread.
@@ -57,7 +58,7 @@ fn reply_with_bytes(
 fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     let is_for_active = match name {
         b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
-        | b"heard" | b"functions" => true,
+        | b"heard" | b"functions" | b"copysmall" | b"chunk" | b"large" | b"begin" | b"request" => true,
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
         _ => return Ok(()),
     };
@@ -95,8 +96,20 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         }
         (b"copy", 6) => {
             let own = server.state_for(args.text(4)?)?.status.slots;
-            let (slots, bytes) = copy_slots(&server.keyspace, &own, args.at(5))?;
+            let (slots, bytes) = copy_slots(&server.keyspace, &own, args.at(5), None)?;
             return reply_with_bytes(&mut server.reply(key), &slots, &bytes, LEVEL);
+        }
+        (b"copysmall", 6) => {
+            let (own, mut large) = (server.state_for(args.text(4)?)?.status.slots, SlotSet::default());
+            let (slots, bytes) = copy_slots(&server.keyspace, &own, args.at(5), Some(&mut large))?;
+            return reply_with_bytes(&mut server.reply(key), &(slots, large), &bytes, LEVEL);
+        }
+        (b"chunk", 7) => {
+            let (merge, state) = ((args.text(4)?, unsigned(args, 5)?), server.state_for(args.text(4)?)?);
+            let merges = &mut server.replication.active.merges;
+            let bytes =
+                merges.answer(&mut server.keyspace, &state, merge, args.at(6), server.clock.instant)?;
+            return reply_with_bytes(&mut server.reply(key), &(), &bytes, LEVEL);
         }
         (b"conflicts", 2) => json(&conflicts(&server.keyspace, server.clock.unix_ms).collect::<Vec<_>>())?,
         (b"masters", 2) => {
@@ -137,6 +150,9 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
         (b"state", 5) => json(&server.active_state()?)?,
         (b"update", 6..) => json(&server.take_peer_updates(args.text(5)?, args.from(6))?)?,
         (b"wanted", 7) => server.wanted(args.text(5)?, &parse(args.at(6), "slots")?)?,
+        (b"large", 7) => json(&MergeTarget(server).large(args.text(5)?, &parse(args.at(6), "slots")?)?)?,
+        (b"request", 7) => MergeTarget(server).request(args.text(5)?, unsigned(args, 6)?)?,
+        (b"chunk", 8) => json(&MergeTarget(server).merge(args.text(5)?, unsigned(args, 6)?, args.at(7))?)?,
         _ => return order(server, &name, args).map(|()| server.reply(key).ok()),
     };
     server.reply(key).bulk(&text);
@@ -147,6 +163,9 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
 fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
     match (name, args.len()) {
         (b"merge", 7) => server.merge_copies(args.text(5)?, args.at(6))?,
+        (b"begin", 8) => {
+            MergeTarget(server).begin(args.text(5)?, unsigned(args, 6)?, parse(args.at(7), "slot")?)?
+        }
         (b"heard", 7) => server.note_heard(args.text(5)?, parse(args.at(6), "heard")?)?,
         (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,

@@ -411,7 +411,7 @@ impl Handshake {
         if !target.announce_ip.is_empty() {
             self.ask(&["REPLCONF", "ip-address", &target.announce_ip])?;
         }
-        self.ask(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
+        self.ask(&["REPLCONF", "capa", "eof", "capa", "psync2", "capa", "kv-staging"])?;
         // Valkey silently aborts a snapshot that a replica of unknown version might be unable to read.
         self.ask(&["REPLCONF", "version", VALKEY])?;
         let Some(Peer { uid, shard, id, epoch, parent }) = &target.peer else { return Ok(None) };

@@ -5,6 +5,7 @@
 #[path = "../commands/mod.rs"]
 mod commands;
 mod eviction;
+mod large;
 mod link;
 mod nodes;
 mod random;

@@ -19,7 +19,7 @@ fn new_site(name: &str, args: &[&str], replicas: usize) -> Shard {
     shard
 }
 
-fn site(name: &str, args: &[&str], replicas: usize) -> Shard {
+pub fn site(name: &str, args: &[&str], replicas: usize) -> Shard {
     let shard = new_site(name, args, replicas);
     Master(shard.master(), 0).hear(1);
     shard
@@ -28,7 +28,7 @@ fn site(name: &str, args: &[&str], replicas: usize) -> Shard {
 const LIBRARY: &str = "#!lua name=shop\nredis.register_function('one', function() return 1 end)";
 
 /// Runs `;`-separated commands on one connection and returns the last reply.
-fn run(node: &Process, lines: &str) -> String {
+pub fn run(node: &Process, lines: &str) -> String {
     let mut wire = Wire::connect(node);
     let replies: Vec<_> = lines.split(';').map(|line| wire.run(line.trim())).collect();
     replies.last().unwrap().clone()

@@ -114,7 +114,12 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
 
 /// `staged` identifies the atom whose value is in [`Layer::Staged`].
 #[inline]
-pub(super) fn apply_delta(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>, staged: Option<Dot>) -> CommandResult {
+pub(super) fn apply_delta(
+    ctx: &mut Ctx<'_>,
+    name: Name<'_>,
+    mut delta: Delta<'_>,
+    staged: Option<Dot>,
+) -> CommandResult {
     check(ctx.keyspace, name.db)?;
     if !deferred::applies(ctx.keyspace, name, &delta) {
         return change_key(ctx, name, delta, staged);

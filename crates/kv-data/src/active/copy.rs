@@ -5,8 +5,7 @@ use std::borrow::Cow;
 use kv_core::slot::Slot;
 use kv_crdt::chunk::pending_update;
 use kv_crdt::{
-    Absent, Atom, Change, Clear, Context, Delta, Dot, Merge, Missing, Place, Register,
-    SlotCopy, Update, Wire,
+    Absent, Atom, Change, Clear, Context, Delta, Dot, Merge, Missing, Place, Register, SlotCopy, Update, Wire,
 };
 use smallvec::{SmallVec, smallvec};
 
@@ -205,6 +204,20 @@ pub fn copy(keyspace: &Keyspace, slot: Slot, base: Context) -> Option<SlotCopy<'
     live.sort_unstable();
     let absent = absent(keyspace, slot, &base);
     Some(SlotCopy { slot, base, context, absent, live, missing })
+}
+
+/// The approximate size of the result of [`copy`], in bytes.
+#[must_use]
+pub fn copy_size(keyspace: &Keyspace, slot: Slot, base: &Context) -> usize {
+    let (mut walk, mut bytes) = (Walk::default(), 0);
+    let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
+        bytes += register.atoms().len() * Dot::BYTES;
+        if register.atoms().iter().any(|atom| !base.covers(atom.dot)) {
+            bytes += size_of::<Missing<'_>>() + name.key.len() + name.visible_bytes(keyspace, &place);
+        }
+    };
+    while walk.step(keyspace, slot, &mut show) {}
+    bytes
 }
 
 /// Returns the updates that merge a slot copy. They must be [applied](super::apply) atomically. The result is

@@ -49,14 +49,21 @@ impl Migration {
                 push(vec![removal(Place::WHOLE, whole.atoms().iter().map(|atom| atom.dot))], None);
                 push(add_placeholder(), None);
             } else {
-                push(vec![addition(Place::WHOLE, with_bytes(keyspace, name, &Place::WHOLE, whole).map(Atom::into_owned))], None);
+                push(
+                    vec![addition(
+                        Place::WHOLE,
+                        with_bytes(keyspace, name, &Place::WHOLE, whole).map(Atom::into_owned),
+                    )],
+                    None,
+                );
                 self.large = None;
             }
             return Some(0);
         };
         match reader.step(keyspace) {
             Some(next) if next.is_last => {
-                let (value, rivals): (Vec<_>, Vec<_>) = whole.into_atoms().partition(|it| it.dot == reader.dot);
+                let (value, rivals): (Vec<_>, Vec<_>) =
+                    whole.into_atoms().partition(|it| it.dot == reader.dot);
                 let mut changes = remove_placeholder();
                 changes.insert(0, addition(Place::WHOLE, value));
                 push(changes, Some(next.commands));

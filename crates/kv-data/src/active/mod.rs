@@ -31,7 +31,7 @@ use kv_crdt::chunk::pending_update;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
 #[doc(hidden)]
-pub use {migration::Migration, receiver::Receiver, receiver::Target, sender::Sender};
+pub use {copy::copy_size, migration::Migration, receiver::Receiver, receiver::Target, sender::Sender};
 
 use crate::command::CommandError;
 use crate::keyspace::{Keyspace, Layer};

@@ -2,18 +2,19 @@
 
 use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, Location, Request, Staging, pending_update};
-use kv_crdt::{Absent, Change, Clear, Context, Delta, Dot, Kind, Malformed, Update, Wire};
+use kv_crdt::{Absent, Clear, Context, Delta, Dot, Kind, Malformed, Update, Wire};
 
 use super::apply::check;
 use super::copy::{Patch, Walk};
 use super::join::{Join, Joined};
-use super::stored::{Name, shared, shown};
+use super::stored::{Name, shared};
 use super::{Updates, context, interrupted, pending, staging};
 use crate::command::{CommandError, CommandResult};
-use crate::keyspace::{Keyspace, Layer};
+use crate::keyspace::Keyspace;
 
 /// The master that a [`Receiver`] merges into.
 pub trait Target {
+    /// The master's data.
     fn keyspace(&self) -> &Keyspace;
 
     /// Applies and replicates an update.
@@ -223,7 +224,9 @@ impl Receiver {
         for ((db, key, place), change) in changes {
             let (name, at) = (Name { db, key: &key }, Location::new(db, &key, &place));
             added += change.adds.iter().map(|atom| at.size() + atom.bytes().len()).sum::<usize>();
-            removed += change.removes.len() * at.size() + freed_bytes(keyspace, name, &change);
+            if !change.removes.is_empty() {
+                removed += change.removes.len() * at.size() + name.visible_bytes(keyspace, &place);
+            }
             match change.adds.iter().map(|atom| atom.dot).find(|dot| chunk.omitted.contains(dot)) {
                 Some(dot) if chunk.staged.contains(&dot) => {
                     let delta = Box::new(Delta { changes: [change].into(), ..Delta::local(self.slot, db) });
@@ -249,14 +252,5 @@ impl Receiver {
         let covered = |dot: &Dot| Dot { time: dot.time.min(own.time_of(dot.origin)), ..*dot };
         learnt.evicted = learnt.evicted.last_dots().iter().map(covered).filter(|dot| dot.time > 0).collect();
         self.add_absent(target, learnt)
-    }
-}
-
-/// The approximate size of the value that a change removes.
-fn freed_bytes(keyspace: &Keyspace, name: Name<'_>, change: &Change<'_>) -> usize {
-    match name.entry(keyspace, Layer::Keys).filter(|_| !change.removes.is_empty()).map(|entry| entry.value) {
-        Some(value) if change.place.kind == Kind::Whole => value.string().map_or(value.memory(), <[u8]>::len),
-        Some(value) => shown(value, &change.place).map_or(0, |bytes| bytes.len()),
-        None => 0,
     }
 }

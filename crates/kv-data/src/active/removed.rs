@@ -32,18 +32,23 @@ impl Site {
     /// Writes the next batch of resets. Returns false if there was nothing to do.
     #[doc(hidden)]
     pub fn reset_removed(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet) -> bool {
-        let Some((db, key, cursor)) = self.removed.take().or_else(|| first(ctx.keyspace)) else { return false };
+        let Some((db, key, cursor)) = self.removed.take().or_else(|| first(ctx.keyspace)) else {
+            return false;
+        };
         let (name, slot) = (Name { db, key: &key }, ctx.keyspace.groups().slot(&key));
         let (origin, mut resets) = (super::origin(ctx.keyspace), Vec::new());
-        let next = name.hash(ctx.keyspace, Layer::Removed).filter(|_| slots.contains(slot)).map_or(0, |hash| {
-            hash.scan(cursor, batch_size(ctx.keyspace, name, Layer::Removed), |field, atoms| {
-                let Some((place, register)) = parse(field, atoms) else { return };
-                for atom in register.atoms().iter().filter(|atom| Some(atom.dot.origin) != origin) {
-                    let reset = atom.count().map(|it| Reset { of: atom.dot, run: it.run, total: it.total });
-                    resets.extend(reset.map(|reset| (Place::new(place.kind, place.name.to_vec()), reset)));
-                }
-            })
-        });
+        let next =
+            name.hash(ctx.keyspace, Layer::Removed).filter(|_| slots.contains(slot)).map_or(0, |hash| {
+                hash.scan(cursor, batch_size(ctx.keyspace, name, Layer::Removed), |field, atoms| {
+                    let Some((place, register)) = parse(field, atoms) else { return };
+                    for atom in register.atoms().iter().filter(|atom| Some(atom.dot.origin) != origin) {
+                        let reset =
+                            atom.count().map(|it| Reset { of: atom.dot, run: it.run, total: it.total });
+                        resets
+                            .extend(reset.map(|reset| (Place::new(place.kind, place.name.to_vec()), reset)));
+                    }
+                })
+            });
         let mut open = Key::open(ctx.keyspace, name, slot, ctx.now);
         self.emit(ctx, &mut open, |_, _, dots, delta, _| {
             for (place, reset) in resets {

@@ -13,12 +13,17 @@ use super::stored::{Name, shared};
 use super::{context, interrupted, pending};
 use crate::command::CommandError;
 use crate::keyspace::Keyspace;
+use crate::resp::{Budget, Shortfall};
+use crate::transfer::CHUNK;
 
 /// The scan pauses while this many large values wait to be sent.
 const MOST_WAITING: usize = 64;
 
 /// Maximum number of tombstones that a merge passes on.
 const MOST_TOMBSTONES: usize = 32 * 1024;
+
+/// The number of copies of a value that exist while its chunk is encoded, compressed and sent.
+const COPIES: usize = 3;
 
 /// See [`Chunk::is_congested`].
 const CONGESTED: usize = 1 << 20;
@@ -55,6 +60,8 @@ struct Draft {
     chunk: Chunk<'static>,
     scope: BTreeMap<Location, Vec<Kind>>,
     bytes: usize,
+    check_memory: Option<Budget>,
+    shortfall: Option<Shortfall>,
 }
 
 impl Draft {
@@ -138,12 +145,13 @@ impl Sender {
     /// so that all of them make progress.
     ///
     /// # Errors
-    /// If a request was lost or is malformed. The merge must then start again.
+    /// If a request was lost or is malformed, or an element is too large for the free memory. The merge must then start again.
     pub fn answer(
         &mut self,
         keyspace: &mut Keyspace,
         request: Request,
         budget: usize,
+        check_memory: Budget,
     ) -> Result<Vec<u8>, CommandError> {
         if (request.slot, request.sequence) != (self.slot, self.sequence) {
             return Err(interrupted());
@@ -161,7 +169,7 @@ impl Sender {
         if !request.has_more_probes {
             self.walk.get_or_insert_default();
         }
-        let mut draft = Draft::default();
+        let mut draft = Draft { check_memory: Some(check_memory), ..Draft::default() };
         while draft.bytes < budget
             && let Some(update) = self.forwarded.pop_front()
         {
@@ -173,6 +181,9 @@ impl Sender {
             self.add_changed(keyspace, &mut draft, budget);
             self.add_scanned(keyspace, &mut draft, budget);
             self.add_values(keyspace, &mut draft, budget);
+        }
+        if let Some(shortfall) = draft.shortfall {
+            return Err(shortfall.into());
         }
         Ok(self.encode(keyspace, draft, request.has_more_probes))
     }
@@ -266,7 +277,12 @@ impl Sender {
             self.add_registers(keyspace, draft, key_level);
         }
         // A TTL that arrived without any element would be removed as orphaned.
-        let element = if at.is_key_level() { Name::of(&at).any_element(keyspace) } else { Some(at) };
+        let element = if at.is_key_level() {
+            let has_ttl = |_: &Location| Name::of(&at).header(keyspace).0.expiry.is_live();
+            Name::of(&at).any_element(keyspace).filter(has_ttl)
+        } else {
+            Some(at)
+        };
         if let Some(element) = element {
             self.add_registers(keyspace, draft, element);
         }
@@ -284,7 +300,16 @@ impl Sender {
                     chunk.omitted.extend(Some(dot).filter(|dot| !self.base.covers(*dot)));
                     register.into_atoms().collect()
                 }
-                None => with_bytes(keyspace, name, &place, register).map(Atom::into_owned).collect(),
+                None => {
+                    let bytes = name.visible_bytes(keyspace, &place);
+                    if let Some(Err(shortfall)) =
+                        draft.check_memory.filter(|_| bytes > CHUNK).map(|check| check(COPIES * bytes, 0))
+                    {
+                        draft.shortfall = Some(shortfall);
+                        return;
+                    }
+                    with_bytes(keyspace, name, &place, register).map(Atom::into_owned).collect()
+                }
             };
             for atom in atoms.into_iter().filter(|atom| !self.base.covers(atom.dot)) {
                 draft.bytes += atom.bytes().len();

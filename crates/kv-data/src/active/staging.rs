@@ -2,7 +2,7 @@
 
 use kv_core::slot::Slot;
 use kv_crdt::chunk::Staging;
-use kv_crdt::{Content, Delta, Dot, Kind, Malformed, Place};
+use kv_crdt::{Content, Delta, Dot, Kind, Malformed, Place, Register};
 
 use super::Updates;
 use super::apply::{apply_delta, check, run};
@@ -42,8 +42,9 @@ pub(super) fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResu
 fn commit(ctx: &mut Ctx<'_>, name: Name<'_>, dot: Dot, mut delta: Delta<'_>) -> CommandResult {
     let value = name.entry(ctx.keyspace, Layer::Staged).ok_or(Malformed)?.value;
     let change = delta.changes.iter_mut().find(|change| change.place.kind == Kind::Whole).ok_or(Malformed)?;
-    let kept = name.header(ctx.keyspace).0.whole.into_atoms().filter(|it| !change.removes.contains(&it.dot));
-    let after = change.adds.iter().cloned().chain(kept.map(|atom| -> kv_crdt::Atom<'_> { atom })).collect();
+    let mut after = Register::default();
+    name.header(ctx.keyspace).0.whole.into_atoms().for_each(|atom| after.insert(atom));
+    after.apply(change);
     let is_visible = shared(&after) == Some(dot);
     for atom in change.adds.iter_mut().filter(|atom| atom.dot == dot && !is_visible) {
         // A value that loses a conflict is stored in its atom.

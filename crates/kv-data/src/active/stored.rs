@@ -228,9 +228,25 @@ impl<'k> Name<'k> {
     }
 
     /// The registers of the [`Location`] with this place.
-    pub(super) fn registers(self, keyspace: &Keyspace, place: &Place<'static>) -> Vec<(Place<'static>, Register<'static>)> {
+    pub(super) fn registers(
+        self,
+        keyspace: &Keyspace,
+        place: &Place<'static>,
+    ) -> Vec<(Place<'static>, Register<'static>)> {
         let places = [place.clone()].into_iter().chain((place.kind == Kind::Whole).then_some(Place::EXPIRY));
         places.map(|place| (place.clone(), self.register(keyspace, &place))).collect()
+    }
+
+    /// The approximate size of the client-visible value, field or member at `place`.
+    pub(super) fn visible_bytes(self, keyspace: &Keyspace, place: &Place<'_>) -> usize {
+        let value = self.entry(keyspace, Layer::Keys).map(|entry| entry.value);
+        place.name.len()
+            + match value.filter(|value| kind_of(*value) == place.kind) {
+                Some(ValueRef::Str { bytes, .. }) => bytes.len(),
+                Some(ValueRef::Hash(hash)) => hash.get(&place.name).map_or(0, |bytes| bytes.len()),
+                Some(value) if is_dump(value) => value.memory(),
+                _ => 0,
+            }
     }
 
     pub(super) fn any_element(self, keyspace: &Keyspace) -> Option<Location> {

@@ -56,15 +56,19 @@ impl Site {
                     expire_at,
                 };
                 self.written.push(name.key, |out| write.write_update(out));
-                let covers = |dot: &Dot| dot.origin == origin || active.context(slot).is_some_and(|it| it.covers(*dot));
-                is_covered = old.iter().all(covers) && write.evicted.is_none_or(|it| it.last_dots().iter().all(covers));
+                let covers = |dot: &Dot| {
+                    dot.origin == origin || active.context(slot).is_some_and(|it| it.covers(*dot))
+                };
+                is_covered = old.iter().all(covers)
+                    && write.evicted.is_none_or(|it| it.last_dots().iter().all(covers));
                 active.add_write(slot, dot, None);
                 dot
             });
-        if !is_covered || (!is_written
-            && outcome.is_ok()
-            && (old.is_some() || ends_any_value(Merge::Set, args))
-            && name.entry(ctx.keyspace, Layer::Keys).is_none())
+        if !is_covered
+            || (!is_written
+                && outcome.is_ok()
+                && (old.is_some() || ends_any_value(Merge::Set, args))
+                && name.entry(ctx.keyspace, Layer::Keys).is_none())
         {
             self.remove_string(ctx, name, old);
         }

@@ -6,11 +6,11 @@ use kv_crdt::chunk::pending_update;
 use kv_crdt::deferred::DeferredRemoval;
 use kv_crdt::{Atom, Context, Dot, Kind, Place, Register, Update, Wire};
 
-use super::{Site, Updates, context, deferred, pending, staging};
 use super::copy::{Walk, removal};
 use super::eviction::evicted;
 use super::key::Key;
 use super::stored::Name;
+use super::{Site, Updates, context, deferred, pending, staging};
 use crate::command::Ctx;
 use crate::keyspace::{ExpiryMode, ExpirySearch, Keyspace, Layer};
 
@@ -95,7 +95,9 @@ impl Site {
         let origin = super::origin(ctx.keyspace);
         let is_old = |_: Name<'_>, resets: &Register<'_>| {
             let is_own = |atom: &Atom<'_>| atom.reset().is_some_and(|reset| Some(reset.of.origin) == origin);
-            resets.atoms().iter().any(|atom| atom.dot.unix_ms() < before_ms || is_own(atom) || DeferredRemoval::of(atom).is_some())
+            resets.atoms().iter().any(|atom| {
+                atom.dot.unix_ms() < before_ms || is_own(atom) || DeferredRemoval::of(atom).is_some()
+            })
         };
         let found = self.resets.find(ctx.keyspace, Layer::Resets, slots, budget, is_old);
         found

@@ -11,8 +11,8 @@ use smallvec::SmallVec;
 use super::eviction::evicted;
 use super::key::Key;
 use super::removed::MOST_COUNTERS;
-use super::{Site, deferred};
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
+use super::{Site, deferred};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
 use crate::keyspace::{Expire, ExpiryMode, Keyspace, Layer};
@@ -70,7 +70,8 @@ impl Dots {
             return;
         }
         delta.clear = Some(Clear { seen: key.header.seen.clone(), spared });
-        if key.header.counters == 0 || key.header.seen.last_dots().iter().all(|dot| dot.origin == self.origin) {
+        if key.header.counters == 0 || key.header.seen.last_dots().iter().all(|dot| dot.origin == self.origin)
+        {
             return;
         }
         self.postpones_resets = key.header.counters > MOST_COUNTERS
@@ -361,7 +362,14 @@ impl Site {
     ) {
         let active = ctx.keyspace.active_mut();
         let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
-        let mut dots = Dots { clock: active.clock, origin, now: ctx.now, last: None, postpones_resets: false, is_cleanup: false };
+        let mut dots = Dots {
+            clock: active.clock,
+            origin,
+            now: ctx.now,
+            last: None,
+            postpones_resets: false,
+            is_cleanup: false,
+        };
         let (slot, db) = (key.slot, key.name.db);
         let mut delta = Delta { slot, span: None, db, clear: None, changes: SmallVec::new(), edit: None };
         build(ctx.keyspace, key, &mut dots, &mut delta, &&());
@@ -371,7 +379,9 @@ impl Site {
         let none = Context::default();
         let context = ctx.keyspace.active().and_then(|active| active.context(slot)).unwrap_or(&none);
         if !dots.is_cleanup && deferred::is_needed(&delta, context) {
-            deferred::record(ctx.keyspace, (key.name, &key.header.whole), context, &mut delta, || dots.next());
+            deferred::record(ctx.keyspace, (key.name, &key.header.whole), context, &mut delta, || {
+                dots.next()
+            });
         }
         delta.span = Some(context.span(dots.last.unwrap_or_else(|| dots.next())));
         let bytes = self.written.push(key.name.key, |out| delta.write_update(out));

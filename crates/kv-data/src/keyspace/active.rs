@@ -136,7 +136,11 @@ impl Active {
     /// Serializes every slot that was ever written as [`StoredSlots`], without building an intermediate copy
     /// of all tombstones.
     pub(crate) fn write_slots(&self, out: &mut Vec<u8>) {
-        let written = || (0..SLOT_COUNT).zip(&self.slots).filter(|(slot, known)| !known.context.is_empty() || self.pending.contains_key(slot));
+        let written = || {
+            (0..SLOT_COUNT)
+                .zip(&self.slots)
+                .filter(|(slot, known)| !known.context.is_empty() || self.pending.contains_key(slot))
+        };
         out.reserve(self.memory);
         (written().count() + self.pending.len()).write(out);
         for (slot, known) in written() {

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 
 use super::backoff::Backoff;
 use super::checks::{self, Reached};
+use super::chunked::ChunkedMerge;
 use super::route::{Target, sort};
 use super::{Source, command};
 use crate::error::{Error, Result};
@@ -48,6 +49,8 @@ pub(super) struct Follower {
     pub master: PeerMaster,
     pub own: LocalMasters,
     pub backoff: Backoff,
+    /// Kept across runs, because a merge does not depend on the position in the stream.
+    pub chunked: Option<ChunkedMerge>,
     /// When slots first fell behind. Kept across runs, because a run may be shorter than the wait for other
     /// sites.
     pub behind_since: Option<Instant>,
@@ -69,6 +72,8 @@ pub(super) struct Run {
     pub own: Vec<State>,
     targets: Vec<Target>,
     pub behind: Vec<SlotSet>,
+    /// The slots that need a chunked merge, or `None` if a master's release does not support that.
+    pub large: Option<SlotSet>,
     /// Number of slots per copy request.
     pub width: usize,
     /// Number of copy requests in flight.
@@ -88,6 +93,7 @@ pub(super) async fn run(source: Arc<Source>, shard: u16) {
         master,
         own,
         backoff: Backoff::default(),
+        chunked: None,
         behind_since: None,
         position: None,
         trail: Samples::default(),
@@ -97,8 +103,12 @@ pub(super) async fn run(source: Arc<Source>, shard: u16) {
         let outcome = match follower.begin().await {
             Ok(Some(run)) => follower.follow(run).await,
             // The other tasks report the cause if it is relevant to users.
-            outcome => outcome.map(drop),
+            outcome => {
+                follower.chunked = None;
+                outcome.map(drop)
+            }
         };
+        follower.chunked.take_if(|_| outcome.is_err());
         link.problems.note(Component::Copy(shard), None);
         link.problems.note(Component::Stream(shard), outcome.as_ref().err());
         follower.rest = if outcome.is_ok() { RETRY.0 } else { (follower.rest * 3 / 2).min(RETRY.1) };
@@ -150,6 +160,7 @@ impl Follower {
             own,
             targets,
             behind,
+            large: Some(SlotSet::default()),
             width: super::merge::WIDTHS.1,
             depth: 1,
             merged: 0,
@@ -222,7 +233,7 @@ impl Follower {
             let has_compared = compared.is_some();
 
             let (is_at_end, mut has_merged) = (length < PIECE, false);
-            if is_at_end || last_turn.elapsed() >= TURN {
+            if is_at_end || self.chunked.is_some() || last_turn.elapsed() >= TURN {
                 has_merged = self.merge(&mut run).await;
                 last_turn = Instant::now();
             }

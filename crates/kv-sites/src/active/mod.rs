@@ -8,11 +8,12 @@
 //! | module | contents |
 //! |---|---|
 //! | `follow`, `route` | turning a shard's stream into batches of updates for the local shards |
-//! | `merge`, `order`, `backoff` | repairing lagging slots from copies, preferring sites that do not evict; retrying failed slots |
+//! | `merge`, `chunked`, `order`, `backoff` | repairing lagging slots from copies, preferring sites that do not evict; retrying failed slots |
 //! | `checks` | compatibility checks and replication progress |
 
 mod backoff;
 mod checks;
+mod chunked;
 mod follow;
 mod merge;
 mod order;
@@ -61,6 +62,7 @@ struct Source {
     preferred: Mutex<Vec<Preferred>>,
     /// Held while a large copy from any site is decompressed and merged.
     unpacking: Arc<tokio::sync::Mutex<()>>,
+    chunked: Arc<Mutex<chunked::Registry>>,
 }
 
 impl Source {
@@ -82,7 +84,7 @@ fn command(master: &LocalMaster, word: &str, state: &State) -> Command {
 
 /// Runs the replicator forever.
 pub(super) async fn run(nodes: Arc<Nodes>, links: Vec<Arc<Link>>, reports: Reports) {
-    let (publish, unpacking) = (watch::Sender::default(), Arc::default());
+    let (publish, unpacking, chunked) = (watch::Sender::default(), Arc::default(), Arc::default());
     let source = |link| {
         let (progress, offered, may_evict, preferred) = Default::default();
         Arc::new(Source {
@@ -93,6 +95,7 @@ pub(super) async fn run(nodes: Arc<Nodes>, links: Vec<Arc<Link>>, reports: Repor
             may_evict,
             preferred,
             unpacking: Arc::clone(&unpacking),
+            chunked: Arc::clone(&chunked),
         })
     };
     let sources: Vec<_> = links.into_iter().map(source).collect();

@@ -115,6 +115,8 @@ pub struct Client {
     pub knows_cluster: bool,
     /// The client sent `CLIENT CAPA redirect`, so it follows a redirection to the master.
     pub follows_redirects: bool,
+    /// The replica sent `REPLCONF capa kv-staging`, so it can apply the staging updates of a chunked merge.
+    pub(crate) can_stage: bool,
     /// The client sent `HELLO ... PROXY`. Script errors are marked as such, `CONFIG SET` applies to the
     /// cluster, and scripts must not mistake one shard for the whole dataset.
     pub(crate) is_proxy: bool,
@@ -246,6 +248,7 @@ impl Client {
             readonly: false,
             knows_cluster: false,
             follows_redirects: false,
+            can_stage: false,
             is_proxy: false,
             listens_elsewhere: false,
             crosses_slots: false,

@@ -11,6 +11,7 @@ use kv_data::active::{self, Site, Updates};
 use kv_data::command::row::Details;
 
 use super::Replication;
+use super::merges::Merges;
 use super::reader::Purpose;
 use crate::command::{Args, CommandResult, CommandSpec, Ctx, DataHandler, table};
 use crate::keyspace::{ExpirySearch, Keyspace};
@@ -45,6 +46,9 @@ const SWEEP: usize = 100;
 const SWEEP_TIME: Duration = Duration::from_millis(2);
 const URGENT_SWEEP_TIME: Duration = Duration::from_millis(25);
 
+/// Time budget per cycle for writing the removal records of large deleted collections.
+const RESET_TIME: Duration = Duration::from_millis(10);
+
 /// A node's view of the active-active sites.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveActive {
@@ -54,6 +58,7 @@ pub(crate) struct ActiveActive {
     pub(super) peers: Vec<String>,
     pub(super) heard: Heard,
     pub(super) merged_slots: u64,
+    pub(crate) merges: Merges,
     /// The last write command, cached to avoid most command table lookups.
     last: Option<(&'static CommandSpec, &'static Details)>,
 }
@@ -189,6 +194,7 @@ impl Server {
         let written = std::mem::take(&mut self.replication.active.writer.written);
         let replicate = |server: &mut Self| {
             for (key, update) in written.iter() {
+                server.replication.active.merges.observe(&server.keyspace, key, update);
                 server.replicate(cause, 0, &[COMMAND.as_bytes(), key, update]);
             }
         };
@@ -206,6 +212,7 @@ impl Server {
     pub(super) fn take_update(&mut self, cause: Cause, key: &[u8], update: &[u8]) -> Result<(), String> {
         let words = [COMMAND.as_bytes(), key, update];
         self.execute_silently(0, Args::new(&words))?;
+        self.replication.active.merges.observe(&self.keyspace, key, update);
         self.replicate(cause, 0, &words);
         Ok(())
     }
@@ -272,6 +279,19 @@ impl Server {
             return;
         }
         self.mark_caught_up();
+        if self.replication.link.is_some() {
+            self.replication.active.writer.discard_removed(&mut self.keyspace);
+        }
+        let mut unfinished = active::unfinished_merges(&self.keyspace);
+        if !self.shard.moves.imports().is_empty() {
+            unfinished = SlotSet::default(); // an arriving slot is not owned yet, but must keep its state
+        }
+        for slot in self.replication.active.merges.expire(&unfinished, self.clock.instant) {
+            let updates = self.upkeep(|_, ctx, own| Site::abandon_merge(ctx, slot, own.contains(slot)));
+            self.take_updates(Cause::Expiry, &updates.unwrap_or_default());
+        }
+        let began = Instant::now();
+        while began.elapsed() < RESET_TIME && self.upkeep(Site::reset_removed) == Some(true) {}
         let oldest = self.clock.unix_ms.saturating_sub(LONGEST_WAIT_MS);
         let room = self
             .storage

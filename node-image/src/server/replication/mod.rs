@@ -9,6 +9,7 @@ pub mod failover;
 mod feeding;
 mod following;
 mod heartbeat;
+mod merges;
 pub(crate) mod peers;
 pub(crate) mod reader;
 mod reader_snapshot;

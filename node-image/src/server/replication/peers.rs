@@ -5,14 +5,17 @@ use std::time::{Duration, Instant};
 
 use kv_core::control::digest;
 use kv_core::slot::{Slot, SlotSet};
+use kv_crdt::chunk::Chunk;
 use kv_crdt::protocol::{COMMAND, Heard, State};
 use kv_crdt::{Admission, Context, Reader, SlotCopy, Update, Wire};
-use kv_data::active;
+use kv_data::active::{self, Receiver, Target};
 
+use super::merges::{MESSAGE_BYTES, needs_chunks};
+use super::sites::PART_BEYOND;
 use crate::command::{Args, CommandError, CommandResult, change_libraries};
 use crate::keyspace::Keyspace;
+use crate::memory::budget;
 use crate::resp::encode;
-use crate::server::gate::verdict::out_of_memory;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Pauses, Refusal, Routing, Server};
 use crate::warning;
@@ -24,6 +27,9 @@ const COPY_TIME: Duration = Duration::from_millis(2);
 /// A slot copy larger than this is sent in its own reply, so that the replicator can tell which slot failed
 /// to transfer.
 const LONG_COPY: usize = 16 * COPY_BYTES;
+
+/// The number of times that a master holds a slot copy or chunk in memory while it sends or merges it.
+const COPIES: usize = 3;
 
 /// Number of updates whose keys are prefetched into the CPU caches in one batch. The keys are assumed to be
 /// in database 0.
@@ -53,15 +59,27 @@ fn contexts(keyspace: &Keyspace, slots: impl Iterator<Item = Slot>) -> impl Iter
 }
 
 /// `SITESYNC COPY`. Slots for which the other site is up to date count as covered, but are not copied.
+///
+/// For `COPYSMALL`, the slots that need a chunked merge are skipped and added to `large`.
 pub(crate) fn copy_slots(
     keyspace: &Keyspace,
     own: &SlotSet,
     wanted: &[u8],
+    mut large: Option<&mut SlotSet>,
 ) -> Result<(SlotSet, Vec<u8>), CommandError> {
     let (began, mut covered, mut out) = (Instant::now(), SlotSet::default(), Vec::new());
+    let needs_chunks = needs_chunks(keyspace);
     for (slot, base) in Vec::<(Slot, Context)>::decode(wanted)? {
         if !own.contains(slot) {
             return Err(moved());
+        }
+        if needs_chunks(slot) && !base.covers_all(&active::context(keyspace, slot)) {
+            if let Some(large) = &mut large {
+                large.insert(slot);
+                continue;
+            }
+            // Only sites with an earlier release request such a slot in one piece.
+            budget::check(COPIES * active::copy_size(keyspace, slot, &base), 0)?;
         }
         let before = out.len();
         active::copy(keyspace, slot, base).into_iter().for_each(|copy| copy.write(&mut out));
@@ -131,7 +149,7 @@ impl Server {
     }
 }
 
-fn moved() -> CommandError {
+pub(super) fn moved() -> CommandError {
     CommandError::text("TRYAGAIN these slots are being migrated")
 }
 
@@ -225,13 +243,15 @@ impl Server {
     /// `KV SITE MERGE`. Each slot is one transaction.
     pub(crate) fn merge_copies(&mut self, term: &str, copies: &[u8]) -> CommandResult {
         self.check_term(term)?;
+        check_copy_memory(copies)?;
         let mut rest = Reader(copies);
         while !rest.0.is_empty() {
             let copy: SlotCopy<'_> = rest.read()?;
             check_slot(&self.pauses, &self.routing, copy.slot)?;
             if self.is_full_for_sites() && active::grows_by_merge(&self.keyspace, &copy) {
-                return Err(out_of_memory());
+                return Err(no_memory(copy.slot, copies.len(), 0));
             }
+            self.replication.active.merges.drop_receiver(copy.slot);
             if !copy.fits(&active::context(&self.keyspace, copy.slot)) {
                 return Err(CommandError::text(
                     "STALE this shard has lost writes since the copy was requested",
@@ -270,5 +290,106 @@ impl Server {
         self.stats.dirty += 1;
         self.replicate(Cause::Client, 0, &words);
         Ok(())
+    }
+}
+
+fn check_copy_memory(copy: &[u8]) -> CommandResult {
+    if copy.len() > 2 * COPY_BYTES {
+        budget::check_incoming(COPIES * copy.len(), 0)?;
+    }
+    Ok(())
+}
+
+fn no_memory(slot: Slot, needed: usize, available: u64) -> CommandError {
+    CommandError::text(format!(
+        "OOM merging slot {slot} needs at least {needed} more bytes, but only {available} are available"
+    ))
+}
+
+/// Handles the local replicator's requests for chunked merges.
+pub(crate) struct MergeTarget<'a>(pub &'a mut Server);
+
+impl MergeTarget<'_> {
+    /// `KV SITE LARGE`.
+    pub(crate) fn large(&mut self, term: &str, slots: &SlotSet) -> Result<SlotSet, CommandError> {
+        self.0.check_term(term)?;
+        let needs_chunks = needs_chunks(&self.0.keyspace);
+        Ok(slots.iter().filter(|slot| needs_chunks(*slot)).collect())
+    }
+
+    /// `KV SITE BEGIN`.
+    pub(crate) fn begin(&mut self, term: &str, id: u64, slot: Slot) -> CommandResult {
+        self.0.check_term(term)?;
+        self.check_slot(slot)?;
+        let can_stage = self.0.clients.feeds().all(|(replica, _)| replica.can_stage);
+        self.0.replication.active.merges.enter_term(term);
+        self.put(id, slot, Receiver::new(slot, can_stage));
+        Ok(())
+    }
+
+    /// `KV SITE REQUEST`.
+    pub(crate) fn request(&mut self, term: &str, id: u64) -> Result<Vec<u8>, CommandError> {
+        let (slot, mut receiver) = self.take(term, id)?;
+        let request = receiver.request(&self.0.keyspace, MESSAGE_BYTES);
+        self.put(id, slot, receiver);
+        Ok(request.encode())
+    }
+
+    /// `KV SITE CHUNK`. Returns whether the merge is complete.
+    pub(crate) fn merge(&mut self, term: &str, id: u64, chunk: &[u8]) -> Result<bool, CommandError> {
+        if chunk.is_empty() {
+            _ = self.0.replication.active.merges.take_receiver(id);
+            return Ok(false);
+        }
+        let (slot, mut receiver) = self.take(term, id)?;
+        self.check_slot(slot)?;
+        check_copy_memory(chunk)?;
+        let (chunk, mut outcome) = (Chunk::decode(chunk)?, Ok(false));
+        self.0.atomically(|server| outcome = receiver.merge(&mut MergeTarget(server), &chunk));
+        match outcome {
+            Ok(true) => self.0.replication.active.merged_slots += u64::from(chunk.sequence > 0),
+            Ok(false) => self.put(id, slot, receiver),
+            Err(_) => {}
+        }
+        outcome
+    }
+
+    fn check_slot(&self, slot: Slot) -> CommandResult {
+        check_slot(&self.0.pauses, &self.0.routing, slot)?;
+        // The target of a slot migration does not receive staged values.
+        if self.0.shard.moves.is_exporting_slot(slot) { Err(moved()) } else { Ok(()) }
+    }
+
+    fn take(&mut self, term: &str, id: u64) -> Result<(Slot, Receiver), CommandError> {
+        self.0.check_term(term)?;
+        self.0.replication.active.merges.enter_term(term);
+        self.0.replication.active.merges.take_receiver(id)
+    }
+
+    fn put(&mut self, id: u64, slot: Slot, receiver: Receiver) {
+        self.0.replication.active.merges.put_receiver(id, slot, receiver, self.0.clock.instant);
+    }
+}
+
+impl Target for MergeTarget<'_> {
+    fn keyspace(&self) -> &Keyspace {
+        &self.0.keyspace
+    }
+
+    fn apply(&mut self, key: &[u8], update: &[u8]) -> CommandResult {
+        let failed = |why| CommandError::text(format!("ERR the other site's data cannot be applied: {why}"));
+        self.0.take_peer_update(key, update).map_err(failed)
+    }
+
+    fn check_memory(&mut self, slot: Slot, bytes: usize) -> CommandResult {
+        let server = &mut *self.0;
+        let available = match server.storage.memory_limit(&server.tunables) {
+            _ if server.is_full_for_sites() => 0,
+            Some(limit) if server.tunables.eviction_policy.is_none() => {
+                limit.saturating_add(limit / PART_BEYOND).saturating_sub(server.footprint().counted())
+            }
+            _ => u64::MAX,
+        };
+        if bytes as u64 > available { Err(no_memory(slot, bytes, available)) } else { Ok(()) }
     }
 }

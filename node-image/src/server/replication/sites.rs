@@ -27,7 +27,7 @@ use crate::{notice, warning};
 
 /// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
 /// keys, and its primary site may be full.
-const PART_BEYOND: u64 = 8;
+pub(super) const PART_BEYOND: u64 = 8;
 
 /// Maximum number of non-master addresses advertised to the other site.
 const OTHERS: usize = 16;

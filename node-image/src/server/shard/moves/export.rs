@@ -9,7 +9,7 @@ use kv_core::shard::Transfer;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::COMMAND;
-use kv_data::active::Walk;
+use kv_data::active::Migration;
 use kv_data::transfer::{Batch, Large, push_updates};
 
 use super::databases::{hold_id, push_change, push_mark};
@@ -65,7 +65,7 @@ pub(crate) struct Export {
     next: Slot,
     begun: Option<SlotCopy>,
     /// Used instead of `begun` at an active-active site.
-    walk: Option<Walk>,
+    walk: Option<Migration>,
     copied: bool,
     /// Set while a requested write pause is waiting for `WATCH` transactions to finish.
     pub(super) watchers: Option<Watchers>,
@@ -174,7 +174,7 @@ impl Export {
     }
 
     fn large(&self) -> Option<&Large> {
-        self.begun.as_ref()?.large()
+        self.walk.as_ref().map_or_else(|| self.begun.as_ref()?.large(), Migration::large)
     }
 
     /// Whether to ignore the rate limit because changes are queued behind the copy.
@@ -189,7 +189,7 @@ impl Export {
             if self.slots.contains(self.next) {
                 if keyspace.is_active() {
                     push_updates(out, |updates| updates.push_slot(keyspace, self.next));
-                    (self.of_begun, self.walk) = ((sizes.memory(self.next), 0), Some(Walk::default()));
+                    (self.of_begun, self.walk) = ((sizes.memory(self.next), 0), Some(Migration::default()));
                     return;
                 }
                 if sizes.keys(self.next) > 0 {
@@ -226,7 +226,10 @@ impl Export {
         args: Args<'_>,
         out: &mut Vec<u8>,
     ) {
-        if self.done.contains(slot) || (self.walk.is_some() && self.next == slot) {
+        if self.done.contains(slot) {
+            push_change(out, db, args);
+        } else if let Some(walk) = self.walk.as_mut().filter(|_| self.next == slot) {
+            push_updates(out, |updates| walk.before_forwarding(keyspace, args.at(1), args.at(2), updates));
             push_change(out, db, args);
         } else if let Some(begun) = self.begun.as_mut().filter(|_| self.next == slot) {
             begun.pass(keyspace, db, keys, args, out);
@@ -245,6 +248,10 @@ impl Export {
 }
 
 impl Moves {
+    pub(in crate::server) fn is_exporting_slot(&self, slot: Slot) -> bool {
+        self.exports.iter().any(|export| export.slots.contains(slot))
+    }
+
     pub(crate) fn export_named(&self, name: &str) -> Option<&Export> {
         self.exports.iter().find(|export| export.name == name)
     }

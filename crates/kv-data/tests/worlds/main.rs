@@ -4,7 +4,8 @@
 // Any inconsistency in the simulation should panic and fail the test immediately.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
-#[path = "../../kv-crdt/tests/worlds/sites/mod.rs"]
+mod chunked;
+#[path = "../../../kv-crdt/tests/worlds/sites/mod.rs"]
 mod sites;
 
 use kv_core::slot::{Slot, SlotSet};
