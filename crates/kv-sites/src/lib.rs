@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kv_client::Nodes;
 use kv_core::sites::{LinkSettings, Mode, PeerSettings, SiteReport};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{RwLock, Semaphore, watch};
 
 use self::peer::Peer;
 use self::problems::Problems;
@@ -47,6 +47,8 @@ struct Link {
     peer: Peer,
     copies: Semaphore,
     copied_slots: AtomicU64,
+    /// Locked for reading by each copy that is replacing keys at a standby.
+    writing_copies: RwLock<()>,
     problems: Problems,
 }
 
@@ -66,6 +68,7 @@ pub async fn run(nodes: Arc<Nodes>, settings: LinkSettings, scratch: PathBuf, re
             peer: Peer::new(peer),
             copies: Semaphore::new(COPIES),
             copied_slots: 0.into(),
+            writing_copies: RwLock::default(),
             problems: Problems::default(),
         })
     };

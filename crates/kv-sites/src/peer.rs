@@ -305,6 +305,13 @@ impl PeerMaster {
         self.call(self.command("LIBRARIES"), TRANSFER).await
     }
 
+    /// Asks the master to start or stop describing the effects of cross-slot commands.
+    pub(crate) async fn request_effects(&mut self, is_wanted: bool) -> Result<()> {
+        let mut command = self.command("EFFECTS");
+        command.arg(is_wanted);
+        self.call(command, TIMEOUT).await.map(drop)
+    }
+
     pub(crate) async fn users(&mut self) -> Result<Table> {
         self.ask(self.command("USERS"), TRANSFER).await
     }

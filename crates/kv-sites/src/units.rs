@@ -46,6 +46,11 @@ impl Units {
         self.input.len() as u64
     }
 
+    /// Returns the beginning of the incomplete unit.
+    pub(crate) fn into_input(self) -> Vec<u8> {
+        self.input
+    }
+
     /// Whether the buffered transaction is still open. Parses only new commands, to avoid rescanning a long
     /// transaction for every piece.
     fn stays_open(&mut self) -> bool {

@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 
 use kv_core::id::ClusterUid;
+use kv_core::sites::Batch;
 use kv_data::active::conflicts;
 use zstd::bulk::Compressor;
 
@@ -13,6 +14,7 @@ use super::{Args, CommandError, CommandResult};
 use crate::persist::rdb::payload::dump_libraries;
 use crate::resp::Reply;
 use crate::server::replication::peers::{context_page, copy_slots};
+use crate::server::replication::site_batches::deletions;
 use crate::server::{ClientKey, Server, ServerHandler};
 
 /// The zstd compression level. Kept low because compression runs on the data thread.
@@ -59,6 +61,7 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
         b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
         | b"heard" | b"functions" => true,
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
+        b"effects" | b"stage" | b"commit" | b"purge" => false,
         _ => return Ok(()),
     };
     match (is_for_active, server.replication.active.is_enabled()) {
@@ -120,6 +123,11 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             reply.bulk(&bytes);
             return Ok(());
         }
+        (b"effects", 5) => {
+            server.site_status()?;
+            server.replication.site.describes_effects = parse(args.at(4), "flag")?;
+            Vec::new()
+        }
         (b"libraries", 4) => server.site_status().map(|_| dump_libraries(&server.functions.texts()))?,
         (b"users", 4) => server.site_status().and_then(|_| json(&server.accounts.table().of_clients()))?,
         _ => return Err(CommandError::Syntax),
@@ -133,6 +141,17 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     let name = args.at(2).to_ascii_lowercase();
     check_mode(server, &name)?;
     let text = match (name.as_slice(), args.len()) {
+        (b"purge", 9) => {
+            let batch: Batch = parse(args.at(5), "batch")?;
+            let (db, keep) = (parse(args.at(6), "database")?, parse(args.at(7), "count")?);
+            let commands = deletions(&server.keyspace, &batch.slots, db, keep);
+            match (&commands, parse(args.at(8), "position")?) {
+                (Some(commands), _) => server.apply_batch(&batch, commands)?,
+                (None, Some(to)) => server.apply_batch(&Batch { to, ..batch }, &[])?,
+                (None, None) => {}
+            }
+            json(&commands.is_some())?
+        }
         (b"status", 5) => json(&server.site_status()?)?,
         (b"state", 5) => json(&server.active_state()?)?,
         (b"update", 6..) => json(&server.take_peer_updates(args.text(5)?, args.from(6))?)?,
@@ -151,6 +170,19 @@ fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
         (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,
         (b"apply", 7) => server.apply_batch(&parse(args.at(5), "batch")?, args.at(6))?,
+        (b"stage", 8) => {
+            let (id, offset) = (unsigned(args, 5)?, parse(args.at(6), "offset")?);
+            server.replication.site.batches.write(id, offset, args.at(7), server.clock.instant)?;
+        }
+        (b"commit", 8) => {
+            let (batch, id) = (parse(args.at(5), "batch")?, unsigned(args, 6)?);
+            let commands = server.replication.site.batches.take(id, parse(args.at(7), "length")?)?;
+            let outcome = server.apply_batch(&batch, &commands);
+            if outcome.as_ref().is_err_and(|error| error.to_string().starts_with("TRYAGAIN")) {
+                server.replication.site.batches.keep(id, commands, server.clock.instant);
+            }
+            outcome?;
+        }
         (b"synced", 7) => server.note_synced(unsigned(args, 5)?, unsigned(args, 6)?)?,
         (b"lost", 7) => server.note_loss(unsigned(args, 5)?, &parse(args.at(6), "loss")?)?,
         (b"libraries", 7) => server.replace_libraries(unsigned(args, 5)?, args.at(6))?,

@@ -8,6 +8,7 @@
 //! | a keyspace | [`Batch`] for small keys, [`Large`] for a value that clients change meanwhile |
 //! | a snapshot | [`read_chunks`], or [`read_raw`] to write another snapshot |
 
+pub mod effects;
 mod entries;
 mod large;
 mod pending;

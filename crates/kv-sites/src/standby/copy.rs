@@ -2,33 +2,34 @@
 //!
 //! The snapshot is first downloaded to the scratch directory. Once it is complete and confirmed, it replaces
 //! the old keys, a few slots per transaction. The standby thus keeps serving its old data in the meantime,
-//! and if the primary is lost, each slot has either its old or its new contents.
+//! and if the primary is lost, each slot has either its old or its new contents. Only large slots take
+//! several transactions, during which the nodes do not serve them.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, BufReader, BufWriter, Seek, Write};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::io::{BufReader, Seek, Write};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::{StreamExt, stream};
 use kv_core::backup::stream::SnapshotStart;
-use kv_core::key_groups::KeyGroups;
 use kv_core::sites::{Batch, Hindrance, PIECE, Places, Position, Status};
 use kv_core::slot::{Slot, SlotSet};
-use kv_data::rdb::{self, RdbErrorKind, payload};
-use kv_data::resp::encode;
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
 
 use super::follow::Follower;
+use super::slot_spool::{SlotSpool, parts};
+use super::upload::{Upload, purge};
+use crate::Link;
 use crate::error::{Error, Result};
 use crate::local::LocalMaster;
+use crate::problems::Component;
 
 /// Approximate number of old keys deleted per transaction, unless a single slot has more. Old keys may far
 /// outnumber the new ones.
 const OLD_KEYS: u64 = 2000;
+
+/// Slots with more old keys than this are first emptied in steps, and are incomplete in the meantime.
+const MAX_OLD_KEYS: u64 = 20_000;
 
 /// A slot larger than this is written in several transactions, and is incomplete until the last one.
 const LARGE: u64 = 4 << 20;
@@ -36,107 +37,105 @@ const LARGE: u64 = 4 << 20;
 /// Timeout for the source's replicas to confirm the snapshot's offset.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Commands in the spool for one slot and database.
-struct Run {
-    db: u64,
-    start: u64,
-    length: u64,
-}
+/// Number of standby shards that one copy writes to concurrently.
+const WRITERS: usize = 4;
 
-/// One `RESTORE` command per key in a snapshot, indexed by slot.
-struct Spool {
-    file: File,
-    runs: BTreeMap<Slot, Vec<Run>>,
-}
-
-impl Spool {
-    fn of(mut snapshot: File, groups: &KeyGroups, scratch: &Path) -> io::Result<Self> {
-        snapshot.rewind()?;
-        let mut out = BufWriter::with_capacity(PIECE, tempfile::tempfile_in(scratch)?);
-        let (mut runs, mut end, mut command) = (BTreeMap::<Slot, Vec<Run>>::new(), 0, Vec::new());
-        let input = BufReader::with_capacity(PIECE, zstd::Decoder::new(snapshot)?);
-        let read = rdb::read_keys(input, |item| {
-            let (time, payload) = (item.expire_at.to_string(), payload::dump(item.entry().value));
-            command.clear();
-            encode(&mut command, &[b"RESTORE", item.key, time.as_bytes(), &payload, b"ABSTTL"]);
-            out.write_all(&command).map_err(RdbErrorKind::Io)?;
-            let (of_slot, length) = (runs.entry(groups.slot(item.key)).or_default(), command.len() as u64);
-            match of_slot.last_mut() {
-                Some(run)
-                    if run.db == item.db && run.start + run.length == end && run.length < PIECE as u64 =>
-                {
-                    run.length += length;
-                }
-                _ => of_slot.push(Run { db: item.db, start: end, length }),
+/// Groups slots into transactions of at most `most_slots`. Large slots come last, each by itself and in order of
+/// size, so that the slots that shrink make room for them.
+fn transactions(spool: &SlotSpool, slots: &SlotSet, most_slots: u64) -> Vec<Vec<Slot>> {
+    let (mut large, small): (Vec<_>, Vec<_>) = slots.iter().partition(|slot| spool.bytes(*slot) > LARGE);
+    let (mut all, mut bytes) = (Vec::<Vec<Slot>>::new(), 0);
+    for slot in small {
+        match all.last_mut().filter(|last| bytes < PIECE as u64 && (last.len() as u64) < most_slots) {
+            Some(last) => last.push(slot),
+            None => {
+                all.push(vec![slot]);
+                bytes = 0;
             }
-            end += length;
-            Ok(())
-        });
-        read.map_err(io::Error::other)?;
-        Ok(Self { file: out.into_inner().map_err(io::IntoInnerError::into_error)?, runs })
+        }
+        bytes += spool.bytes(slot);
     }
-
-    fn runs(&self, slot: Slot) -> &[Run] {
-        self.runs.get(&slot).map_or(&[], Vec::as_slice)
-    }
-
-    fn append(&self, run: &Run, commands: &mut Vec<u8>) -> io::Result<()> {
-        encode(commands, &[b"SELECT", run.db.to_string().as_bytes()]);
-        let start = commands.len();
-        commands.resize(start + run.length as usize, 0);
-        block_in_place(|| self.file.read_exact_at(commands.get_mut(start..).unwrap_or_default(), run.start))
-    }
+    large.sort_by_key(|slot| spool.bytes(*slot));
+    all.extend(large.into_iter().map(|slot| vec![slot]));
+    all
 }
 
 /// Writes slots to one shard of the standby.
 struct Writer<'a> {
+    link: &'a Link,
     master: &'a mut LocalMaster,
+    spool: &'a SlotSpool,
     /// Template with the fields common to all batches.
     model: &'a Batch,
     /// The shard's current replication positions.
     places: Places,
-    /// Maximum number of slots per batch.
-    most_slots: u64,
-    slots: SlotSet,
-    commands: Vec<u8>,
-    /// Number of parts of the current slot sent so far.
-    parts: u32,
+    /// Whether slots may have too many old keys for one transaction.
+    purges: bool,
 }
 
 impl Writer<'_> {
-    async fn write(mut self, spool: &Spool, slots: SlotSet, scratch: &Path) -> Result<()> {
-        for slot in slots.iter() {
-            let is_large = spool.runs(slot).iter().map(|run| run.length).sum::<u64>() > LARGE;
-            if is_large {
-                self.send(true).await?;
-            }
-            self.slots.insert(slot);
-            for run in spool.runs(slot) {
-                if is_large && self.commands.len() >= PIECE {
-                    self.send(false).await?;
-                }
-                spool.append(run, &mut self.commands).map_err(Error::file(scratch))?;
-            }
-            if is_large || self.commands.len() >= PIECE || self.slots.len() as u64 >= self.most_slots {
-                self.send(true).await?;
+    /// Slots that do not fit are tried again at the end, because other slots may have shrunk by then.
+    async fn write(mut self, transactions: Vec<Vec<Slot>>) -> Result<()> {
+        let mut deferred = Vec::new();
+        for slots in transactions {
+            match self.replace(&slots, false).await {
+                Err(error) if error.is_out_of_memory() && self.is_complete(&slots) => deferred.push(slots),
+                outcome => outcome?,
             }
         }
-        self.send(true).await
+        for slots in deferred {
+            self.replace(&slots, true).await?;
+        }
+        Ok(())
     }
 
-    async fn send(&mut self, is_whole: bool) -> Result<()> {
-        if self.slots.is_empty() {
-            return Ok(());
+    /// Whether this copy has not left the slots incomplete.
+    fn is_complete(&self, slots: &[Slot]) -> bool {
+        let places = self.places.of(&slots.iter().copied().collect());
+        places.iter().all(|place| place.position.parts == 0 || place.position.offset != self.model.to.offset)
+    }
+
+    async fn replace(&mut self, slots: &[Slot], is_last_attempt: bool) -> Result<()> {
+        let (spool, scratch) = (self.spool, &self.link.scratch);
+        let mut batch = Batch { slots: slots.iter().copied().collect(), ..self.model.clone() };
+        (batch.from, batch.to.parts) = (self.places.of(&batch.slots), 1);
+        if self.purges {
+            match purge(self.master, &mut batch, (None, MAX_OLD_KEYS), None).await {
+                Err(error) if error.is_unsupported() => self.purges = false,
+                outcome => outcome?,
+            }
+            batch.from.iter().for_each(|place| self.places.set(&place.slots, place.position.clone()));
         }
-        let replaces = self.parts == 0;
-        self.parts = if is_whole { 0 } else { self.parts + 1 };
-        let (slots, to) = (self.slots.clone(), Position { parts: self.parts, ..self.model.to.clone() });
-        let batch = Batch { from: self.places.of(&slots), slots, to, replaces, ..self.model.clone() };
-        self.master.apply(&batch, &std::mem::take(&mut self.commands)).await?;
-        self.places.set(&batch.slots, batch.to);
-        if is_whole {
-            self.slots = SlotSet::default();
+        batch.replaces = true;
+        let mut upload = Upload::default();
+        for &slot in slots {
+            for run in spool.runs(slot) {
+                if spool.bytes(slot) > LARGE && upload.len() >= PIECE {
+                    batch.to.parts += 1;
+                    self.send(&mut batch, std::mem::take(&mut upload), is_last_attempt).await?;
+                }
+                for part in parts(&spool.file, run.map_err(Error::file(scratch))?) {
+                    upload.write(self.master, &part.map_err(Error::file(scratch))?).await?;
+                }
+            }
         }
+        batch.to.parts = 0;
+        self.send(&mut batch, upload, is_last_attempt).await
+    }
+
+    /// Applies a batch, and prepares it for the next part of the same slots.
+    async fn send(&mut self, batch: &mut Batch, mut upload: Upload, is_last_attempt: bool) -> Result<()> {
+        let (problems, component) = (&self.link.problems, Component::Copy(batch.to.shard));
+        let awaits_memory = is_last_attempt || !batch.replaces;
+        let retries = |error: &Error| {
+            if error.is_out_of_memory() && awaits_memory {
+                problems.note(component, Some(error));
+            }
+            !error.is_too_large() && (awaits_memory || !error.is_out_of_memory())
+        };
+        upload.apply_with_retries(self.master, batch, retries).await?;
+        self.places.set(&batch.slots, batch.to.clone());
+        (batch.from, batch.replaces) = (self.places.of(&batch.slots), false);
         Ok(())
     }
 }
@@ -144,12 +143,14 @@ impl Writer<'_> {
 impl Follower {
     /// Copies slots. `kept` is the offset from which other slots are still replicating, if there are any.
     pub(super) async fn copy(&mut self, slots: &SlotSet, kept: Option<u64>) -> Result<()> {
-        let (before, standby) = (self.source.status::<Status>().await?, self.ask_targets(slots).await?);
+        let (before, standby) =
+            (self.source.master.status::<Status>().await?, self.ask_targets(slots).await?);
         let (scratch, began) = (self.link.scratch.clone(), Instant::now());
-        let start = self.source.begin_snapshot(slots).await?;
+        let start = self.source.master.begin_snapshot(slots).await?;
+        self.source.start_spooling(before.clone(), kept.unwrap_or(start.offset), start.memory);
         let mut snapshot = tempfile::tempfile_in(&scratch).map_err(Error::file(&scratch))?;
         loop {
-            let (is_last, bytes) = self.source.next_of_snapshot(&start.id).await?;
+            let (is_last, bytes) = self.source.master.next_of_snapshot(&start.id).await?;
             block_in_place(|| snapshot.write_all(&bytes)).map_err(Error::file(&scratch))?;
             if is_last {
                 break;
@@ -159,7 +160,7 @@ impl Follower {
                 sleep(Duration::from_millis(1)).await;
             }
         }
-        let source = self.confirm(&before, &start, kept).await?;
+        let source = self.confirm(&before, &start).await?;
         let places = |master: &Status| {
             master.record.as_ref().map(|record| record.places.of(slots)).unwrap_or_default()
         };
@@ -167,29 +168,27 @@ impl Follower {
             return Err(Hindrance::PrimaryLostData(source.shard).into());
         }
         let (groups, folder) = (source.groups.clone(), scratch.clone());
-        let spool = spawn_blocking(move || Spool::of(snapshot, &groups, &folder))
-            .await?
-            .map_err(Error::file(&scratch))?;
+        let convert = move || {
+            snapshot.rewind()?;
+            SlotSpool::new(BufReader::with_capacity(PIECE, zstd::Decoder::new(snapshot)?), &groups, &folder)
+        };
+        let spool = &spawn_blocking(convert).await?.map_err(Error::file(&scratch))?;
 
+        let (link, _writing) = (&*self.link, self.link.writing_copies.read().await);
         let to = source.position(start.offset, start.db);
         let model = Batch { epoch: self.stage.epoch, groups: source.groups, to, ..Batch::default() };
         let mut writers = Vec::new();
         for (shard, master) in &mut self.targets {
             if let Some(status) = standby.iter().find(|status| status.shard == *shard) {
                 let (slots, places) = (status.slots.clone().intersection(slots), places(status));
-                let writer = Writer {
-                    master,
-                    model: &model,
-                    places,
-                    most_slots: OLD_KEYS * status.slots.len() as u64 / status.keys.max(1),
-                    slots: SlotSet::default(),
-                    commands: Vec::new(),
-                    parts: 0,
-                };
-                writers.push(writer.write(&spool, slots, &scratch));
+                let most_slots = OLD_KEYS * status.slots.len() as u64 / status.keys.max(1);
+                let writer =
+                    Writer { link, master, spool, model: &model, places, purges: status.keys > MAX_OLD_KEYS };
+                writers.push(writer.write(transactions(spool, &slots, most_slots)));
             }
         }
-        join_all(writers).await.into_iter().collect::<Result<()>>()?;
+        let outcomes: Vec<_> = stream::iter(writers).buffer_unordered(WRITERS).collect().await;
+        outcomes.into_iter().collect::<Result<()>>()?;
         self.link.copied_slots.fetch_add(slots.len() as u64, Ordering::Relaxed);
         tracing::info!(
             "sites: {} slots of shard {} were copied in {:.1?}",
@@ -201,19 +200,18 @@ impl Follower {
     }
 
     /// Waits until everything in the snapshot would survive a failover, then returns the source's state.
-    async fn confirm(&mut self, before: &Status, start: &SnapshotStart, kept: Option<u64>) -> Result<Status> {
+    async fn confirm(&mut self, before: &Status, start: &SnapshotStart) -> Result<Status> {
         let position = Position { replid: start.replid.clone(), ..before.position(start.offset, start.db) };
         let began = Instant::now();
         while began.elapsed() < CONFIRM_TIMEOUT {
-            let read = self
-                .source
-                .read::<Status>(None, (&start.replid, start.offset), kept.unwrap_or(start.offset), 0)
-                .await?;
-            match read.into_iter().next().filter(|(now, _)| self.is_source(now) && now.continues(&position)) {
-                Some((now, _)) if now.head.confirmed >= start.offset => return Ok(now),
-                Some(_) => sleep(Duration::from_millis(10)).await,
-                None => break,
+            let now = self.source.status().await?;
+            if self.is_source(&now) && now.continues(&position) && now.head.confirmed >= start.offset {
+                return Ok(now);
             }
+            if !self.is_source(&now) || self.source.is_interrupted() || now.head.confirmed >= start.offset {
+                break;
+            }
+            sleep(Duration::from_millis(10)).await;
         }
         Err(self.link.peer.unreachable(format_args!(
             "shard {} cannot resume replication from its snapshot; if this persists, raise \

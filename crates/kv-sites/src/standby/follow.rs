@@ -10,11 +10,12 @@ use kv_core::sites::{PIECE, SiteRole, Stage, Status};
 use kv_core::slot::SlotSet;
 use tokio::time::sleep;
 
-use super::route::{Parcel, Router};
+use super::route::Router;
+use super::source::Source;
 use crate::Link;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::local::LocalMaster;
-use crate::peer::{PAUSES, PeerMaster};
+use crate::peer::PAUSES;
 use crate::problems::Component;
 
 /// Retry delay after a failure.
@@ -33,19 +34,32 @@ const LONGEST_REST: Duration = Duration::from_secs(30);
 pub(super) struct Follower {
     pub link: Arc<Link>,
     pub stage: Stage,
-    pub source: PeerMaster,
+    pub source: Source,
     pub targets: BTreeMap<u16, LocalMaster>,
     /// The source's state as of the last read. Saves the next run a round trip.
     last: Option<Status>,
     /// The earliest time for the next copy, and the current retry delay.
     next_copy: (Instant, Duration),
+    /// Until this time, flushes are replicated by copying, because a standby master lacks `KV SITE PURGE`.
+    pub next_purge: Instant,
+    /// The replication ID of the master that was asked for the effects of cross-slot commands.
+    effects_from: Option<String>,
 }
 
 /// Replicates a shard forever.
 pub(super) async fn run(link: Arc<Link>, stage: Stage, shard: u16) {
-    let source = PeerMaster::new(Arc::clone(&link), shard);
+    let source = Source::new(Arc::clone(&link), shard);
     let next_copy = (Instant::now(), RETRY);
-    let mut follower = Follower { link, stage, source, targets: BTreeMap::new(), last: None, next_copy };
+    let mut follower = Follower {
+        link,
+        stage,
+        source,
+        targets: BTreeMap::new(),
+        last: None,
+        next_copy,
+        next_purge: Instant::now(),
+        effects_from: None,
+    };
     loop {
         let outcome = follower.run().await;
         follower.link.problems.note(Component::Stream(shard), outcome.as_ref().err());
@@ -77,17 +91,23 @@ impl Follower {
                 .iter()
                 .any(|master| master.groups != source.groups || master.databases != source.databases)
         {
+            self.source.discard_spool();
             sleep(RETRY).await;
             return Ok(());
         }
-        let mut router = Router::new(self.stage.epoch, &source, &standby)?;
+        let mut router =
+            Router::new(self.stage.epoch, &source, &standby).inspect_err(|_| self.source.discard_spool())?;
+        router.can_purge = self.next_purge <= Instant::now();
+        self.request_effects(&router, &source).await;
         let is_caught_up = self.stream(&mut router, &source).await?;
         if router.stale().is_empty() {
             self.link.problems.note(Component::Copy(source.shard), None);
-        } else if is_caught_up && self.next_copy.0 <= Instant::now() {
+        } else if is_caught_up && self.next_copy.0 <= Instant::now() && !self.source.is_interrupted() {
             let link = Arc::clone(&self.link);
             let Ok(_turn) = link.copies.try_acquire() else { return Ok(()) };
             self.last = None;
+            self.effects_from.take_if(|_| router.needs_effects()); // the last request may have failed
+            self.request_effects(&router, &source).await;
             let outcome = self.copy(router.stale(), router.next_offset().map(|_| router.routed())).await;
             link.problems.note(Component::Copy(source.shard), outcome.as_ref().err());
             let rest = if outcome.is_ok() { RETRY } else { (self.next_copy.1 * 2).min(LONGEST_REST) };
@@ -117,10 +137,10 @@ impl Follower {
 
     /// Applies the stream for one run. Returns false if the source has changed, which invalidates the router.
     async fn stream(&mut self, router: &mut Router, source: &Status) -> Result<bool> {
-        let (began, mut confirmed) = (Instant::now(), source.head.confirmed);
+        let (began, mut confirmed, mut large) = (Instant::now(), source.head.confirmed, None);
         while let Some(offset) = router.next_offset() {
             let at = (source.head.replid.as_str(), offset);
-            let pieces = self.source.read::<Status>(None, at, router.routed(), confirmed).await?;
+            let (pieces, permit) = self.source.read(at, router.routed(), confirmed).await?;
             let mut length = 0;
             for (status, bytes) in pieces {
                 if !self.is_source(&status) || !router.fits(&status) {
@@ -130,36 +150,36 @@ impl Follower {
                 }
                 (confirmed, length) = (status.head.confirmed, bytes.len());
                 self.last = None;
-                self.deliver(router.take(&bytes)).await?;
+                self.apply(router, &mut large, &bytes).await?;
                 self.last = Some(status);
             }
+            drop(permit);
             self.link.problems.note(Component::Stream(source.shard), None);
             let is_at_end = length < PIECE;
             if is_at_end {
                 sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;
             }
             // Do not stop inside a long command, which a new router would have to reread from the start.
-            let is_between = router.next_offset() < Some(router.routed() + PIECE as u64);
             let may_copy = !router.stale().is_empty() && self.next_copy.0 <= Instant::now();
-            if is_between
+            if large.is_none()
                 && ((is_at_end && (may_copy || began.elapsed() >= RUN)) || began.elapsed() >= LONGEST_RUN)
             {
                 return Ok(true);
             }
         }
         self.last = None;
+        self.source.discard_spool();
         sleep(PAUSES.1).await;
         Ok(true)
     }
 
-    async fn deliver(&mut self, parcels: Vec<Parcel>) -> Result<()> {
-        let parcels = &parcels;
-        let deliveries = self.targets.iter_mut().map(|(shard, master)| async move {
-            for parcel in parcels.iter().filter(|parcel| parcel.shard == *shard) {
-                master.apply(&parcel.batch, &parcel.commands).await?;
-            }
-            Ok::<(), Error>(())
-        });
-        join_all(deliveries).await.into_iter().collect()
+    /// Tells the source whether the router needs the effects of cross-slot commands.
+    async fn request_effects(&mut self, router: &Router, source: &Status) {
+        let wanted = router.needs_effects().then(|| source.head.replid.clone());
+        if wanted != self.effects_from {
+            // Older releases reject the request. Without effects, the slots of such commands are copied.
+            let _ = self.source.master.request_effects(wanted.is_some()).await;
+            self.effects_from = wanted;
+        }
     }
 }

@@ -4,14 +4,21 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `follow`, `route` | turning a shard's stream into batches for the local shards |
-//! | `copy` | copying slots from a snapshot when they cannot resume from a stream |
+//! | `source` | reading a shard's stream, and spooling it during a copy |
+//! | `follow`, `route`, `large_unit` | turning a shard's stream into batches for the local shards |
+//! | `deliver`, `upload` | sending batches to the local shards |
+//! | `copy`, `slot_spool` | copying slots from a snapshot when they cannot resume from a stream |
 //! | `lag` | measuring the standby's lag |
 
 mod copy;
+mod deliver;
 mod follow;
 mod lag;
+mod large_unit;
 mod route;
+mod slot_spool;
+mod source;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,6 +103,8 @@ impl Rounds {
 
         self.away = is_peer_away(&own, &peer, name).then(|| self.away.unwrap_or(asked));
         let away_ms = self.away.map_or(0, |since| asked.duration_since(since).as_millis() as u64);
+        // A downloaded copy can finish without the primary, so a forced promotion waits for it.
+        let away_ms = if link.writing_copies.try_write().is_ok() { away_ms } else { 0 };
         let mut orders: BTreeMap<_, _> = decide(&own, &peer, name, away_ms).into_iter().collect();
         let due = self.own.all.iter_mut().filter_map(|(shard, master)| Some((master, orders.remove(shard)?)));
         let entered = join_all(due.map(async |(master, order)| master.enter(&order).await)).await;

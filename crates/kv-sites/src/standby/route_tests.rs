@@ -31,10 +31,14 @@ impl Shard {
         Self { status: Status { shard: index, slots, record, ..Status::default() }, got: Vec::new() }
     }
 
-    fn apply(&mut self, Parcel { batch, commands, .. }: &Parcel) {
+    fn apply(&mut self, Parcel { batch, content, .. }: &Parcel) {
         let record = self.status.record.as_mut().unwrap();
         record.check_batch(batch, &self.status.slots).unwrap();
         record.places.set(&batch.slots, batch.to.clone());
+        let commands = match content {
+            Content::Commands(commands) => commands,
+            Content::Flush(db) => return self.got.push(format!("purge {db:?} of {}", batch.slots.len())),
+        };
         let (mut rest, mut db) = (commands.as_slice(), "0".to_owned());
         while !rest.is_empty() {
             let value = kv_wire::Value::take(&mut rest).unwrap();
@@ -88,11 +92,34 @@ fn commands_with_keys_of_several_shards_are_split_or_end_their_slots() {
 }
 
 #[test]
-fn a_flush_or_an_unknown_command_ends_all_slots_before_its_transaction() {
-    for command in ["FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "LATER a"] {
-        let (got, stale) = routed(&["INCR a", "PING", "MULTI", "INCR b", command, "EXEC", "INCR a"]);
-        assert_eq!((got, stale), (vec![vec![], vec!["0 INCR a".to_owned()]], SlotSet::all()), "{command}");
-    }
+fn an_unknown_command_ends_all_slots_before_its_transaction() {
+    let (got, stale) = routed(&["INCR a", "PING", "MULTI", "INCR b", "LATER a", "EXEC", "INCR a"]);
+    assert_eq!((got, stale), (vec![vec![], vec!["0 INCR a".to_owned()]], SlotSet::all()));
+}
+
+#[test]
+fn a_flush_needs_no_copy_and_spares_the_slots_of_other_sources() {
+    let (got, stale) = routed(&["SELECT 2", "MULTI", "INCR b", "FLUSHDB", "EXEC", "SWAPDB 0 1"]);
+    assert_eq!(got, [&["2 INCR b", "2 FLUSHDB", "2 SWAPDB 0 1"][..], &["2 FLUSHDB", "2 SWAPDB 0 1"]]);
+    assert!(stale.is_empty());
+
+    let bytes = stream(&["SELECT 2", "INCR b", "FLUSHDB", "INCR c", "FLUSHALL"]);
+    let source = Status { slots: even_share(0, 2), ..source(bytes.len() as u64) };
+    let mut shards = [Shard::new(0, 1, source.position(0, 0))];
+    router(&source, &shards).take(&bytes).iter().for_each(|parcel| shards[0].apply(parcel));
+    assert_eq!(shards[0].got, ["2 INCR b", "purge Some(2) of 8192", "2 INCR c", "purge None of 8192"]);
+}
+
+#[test]
+fn described_effects_replace_a_command_that_spans_shards() {
+    let described =
+        |effects: &[&str]| format!("PING kv-effects:{}", String::from_utf8(stream(effects)).unwrap());
+    let (small, large) =
+        (described(&["SELECT 3", "UNLINK a", "SET b 1"]), described(&["UNLINK d", "DUMP c"]));
+    let (got, stale) =
+        routed(&["MULTI", &large, "RENAME d c", &small, "SELECT 3", "RENAME a b", "INCR a", "EXEC"]);
+    assert_eq!(got, [&["3 SET b 1"][..], &["0 UNLINK d", "3 UNLINK a", "3 INCR a"]]);
+    assert_eq!(stale, [key_slot(b"c")].into_iter().collect());
 }
 
 #[test]

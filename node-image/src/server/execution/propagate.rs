@@ -110,7 +110,9 @@ impl Server {
     /// receives.
     pub(crate) fn replicate(&mut self, cause: Cause, db: usize, args: &[&[u8]]) {
         if self.begin_effect(db, args) {
-            let (scratch, log) = (&mut self.execution.scratch, &mut self.log);
+            let (scratch, log, site) = (&mut self.execution.scratch, &mut self.log, &self.replication.site);
+            let closes_group = site.describes_effects
+                && site.describe_effects(log, &self.routing, &self.keyspace, (db, args));
             let select = scratch.len();
             Reply::new(scratch, Protocol::Resp2).limited(LONGEST_ENCODED).strings(args);
             if scratch.len() > LONGEST_ENCODED {
@@ -118,6 +120,9 @@ impl Server {
                 log.append_large(cause, scratch, args);
             } else {
                 log.append(cause, scratch);
+            }
+            if closes_group {
+                log.end_group();
             }
             log.note_data();
         }

@@ -260,6 +260,15 @@ impl Server {
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
+            Route::Here
+                if self.replication.site.has_partial_slots()
+                    && !any.contains(Flags::WRITE)
+                    && self.replication.site.lacks_keys(&self.keyspace, commands.clone()) =>
+            {
+                Verdict::Redirect(CommandError::text(
+                    "LOADING This slot is being copied from the primary site",
+                ))
+            }
             Route::Here if writes && self.pauses.blocks_slot(slot) => Verdict::Hold,
             Route::Here => {
                 self.counters.demand().look(Some(slot));

@@ -13,6 +13,7 @@ pub(crate) mod peers;
 pub(crate) mod reader;
 mod reader_snapshot;
 mod requests;
+pub(crate) mod site_batches;
 mod sites;
 mod staleness;
 mod uses;

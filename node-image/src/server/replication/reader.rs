@@ -3,6 +3,7 @@
 //! only a limited amount of backlog is retained for it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use kv_core::backup::stream::{ABSENT_MS, Head, Mark, confirmed};
@@ -62,6 +63,10 @@ pub(crate) struct Reader {
     /// ID of the last backup mark (this shard's part of a recovery point), and the offset just after the last data
     /// change that preceded it.
     mark: Option<(u64, u64)>,
+    /// The end of the stream when the backlog was last trimmed.
+    last_end: Option<u64>,
+    /// The latest large write, which a reader had no chance to fetch while it was appended.
+    burst: Range<u64>,
 }
 
 /// A reader's most recent request.
@@ -185,6 +190,17 @@ impl Reader {
         if offset < durability.barrier() { 0 } else { offset }
     }
 
+    /// The extra backlog for a connected reader that is fetching a single large write.
+    fn burst_allowance(&mut self, purpose: Purpose, end: u64, now: Instant) -> u64 {
+        const CONNECTED: Duration = Duration::from_secs(10);
+        if let Some(start) = self.last_end.replace(end).filter(|start| start + MOST_KEPT / 2 < end) {
+            self.burst = start..end;
+        }
+        let burst = self.burst.clone();
+        let needs_it = |wanted: Wanted| wanted.kept < burst.end && now < wanted.at + CONNECTED;
+        if self.wanted(purpose).is_some_and(needs_it) { burst.end - burst.start } else { 0 }
+    }
+
     fn needed_for(
         &mut self,
         shortage: &mut Shortage,
@@ -195,7 +211,9 @@ impl Reader {
         clock: Clock,
     ) -> u64 {
         let end = log.offset();
-        let needed = self.needed(purpose, first_to_keep(end, keyspace), clock.instant);
+        let first =
+            first_to_keep(end, keyspace).saturating_sub(self.burst_allowance(purpose, end, clock.instant));
+        let needed = self.needed(purpose, first, clock.instant);
         let is_extra = |from: &u64| end.saturating_sub(*from) > tunables.backlog as u64;
         let is_extra = needed.as_ref().is_some_and(is_extra);
         needed.filter(|_| !is_extra || !shortage.is_low(log, clock)).unwrap_or(u64::MAX)

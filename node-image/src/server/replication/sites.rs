@@ -6,16 +6,18 @@
 
 use std::time::Instant;
 
-use kv_core::backup::stream::SnapshotStart;
+use kv_core::backup::stream::{ABSENT_MS, SnapshotStart};
 use kv_core::control::digest;
 use kv_core::directive::Settings;
 use kv_core::sites::{
     Batch, DIRECTIVES, Local, Loss, Masters, Order, Position, Record, SiteRole, Status, Wish,
 };
 use kv_core::slot::SlotSet;
+use kv_data::transfer::effects;
 
 use super::reader::{Purpose, Reader};
-use crate::command::{Args, CommandError, CommandResult, Flags, change_libraries, table};
+use super::site_batches::StagedBatches;
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, change_libraries, table};
 use crate::keyspace::Keyspace;
 use crate::persist::rdb::{SITE_RECORD, Text};
 use crate::resp::{Limits, Parsed, Request, RequestParser};
@@ -28,6 +30,9 @@ use crate::{notice, warning};
 /// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
 /// keys, and its primary site may be full.
 const PART_BEYOND: u64 = 8;
+
+/// Batches wait while a responsive replica lags by more than this many bytes.
+const MAX_REPLICA_LAG: u64 = 8 << 20;
 
 /// Maximum number of non-master addresses advertised to the other site.
 const OTHERS: usize = 16;
@@ -46,6 +51,11 @@ pub(crate) struct Site {
     /// See [`Status::staged`] and [`Status::applied`].
     staged: u64,
     applied: u64,
+    /// The slots that have been only partially copied, if any. Cached because every read checks them.
+    partial: Option<Box<SlotSet>>,
+    /// Whether the standby has asked for the [`effects`] of cross-slot commands.
+    pub(crate) describes_effects: bool,
+    pub(crate) batches: StagedBatches,
 }
 
 impl Site {
@@ -62,7 +72,43 @@ impl Site {
     fn set(&mut self, record: Option<Record>) {
         self.is_detached &= record.is_some();
         self.refuses_writes = !self.is_active && !Wish::takes_writes(self.wish.as_ref(), record.as_ref());
+        let partial = record.as_ref().map(|record| record.places.partial());
+        self.partial = partial.filter(|slots| !slots.is_empty()).map(Box::new);
+        self.describes_effects &= record.is_some() && !self.refuses_writes;
         self.record = record;
+    }
+
+    #[inline(always)]
+    pub(in crate::server) fn has_partial_slots(&self) -> bool {
+        self.partial.is_some()
+    }
+
+    /// Whether any of the commands uses a key whose slot has been only partially copied.
+    #[cold]
+    pub(in crate::server) fn lacks_keys<'a>(
+        &self,
+        keyspace: &Keyspace,
+        mut commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)>,
+    ) -> bool {
+        let lacks =
+            |key| self.partial.as_ref().is_some_and(|slots| slots.contains(keyspace.groups().slot(key)));
+        commands.any(|(spec, args)| spec.has_keys() && spec.keys.indices(args).any(|at| lacks(args.at(at))))
+    }
+
+    /// Appends the effects of a cross-slot command that is about to be appended. Returns whether this has opened
+    /// an atomic group, which the caller must close after the command.
+    #[cold]
+    pub(in crate::server) fn describe_effects(
+        &self,
+        log: &mut Log,
+        routing: &Routing,
+        keyspace: &Keyspace,
+        (db, args): (usize, &[&[u8]]),
+    ) -> bool {
+        let Some(text) = effects::describe(keyspace, db, Args::new(args)) else { return false };
+        let opens = log.begin_group();
+        log.append_signal(routing, &[b"PING", &text]);
+        opens
     }
 
     /// Whether the shard is a read-only standby: clients cannot write, and keys are neither expired nor
@@ -136,15 +182,20 @@ impl Site {
     }
 
     /// Called when this node is the master in a new configuration. Drops the positions of slots that have
-    /// migrated away, because their keys would be newer than those positions if they came back.
+    /// migrated away, because their keys would be newer than those positions if they came back. Slots in
+    /// transit stay marked if they are partially copied.
     pub(in crate::server) fn on_promotion(
         &mut self,
         log: &mut Log,
         reader: &mut Reader,
         routing: &Routing,
+        importing: SlotSet,
         now: Instant,
     ) {
-        let slots = routing.config().map(|config| config.slots.clone()).unwrap_or_default();
+        let given = routing.config().into_iter().flat_map(|config| &config.given);
+        let in_transit = given.map(|transfer| &transfer.slots).fold(importing, SlotSet::union);
+        let partial = self.partial.as_ref().map(|slots| in_transit.intersection(slots)).unwrap_or_default();
+        let slots = routing.config().map(|config| partial.union(&config.slots)).unwrap_or_default();
         if let Some(record) = self.record().filter(|record| !slots.is_superset(&record.places.slots())) {
             self.write_record(
                 log,
@@ -217,7 +268,14 @@ impl Site {
         };
         let end = Position { life, offset: log.offset(), ..Position::default() };
         let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), end, ..Local::default() };
-        self.write_record(log, routing, Some(Record::inherit(self.record(), &theirs, slots, &local)));
+        let mut record = Record::inherit(self.record(), &theirs, slots, &local);
+        record.places = record.places.of(&SlotSet::all().without(slots));
+        if record.stage.role == SiteRole::Standby {
+            for place in theirs.places.of(slots).iter().filter(|place| place.position.parts > 0) {
+                record.places.set(&place.slots, place.position.clone());
+            }
+        }
+        self.write_record(log, routing, Some(record));
         self.staged = log.offset();
     }
 
@@ -255,6 +313,14 @@ fn may_grow((words, _): &Command<'_>) -> bool {
     words.first().and_then(|name| table::lookup(name)).is_some_and(|spec| spec.flags.contains(Flags::DENYOOM))
 }
 
+/// Whether a batch replaces slots with their complete new contents, and these are much smaller.
+fn shrinks(keyspace: &Keyspace, batch: &Batch, commands: &[u8]) -> bool {
+    let sizes = keyspace.slot_sizes();
+    batch.replaces
+        && batch.to.parts == 0
+        && 2 * commands.len() <= batch.slots.iter().map(|slot| sizes.memory(slot)).sum()
+}
+
 /// Parses a serialised record. Returns `None` unless the text is a record for this cluster, and
 /// `Some(None)` if it removes the record.
 fn parse_record(routing: &Routing, text: &[u8]) -> Option<Option<Record>> {
@@ -277,6 +343,7 @@ fn text_of(record: Option<&Record>) -> Vec<u8> {
 impl Server {
     /// Called periodically to remove the record once `spec.sites` has been removed.
     pub(in crate::server) fn tend_site(&mut self) {
+        self.replication.site.batches.expire(self.clock.instant);
         if self.replication.site.is_detached && self.may_originate() {
             notice!("spec.sites was removed: this shard accepts writes and no longer belongs to a site");
             self.replication.site.write_record(&mut self.log, &self.routing, None);
@@ -444,8 +511,15 @@ impl Server {
         {
             return Err(CommandError::text("TRYAGAIN these slots are being migrated"));
         }
+        let feeds = self.clients.feeds().map(|(_, feed)| feed);
+        let responsive =
+            feeds.filter(|feed| feed.online() && self.clock.millis_since(feed.acked_at) < ABSENT_MS);
+        if responsive.map(|feed| self.log.offset().saturating_sub(feed.acked)).max() > Some(MAX_REPLICA_LAG) {
+            return Err(CommandError::text("TRYAGAIN a replica is catching up"));
+        }
         let commands = commands(bytes)?;
-        if self.is_full_for_sites() && commands.iter().any(may_grow) {
+        if self.is_full_for_sites() && commands.iter().any(may_grow) && !shrinks(&self.keyspace, batch, bytes)
+        {
             return Err(out_of_memory());
         }
         if self.shard.moves.is_exporting()

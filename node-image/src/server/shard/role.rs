@@ -114,6 +114,7 @@ impl Server {
                     &mut self.log,
                     &mut self.replication.reader,
                     &self.routing,
+                    self.shard.moves.importing(),
                     self.clock.instant,
                 );
             }

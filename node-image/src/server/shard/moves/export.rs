@@ -23,6 +23,7 @@ use crate::keyspace::Keyspace;
 use crate::persist::rdb::pace::SAVING;
 use crate::replication::random_hex;
 use crate::resp::encode;
+use crate::server::replication::Replication;
 use crate::server::shard::groups::check_regrouped;
 use crate::server::{ClientKey, Clients, Clock, Kind, Pauses, Refusal, Server, Stats};
 use crate::{notice, warning};
@@ -320,6 +321,7 @@ pub(crate) struct Handover<'a> {
     pub(super) random: &'a mut fastrand::Rng,
     pub(super) moves: &'a mut Moves,
     pub(super) keyspace: &'a Keyspace,
+    replication: &'a Replication,
     pub(super) clock: Clock,
 }
 
@@ -345,6 +347,11 @@ impl Handover<'_> {
         {
             let sizes = self.keyspace.slot_sizes();
             let id = hold_id(id, export.slots.iter().any(|slot| sizes.databases(slot).any(|db| db > 0)));
+            // The target must know which slots of a standby are partially copied by now.
+            let site = &self.replication.site;
+            if let Some(record) = site.serialized_record().filter(|_| site.is_standby()) {
+                encode(&mut client.output, &[b"PING", &record]);
+            }
             push_mark(&mut client.output, &id);
             export.watchers = None;
             export.hold = Some(Hold { id, since, until, given: false });
@@ -362,6 +369,7 @@ impl Server {
             random: &mut self.random,
             moves: &mut self.shard.moves,
             keyspace: &self.keyspace,
+            replication: &self.replication,
             clock: self.clock,
         }
     }

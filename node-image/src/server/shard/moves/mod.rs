@@ -115,6 +115,11 @@ impl Moves {
         &self.imports
     }
 
+    /// The slots that are being imported.
+    pub(in crate::server) fn importing(&self) -> SlotSet {
+        self.imports.iter().map(Import::slots).fold(SlotSet::default(), SlotSet::union)
+    }
+
     pub(crate) fn journal(&mut self) -> &mut Journal {
         &mut self.journal
     }
@@ -131,8 +136,7 @@ impl Moves {
     /// Hides keys that are present only because of a slot migration. Hidden keys are also exempt from expiry
     /// and eviction.
     pub(crate) fn hide_keys_in_transit(&self, keyspace: &mut Keyspace, routing: &Routing) {
-        let passing = routing.hidden_slots();
-        let all = self.imports.iter().map(Import::slots).fold(passing, SlotSet::union);
+        let all = routing.hidden_slots().union(&self.importing());
         keyspace.stage(Some(all).filter(|all| !all.is_empty()));
     }
 
