@@ -108,10 +108,6 @@ fn a_flushed_database_stays_empty_through_a_move() {
     pair.import_and_follow(&slots());
     until("both keys have arrived", || pair.nodes[1].report().keys == 2);
     assert_eq!(one.run("FLUSHDB"), "+OK");
-    until("the move has begun again", || {
-        pair.import(&slots()).unwrap();
-        pair.nodes[0].report().export.is_some_and(|export| export.following)
-    });
     let held = pair.hold(&slots(), "10000").unwrap();
     let transfer = Transfer { slots: slots(), from: 0, to: 1, id: pair.arrived(&held) };
     pair.give(&transfer).unwrap();
@@ -122,6 +118,30 @@ fn a_flushed_database_stays_empty_through_a_move() {
     assert_eq!(one.run("FLUSHDB"), "+OK");
     assert_eq!(pair.nodes[1].report().keys, 1);
     assert_eq!(client(&pair.nodes[1], 2).run("GET {x}kept"), "\"2\"");
+}
+
+#[test]
+fn a_migration_continues_through_flushes_at_both_shards() {
+    let mut pair = Pair::new();
+    pair.move_slots(&[key_slot(b"own")].into_iter().collect());
+    let (mut source, mut target) = (client(&pair.nodes[0], 1), client(&pair.nodes[1], 1));
+    let has = |keys| until("the target has caught up", || pair.nodes[1].report().keys == keys);
+    source.run("SET {x}first 1");
+    pair.import_and_follow(&slots());
+    has(1);
+    expect(&mut source, &[("FLUSHALL", "+OK"), ("MSET {x}old 1 {x}kept 1", "+OK"), ("MOVE {x}kept 2", ":1")]);
+    has(2);
+    target.run("FLUSHALL");
+    has(2);
+    let before = pair.arrived(&pair.hold(&slots(), "10000").unwrap());
+    expect(&mut source, &[("FLUSHDB", "+OK"), ("MSET {x}a 1 {x}b 1", "+OK")]);
+    has(3);
+    expect(&mut target, &[("SET own 1", "+OK"), ("FLUSHDB", "+OK"), ("EXISTS own", ":0")]);
+    assert_eq!(pair.nodes[0].report().export.unwrap().keys, 2, "keys were copied again");
+    assert!(pair.give(&Transfer { slots: slots(), from: 0, to: 1, id: before }).is_err());
+    let expected = content(&pair.nodes[0]);
+    pair.move_slots(&slots());
+    assert_same(&content(&pair.nodes[1]), &expected, "the target");
 }
 
 #[test]

@@ -252,8 +252,10 @@ fn flushes_lazily(ctx: &Ctx<'_>, args: Args<'_>) -> Result<bool, CommandError> {
 
 fn flushdb(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let lazily = flushes_lazily(ctx, args)?;
-    ctx.keyspace.flush(ctx.db, lazily);
-    ctx.effects.changed(1);
+    if !super::flush::flush_own_slots(ctx, lazily) {
+        ctx.keyspace.flush(ctx.db, lazily);
+        ctx.effects.changed(1);
+    }
     ctx.reply.ok();
     Ok(())
 }

@@ -17,6 +17,7 @@ mod effects;
 mod error;
 mod expire;
 mod field_expiry;
+mod flush;
 mod geo;
 mod geohash;
 pub mod glob;

@@ -125,6 +125,8 @@ pub struct Keyspace {
     /// Slots being imported from another shard. Their keys are exempt from expiry and eviction, and are
     /// invisible to clients.
     staged: Option<Box<SlotSet>>,
+    #[doc(hidden)]
+    pub imports: Option<Box<Imports>>,
     /// Sequence number of the current snapshot. The observer has not yet seen pages with an older number.
     version: u32,
     /// The key groups. Each database also keeps a copy.
@@ -154,6 +156,17 @@ impl std::fmt::Debug for Keyspace {
     }
 }
 
+/// The slots that a master is importing, as far as `FLUSHDB` is concerned.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct Imports {
+    pub slots: SlotSet,
+    /// Whether `FLUSHDB` may spare their keys.
+    pub survive_flush: bool,
+    /// Set when `FLUSHDB` deletes some of their keys.
+    pub were_flushed: bool,
+}
+
 impl Keyspace {
     /// Creates an empty keyspace. Each database is allocated when it receives its first key.
     #[must_use]
@@ -179,6 +192,7 @@ impl Keyspace {
             flushed: false,
             random: fastrand::Rng::new(),
             staged: None,
+            imports: None,
             version: 0,
             groups: KeyGroups::default(),
             is_regrouping: false,

@@ -47,10 +47,19 @@ impl Words {
             let mut reply = Reply::new(out, Protocol::Resp2);
             reply.array(first.len() + self.count);
             first.iter().for_each(|word| reply.bulk(word));
-            reply.raw(&self.body);
-            self.body.clear();
+            move_bytes(out, &mut self.body);
             self.count = 0;
         }
+    }
+}
+
+/// Like [`Vec::append`], but never has a large element in memory twice.
+pub(super) fn move_bytes(out: &mut Vec<u8>, bytes: &mut Vec<u8>) {
+    if bytes.len() > out.len().max(16 * CHUNK) {
+        bytes.splice(..0, std::mem::take(out));
+        std::mem::swap(out, bytes);
+    } else {
+        out.append(bytes);
     }
 }
 

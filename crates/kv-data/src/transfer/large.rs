@@ -1,14 +1,15 @@
 //! Sends a point-in-time view of a large value in parts, followed by the changes made since.
 
-use std::collections::VecDeque;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::CHUNK;
 use super::entries::{Elements, is_indivisible, push_expiry, push_removal};
+use super::queue::Queue;
 use super::streams::StreamCursor;
 use crate::keyspace::tier::Unreadable;
 use crate::keyspace::{At, Keyspace};
-use crate::resp::encode;
+use crate::resp::{Shortfall, encode};
 use crate::value::{Element, ElementCursor, MigrationChunks, ReadMode, Stream};
 
 /// A lookup context that also finds expired keys. They are migrated too, because otherwise neither node might
@@ -59,36 +60,31 @@ enum Rest {
 struct Shown {
     elements: Elements<Box<[u8]>>,
     commands: Queue,
+    check: MemoryCheck,
+    /// The size of `commands` at the last check.
+    checked: usize,
+    /// Set if elements were dropped for lack of memory.
+    shortfall: Option<Shortfall>,
 }
 
-/// Complete commands waiting to be sent, in pieces of about [`CHUNK`] bytes.
-#[derive(Debug, Default)]
-struct Queue {
-    pieces: VecDeque<Vec<u8>>,
-    bytes: usize,
-}
-
-impl Queue {
-    fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.pieces.back().is_none_or(|last| last.len() >= CHUNK) {
-            self.pieces.back_mut().into_iter().for_each(Vec::shrink_to_fit);
-            self.pieces.push_back(Vec::new());
+impl Shown {
+    fn add(&mut self, element: Element<'_>) {
+        let bytes = match element {
+            Element::One(text) | Element::Scored(text, _) => text.len(),
+            Element::Pair(field, value) | Element::Expiring(field, value, _) => field.len() + value.len(),
+        };
+        if self.shortfall.is_none() && (bytes > CHUNK || self.commands.memory() > self.checked + 16 * CHUNK) {
+            self.checked = self.commands.memory();
+            self.shortfall = (self.check)(bytes.max(16 * CHUNK), self.checked).err();
         }
-        if let Some(last) = self.pieces.back_mut() {
-            let before = last.len();
-            write(last);
-            self.bytes += last.len() - before;
+        if self.shortfall.is_none() {
+            self.commands.push(|out| self.elements.add(out, element));
         }
     }
-
-    /// Moves the first piece to `out`. Returns whether the queue is now empty.
-    fn pop(&mut self, out: &mut Vec<u8>) -> bool {
-        let piece = self.pieces.pop_front().unwrap_or_default();
-        self.bytes -= piece.len();
-        out.extend_from_slice(&piece);
-        self.bytes == 0
-    }
 }
+
+/// Checks that more bytes can be allocated, in addition to those already held.
+type MemoryCheck = fn(usize, usize) -> Result<(), Shortfall>;
 
 impl Large {
     /// Starts sending a key in parts. Returns `None` without appending anything if the key should be sent
@@ -104,17 +100,34 @@ impl Large {
             ReadMode::Stream(stream) => Rest::Stream { stream, cursor: StreamCursor::default() },
             ReadMode::Elements => {
                 let elements = Elements::new(key.into(), entry.value);
-                let shown = Arc::new(Mutex::new(Shown { elements, commands: Queue::default() }));
+                let shown = Arc::new(Mutex::new(Shown { elements, commands: Queue::default(), check: |_, _| Ok(()), checked: 0, shortfall: None }));
                 let sink = Arc::clone(&shown);
                 let sink = Box::new(move |all: &mut dyn Iterator<Item = Element<'_>>| {
-                    let Shown { elements, commands } = &mut *lock(&sink);
-                    all.for_each(|element| commands.push(|out| elements.add(out, element)));
+                    let mut shown = lock(&sink);
+                    all.for_each(|element| shown.add(element));
                 });
                 Rest::Elements { shown, part: keyspace.migration_cursor(db, key, sink)? }
             }
         };
         push_removal(out, key);
         Some(Self { db, key: key.into(), expire_at, rest: Some(rest), changes: Queue::default() })
+    }
+
+    /// Lets queued commands overflow to files in `directory`. The value is [`Sent::Lost`] if `check` rejects the
+    /// memory for its elements.
+    #[must_use]
+    pub fn bounded(mut self, directory: &Path, check: MemoryCheck) -> Self {
+        self.changes.directory = Some(directory.into());
+        if let Some(Rest::Elements { shown, .. }) = &self.rest {
+            let shown = &mut *lock(shown);
+            (shown.commands.directory, shown.check) = (Some(directory.into()), check);
+        }
+        self
+    }
+
+    /// The memory that was lacking, if that is why the value was lost.
+    pub fn shortfall(&self) -> Option<Shortfall> {
+        if let Some(Rest::Elements { shown, .. }) = &self.rest { lock(shown).shortfall } else { None }
     }
 
     pub fn db(&self) -> usize {
@@ -130,29 +143,33 @@ impl Large {
         self.changes.push(|out| encode(out, args));
     }
 
-    /// Size of the queued changes in bytes.
+    /// Memory used by the queued changes, in bytes.
     pub fn kept(&self) -> usize {
-        self.changes.bytes
+        self.changes.memory()
     }
 
-    /// Size in bytes of the elements waiting to be sent. A write adds the elements that it modifies or
+    /// Memory used by the elements waiting to be sent. A write adds the elements that it modifies or
     /// removes.
     pub fn copied(&self) -> usize {
         match &self.rest {
-            Some(Rest::Elements { shown, .. }) => lock(shown).commands.bytes,
+            Some(Rest::Elements { shown, .. }) => lock(shown).commands.memory(),
             _ => 0,
         }
     }
 
     /// Whether delaying the next steps would let changes pile up.
     pub fn is_urgent(&self) -> bool {
-        self.rest.is_none() || self.kept() > MANY_CHANGES
+        self.rest.is_none() || self.changes.len() > MANY_CHANGES
     }
 
     /// Appends the next commands.
     pub fn step(&mut self, keyspace: &mut Keyspace, out: &mut Vec<u8>) -> Sent {
         let Some(rest) = &mut self.rest else {
-            return if self.changes.pop(out) { Sent::All } else { Sent::Part };
+            return match self.changes.pop(out) {
+                Ok(true) => Sent::All,
+                Ok(false) => Sent::Part,
+                Err(cause) => Sent::Unreadable(Unreadable::new(&self.key, cause)),
+            };
         };
         match rest.step(keyspace, &self.key, out) {
             Sent::All => {
@@ -178,7 +195,13 @@ impl Rest {
     fn step(&mut self, keyspace: &mut Keyspace, key: &[u8], out: &mut Vec<u8>) -> Sent {
         let is_last = match self {
             Self::Elements { shown, part } => {
-                let is_drained = lock(shown).commands.pop(out);
+                if lock(shown).shortfall.is_some() {
+                    return Sent::Lost;
+                }
+                let is_drained = match lock(shown).commands.pop(out) {
+                    Ok(is_drained) => is_drained,
+                    Err(cause) => return Sent::Unreadable(Unreadable::new(key, cause)),
+                };
                 let left = part.left();
                 if is_drained && left == 0 {
                     lock(shown).elements.end(out);

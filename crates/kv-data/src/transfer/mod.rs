@@ -12,6 +12,7 @@ pub mod effects;
 mod entries;
 mod large;
 mod pending;
+mod queue;
 mod snapshot;
 mod snapshot_stream;
 mod streams;

@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use kv_core::backup::stream::{ABSENT_MS, SnapshotStart};
+use kv_core::backup::stream::SnapshotStart;
 use kv_core::control::digest;
 use kv_core::directive::Settings;
 use kv_core::sites::{
@@ -33,6 +33,9 @@ const PART_BEYOND: u64 = 8;
 
 /// Batches wait while a responsive replica lags by more than this many bytes.
 const MAX_REPLICA_LAG: u64 = 8 << 20;
+
+/// A replica is responsive if it has sent an acknowledgement within this time.
+const RESPONSIVE_MS: u64 = 2000;
 
 /// Maximum number of non-master addresses advertised to the other site.
 const OTHERS: usize = 16;
@@ -513,7 +516,7 @@ impl Server {
         }
         let feeds = self.clients.feeds().map(|(_, feed)| feed);
         let responsive =
-            feeds.filter(|feed| feed.online() && self.clock.millis_since(feed.acked_at) < ABSENT_MS);
+            feeds.filter(|feed| feed.online() && self.clock.millis_since(feed.acked_at) < RESPONSIVE_MS);
         if responsive.map(|feed| self.log.offset().saturating_sub(feed.acked)).max() > Some(MAX_REPLICA_LAG) {
             return Err(CommandError::text("TRYAGAIN a replica is catching up"));
         }

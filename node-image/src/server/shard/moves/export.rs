@@ -1,5 +1,6 @@
 //! The source side of a slot migration. Sends the existing keys, followed by all changes to them.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kv_core::control::{ExportReport, NodeState};
@@ -15,11 +16,13 @@ use kv_data::transfer::{Batch, Large, push_updates};
 use super::databases::{hold_id, push_change, push_mark};
 use super::pace::Pace;
 use super::slot::SlotCopy;
+use super::throttle::{BufferLimits, Throttle};
 use super::watchers::Watchers;
 use super::{COPIED, Direction, Moves, Partner, SLICE, State};
 use crate::command::{Args, CommandError, CommandResult, table};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
+use crate::memory::budget;
 use crate::persist::rdb::pace::SAVING;
 use crate::replication::random_hex;
 use crate::resp::encode;
@@ -30,11 +33,6 @@ use crate::{notice, warning};
 
 /// Copying pauses while more than this many bytes are queued for the target.
 const AHEAD: usize = 1024 * 1024;
-
-/// Maximum number of bytes queued for the target, not counting one part of a copied value. If the target
-/// stops reading for too long, the export fails and must be restarted. In an unmanaged cluster,
-/// `client-output-buffer-limit replica` can lower this limit.
-pub(super) const MOST: usize = 256 * 1024 * 1024;
 
 /// Writes can be paused for the handover once at most this many bytes are queued.
 const LITTLE: usize = 256 * 1024;
@@ -72,7 +70,7 @@ pub(crate) struct Export {
     pub(super) watchers: Option<Watchers>,
     hold: Option<Hold>,
     keys: u64,
-    /// The size of the largest part that was sent. A single element can be larger than [`MOST`].
+    /// The size of the largest part that was sent. A single element can be larger than the limits.
     largest: usize,
     began: Instant,
     /// Total size of the slots when the export started, and the amount sent so far.
@@ -82,6 +80,12 @@ pub(crate) struct Export {
     /// Duration of the longest write pause.
     longest_hold: Duration,
     beat: Instant,
+    limits: BufferLimits,
+    throttle: Throttle,
+    /// The slots whose writes are waiting for the export to catch up.
+    pub(super) throttled: Option<SlotSet>,
+    /// The directory for temporary files.
+    directory: PathBuf,
 }
 
 /// An active write pause on the migrating slots.
@@ -180,7 +184,34 @@ impl Export {
 
     /// Whether to ignore the rate limit because changes are queued behind the copy.
     fn is_urgent(&self) -> bool {
-        self.large().is_some_and(Large::is_urgent)
+        self.throttled.is_some() || self.large().is_some_and(Large::is_urgent)
+    }
+
+    /// Updates the slots whose writes must wait. Returns whether they have changed.
+    pub(super) fn update_throttle(&mut self, clients: &Clients, now: Instant) -> bool {
+        let pending = clients.get(self.client).map_or(0, |client| client.pending());
+        let is_behind = self.throttle.update(pending, self.limits.pause, self.copied, now);
+        let slots = match &self.begun {
+            _ if self.throttle.is_stalled(now) => None,
+            _ if is_behind => Some(self.slots.clone()),
+            Some(begun) if begun.pauses_writes() => Some([self.next].into_iter().collect()),
+            _ => None,
+        };
+        std::mem::replace(&mut self.throttled, slots) != self.throttled
+    }
+
+    /// Forwards a flush of one or all databases. Returns false if the slots have already been handed over.
+    pub(super) fn flush(&mut self, keyspace: &mut Keyspace, clients: &mut Clients, db: Option<usize>) -> bool {
+        let is_final = self.given.is_some() || self.hold.as_ref().is_some_and(|hold| hold.given);
+        let Some(client) = clients.get_mut(self.client).filter(|_| !is_final) else { return false };
+        // The handover needs a new marker that follows the flush.
+        self.hold = None;
+        self.begun.iter_mut().for_each(|begun| begun.flush(keyspace, db));
+        // An older target rejects this command, and restarts the import.
+        let db = db.map_or("ALL".to_owned(), |db| db.to_string());
+        encode(&mut client.output, &[b"KV", b"FLUSH", db.as_bytes()]);
+        clients.queue_write(self.client);
+        true
     }
 
     /// Advances to the next non-empty slot, marking skipped empty slots as sent.
@@ -195,7 +226,7 @@ impl Export {
                 }
                 if sizes.keys(self.next) > 0 {
                     self.of_begun = (sizes.memory(self.next), 0);
-                    self.begun = Some(SlotCopy::default());
+                    self.begun = Some(SlotCopy::new(self.limits, self.directory.clone()));
                     return;
                 }
                 self.done.insert(self.next);
@@ -454,6 +485,10 @@ impl Server {
             of_begun: (0, 0),
             longest_hold: Duration::ZERO,
             beat: self.clock.instant,
+            limits: BufferLimits::new(budget::process_limit()),
+            throttle: Throttle::new(self.clock.instant),
+            throttled: None,
+            directory: self.config.dir(),
         });
         self.review_waiting(); // clients may no longer block on keys in several slots
     }
@@ -475,7 +510,9 @@ impl Server {
             let sent = client.output.len().saturating_sub(before);
             export.largest = export.largest.max(sent);
             pace.sent(sent, began);
-            if let Some(error) = batch.failure {
+            export.throttle.note_copied(sent);
+            let failure = export.begun.as_mut().and_then(|begun| begun.failure.take());
+            if let Some(error) = failure.or(batch.failure.take().map(Into::into)) {
                 let name = export.name.clone();
                 return self.drop_export(&name, &error.to_string());
             }
@@ -521,13 +558,23 @@ impl Server {
         let Some(export) = concerned.filter(|export| export.given.is_none()) else { return };
         let Some(client) = self.clients.get_mut(export.client) else { return };
         let before = client.output.len();
+        let size: usize = args.all().iter().map(|word| word.len()).sum();
+        if size > AHEAD && slot <= export.next {
+            export.largest = export.largest.max(size);
+            if budget::check_incoming(size, 0).is_err() {
+                let name = export.name.clone();
+                return self.drop_export(&name, &format!("OOM: not enough memory to forward a write of {size} bytes"));
+            }
+        }
         export.pass(&mut self.keyspace, (db, slot), &keys, args, &mut client.output);
         pace.sent(client.output.len().saturating_sub(before), self.clock.instant);
+        export.throttle.note_forwarded(client.output.len().saturating_sub(before));
         let most = match (export.to, usize::try_from(self.tunables.replica_output.hard)) {
-            (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * AHEAD, MOST),
-            _ => MOST,
+            (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * AHEAD, export.limits.fail),
+            _ => export.limits.fail,
         };
-        if client.pending() + export.large().map_or(0, Large::kept) > most.saturating_add(export.largest) {
+        let queued = export.large().map(Large::kept).or(export.begun.as_ref().map(SlotCopy::buffered));
+        if client.pending() + queued.unwrap_or(0) > most.saturating_add(export.largest) {
             let name = export.name.clone();
             return self.drop_export(&name, "Connection lost to target: it cannot keep up with the changes");
         }

@@ -54,24 +54,27 @@ pub(crate) struct Import {
     error: Option<(String, Instant)>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 enum Stage {
     /// Leftover keys in the slots are being deleted.
     Clearing,
     Connecting,
     Streaming(ClientKey),
+    /// The source has flushed one or all databases. Its next commands wait until the keys are deleted here, too.
+    Flushing(ClientKey, Option<usize>),
     Over,
+}
+
+impl Stage {
+    fn connection(self) -> Option<ClientKey> {
+        if let Self::Streaming(key) | Self::Flushing(key, _) = self { Some(key) } else { None }
+    }
 }
 
 /// Result of contacting the source: the connection and any data already read from it.
 pub(crate) type Arrival = Result<(TcpStream, Vec<u8>), OutsideError>;
 
 impl Import {
-    /// Called after a flush, so that the slots cannot be taken over without their keys.
-    pub(super) fn mark_incomplete(&mut self) {
-        self.complete = None;
-    }
-
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
@@ -81,7 +84,7 @@ impl Import {
     }
 
     fn is_fed_by(&self, key: ClientKey) -> bool {
-        matches!(self.stage, Stage::Streaming(of) if of == key)
+        self.stage.connection() == Some(key)
     }
 
     pub(super) fn slots(&self) -> &SlotSet {
@@ -93,7 +96,7 @@ impl Import {
             _ if self.complete.is_some() => State::Complete,
             _ if self.copied => State::Ready,
             Stage::Clearing | Stage::Connecting => State::Connecting,
-            Stage::Streaming(_) | Stage::Over => State::Copying,
+            Stage::Streaming(_) | Stage::Flushing(..) | Stage::Over => State::Copying,
         }
     }
 
@@ -226,8 +229,22 @@ impl Importer<'_> {
             let state = if import.from.shard().is_some() { State::Failed } else { State::Cleaning };
             self.moves.journal.end(&import.name, state, why, self.clock.unix_ms / 1000);
         }
-        if let Stage::Streaming(key) = std::mem::replace(&mut import.stage, Stage::Over) {
+        if let Some(key) = std::mem::replace(&mut import.stage, Stage::Over).connection() {
             self.clients.doom(key);
+        }
+    }
+
+    /// Called when a flush has deleted imported keys. A managed node requests them again.
+    pub(super) fn note_flushed(&mut self) {
+        for id in self.moves.import_ids() {
+            let Some(import) = self.moves.import_mut(id) else { continue };
+            import.complete = None;
+            if import.from.shard().is_none() {
+                self.fail(id, "Data was flushed");
+            } else if let Some(key) = import.stage.connection() {
+                (import.stage, import.selected) = (Stage::Clearing, None);
+                self.clients.doom(key);
+            }
         }
     }
 
@@ -256,7 +273,7 @@ impl Importer<'_> {
         let Some(import) = self.remove(id) else { return };
         notice!("Slots {} now belong to this shard", import.slots);
         self.moves.note_end(&import.name, State::Done, "", self.clock);
-        if let Stage::Streaming(key) = import.stage {
+        if let Some(key) = import.stage.connection() {
             self.clients.doom(key);
         }
     }
@@ -326,7 +343,7 @@ impl Server {
 
     /// An import whose old keys can be deleted now.
     fn clearing(&self) -> Option<&Import> {
-        let import = self.shard.moves.imports.iter().find(|import| matches!(import.stage, Stage::Clearing));
+        let import = self.shard.moves.imports.iter().find(|import| matches!(import.stage, Stage::Clearing | Stage::Flushing(..)));
         import.filter(|_| self.may_originate())
     }
 
@@ -335,12 +352,15 @@ impl Server {
     }
 
     pub(super) fn step_import(&mut self) {
-        let Some((id, slots)) = self.clearing().map(|import| (import.id, import.slots.clone())) else {
+        let Some(&Import { id, ref slots, stage, .. }) = self.clearing() else { return };
+        let (slots, db) = (slots.clone(), if let Stage::Flushing(_, db) = stage { db } else { None });
+        if self.delete_keys_of(&slots, db, 0).is_some() {
             return;
-        };
-        if self.delete_keys_of(&slots, 0).is_none() {
-            self.ask_source(id);
         }
+        let Stage::Flushing(key, _) = stage else { return self.ask_source(id) };
+        self.shard.moves.import_mut(id).into_iter().for_each(|import| import.stage = Stage::Streaming(key));
+        self.clients.get_mut(key).into_iter().for_each(|client| client.active = self.clock.instant);
+        self.clients.unblock(key);
     }
 
     /// Returns the source's address and the export request to send to it.
@@ -416,7 +436,8 @@ impl Server {
             self.clients.doom(key);
             return true;
         };
-        if !self.takes_import() {
+        let is_flushing = self.shard.moves.import_mut(id).is_some_and(|import| matches!(import.stage, Stage::Flushing(..)));
+        if is_flushing || !self.takes_import() {
             if let Some(client) = self.clients.get_mut(key) {
                 client.blocked = Some(Blocked::Pause);
             }
@@ -439,6 +460,13 @@ impl Server {
         }
         if words.is(0, "select") {
             self.take_selection(id, words);
+            return true;
+        }
+        if words.is(0, "kv") && words.is(1, "flush") {
+            let db = words.integer(2).ok().and_then(|db| usize::try_from(db).ok());
+            if let Some(import) = self.shard.moves.import_mut(id) {
+                (import.stage, import.complete) = (Stage::Flushing(key, db), None);
+            }
             return true;
         }
         if words.is(0, "kv") && words.is(1, "mark") {

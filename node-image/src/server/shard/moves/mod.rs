@@ -19,6 +19,7 @@ mod journal;
 mod pace;
 mod purge;
 mod slot;
+mod throttle;
 mod watchers;
 
 use std::fmt;
@@ -30,8 +31,9 @@ use kv_core::owners;
 use kv_core::progress::Moved;
 use kv_core::shard::{ShardConfig, Transfer};
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_data::keyspace::Imports;
 
-use crate::command::CommandSpec;
+use crate::command::{Args, CommandSpec};
 use crate::keyspace::Keyspace;
 use crate::server::{Client, PauseReason, PauseScope, Pauses, Refusal, Routing, Server};
 pub(in crate::server) use databases::other_database;
@@ -97,15 +99,19 @@ pub(crate) struct Moves {
     purging: Option<Slot>,
     /// When this node started holding requests for slots that are being handed over.
     between_since: Option<Instant>,
+    /// Whether the set of slots whose writes must be paused has changed.
+    is_pause_outdated: bool,
 }
 
 impl Moves {
-    /// Pauses writes to exactly the slots whose exports have sent their end-of-data marker.
+    /// Pauses writes to exactly the slots whose exports are throttled or have sent their end-of-data marker.
     fn update_pause(&self, pauses: &mut Pauses, now: Instant) {
-        let held = || self.exports.iter().filter(|export| export.held_until().is_some());
-        if let Some(deadline) = held().filter_map(Export::held_until).max() {
-            let slots = held().map(Export::slots).fold(SlotSet::default(), SlotSet::union);
-            pauses.begin(PauseReason::SlotMigration, PauseScope::Slots(slots), Some(deadline), now);
+        let held = self.exports.iter().filter(|export| export.held_until().is_some()).map(Export::slots);
+        let throttled = self.exports.iter().flat_map(|export| &export.throttled);
+        let slots = held.chain(throttled).fold(SlotSet::default(), SlotSet::union);
+        if !slots.is_empty() {
+            let deadline = self.exports.iter().filter_map(Export::held_until).max();
+            pauses.begin(PauseReason::SlotMigration, PauseScope::Slots(slots), deadline, now);
         } else {
             pauses.end(PauseReason::SlotMigration, now);
         }
@@ -136,8 +142,19 @@ impl Moves {
     /// Hides keys that are present only because of a slot migration. Hidden keys are also exempt from expiry
     /// and eviction.
     pub(crate) fn hide_keys_in_transit(&self, keyspace: &mut Keyspace, routing: &Routing) {
-        let all = routing.hidden_slots().union(&self.importing());
+        let slots = self.importing();
+        let all = routing.hidden_slots().union(&slots);
+        keyspace.imports = (!slots.is_empty()).then(|| Box::new(Imports { slots, ..Imports::default() }));
+        self.protect_imports(keyspace, routing);
         keyspace.stage(Some(all).filter(|all| !all.is_empty()));
+    }
+
+    /// Lets `FLUSHDB` spare imported keys. It then deletes the other keys one by one, which must not happen after
+    /// the end-of-data marker of an export.
+    fn protect_imports(&self, keyspace: &mut Keyspace, routing: &Routing) {
+        if let Some(imports) = &mut keyspace.imports {
+            imports.survive_flush = routing.is_managed() && self.exports.iter().all(|export| export.state() == State::Copying);
+        }
     }
 
     /// Whether to hold a request for a slot that is being handed over. If the handover has taken too long,
@@ -242,6 +259,15 @@ impl Server {
     /// Runs one time slice of slot migration work.
     pub(in crate::server) fn step_moves(&mut self) {
         self.step_export();
+        let moves = &mut self.shard.moves;
+        moves.protect_imports(&mut self.keyspace, &self.routing);
+        for export in &mut moves.exports {
+            moves.is_pause_outdated |= export.update_throttle(&self.clients, self.clock.instant);
+        }
+        if std::mem::take(&mut moves.is_pause_outdated) {
+            moves.update_pause(&mut self.pauses, self.clock.instant);
+            self.retry_held();
+        }
         self.handover().step_watchers();
         self.step_import();
         let purged = self.shard.moves.purging.is_some();
@@ -274,17 +300,23 @@ impl Server {
         if self.shard.moves.exports.is_empty() && self.shard.moves.imports.is_empty() {
             return;
         }
-        if args.first().copied().is_some_and(is_flush) {
-            self.drop_exports("Data was flushed");
-            self.shard
-                .moves
-                .import_ids()
-                .into_iter()
-                .for_each(|id| self.importer().fail(id, "Data was flushed"));
-            self.shard.moves.imports.iter_mut().for_each(Import::mark_incomplete);
-            return;
+        let args = Args::new(args);
+        if !is_flush(args.at(0)) && !args.is(0, "swapdb") {
+            return self.pass_effect(db, args.all());
         }
-        self.pass_effect(db, args);
+        // As in Valkey, a flush aborts the migrations of an unmanaged cluster.
+        let (is_managed, db) = (self.routing.is_managed(), args.is(0, "flushdb").then_some(db));
+        let mut exports = self.shard.moves.exports.iter_mut();
+        if is_managed && is_flush(args.at(0)) && exports.all(|export| export.flush(&mut self.keyspace, &mut self.clients, db)) {
+            self.shard.moves.is_pause_outdated = true;
+        } else {
+            self.drop_exports("Data was flushed");
+        }
+        let imports = self.keyspace.imports.as_mut();
+        let has_lost_keys = imports.is_none_or(|imports| std::mem::take(&mut imports.were_flushed)) || db.is_none();
+        if has_lost_keys || !is_managed {
+            self.importer().note_flushed();
+        }
     }
 }
 

@@ -64,7 +64,7 @@ impl Server {
 
     pub(super) fn step_purge(&mut self) {
         let Some(from) = self.shard.moves.purging else { return };
-        self.shard.moves.purging = self.slots_to_purge().and_then(|slots| self.delete_keys_of(&slots, from));
+        self.shard.moves.purging = self.slots_to_purge().and_then(|slots| self.delete_keys_of(&slots, None, from));
     }
 
     /// `CLUSTER FLUSHSLOT`: deletes the keys of a slot in all databases, as one transaction of DEL or UNLINK would.
@@ -86,12 +86,12 @@ impl Server {
         });
     }
 
-    /// Deletes keys in `slots` for one time slice, starting at slot `from`. Returns the slot to resume from
-    /// if any keys remain.
-    pub(crate) fn delete_keys_of(&mut self, slots: &SlotSet, mut from: Slot) -> Option<Slot> {
+    /// Deletes keys in `slots` for one time slice, in one or all databases, starting at slot `from`. Returns the
+    /// slot to resume from if any keys remain.
+    pub(crate) fn delete_keys_of(&mut self, slots: &SlotSet, only: Option<usize>, mut from: Slot) -> Option<Slot> {
         let began = Instant::now();
         let used: Vec<usize> =
-            (0..self.keyspace.stored_databases()).filter(|db| self.keyspace.len(*db) > 0).collect();
+            (0..self.keyspace.stored_databases()).filter(|db| only.is_none_or(|only| only == *db) && self.keyspace.len(*db) > 0).collect();
         let next = |keyspace: &Keyspace, from: Slot| {
             used.iter().filter_map(|db| keyspace.next_occupied_slot(*db, from)).min()
         };

@@ -4,21 +4,24 @@
 //! modified during the scan are queued and then sent one by one. After the scan, the target has the current
 //! value of every key that is neither queued nor being sent, so changes to those keys are forwarded.
 //!
-//! A write that cannot be forwarded restarts the transfer of its key. If that keeps happening, the rest of
-//! the slot is sent in a single step, which guarantees that the copy terminates.
+//! A write that cannot be forwarded restarts the transfer of its key. If that keeps happening, writes to the slot
+//! are paused until the rest of it has been sent, which guarantees that the copy terminates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::path::PathBuf;
 
 use kv_core::slot::Slot;
 use kv_data::command::row::{Access, KeyFlags};
+use kv_data::resp::Shortfall;
 use kv_data::transfer::{Batch, Large, Sent, any_time, in_database, push_removal};
 
 use super::databases::{other_database, push_change};
-use super::export::MOST;
+use super::throttle::BufferLimits;
 use crate::command::{Args, CommandSpec, table};
-use crate::keyspace::tier::ReadAhead;
-use crate::keyspace::{Keyspace, Stored};
+use crate::keyspace::tier::{ReadAhead, Unreadable};
+use crate::keyspace::{Entry, Keyspace, Stored};
+use crate::memory::budget;
 use crate::resp::encode;
 use crate::warning;
 
@@ -30,10 +33,16 @@ const SMALL: usize = 16 * 1024;
 const SMALL_ON_DISK: usize = 256 * 1024;
 const READ_AHEAD: usize = 2 * 1024 * 1024;
 
-/// Maximum number of keys that may change while a slot is being copied. Beyond that, the copy starts over.
-const MOST_CHANGED: usize = 100_000;
+/// Keys that change during the scan are sent before it ends once their names use this much memory.
+const MANY_CHANGED: usize = 256 * 1024;
 
-/// Number of times a key's transfer may restart before the rest of its slot is sent in a single step.
+/// Memory per queued key, in addition to its name.
+const NAME_OVERHEAD: usize = 64;
+
+/// Maximum number of keys whose restarts are counted.
+const MOST_COUNTED: usize = 10_000;
+
+/// Number of times a key's transfer may restart before writes to its slot are paused.
 const MOST_RESTARTS: usize = 3;
 
 /// Number of large-value transfers allowed on top of the attempts for values found by the scan. This bounds
@@ -45,6 +54,18 @@ const LOGGED_KEY: usize = 128;
 
 /// A database and a key.
 type Name = (usize, Box<[u8]>);
+
+/// Why a slot cannot be sent.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CopyError {
+    #[error(transparent)]
+    Unreadable(#[from] Unreadable),
+    #[error(
+        "OOM: sending key \"{}\" needs {} bytes, but only {} are available: raise the memory limit",
+        .0, .1.needed, .1.available
+    )]
+    Memory(String, Shortfall),
+}
 
 /// A slot that is being sent.
 #[derive(Debug, Default)]
@@ -68,8 +89,19 @@ pub(super) struct SlotCopy {
     large: Option<Large>,
     /// Number of large-value transfers started.
     large_begun: usize,
-    /// Keys whose transfer was restarted by a write, up to [`MOST_CHANGED`] entries.
+    /// Keys whose transfer was restarted by a write, up to [`MOST_COUNTED`] entries.
     restarts: BTreeMap<Name, Restarts>,
+    /// Keys that have changed during the scan, and the memory for their names.
+    changed: BTreeSet<Name>,
+    changed_bytes: usize,
+    /// Whether writes keep restarting transfers.
+    is_endless: bool,
+    /// Whether the buffers have exceeded their limit and have not been drained since.
+    is_congested: bool,
+    limits: BufferLimits,
+    /// The directory for the temporary files of large values.
+    directory: Option<PathBuf>,
+    pub(super) failure: Option<CopyError>,
 }
 
 /// Number of times a key's transfer was restarted, and the last command responsible.
@@ -80,6 +112,20 @@ struct Restarts {
 }
 
 impl SlotCopy {
+    pub(super) fn new(limits: BufferLimits, directory: PathBuf) -> Self {
+        Self { limits, directory: Some(directory), ..Self::default() }
+    }
+
+    /// Whether writes to the slot must wait for the copy.
+    pub(super) fn pauses_writes(&self) -> bool {
+        self.is_endless || self.is_congested
+    }
+
+    /// The memory that concurrent writes have caused the copy to use.
+    pub(super) fn buffered(&self) -> usize {
+        self.changed_bytes + self.large().map_or(0, |large| large.kept() + large.copied())
+    }
+
     /// The large value that is being sent.
     pub(super) fn large(&self) -> Option<&Large> {
         self.large.as_ref()
@@ -100,7 +146,9 @@ impl SlotCopy {
         batch: &mut Batch,
         out: &mut Vec<u8>,
     ) -> Option<u64> {
+        self.is_congested &= self.large.is_some() || self.changed_bytes > MANY_CHANGED;
         if !self.scanned {
+            self.send_changed(keyspace, batch, out);
             if self.steps_ahead == 0 && keyspace.slot_cold_bytes(self.db, slot) > 0 {
                 self.read_ahead(keyspace, slot);
                 batch.end(out);
@@ -118,44 +166,67 @@ impl SlotCopy {
             });
             match sent {
                 Sent::Part => {}
-                Sent::Lost => self.give_up(keyspace),
+                Sent::Lost => {
+                    self.failure = large.shortfall().map(|shortfall| CopyError::Memory(logged(large.key()), shortfall));
+                    self.give_up(keyspace);
+                }
                 Sent::Unreadable(error) => batch.failure = Some(error),
                 Sent::All => self.large = None,
             }
         } else {
             let later = self.unsent.range((Bound::Excluded(&self.last), Bound::Unbounded));
             self.last = later.chain(self.unsent.first()).next()?.clone();
-            let blamed = self.count_turn().filter(|_| !needs_steps(keyspace, &self.last));
-            let (db, key) = &self.last;
-            if let Some(command) = blamed {
-                let key = key.get(..LOGGED_KEY).unwrap_or(key).escape_ascii();
+            if let Some(command) = self.count_turn().filter(|_| !self.is_endless) {
                 warning!(
-                    "The transfer of key \"{key}\" keeps restarting because of {command}: sending the rest \
-                     of slot {slot} in one step"
+                    "The transfer of key \"{}\" keeps restarting because of {command}: pausing writes to slot \
+                     {slot} until it has been sent",
+                    logged(&self.last.1)
                 );
-                let rest = self.unsent.extract_if(.., |name| !needs_steps(keyspace, name));
-                rest.for_each(|name| send_whole(keyspace, &name, batch, out));
-            } else {
-                self.unsent.remove(&self.last);
-                match keyspace.load_value(any_time(*db), key) {
-                    Ok(loaded) => self.was_cold = loaded == Some(true),
-                    Err(error) => {
-                        batch.failure = Some(error);
-                        return Some(0);
-                    }
-                }
-                self.large = in_database(*db, out, |out| Large::begin(keyspace, *db, key, out));
-                match self.large {
-                    Some(_) => self.large_begun += 1,
-                    None => send_whole(keyspace, &self.last, batch, out),
-                }
+                self.is_endless = true;
             }
+            self.unsent.remove(&self.last);
+            self.failure = self.begin_key(keyspace, batch, out).err();
         }
         if self.large.is_none() && std::mem::take(&mut self.was_cold) {
             keyspace.spill_key(self.last.0, &self.last.1, false);
         }
         batch.end(out);
         Some(0)
+    }
+
+    /// Sends the key `last`, or starts sending it in chunks.
+    fn begin_key(&mut self, keyspace: &mut Keyspace, batch: &mut Batch, out: &mut Vec<u8>) -> Result<(), CopyError> {
+        let (db, key) = &self.last;
+        if keyspace.peek_entry(any_time(*db), key).is_some_and(|entry| entry.is_cold()) {
+            check_copy(keyspace, &self.last)?;
+            self.was_cold = keyspace.load_value(any_time(*db), key)? == Some(true);
+        }
+        let Some(large) = in_database(*db, out, |out| Large::begin(keyspace, *db, key, out)) else {
+            return check_copy(keyspace, &self.last).map(|()| send_whole(keyspace, &self.last, batch, out));
+        };
+        self.large_begun += 1;
+        self.large = Some(match &self.directory {
+            Some(directory) => large.bounded(directory, budget::check_incoming),
+            None => large,
+        });
+        Ok(())
+    }
+
+    /// Sends some of the keys that have changed during the scan, if there are many. A later change queues a key
+    /// again.
+    fn send_changed(&mut self, keyspace: &Keyspace, batch: &mut Batch, out: &mut Vec<u8>) {
+        let enough = out.len() + SMALL;
+        while self.changed_bytes > MANY_CHANGED
+            && out.len() < enough
+            && let Some(name) = self.changed.pop_first()
+        {
+            self.changed_bytes -= name.1.len() + NAME_OVERHEAD;
+            if keyspace.peek_entry(any_time(name.0), &name.1).is_none_or(|entry| is_small(&entry)) {
+                send_whole(keyspace, &name, batch, out);
+            } else {
+                self.left_out += usize::from(self.unsent.insert(name));
+            }
+        }
     }
 
     /// Starts prefetching the small cold values that the scan will reach next.
@@ -188,11 +259,7 @@ impl SlotCopy {
         self.cursor = batch.in_database(db, out, |batch, out| {
             keyspace.scan_slot_entries(db, slot, self.cursor, |entry| {
                 found += 1;
-                let is_small = match entry.value {
-                    Stored::Resident(value) => value.memory() <= SMALL && !value.is_chunked(),
-                    Stored::Cold(stub) => stub.locator.size() <= SMALL_ON_DISK,
-                };
-                if is_small {
+                if is_small(&entry) {
                     let added = self.ahead.with_resident(keyspace, &entry, |entry| batch.add(out, entry));
                     batch.failure = batch.failure.take().or(added.err());
                 } else {
@@ -208,6 +275,8 @@ impl SlotCopy {
             }
         }
         if self.scanned {
+            self.unsent.append(&mut self.changed);
+            self.changed_bytes = 0;
             batch.end(out);
         }
         found
@@ -236,16 +305,28 @@ impl SlotCopy {
             None => in_database(db, out, |out| self.pass_within(keyspace, (db, keys), spec, args, out)),
         }
         if let Some(key) = keys.iter().find(|key| self.is_sending(db, key))
-            && self.large().is_some_and(|large| large.copied() > MOST)
+            && self.large().is_some_and(|large| large.copied() > self.limits.fail || large.shortfall().is_some())
         {
             self.resend(keyspace, db, key, spec.full_name);
         }
-        if self.unsent.len() > MOST_CHANGED + self.left_out {
-            // Keys that still exist will be resent. Deleted keys must be removed from the target now, because
-            // it would not otherwise learn of their deletion.
+        self.is_congested |= self.buffered() > self.limits.pause;
+    }
+
+    /// Handles a flush of one or all databases. The caller must forward the flush.
+    pub(super) fn flush(&mut self, keyspace: &mut Keyspace, only: Option<usize>) {
+        let survives = |db: usize| only.is_some_and(|only| only != db);
+        if self.large().is_some_and(|large| !survives(large.db())) {
             self.give_up(keyspace);
-            self.unsent.iter().for_each(|(db, key)| in_database(*db, out, |out| push_removal(out, key)));
-            *self = Self::default();
+        }
+        self.unsent.retain(|(db, _)| survives(*db));
+    }
+
+    /// Remembers that a key must be sent, or sent again.
+    fn queue(&mut self, db: usize, key: &[u8]) {
+        if self.scanned {
+            self.unsent.insert((db, key.into()));
+        } else if self.changed.insert((db, key.into())) {
+            self.changed_bytes += key.len() + NAME_OVERHEAD;
         }
     }
 
@@ -281,7 +362,7 @@ impl SlotCopy {
     ) {
         let (details, command) = (table::details(spec), spec.full_name);
         let accesses = || details.keys(spec.keys, args);
-        if details.reads_by_pattern(args) && (self.large.is_some() || !self.unsent.is_empty()) {
+        if details.reads_by_pattern(args) && (!self.scanned || self.large.is_some() || !self.unsent.is_empty()) {
             keys.last().into_iter().for_each(|key| self.resend(keyspace, db, key, command));
         } else if keys.iter().all(|key| self.has_arrived(db, key)) {
             encode(out, args.all());
@@ -329,7 +410,7 @@ impl SlotCopy {
         {
             large.keep(args);
         } else {
-            self.unsent.insert((db, key.into()));
+            self.queue(db, key);
         }
     }
 
@@ -361,8 +442,8 @@ impl SlotCopy {
         if self.is_sending(db, key) {
             self.give_up(keyspace);
         }
-        self.unsent.insert((db, key.into()));
-        if self.scanned && self.restarts.len() < MOST_CHANGED {
+        self.queue(db, key);
+        if self.scanned && self.restarts.len() < MOST_COUNTED {
             self.restarts.entry((db, key.into())).or_default().command = command;
         }
     }
@@ -375,13 +456,27 @@ fn destination(keys: impl Iterator<Item = (usize, Access)>) -> Option<usize> {
     overwritten.next().filter(|_| overwritten.next().is_none()).map(|(at, _)| at)
 }
 
-/// Whether a value might not fit in memory and must therefore never be sent in a single step.
-fn needs_steps(keyspace: &Keyspace, (db, key): &Name) -> bool {
-    const MOST_AT_ONCE: usize = 8 << 20;
-    keyspace
-        .peek_entry(any_time(*db), key)
-        .and_then(|entry| entry.value.resident())
-        .is_some_and(|value| value.is_chunked() && value.memory() > MOST_AT_ONCE)
+/// Whether a value is sent right away during the scan.
+fn is_small(entry: &Entry<'_>) -> bool {
+    match entry.value {
+        Stored::Resident(value) => value.memory() <= SMALL && !value.is_chunked(),
+        Stored::Cold(stub) => stub.locator.size() <= SMALL_ON_DISK,
+    }
+}
+
+fn logged(key: &[u8]) -> String {
+    key.get(..LOGGED_KEY).unwrap_or(key).escape_ascii().to_string()
+}
+
+/// Checks that there is memory for a copy of a key's value.
+fn check_copy(keyspace: &Keyspace, (db, key): &Name) -> Result<(), CopyError> {
+    let bytes = match keyspace.peek_entry(any_time(*db), key).filter(|entry| !is_small(entry)).map(|entry| entry.value) {
+        None => return Ok(()),
+        Some(Stored::Resident(value)) => value.memory(),
+        // The record and the decoded value.
+        Some(Stored::Cold(stub)) => 2 * stub.locator.size(),
+    };
+    budget::check_incoming(bytes, 0).map_err(|shortfall| CopyError::Memory(logged(key), shortfall))
 }
 
 /// Sends a key's current value in a single step, or a deletion if the key no longer exists.

@@ -268,11 +268,13 @@ fn with_sources() -> Move {
     it
 }
 
-/// Migrates the slot, calling `write` with the step number after each step.
+/// Migrates the slot, calling `write` with the step number after each step unless writes are paused.
 fn move_during(mut it: Move, mut write: impl FnMut(&mut Move, usize)) -> Move {
     let mut steps = 0;
     while it.step() {
-        write(&mut it, steps);
+        if !it.copy.pauses_writes() {
+            write(&mut it, steps);
+        }
         steps += 1;
         assert!(steps < 1000, "the move does not end");
     }
@@ -308,9 +310,24 @@ fn a_move_ends_though_writes_keep_replacing_a_large_value() {
         &["COPY @places @twin REPLACE", "COPY @twin @places REPLACE"],
     ] {
         println!("{lines:?}");
-        move_during(with_sources(), |it, step| {
+        let done = move_during(with_sources(), |it, step| {
             lines.iter().filter(|_| step % 2 == 0).for_each(|line| it.write(line));
         });
+        assert!(done.largest < 140_000, "{} bytes in one step", done.largest);
+    }
+}
+
+#[test]
+fn changes_to_a_large_value_overflow_to_disk_or_else_pause_writes() {
+    for (directory, pauses) in [(std::env::temp_dir(), false), ("/dev/null".into(), true)] {
+        let mut it = Move { copy: SlotCopy::new(BufferLimits::new(Some(0)), directory), ..Move::new() };
+        (0..100).for_each(|n| it.write(&format!("RPUSH @list {n:0>10000}")));
+        while it.copy.large().is_none() {
+            it.step();
+        }
+        (0..600).for_each(|n| it.write(&format!("LPUSH @list {n:0>10000}")));
+        assert_eq!((it.copy.pauses_writes(), it.copy.buffered() > 2 << 20), (pauses, pauses));
+        assert!(!move_during(it, |_, _| {}).copy.pauses_writes());
     }
 }
 
@@ -351,7 +368,8 @@ fn a_large_value_that_is_removed_or_replaced_is_given_up_at_once() {
 #[test]
 fn a_value_starts_again_rather_than_keep_too_many_removed_elements() {
     let (mut it, item) = (Move::new(), vec![b'i'; 1024 * 1024]);
-    let fields: Vec<_> = (0..MOST / item.len() + 8).map(|n| n.to_string()).collect();
+    it.copy.limits = BufferLimits::new(Some(0));
+    let fields: Vec<_> = (0..it.copy.limits.fail / item.len() + 8).map(|n| n.to_string()).collect();
     for field in &fields {
         run(&mut it.source, 0, &[b"HSET", b"{x}hash", field.as_bytes(), &item]).unwrap();
     }
@@ -370,10 +388,12 @@ fn keys_that_go_while_their_slot_is_copied_go_at_the_target_too() {
     (0..1000).for_each(|n| it.source.import_value(0, format!("{{x}}{n}").as_bytes(), Value::string(b"v"), 0));
     it.step();
     assert!(!it.out.is_empty() && !it.copy.scanned);
-    // Delete the keys, and touch enough others that the slot copy starts over.
-    let keys: Vec<_> = (1..=MOST_CHANGED + 1).map(|n| format!("@{n}")).collect();
+    // Delete the keys, and touch enough others that they are sent during the scan.
+    let keys: Vec<_> = (1..=20_000).map(|n| format!("@{n}")).collect();
     it.write(&format!("UNLINK {}", keys.join(" ")));
-    assert!(it.copy.unsent.is_empty());
+    let buffered = it.copy.buffered();
+    it.step();
+    assert!(it.copy.buffered() < buffered && !it.copy.scanned);
     while it.step() {}
     it.check();
 }
