@@ -23,11 +23,11 @@ pub(super) fn flush_own_slots(ctx: &mut Ctx<'_>, lazily: bool) -> bool {
         return false;
     }
     let own: Vec<Slot> = (0..SLOT_COUNT).filter(|slot| !imports.slots.contains(*slot)).collect();
-    let keys = own.iter().flat_map(|slot| keyspace.iter_slot(db, *slot));
+    let keys = || own.iter().flat_map(|slot| keyspace.iter_slot(db, *slot));
     if !imports.survive_flush
         || ctx.settings.obeys
         || own.iter().map(|slot| keyspace.slot_len(db, *slot)).sum::<usize>() > MAX_KEYS
-        || ctx.reply.ensure(keys.map(|entry| 3 * entry.key.len() + KEY_OVERHEAD).sum()).is_err()
+        || ctx.reply.ensure(keys().map(|entry| 3 * entry.key.len() + KEY_OVERHEAD).sum()).is_err()
     {
         ctx.keyspace.imports.iter_mut().for_each(|imports| imports.were_flushed = true);
         return false;

@@ -2,6 +2,7 @@
 
 mod active;
 mod changes;
+mod large;
 mod ledger;
 mod line;
 mod refusals;
