@@ -8,9 +8,11 @@
 //! | a keyspace | [`Batch`] for small keys, [`Large`] for a value that clients change meanwhile |
 //! | a snapshot | [`read_chunks`], or [`read_raw`] to write another snapshot |
 
+pub mod effects;
 mod entries;
 mod large;
 mod pending;
+mod queue;
 mod snapshot;
 mod snapshot_stream;
 mod streams;
