@@ -110,8 +110,14 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         (b"chunk", 7) => {
             let (merge, state) = ((args.text(4)?, unsigned(args, 5)?), server.state_for(args.text(4)?)?);
             let merges = &mut server.replication.active.merges;
-            let bytes =
-                merges.answer(&mut server.keyspace, &state, merge, args.at(6), server.clock.instant)?;
+            let bytes = merges.answer(
+                &mut server.keyspace,
+                &state,
+                merge,
+                args.at(6),
+                server.config.dir(),
+                server.clock.instant,
+            )?;
             return reply_with_bytes(&mut server.reply(key), &(), &bytes, LEVEL);
         }
         (b"conflicts", 2) => json(&conflicts(&server.keyspace, server.clock.unix_ms).collect::<Vec<_>>())?,

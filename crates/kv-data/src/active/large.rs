@@ -1,6 +1,7 @@
 //! Reads a large string, list, stream or module value in chunks, while clients continue to edit it.
 
 use std::borrow::Cow;
+use std::path::Path;
 use std::sync::Arc;
 
 use kv_crdt::chunk::Location;
@@ -8,7 +9,7 @@ use kv_crdt::{Delta, Dot, Kind, Place};
 
 use super::stored::{Name, kind_of, shared};
 use crate::keyspace::{Keyspace, Layer};
-use crate::resp::{Limits, Parsed, Request, RequestParser};
+use crate::resp::{Budget, Limits, Parsed, Request, RequestParser, Shortfall};
 use crate::transfer::{CHUNK, Large, Sent};
 
 /// Returns the dot and size of a key's whole value if that value is larger than a chunk.
@@ -29,6 +30,8 @@ pub(super) struct ValueReader {
     pub at: Arc<Location>,
     /// The atom whose value results from all commands, including the queued edits.
     pub dot: Dot,
+    /// Set if reading has failed for lack of memory.
+    pub shortfall: Option<Shortfall>,
     large: Large,
 }
 
@@ -39,15 +42,20 @@ pub(super) struct Commands {
 }
 
 impl ValueReader {
-    /// Returns `None` if the value must be sent whole.
-    pub(super) fn begin(keyspace: &mut Keyspace, name: Name<'_>) -> Option<Self> {
+    /// Returns `None` if the value must be sent whole. Queued commands overflow to files in `directory`.
+    pub(super) fn begin(
+        keyspace: &mut Keyspace,
+        name: Name<'_>,
+        directory: &Path,
+        check: Budget,
+    ) -> Option<Self> {
         let dot = large_value(keyspace, name)?.0;
-        let large = Large::begin(keyspace, name.db, name.key, &mut Vec::new())?;
+        let large = Large::begin(keyspace, name.db, name.key, &mut Vec::new())?.bounded(directory, check);
         let at = Arc::new(Location::new(name.db, name.key, &Place::WHOLE));
         let being_read = &mut keyspace.active_mut().being_read;
         being_read.retain(|other| other.strong_count() > 0);
         being_read.push(Arc::downgrade(&at));
-        Some(Self { at, dot, large })
+        Some(Self { at, dot, shortfall: None, large })
     }
 
     /// Queues the commands of a delta if it edits this value. Returns whether it does.
@@ -65,7 +73,7 @@ impl ValueReader {
         &self.large
     }
 
-    /// Returns `None` if the value was replaced or removed.
+    /// Returns `None` if the value was replaced or removed, or cannot be read.
     pub(super) fn step(&mut self, keyspace: &mut Keyspace) -> Option<Commands> {
         let is_current = shared(&Name::of(&self.at).header(keyspace).0.whole) == Some(self.dot);
         let (mut bytes, mut sent) = (Vec::new(), if is_current { Sent::Part } else { Sent::Lost });
@@ -73,6 +81,7 @@ impl ValueReader {
             sent = self.large.step(keyspace, &mut bytes);
         }
         if !matches!(sent, Sent::Part | Sent::All) {
+            self.shortfall = self.large.shortfall();
             self.large.release(keyspace);
             return None;
         }

@@ -3,6 +3,8 @@
 //! Clients cannot see the slot at the target, so a large value is built in place. Edits extend a placeholder
 //! atom, and the last edit replaces the placeholder with the real atom.
 
+use std::path::PathBuf;
+
 use kv_core::slot::Slot;
 use kv_crdt::chunk::{Location, reserved_dot};
 use kv_crdt::{Atom, Change, Content, Delta, Dot, Edit, Kind, Place, Register, Update, Wire};
@@ -21,6 +23,7 @@ const EXPIRY: Dot = reserved_dot(2);
 /// The progress of one slot's migration. The target must already have received [`Updates::push_slot`].
 #[derive(Debug, Default)]
 pub struct Migration {
+    directory: PathBuf,
     walk: Walk,
     /// The registers that the walk has found but that have not been sent yet.
     found: Vec<(Layer, Location)>,
@@ -30,6 +33,12 @@ pub struct Migration {
 }
 
 impl Migration {
+    /// `directory` is for temporary files.
+    #[must_use]
+    pub fn new(directory: PathBuf) -> Self {
+        Self { directory, ..Self::default() }
+    }
+
     /// Appends the next updates. Returns the number of new keys, or `None` when the slot has been sent.
     pub fn send(&mut self, keyspace: &mut Keyspace, slot: Slot, out: &mut Updates) -> Option<u64> {
         let Some(at) = self.large.clone() else { return self.send_small(keyspace, slot, out) };
@@ -43,7 +52,7 @@ impl Migration {
             if is_being_read(keyspace, &at) {
                 return Some(0);
             }
-            self.reader = ValueReader::begin(keyspace, name);
+            self.reader = ValueReader::begin(keyspace, name, &self.directory, |_, _| Ok(()));
             if self.reader.is_some() {
                 // The target may already have the value from a forwarded write.
                 push(vec![removal(Place::WHOLE, whole.atoms().iter().map(|atom| atom.dot))], None);

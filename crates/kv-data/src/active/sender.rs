@@ -1,6 +1,7 @@
 //! The sending side of a [chunked merge](kv_crdt::chunk).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
 
 use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, KeyUpdate, Location, Request, Staging};
@@ -38,6 +39,7 @@ pub struct Sender {
     first_base: Context,
     base: Context,
     can_stage: bool,
+    directory: PathBuf,
     /// `None` until the receiver has sent its probes. Removals go first because they free memory.
     walk: Option<Walk>,
     is_scanned: bool,
@@ -55,12 +57,11 @@ pub struct Sender {
 }
 
 /// A chunk that is being filled.
-#[derive(Default)]
 struct Draft {
     chunk: Chunk<'static>,
     scope: BTreeMap<Location, Vec<Kind>>,
     bytes: usize,
-    check_memory: Option<Budget>,
+    check_memory: Budget,
     shortfall: Option<Shortfall>,
 }
 
@@ -76,11 +77,11 @@ fn size_of_update((key, update): &KeyUpdate<'_>) -> usize {
 }
 
 impl Sender {
-    /// Starts the merge that begins with `request`.
+    /// Starts the merge that begins with `request`. `directory` is for temporary files.
     #[must_use]
-    pub fn new(request: &Request) -> Self {
+    pub fn new(request: &Request, directory: PathBuf) -> Self {
         let Request { slot, can_stage, ref base, .. } = *request;
-        Self { slot, can_stage, first_base: base.clone(), ..Self::default() }
+        Self { slot, can_stage, directory, first_base: base.clone(), ..Self::default() }
     }
 
     /// The memory used by changes that the receiver has not fetched yet.
@@ -169,7 +170,13 @@ impl Sender {
         if !request.has_more_probes {
             self.walk.get_or_insert_default();
         }
-        let mut draft = Draft { check_memory: Some(check_memory), ..Draft::default() };
+        let mut draft = Draft {
+            chunk: Chunk::default(),
+            scope: BTreeMap::new(),
+            bytes: 0,
+            check_memory,
+            shortfall: None,
+        };
         while draft.bytes < budget
             && let Some(update) = self.forwarded.pop_front()
         {
@@ -243,7 +250,9 @@ impl Sender {
                 let is_free = |at: &Location| !is_being_read(keyspace, at);
                 let Some(at) = self.waiting.extract_if(.., is_free).next() else { return };
                 let value = large_value(keyspace, Name::of(&at)).filter(|it| !self.is_delivered(&at, it.0));
-                self.reader = value.and_then(|_| ValueReader::begin(keyspace, Name::of(&at)));
+                self.reader = value.and_then(|_| {
+                    ValueReader::begin(keyspace, Name::of(&at), &self.directory, draft.check_memory)
+                });
                 match value.filter(|_| self.reader.is_some()) {
                     Some((_, bytes)) => draft.push(&at.key, Staging::Reset(bytes).encode(self.slot, at.db)),
                     None => self.add_registers(keyspace, draft, at),
@@ -253,9 +262,10 @@ impl Sender {
             let at = Location::clone(&reader.at);
             let Some(next) = reader.step(keyspace) else {
                 draft.push(&at.key, Staging::Reset(0).encode(self.slot, at.db));
+                draft.shortfall = draft.shortfall.or(reader.shortfall);
                 self.reader = None;
                 self.waiting.insert(at);
-                continue;
+                return;
             };
             draft.push(&at.key, Staging::Extend(next.commands).encode(self.slot, at.db));
             if next.is_last {
@@ -302,8 +312,8 @@ impl Sender {
                 }
                 None => {
                     let bytes = name.visible_bytes(keyspace, &place);
-                    if let Some(Err(shortfall)) =
-                        draft.check_memory.filter(|_| bytes > CHUNK).map(|check| check(COPIES * bytes, 0))
+                    if bytes > CHUNK
+                        && let Err(shortfall) = (draft.check_memory)(COPIES * bytes, 0)
                     {
                         draft.shortfall = Some(shortfall);
                         return;

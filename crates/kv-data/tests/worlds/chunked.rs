@@ -275,7 +275,7 @@ impl World {
             }
         } else if let Some(request) = merge.requests.pop_front_if(|_| self.random.u8(..3) > 0) {
             if request.sequence == 0 {
-                peer.senders.insert(site, Sender::new(&request));
+                peer.senders.insert(site, Sender::new(&request, std::env::temp_dir()));
             }
             let Some(sender) = peer.senders.get_mut(&site) else { return self.count("lost sender") };
             let chunk = sender.answer(&mut peer.node.keyspace, request, budget, |_, _| Ok(()));
@@ -355,7 +355,7 @@ impl World {
         self.interrupt(site);
         self.sites[site].senders.clear();
         let (mut migration, mut out, mut sent) =
-            (Migration::default(), active::Updates::default(), Vec::new());
+            (Migration::new(std::env::temp_dir()), active::Updates::default(), Vec::new());
         out.push_slot(&self.sites[site].node.keyspace, SLOT);
         while migration.send(&mut self.sites[site].node.keyspace, SLOT, &mut out).is_some() {
             for (key, update) in if self.random.u8(..3) == 0 { self.write(site) } else { Vec::new() } {

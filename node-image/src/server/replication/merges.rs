@@ -1,6 +1,7 @@
 //! Tracks the [chunked merges](kv_crdt::chunk) that the master of an active-active site takes part in.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kv_core::slot::{Slot, SlotSet};
@@ -100,6 +101,7 @@ impl Merges {
         state: &kv_crdt::protocol::State,
         (peer, id): (&str, u64),
         request: &[u8],
+        directory: PathBuf,
         now: Instant,
     ) -> Result<Vec<u8>, CommandError> {
         self.enter_term(&state.term);
@@ -118,7 +120,7 @@ impl Merges {
         }
         self.most_backlog =
             budget::process_limit().map_or(usize::MAX, |limit| limit / 16).clamp(4 << 20, 256 << 20);
-        let mut sender = earlier.map_or_else(|| Sender::new(&request), |merge| merge.state);
+        let mut sender = earlier.map_or_else(|| Sender::new(&request, directory), |merge| merge.state);
         let chunk = sender.answer(keyspace, request, MESSAGE_BYTES, budget::check_incoming)?;
         self.senders.insert(name, Merge { id, state: sender, used: now });
         Ok(chunk)

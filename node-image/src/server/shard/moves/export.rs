@@ -226,7 +226,8 @@ impl Export {
             if self.slots.contains(self.next) {
                 if keyspace.is_active() {
                     push_updates(out, |updates| updates.push_slot(keyspace, self.next));
-                    (self.of_begun, self.walk) = ((sizes.memory(self.next), 0), Some(Migration::default()));
+                    (self.of_begun, self.walk) =
+                        ((sizes.memory(self.next), 0), Some(Migration::new(self.directory.clone())));
                     return;
                 }
                 if sizes.keys(self.next) > 0 {
