@@ -142,6 +142,24 @@ fn a_stalled_snapshot_does_not_keep_replaced_data_in_memory() {
 }
 
 #[test]
+fn saving_does_not_copy_a_huge_element() {
+    let element = "e".repeat(20 << 20);
+    for command in ["HSET big field", "SADD big", "ZADD big 1", "RPUSH big", "XADD big * field"] {
+        let mut node = node(&[]);
+        let () = node.run(&command.split(' ').chain([&*element]).collect::<Vec<_>>()).unwrap();
+        until("the request has been freed", || node.resident() < 28 * MB);
+        // This resets the peak.
+        std::fs::write(format!("/proc/{}/clear_refs", node.pid()), "5").unwrap();
+        run(&node, "SAVE; BGSAVE; RENAME big other");
+        until("the snapshot has finished", || node.info("rdb_saves") == "2");
+        assert_peak(&node, 38, command);
+        node.kill();
+        node.restart();
+        assert!(node.run::<u64>(&["MEMORY", "USAGE", "big"]).unwrap() > 20 * MB);
+    }
+}
+
+#[test]
 fn a_flushed_tiered_database_is_backed_up_and_loaded_in_bounded_memory() {
     let shard = shard(&TIERED, 0);
     let master = shard.master();
@@ -232,8 +250,9 @@ fn a_node_that_missed_the_switch_to_tiering_starts_in_a_smaller_container() {
     let mut shard = shard(&["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"], 1);
     repeat(shard.master(), 3000, "SET # $");
     until("the replica has caught up", || shard.nodes[1].report().keys == 3000);
-    shard.nodes[1].kill();
+    shard.nodes[1].stop();
     shard.master().control(&["CONFIG", r#"{"kv-tiering": "yes", "maxmemory": "16mb"}"#]).unwrap();
+    until("the master has spilled", || number(shard.master(), "used_memory_dataset") < 16 * MB);
     shard.nodes[1].spawn_again();
     let replica = &shard.nodes[1];
     group.take(replica);
@@ -242,5 +261,5 @@ fn a_node_that_missed_the_switch_to_tiering_starts_in_a_smaller_container() {
     });
     assert_eq!(replica.info("tiering_enabled"), "1");
     until("it has all keys", || replica.report().keys == 3000);
-    assert_eq!(replica.report().full_syncs, 0);
+    assert!(replica.log().contains("loaded from append only file: 3000 keys"), "{}", replica.log());
 }

@@ -23,7 +23,7 @@ use crate::server::{LoadError, Routing, Server, StartError};
 use crate::{memory, warning};
 
 /// Timeout for requests to other nodes.
-pub(super) const PATIENCE: Duration = Duration::from_secs(1);
+const PATIENCE: Duration = Duration::from_secs(1);
 
 /// What a load error indicates about a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,12 +2,16 @@
 //! the operator cannot configure it until it has loaded, so it copies the tiering directives from another node.
 
 use std::path::Path;
+use std::time::Duration;
 
-use super::damage::{PATIENCE, other_voters};
+use super::damage::other_voters;
 use crate::outside::connect;
 use crate::persist::tiering;
 use crate::server::Server;
 use crate::{notice, warning};
+
+/// Timeout for requests to other nodes, which may be busy moving their values to disk.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Whether this node has missed the switch to tiering.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
