@@ -9,7 +9,7 @@ use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::pulse;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::SlotSet;
-use kv_core::terms::{Predecessor, ReportWithTerms};
+use kv_core::terms::Predecessor;
 use kv_core::users::Table;
 
 use super::admin::shared;
@@ -67,6 +67,13 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"damage" if args.len() == 2 => {
             return tell_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
         }
+        b"tiering" if args.len() == 2 => {
+            let directives = crate::persist::tiering::export(&server.config.dir()).map_err(|error| {
+                CommandError::text(format!("ERR no tiering directives are stored: {error}"))
+            })?;
+            server.reply(key).bulk(&directives);
+            return Ok(());
+        }
         b"users" if args.len() == 3 => users(server, args),
         b"users" if args.len() == 2 || (args.len() == 4 && args.is(2, "check")) => {
             return tell_users(&mut server.clients.reply(&server.tunables, key), &server.accounts, args);
@@ -75,7 +82,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
                  config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
-                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | COMBINED | DAMAGE | USERS [[CHECK] table]",
+                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | COMBINED | DAMAGE | TIERING | USERS [[CHECK] table]",
             ));
         }
     };
@@ -398,16 +405,26 @@ fn report_since(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandR
         5 => grant(server, args)?,
         _ => return Err(CommandError::Syntax),
     }
-    let report = server.report().ok_or(Refusal::Unmanaged)?;
-    let text = pulse::answer_with_terms(report, server.shard.terms(), since)
+    let (report, extension) = current_report(server)?;
+    let text = pulse::extended_answer(report, &extension, since)
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.reply(key).bulk(&text);
     Ok(())
 }
 
+fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExtension), Refusal> {
+    let Server { counters, keyspace, routing, tunables, clock, .. } = server;
+    counters.measure_slots(keyspace, routing, tunables.maxmemory, clock.instant);
+    let extension = pulse::ReportExtension {
+        terms: server.shard.terms().clone(),
+        pinned: server.counters.pinned_memory(),
+    };
+    Ok((server.report().ok_or(Refusal::Unmanaged)?, extension))
+}
+
 fn report(server: &mut Server, key: ClientKey) -> CommandResult {
-    let report: NodeReport = server.report().ok_or(Refusal::Unmanaged)?;
-    let text = serde_json::to_vec(&ReportWithTerms { report: &report, terms: server.shard.terms() })
+    let (report, extension) = current_report(server)?;
+    let text = serde_json::to_vec(&pulse::ExtendedReport { report: &report, extension: &extension })
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.reply(key).bulk(&text);
     Ok(())

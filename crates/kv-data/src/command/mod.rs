@@ -17,6 +17,7 @@ mod effects;
 mod error;
 mod expire;
 mod field_expiry;
+mod flush;
 mod geo;
 mod geohash;
 pub mod glob;
@@ -49,7 +50,7 @@ mod zsets;
 pub use args::Args;
 pub use effects::{Effects, Event, Wait};
 pub use error::CommandError;
-pub use long_reply::LongReply;
+pub use long_reply::{Interrupted, LongReply};
 pub use spec::{CommandSpec, Ctx, DataHandler, Flags, Group, KeySpec, Settings};
 pub use table::{COMMANDS, ROWS};
 

@@ -7,7 +7,7 @@ mod batches;
 pub(crate) mod chunked;
 mod cold;
 mod extent;
-mod fields;
+pub(crate) mod fields;
 mod finish;
 mod load;
 mod lzf;
@@ -15,11 +15,12 @@ pub(crate) mod module;
 pub mod pace;
 mod packed;
 pub mod payload;
-mod reader;
+pub(crate) mod raw;
+pub(crate) mod reader;
 pub(crate) mod record;
-mod source;
+pub(crate) mod source;
 mod spool;
-mod streams;
+pub(crate) mod streams;
 mod writer;
 
 #[cfg(test)]
@@ -39,7 +40,7 @@ pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{LoadedSnapshot, load_matching, load_prepared, load_snapshot};
 pub use reader::{SnapshotKey, SnapshotValue, read_keys};
-pub use writer::{Piece, RdbWriter};
+pub use writer::{Piece, PieceSink, RdbWriter};
 
 #[allow(deprecated)]
 pub use crate::compat::rdb::*;
@@ -118,7 +119,7 @@ mod opcode {
 }
 
 /// Value type codes.
-mod kind {
+pub(crate) mod kind {
     pub const STRING: u8 = 0;
     pub const LIST: u8 = 1;
     pub const SET: u8 = 2;

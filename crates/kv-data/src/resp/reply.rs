@@ -108,6 +108,17 @@ impl<'a> Reply<'a> {
         self.growth = Growth::Checked;
     }
 
+    /// Removes the output after `position` from a reply that the memory budget has refused, and withdraws the refusal.
+    pub(crate) fn rewind(&mut self, position: usize) {
+        self.out.truncate(position);
+        self.out.shrink_to(position + THRESHOLD);
+        self.growth = Growth::Checked;
+    }
+
+    pub(crate) fn budget(&self) -> Option<Budget> {
+        self.budget
+    }
+
     /// Fails if the reply was truncated because it exceeded the memory budget. The caller must then remove the reply
     /// from the buffer.
     #[doc(hidden)]
@@ -140,10 +151,7 @@ impl<'a> Reply<'a> {
 
     #[cold]
     fn consult(&self, bytes: usize) -> Result<(), Shortfall> {
-        let held = self.out.len();
-        // The allocator may copy a buffer to enlarge it.
-        let copied = if bytes > self.out.capacity() - held { held } else { 0 };
-        self.budget.map_or(Ok(()), |budget| budget(bytes.saturating_add(copied), held))
+        self.budget.map_or(Ok(()), |budget| budget(bytes, self.out.len()))
     }
 
     /// Whether another `bytes` bytes fit in the memory budget.
@@ -173,13 +181,21 @@ impl<'a> Reply<'a> {
             *length = length.saturating_add(bytes);
             return false;
         }
+        if self.out.len() > self.limit || (bytes > THRESHOLD && self.out.len() + bytes > self.limit) {
+            // Output that exceeds the limit is never used, so only its length matters.
+            self.out.resize(self.out.len().max(self.limit + 1), 0);
+            return false;
+        }
         self.out.reserve(wanted);
         self.checkpoint = self.limit.min(self.out.len() + bytes + AHEAD);
         true
     }
 
+    /// Whether further output is dropped, because of the output limit or the memory budget.
+    #[doc(hidden)]
     #[inline]
-    pub(crate) fn is_full(&self) -> bool {
+    #[must_use]
+    pub fn is_full(&self) -> bool {
         self.out.len() > self.limit || self.status().is_err()
     }
 

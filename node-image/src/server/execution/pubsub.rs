@@ -14,6 +14,7 @@ use crate::memory::budget;
 use crate::outside::Address;
 use crate::resp::{Protocol, Reply};
 use crate::sentinel::Sentinel;
+use crate::server::connections::streaming::StreamedReply;
 use crate::server::shard::routing::Route;
 use crate::server::{ClientKey, Clients, Routing, Server, Side};
 
@@ -104,7 +105,8 @@ impl Clients {
         if let Some(client) = self.get_mut(key)
             && let Some(session) = client.session.as_mut().filter(|session| !session.executing)
         {
-            client.output.append(&mut session.own_messages);
+            StreamedReply::message_buffer(&mut client.rest, &mut client.output)
+                .append(&mut session.own_messages);
         }
     }
 }
@@ -148,7 +150,8 @@ impl Registrar<'_> {
     pub(crate) fn unsubscribe(&mut self, key: ClientKey, scope: Scope, names: &[&[u8]]) {
         let Some(client) = self.clients.get_mut(key) else { return };
         let subscriptions = &mut client.session.get_or_insert_default().subscriptions;
-        let mut reply = Reply::new(&mut client.output, client.protocol);
+        let mut reply =
+            Reply::new(StreamedReply::message_buffer(&mut client.rest, &mut client.output), client.protocol);
         let all: Vec<_> = subscriptions.of(scope).iter().cloned().collect();
         let all: Vec<&[u8]> =
             if names.is_empty() { all.iter().map(AsRef::as_ref).collect() } else { names.to_vec() };
@@ -398,7 +401,8 @@ pub(in crate::server) fn send(
     }
     // A message from another node cannot be rejected, so disconnect the subscriber rather than drop the message
     // silently.
-    if frame.len() > LARGE_MESSAGE && budget::check_incoming(frame.len(), 0).is_err() {
+    let is_check_due = waiting % LARGE_MESSAGE + frame.len() >= LARGE_MESSAGE;
+    if is_check_due && budget::check_incoming(frame.len().max(LARGE_MESSAGE), 0).is_err() {
         crate::warning!(
             "Closing client {}: its pending messages would exceed the node's memory limit",
             client.peer
@@ -408,7 +412,7 @@ pub(in crate::server) fn send(
     let start = client.output.len();
     let out = match client.session.as_mut() {
         Some(session) if own => &mut session.own_messages,
-        _ => &mut client.output,
+        _ => StreamedReply::message_buffer(&mut client.rest, &mut client.output),
     };
     out.push(kind);
     out.extend_from_slice(body);

@@ -260,6 +260,15 @@ impl Server {
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
+            Route::Here
+                if self.replication.site.has_partial_slots()
+                    && !any.contains(Flags::WRITE)
+                    && self.replication.site.lacks_keys(&self.keyspace, commands.clone()) =>
+            {
+                Verdict::Redirect(CommandError::text(
+                    "LOADING This slot is being copied from the primary site",
+                ))
+            }
             Route::Here if writes && self.pauses.blocks_slot(slot) => Verdict::Hold,
             Route::Here => {
                 self.counters.demand().look(Some(slot));
@@ -374,7 +383,9 @@ impl Server {
             Prospect::Isolated => return Verdict::Refuse(isolated()),
             Prospect::Bad => return refuse("NOREPLICAS Not enough good replicas to write."),
         }
-        if let Some(error) = self.storage.disk_error(&self.log, &self.tunables) {
+        if let Some(error) = self.storage.disk_error(&self.log, &self.tunables)
+            && (flags.contains(Flags::DENYOOM) || !self.storage.is_healed_by_deletion(&self.log))
+        {
             return Verdict::Refuse(CommandError::text(format!("MISCONF {error}")));
         }
         if self

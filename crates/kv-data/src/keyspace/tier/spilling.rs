@@ -42,6 +42,8 @@ pub struct Spilling {
     oversized: Oversized,
     evictable: Oversized,
     record: Vec<u8>,
+    /// Bytes of the memory budget that stay free while a snapshot is loading.
+    pub(crate) headroom: usize,
 }
 
 /// Values that are too large to spill. Because of their size, there are only a few.
@@ -68,6 +70,11 @@ struct Candidate {
     idleness: u64,
     at: Hand,
     index: usize,
+}
+
+/// The sizes of the values that can be spilled whole, for a memory budget.
+pub(super) fn spillable_sizes(memory: usize) -> std::ops::RangeInclusive<usize> {
+    SMALLEST..=LARGEST.min(memory / LARGEST_DIVISOR)
 }
 
 /// Returns an entry and the size of its value, if the value can be spilled.
@@ -111,7 +118,7 @@ impl Keyspace {
     }
 
     fn spill_values(&mut self, state: &mut Spilling, memory: usize, may_write: bool, now: u64) -> Swept {
-        let sizes = SMALLEST..=LARGEST.min(memory / LARGEST_DIVISOR);
+        let sizes = spillable_sizes(memory);
         let (mut candidates, mut entries, mut swept) = (Vec::with_capacity(2 * CANDIDATES), 0, Swept::Partly);
         while candidates.len() < CANDIDATES && entries < ENTRIES {
             let Some((at, page)) = self.next_page(&mut state.hand) else {
@@ -214,7 +221,8 @@ impl Keyspace {
     ) -> Result<(), String> {
         let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
         self.chunks().into_iter().for_each(|chunks| chunks.forget_growth());
-        while self.used_memory() > budget.max(*floor) {
+        let target = budget - state.headroom.min(budget / 2);
+        while self.used_memory() > target.max(*floor) {
             if let Some(Err(error)) = self.store().map(|store| store.wait(budget as u64 / 32)) {
                 return if self.used_memory() > budget + budget / 8 { Err(error) } else { Ok(()) };
             }

@@ -1,0 +1,100 @@
+//! Memory checks that apply to commands in general. Data commands check what depends on stored values themselves.
+
+use std::time::Instant;
+
+use kv_data::resp::Shortfall;
+
+use super::run::discard_reply;
+use crate::command::{Args, CommandSpec, Flags, Group, Handler};
+use crate::memory::budget;
+use crate::server::Client;
+use crate::server::write_log::Log;
+
+/// Memory overhead per copy of an argument.
+pub(super) const ARGUMENT_OVERHEAD: usize = 32;
+
+/// The memory that one copy of a command takes.
+pub(super) fn command_bytes(args: Args<'_>) -> usize {
+    args.all().iter().map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
+}
+
+/// How many copies of a write can exist besides the request: the value, the command as it is rewritten for
+/// replication, and the replication backlog.
+pub(super) fn write_copies(log: &Log) -> usize {
+    2 + usize::from(log.history().is_recorded())
+}
+
+/// The memory for the copies that a command makes of its arguments.
+pub(super) fn argument_cost(log: &Log, spec: &CommandSpec, args: Args<'_>) -> usize {
+    /// The index entries for a key or channel that a client waits on.
+    const INDEX_ENTRY: usize = 512;
+    let is_indexed = spec.flags.intersects(Flags::BLOCKING | Flags::PUBSUB) || spec.name == "watch";
+    let is_write = spec.flags.contains(Flags::WRITE);
+    let copies = match spec.handler {
+        // For example, `SUBSCRIBE` stores a channel in two indexes and repeats it in the reply.
+        Handler::Server(_) => 4,
+        Handler::Data(_) if is_indexed => 5,
+        // A field with a TTL is also stored in an index, and is replicated in two commands.
+        Handler::Data(_) if is_write && spec.group == Group::Hash && spec.name.contains("ex") => {
+            2 * write_copies(log) + 1
+        }
+        Handler::Data(_) if is_write => write_copies(log),
+        Handler::Data(_) => 1,
+    };
+    command_bytes(args) * copies + if is_indexed { args.len() * INDEX_ENTRY } else { 0 }
+}
+
+/// Checks that there is memory for [`argument_cost`].
+pub(super) fn check_arguments(log: &Log, spec: &CommandSpec, args: Args<'_>) -> Result<(), Shortfall> {
+    budget::check_incoming(argument_cost(log, spec, args), 0)
+}
+
+/// Limits the reply of a server command to the available memory.
+pub(super) struct ReplyLimit {
+    start: usize,
+    available: usize,
+    previous: usize,
+}
+
+impl ReplyLimit {
+    /// Sets the limit if the command's reply can be much longer than its request. The subcommands with such replies
+    /// change nothing, so they can be refused after they have run.
+    pub(super) fn begin(client: &mut Client, spec: &CommandSpec, now: Instant) -> Option<Self> {
+        let is_report = matches!(
+            spec.name,
+            "acl"
+                | "client"
+                | "cluster"
+                | "clusterscan"
+                | "command"
+                | "commandlog"
+                | "config"
+                | "function"
+                | "info"
+                | "latency"
+                | "lolwut"
+                | "memory"
+                | "pubsub"
+                | "script"
+                | "slowlog"
+        );
+        if !is_report || !client.is_budgeted() {
+            return None;
+        }
+        let (start, previous) = (client.output.len(), client.most_reply);
+        let available = budget::available_for_reply(now, start)?;
+        client.most_reply = previous.min(start.saturating_add(available));
+        Some(Self { start, available, previous })
+    }
+
+    /// Removes the limit, and discards a reply that has exceeded it.
+    pub(super) fn end(self, client: &mut Client) -> Result<(), Shortfall> {
+        client.most_reply = self.previous;
+        let needed = client.output.len().saturating_sub(self.start);
+        if needed <= self.available {
+            return Ok(());
+        }
+        discard_reply(client, self.start);
+        Err(Shortfall { needed, available: self.available })
+    }
+}
