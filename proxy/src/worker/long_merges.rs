@@ -107,6 +107,8 @@ impl Serve<'_> {
         } else if is_alone && pipeline.may_send(self.hub.view.map) {
             Action::Pause
         } else if self.movable_reads(Reordering::None).contains(&ticket) {
+            // Limit the attempts, because another shard may keep refusing its part.
+            self.busy.pipeline.get(ticket)?.0.more().moves += 1;
             Action::Resend
         } else {
             Action::Buffer
