@@ -112,7 +112,9 @@ pub struct Entry<'a, V = Stored<'a>> {
 pub type ResidentEntry<'a> = Entry<'a, ValueRef<'a>>;
 
 impl<'a> ResidentEntry<'a> {
-    pub(crate) fn new(key: &'a [u8], value: ValueRef<'a>, expire_at: u64, access: Option<u32>) -> Self {
+    #[must_use]
+    #[doc(hidden)]
+    pub fn new(key: &'a [u8], value: ValueRef<'a>, expire_at: u64, access: Option<u32>) -> Self {
         Self { key, value, expire_at, access, dot: None }
     }
 }

@@ -46,12 +46,9 @@ enum Rest {
 
 impl ChunkedValue {
     /// Returns `None` if the entry is not chunked.
-    pub(super) fn of(
-        writer: &RdbWriter,
-        db: usize,
-        entry: &ResidentEntry<'_>,
-        names_records: bool,
-    ) -> Option<Self> {
+    #[must_use]
+    #[doc(hidden)]
+    pub fn of(writer: &RdbWriter, db: usize, entry: &ResidentEntry<'_>, names_records: bool) -> Option<Self> {
         let chunked = entry.value.chunked()?;
         let (head, rest) = match entry.value {
             _ if names_records => {

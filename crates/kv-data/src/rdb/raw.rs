@@ -2,10 +2,15 @@
 
 use std::io::{self, BufRead, Read};
 
-use super::reader::{KeyHeader, read_headers, skip_module_data, text_score};
+use kv_crdt::Dot;
+
+use super::reader::{
+    Builder, KeyHeader, SiteMetadata, collection, read_stored_headers, skip_module_data, text_score,
+};
 use super::source::Source;
 use super::{AuxFields, Dialect, RdbError, RdbErrorKind, fields, kind, streams};
 use crate::keyspace::Usage;
+use crate::value::Value;
 
 /// Approximate size of a chunk in bytes.
 pub const CHUNK: usize = 64 * 1024;
@@ -30,10 +35,51 @@ pub struct RawChunk<'a> {
     pub bytes: &'a [u8],
     pub is_first: bool,
     pub is_last: bool,
+    /// The key's write ID at an active-active site.
+    pub dot: Option<Dot>,
+    version: u16,
+}
+
+impl RawChunk<'_> {
+    /// Whether the value is neither a string nor a module value.
+    #[must_use]
+    pub fn is_collection(&self) -> bool {
+        !matches!(self.kind, kind::STRING | kind::MODULE)
+    }
+
+    /// Decodes a value that consists of this chunk alone.
+    ///
+    /// # Errors
+    /// If the value is invalid or incomplete.
+    pub fn decode(&self) -> Result<Value, RdbError> {
+        let (source, text) = (&mut Source::new(self.bytes), &mut Vec::new());
+        match self.kind {
+            kind::STRING => source.string(text).map(|()| Value::string(text)),
+            kind => {
+                collection(source, (kind, self.version), self.key, text, (&mut Builder::default(), &mut None))
+            }
+        }
+    }
+
+    /// Summed over the chunks of a large uncompressed value, estimates its memory usage in bytes.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        // The offset of the element count, and the memory per element in addition to its encoding.
+        let (count_at, overhead) = match self.kind {
+            _ if !self.is_first => return self.bytes.len(),
+            kind::LIST => (0, 1),
+            kind::SET | kind::HASH | kind::HASH_2 => (0, 5),
+            kind::HASH_METADATA => (8, 5),
+            kind::ZSET_2 => (0, 40),
+            _ => return self.bytes.len(),
+        };
+        let count = Source::new(self.bytes.get(count_at..).unwrap_or_default()).length().unwrap_or(0);
+        self.bytes.len() + overhead * count.min(u32::MAX.into()) as usize
+    }
 }
 
 /// Like [`read_keys`](super::read_keys), but passes each value in undecoded parts. Only the structure of the
-/// values and the checksum are verified.
+/// values and the checksum are verified. The hidden databases of an active-active site are included.
 ///
 /// # Errors
 /// If the snapshot is invalid or `visit` fails. The caller must then discard the chunks already received.
@@ -42,12 +88,25 @@ pub fn read_raw(
     mut visit: impl FnMut(RawChunk<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<AuxFields, RdbError> {
     let mut buffer = Vec::new();
-    read_headers(input, &mut |source, header| {
+    read_stored_headers(input, |source, header, SiteMetadata { dot, .. }| {
         let KeyHeader { db, key, expire_at, usage, aux, kind, version } = header;
         let dialect = fields::is_expiring(kind, version).then(|| Dialect::of(version));
         let mut is_first = true;
         let mut send = |bytes: &mut Vec<u8>, is_last| {
-            visit(RawChunk { db, key, expire_at, usage, aux, kind, dialect, bytes, is_first, is_last })?;
+            visit(RawChunk {
+                db,
+                key,
+                expire_at,
+                usage,
+                aux,
+                kind,
+                dialect,
+                bytes,
+                is_first,
+                is_last,
+                dot,
+                version,
+            })?;
             is_first = false;
             bytes.clear();
             Ok(())

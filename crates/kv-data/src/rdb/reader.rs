@@ -183,14 +183,32 @@ type ValueReader<'a, R> = &'a mut dyn FnMut(&mut Source<R>, KeyHeader<'_>) -> Re
 
 /// Like [`read_keys`], but leaves the reading of each value to the caller.
 pub(crate) fn read_headers<R: BufRead>(input: R, read: ValueReader<'_, R>) -> Result<AuxFields, RdbError> {
-    let visible = Cell::new(u64::MAX);
+    read_stored_headers(input, |source, header, metadata| {
+        if metadata.is_hidden { skip_value(source, header).map(drop) } else { read(source, header) }
+    })
+}
+
+/// What the snapshot of an active-active site records about a key.
+pub(super) struct SiteMetadata {
+    /// Whether the key is in a database that clients cannot see.
+    is_hidden: bool,
+    pub(super) dot: Option<Dot>,
+}
+
+/// Like [`read_headers`], but includes the hidden databases of an active-active site.
+pub(super) fn read_stored_headers<R: BufRead>(
+    input: R,
+    mut read: impl FnMut(&mut Source<R>, KeyHeader<'_>, SiteMetadata) -> Result<(), RdbError>,
+) -> Result<AuxFields, RdbError> {
+    let (visible, dot) = (Cell::new(u64::MAX), Cell::new(None));
     let mut read = |source: &mut Source<R>, header: KeyHeader<'_>| {
-        if header.db < visible.get() { read(source, header) } else { skip_value(source, header).map(drop) }
+        read(source, header, SiteMetadata { is_hidden: header.db >= visible.get(), dot: dot.take() })
     };
     let visit = |found: Found<'_>| {
         match found {
             Found::Contexts(databases, _) => visible.set(databases as u64),
-            Found::Dot(_) | Found::End => {}
+            Found::Dot(next) => dot.set(Some(next)),
+            Found::End => {}
             _ => return Err(NO_DISK),
         }
         Ok(())

@@ -249,6 +249,10 @@ impl RdbWriter {
         if chunk.is_first {
             let value = ValueRef::Str { bytes: &[], edited: false };
             self.before_key(chunk.db as usize, &ResidentEntry::new(chunk.key, value, chunk.expire_at, None));
+            if let Some(dot) = chunk.dot {
+                self.out.bytes.push(opcode::DOT);
+                self.out.bytes.extend_from_slice(&dot.to_bytes());
+            }
             self.out.bytes.push(chunk.kind);
             self.out.string(chunk.key);
         }

@@ -211,12 +211,8 @@ impl Keyspace {
     /// Keeps the data within the memory budget while a snapshot is loading, blocking on the disk if
     /// necessary. `floor` is the memory usage below which nothing more could be spilled. Fails if disk writes
     /// fail while the data is far over budget.
-    pub(crate) fn spill_loaded(
-        &mut self,
-        state: &mut Spilling,
-        floor: &mut usize,
-        now: u64,
-    ) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn spill_loaded(&mut self, state: &mut Spilling, floor: &mut usize, now: u64) -> Result<(), String> {
         let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
         self.chunks().into_iter().for_each(|chunks| chunks.forget_growth());
         while self.used_memory() > budget.max(*floor) {
