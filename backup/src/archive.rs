@@ -45,6 +45,12 @@ pub(crate) struct Archive {
     pub cluster: String,
 }
 
+/// A segment that is still compressed, or has yet to be downloaded.
+pub(crate) struct Prefetched {
+    number: u64,
+    object: Option<Vec<u8>>,
+}
+
 /// A segment downloaded from the store.
 pub(crate) struct Segment {
     pub index: Index,
@@ -112,9 +118,12 @@ impl Archive {
     }
 
     async fn read(&self, object: String) -> Result<Vec<u8>> {
-        let name = self.name(&object);
-        let (bytes, keys, url) =
-            (self.store.get(&name).await?, Arc::clone(&self.store.keys), self.store.url(&name));
+        let bytes = self.store.get(&self.name(&object)).await?;
+        self.open(object, bytes).await
+    }
+
+    async fn open(&self, object: String, bytes: Vec<u8>) -> Result<Vec<u8>> {
+        let (keys, url) = (Arc::clone(&self.store.keys), self.store.url(&self.name(&object)));
         spawn_blocking(move || keys.open(&object, &url, bytes)).await?
     }
 
@@ -147,7 +156,22 @@ impl Archive {
     }
 
     pub(crate) async fn segment(&self, number: u64) -> Result<Segment> {
-        let content = self.read(segment_name(number)).await?;
+        self.open_segment(Prefetched { number, object: None }).await
+    }
+
+    /// Downloads a segment ahead of its use, unless that would take more than `most` bytes of memory.
+    pub(crate) async fn prefetch_segment(&self, number: u64, most: usize) -> Result<Prefetched> {
+        Ok(Prefetched {
+            number,
+            object: self.store.get_if_small(&self.name(&segment_name(number)), most).await?,
+        })
+    }
+
+    pub(crate) async fn open_segment(&self, Prefetched { number, object }: Prefetched) -> Result<Segment> {
+        let content = match object {
+            Some(bytes) => self.open(segment_name(number), bytes).await?,
+            None => self.read(segment_name(number)).await?,
+        };
         let damaged = |why: &dyn std::fmt::Display| {
             Error::damaged(&self.store.url(&self.name(&segment_name(number))), why)
         };

@@ -13,9 +13,12 @@ use kv_core::slot::even_share;
 use kv_data::rdb::Dialect;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
+use crate::budget::{self, Budget};
+use crate::drill;
 use crate::error::{Error, Result};
 use crate::restore::files::{Layout, Share};
 use crate::restore::find::{self, Target};
+use crate::restore::scratch::Scratch;
 use crate::store::Store;
 use crate::time::shown;
 
@@ -45,6 +48,9 @@ enum Command {
     },
     /// Export a backup or recovery point as RDB files that Redis and Valkey can load.
     Export(Export),
+    /// Run one drill and print its result as JSON.
+    #[command(hide = true)]
+    Drill { config: PathBuf },
     /// Execute another program, which is killed when the parent process exits.
     #[command(hide = true)]
     Child { program: OsString, arguments: Vec<OsString> },
@@ -152,16 +158,21 @@ fn run(command: Command) -> Result<String> {
         let error = bound.err().unwrap_or_else(|| std::process::Command::new(program).args(arguments).exec());
         return Err(Error::file(Path::new(program))(error));
     }
+    budget::configure_allocator();
+    if matches!(command, Command::Drill { .. }) {
+        drill::process::lower_priority();
+    }
+    if matches!(command, Command::Run { .. } | Command::Drill { .. }) {
+        tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
+    }
     // Fails only if a provider is already installed.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let runtime = tokio::runtime::Runtime::new()
         .map_err(|error| Error::Settings(format!("cannot start threads: {error}")))?;
     let outcome = runtime.block_on(async {
         match command {
-            Command::Run { config } => {
-                tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
-                crate::service::run(&config).await.map(|()| String::new())
-            }
+            Command::Run { config } => crate::service::run(&config).await.map(|()| String::new()),
+            Command::Drill { config } => drill::process::run(&config).await,
             Command::List { store, cluster } => list(store, cluster).await,
             Command::Export(options) => tokio::select! {
                 outcome = export(options) => outcome,
@@ -240,18 +251,19 @@ async fn export(options: Export) -> Result<String> {
             Server::Redis => Dialect::Redis,
             Server::Valkey => Dialect::Valkey,
         },
-        has_digests: false,
+        ..Layout::default()
     };
-    let written = crate::restore::write(&found, layout, folder.path(), show_progress).await;
+    let scratch = Scratch::new(folder.path(), Budget::of_container());
+    let written = crate::restore::write(&found, layout, &scratch, show_progress).await;
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K");
     }
     let mut text = format!("{} as of {}\n", found.archive.cluster, shown(found.moment.time_ms));
-    for (index, Share { tally, .. }) in (0..shards).zip(written?.shares) {
+    for (index, Share { keys, .. }) in (0..shards).zip(written?.shares) {
         let (from, to) = (folder.path().join(name(index)), dir.join(name(index)));
         let synced = std::fs::File::open(&from).and_then(|file| file.sync_all());
         synced.and_then(|()| std::fs::rename(&from, &to)).map_err(Error::file(&to))?;
-        text += &format!("{}: slots {}, {} keys\n", to.display(), even_share(index, shards), tally.keys);
+        text += &format!("{}: slots {}, {keys} keys\n", to.display(), even_share(index, shards));
     }
     Ok(text)
 }

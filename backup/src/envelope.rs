@@ -12,6 +12,7 @@
 //! distinguishes corruption from a wrong key.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 
 use crc_fast::{CrcAlgorithm, Digest};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce};
@@ -76,10 +77,10 @@ impl Keys {
             object.push(PLAIN);
         }
         let head = object.len();
-        object.extend_from_slice(&match pieces {
-            [content] => zstd::bulk::compress(content, LEVEL)?,
-            _ => zstd::bulk::compress(&pieces.concat(), LEVEL)?,
-        });
+        let mut encoder = zstd::Encoder::new(&mut object, LEVEL)?;
+        encoder.set_pledged_src_size(Some(pieces.iter().map(|piece| piece.len() as u64).sum()))?;
+        pieces.iter().try_for_each(|piece| encoder.write_all(piece))?;
+        encoder.finish()?;
         if let Some(cipher) = cipher {
             let body = object.split_at_mut(head).1;
             let tag = cipher.seal_in_place_separate_tag(nonce(), Aad::from(name), body);

@@ -51,14 +51,48 @@ pub(crate) enum Error {
         most >> 20
     )]
     NoRoom { shard: u16, needed: u64, most: u64 },
+    #[error(
+        "shard {shard} needs about {} MB in total and {} MB of that in memory, but has {} MB in total and {} MB of \
+         memory; raise maxmemory or the volume size, restore fewer keys, or recreate the KvCluster with more shards",
+        needed.div_ceil(1 << 20),
+        resident.div_ceil(1 << 20),
+        capacity >> 20,
+        maxmemory >> 20
+    )]
+    NoTieredRoom { shard: u16, needed: u64, capacity: u64, resident: u64, maxmemory: u64 },
+    #[error(
+        "kv-backup needs at least {} MB of memory for one value or for keys that depend on each other, but its \
+         limit is {} MB; raise the limit in spec.restore.resources, or in spec.backup.resources for drills",
+        needed.div_ceil(1 << 20),
+        limit >> 20
+    )]
+    OutOfMemory { needed: usize, limit: usize },
+    #[error(
+        "the drill was stopped because kv-backup was close to its memory limit of {} MB; raise the limit in \
+         spec.backup.resources",
+        limit >> 20
+    )]
+    DrillStopped { limit: u64 },
+    #[error(
+        "the drill's process exited without a result ({0}); if it ran out of memory, raise the limit in \
+         spec.backup.resources"
+    )]
+    DrillExited(String),
     #[error("{node}: {why}")]
     Node { node: String, why: String },
-    #[error("cannot use {}: {source}", path.display())]
+    #[error("cannot use {}: {source}{}", path.display(), advice(source))]
     File { path: PathBuf, source: io::Error },
     #[error("{0}")]
     Differs(String),
     #[error("a task terminated unexpectedly: {0}")]
     Task(#[from] tokio::task::JoinError),
+}
+
+fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull => "; free disk space, or set spec.restore.scratch or spec.backup.scratch",
+        _ => "",
+    }
 }
 
 impl From<kv_client::Error> for Error {
@@ -116,11 +150,12 @@ impl Error {
             Self::NoKey(_) | Self::WrongKey(_) => "WrongKey",
             Self::Later(_) => "LaterFormat",
             Self::NotRestorable(_) => "NoSuchMoment",
-            Self::NoRoom { .. } => "NoRoomForData",
+            Self::NoRoom { .. } | Self::NoTieredRoom { .. } => "NoRoomForData",
+            Self::OutOfMemory { .. } | Self::DrillStopped { .. } => "BackupOutOfMemory",
             Self::Node { .. } => "NodeFails",
             Self::File { .. } => "FileFails",
             Self::Differs(_) => "DataDiffers",
-            Self::Task(_) => "InternalError",
+            Self::Task(_) | Self::DrillExited(_) => "InternalError",
         };
         Problem { reason: reason.to_owned(), message: self.to_string() }
     }

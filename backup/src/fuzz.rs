@@ -14,10 +14,12 @@ use kv_core::slot::SlotSet;
 use tokio::runtime::Runtime;
 
 use crate::archive::{CHECKSUM, manifest_checksum};
+use crate::budget::Budget;
 use crate::envelope::{Keys, checksum};
 use crate::error::{Error, Result};
 use crate::restore::files::Layout;
 use crate::restore::find::{Target, find};
+use crate::restore::scratch::Scratch;
 use crate::store::Store;
 
 const MANIFEST: &str = "backups/20261227-045339.json";
@@ -73,8 +75,9 @@ fn restore(flags: u8, content: &[u8]) -> Result<()> {
     let store = Store::open(&StoreSettings { url, keys_dir, ..StoreSettings::default() }).unwrap();
     let target = if flags & POINT_IN_TIME == 0 { Target::Latest } else { Target::Time(1_798_347_223_179) };
     let layout = Layout { shares: vec![(dir.join("dump.rdb"), SlotSet::all())], ..Layout::default() };
+    let scratch = Scratch::new(dir, Budget { limit: None });
     RUNTIME.block_on(async {
-        crate::restore::write(&find(&store, "shop", &target).await?, layout, dir, |_| {}).await
+        crate::restore::write(&find(&store, "shop", &target).await?, layout, &scratch, |_| {}).await
     })?;
     let file = fs::read(dir.join("dump.rdb")).unwrap();
     kv_data::rdb::read_keys(file.as_slice(), |_| Ok(())).expect("the restored file is invalid");

@@ -8,6 +8,7 @@
 //! | `store`, `envelope`, `archive` | the object store; compression, checksums and encryption; the layout of a cluster's objects |
 //! | `record` | turning streams, marks and snapshots into segments and backups |
 //! | `restore`, `drill` | turning a recovery point into RDB files for nodes to load |
+//! | `budget` | buffer sizes, derived from the container's memory limit |
 //! | `service`, `port`, `state` | `kv-backup run`, its listener and its shared state |
 //!
 //! `kv-backup run` also hosts the cross-site replicator, [`kv_sites`]. Both reach nodes through [`kv_client`].
@@ -17,6 +18,7 @@
 #![doc(hidden)]
 
 mod archive;
+mod budget;
 mod cli;
 mod drill;
 mod envelope;

@@ -101,21 +101,20 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
         let args = Args::new(&words);
         let mut sources = state.source.subscribe();
         let source = sources.borrow_and_update().clone();
-        let file = match (&user, &source) {
-            (User::Shard(name), Some(source)) => source.of(name).cloned(),
+        let shard = match (&user, &source) {
+            (User::Shard(name), Some(source)) => source.of(name),
             _ => None,
         };
-        drop(source);
-        if let Some(file) = file.as_ref().filter(|_| args.is(0, "psync")) {
+        if let Some((source, shard)) = source.zip(shard.as_ref()).filter(|_| args.is(0, "psync")) {
             // If the files are replaced, disconnect so that the node syncs again.
             return tokio::select! {
-                ended = feed(&mut socket, file, args) => ended,
+                ended = feed(&mut socket, &state, &source, shard, args) => ended,
                 _ = sources.changed() => Ok(()),
             };
         }
         let mut output = Vec::new();
         if !words.is_empty() {
-            let replid = file.as_ref().map(|(_, replid)| replid.as_str());
+            let replid = shard.as_ref().map(|(_, replid)| replid.as_str());
             answer(&state, &mut user, replid, args, &mut Reply::new(&mut output, Protocol::Resp2));
         }
         if !matches!(user, User::Nobody { .. }) {

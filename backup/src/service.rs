@@ -17,8 +17,7 @@ use crate::{drill, port, record, restore};
 /// Runs until SIGTERM or SIGINT. No graceful shutdown is needed, because the next process resumes from the
 /// contents of the store.
 pub(crate) async fn run(config: &Path) -> Result<()> {
-    let settings = std::fs::read(config).and_then(|json| Ok(serde_json::from_slice::<Settings>(&json)?));
-    let settings = settings.map_err(Error::file(config))?;
+    let settings = read_settings(config)?;
     let no_signals = |error| Error::Settings(format!("cannot install signal handlers: {error}"));
     let (mut terminate, mut interrupt) = (
         signal(SignalKind::terminate()).map_err(no_signals)?,
@@ -57,6 +56,10 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
         _ = interrupt.recv() => Ok(()),
         Some(ended) = tasks.join_next() => Ok(ended?),
     }
+}
+
+pub(crate) fn read_settings(config: &Path) -> Result<Settings> {
+    std::fs::read(config).and_then(|json| Ok(serde_json::from_slice(&json)?)).map_err(Error::file(config))
 }
 
 async fn listen(address: &str) -> Result<TcpListener> {

@@ -11,11 +11,13 @@ use std::time::{Duration, Instant};
 
 use kv_client::Nodes;
 use kv_core::backup::catalog::{Index, Latest, Manifest};
-use kv_core::backup::orders::{BackupSettings, Contents, Progress, is_name};
+use kv_core::backup::orders::{BackupSettings, Contents, Progress, Settings, is_name};
 use kv_core::backup::recorder::Recorder;
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use crate::archive::Archive;
+use crate::budget::Budget;
 use crate::error::{Error, Result};
 use crate::state::{State, lock};
 use crate::store::Store;
@@ -26,9 +28,6 @@ const TICK: Duration = Duration::from_millis(50);
 
 /// Maximum interval between segments. While the data is changing, every recovery point gets its own segment.
 const IDLE: Duration = Duration::from_secs(5);
-
-/// Size in bytes at which a segment is uploaded.
-const SEGMENT: usize = 8 << 20;
 
 /// Retry delay after a store error.
 const RETRY: Duration = Duration::from_secs(1);
@@ -42,6 +41,9 @@ struct Recording {
     nodes: Arc<Nodes>,
     archive: Archive,
     settings: BackupSettings,
+    budget: Budget,
+    /// One permit for each snapshot part that may be in memory.
+    parts: Arc<Semaphore>,
     shared: Mutex<Shared>,
 }
 
@@ -65,8 +67,8 @@ struct Running {
 }
 
 /// Opens this cluster's own archive.
-pub(crate) fn own_archive(state: &State, settings: &BackupSettings) -> Result<Archive> {
-    let cluster = format!("{}/{}", state.settings.cluster, state.settings.uid.0);
+pub(crate) fn own_archive(own: &Settings, settings: &BackupSettings) -> Result<Archive> {
+    let cluster = format!("{}/{}", own.cluster, own.uid.0);
     Ok(Archive { store: Store::open(&settings.store)?, cluster })
 }
 
@@ -95,7 +97,7 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: BackupS
 
 impl Recording {
     async fn open(state: &Arc<State>, nodes: &Arc<Nodes>, settings: &BackupSettings) -> Result<Self> {
-        let archive = own_archive(state, settings)?;
+        let archive = own_archive(&state.settings, settings)?;
         archive.probe().await?;
         let (backups, _) = archive.manifests().await?;
         let number = archive.last_segment().await?;
@@ -117,11 +119,14 @@ impl Recording {
         let recorder = last.map(Recorder::after).unwrap_or_default();
         let shared =
             Mutex::new(Shared { recorder, stored, changed_ms: u64::MAX, running: None, needs_backup });
+        let budget = Budget::of_container();
         let recording = Self {
             state: Arc::clone(state),
             nodes: Arc::clone(nodes),
             archive,
             settings: settings.clone(),
+            budget,
+            parts: Arc::new(Semaphore::new(budget.uploads())),
             shared,
         };
         recording.publish(|contents| *contents = Contents { backups, span: None, gaps });
@@ -236,7 +241,9 @@ impl Recording {
         let Shared { recorder, stored, changed_ms, running, .. } = &mut *self.shared();
         let has_news = running.is_some() || stored.is_none_or(|stored| stored.time_ms < *changed_ms);
         let (has_moments, bytes) = (!recorder.moments().is_empty(), recorder.unsealed_bytes());
-        let is_due = (has_moments && (has_news || is_late)) || bytes >= SEGMENT || (bytes > 0 && is_late);
+        let is_due = (has_moments && (has_news || is_late))
+            || bytes >= self.budget.segment()
+            || (bytes > 0 && is_late);
         is_due.then(|| recorder.seal())
     }
 

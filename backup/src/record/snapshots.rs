@@ -15,9 +15,6 @@ use tokio::time::sleep;
 use super::Recording;
 use crate::error::{Error, Result};
 
-/// The size of a part before compression.
-const PART: usize = 8 << 20;
-
 /// Number of concurrent part uploads per snapshot.
 const UPLOADS: usize = 3;
 
@@ -110,8 +107,9 @@ async fn transfer(
     next.arg(&snapshot.id);
     let (mut uploads, mut is_last) = (JoinSet::<Result<()>>::new(), false);
     while !is_last {
+        let permit = Arc::clone(&recording.parts).acquire_owned().await;
         let mut bytes = Vec::new();
-        while bytes.len() < PART && !is_last {
+        while bytes.len() < recording.budget.part() && !is_last {
             let reply = connection.call(&next, BUSY).await?;
             let before = bytes.len();
             {
@@ -128,7 +126,10 @@ async fn transfer(
         snapshot.bytes += bytes.len() as u64;
         let (archive, of, part) = (recording.archive.clone(), snapshot.clone(), snapshot.parts);
         snapshot.parts += 1;
-        uploads.spawn(async move { archive.put_part(&of, part, bytes).await });
+        uploads.spawn(async move {
+            let _permit = permit;
+            archive.put_part(&of, part, bytes).await
+        });
         while uploads.len() >= UPLOADS || (is_last && !uploads.is_empty()) {
             uploads.join_next().await.transpose().map_err(Error::from)?.transpose()?;
         }

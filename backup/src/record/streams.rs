@@ -16,10 +16,6 @@ use crate::error::Result;
 /// Poll interval when a master has no more confirmed data.
 const POLL: Duration = Duration::from_millis(100);
 
-/// Reading pauses while this many bytes are waiting for upload. The masters then retain the stream, up to
-/// their own limit.
-const MOST_WAITING: usize = 48 << 20;
-
 /// How often to poll a master while reading is paused. Otherwise the master would forget the reader after a few minutes
 /// and discard the retained stream.
 const REMINDER: Duration = Duration::from_secs(10);
@@ -62,7 +58,7 @@ async fn follow(recording: Arc<Recording>, shard: u16) {
     let (mut master, part) = (Master::new(shard), format!("shard {shard}"));
     let mut asked = Instant::now();
     loop {
-        let has_room = recording.shared().recorder.unsealed_bytes() < MOST_WAITING;
+        let has_room = recording.shared().recorder.unsealed_bytes() < recording.budget.stream_buffer();
         let mut has_more = false;
         if recording.nodes.config(shard).is_err() {
             recording.state.forget(|other| other.ends_with(&part));

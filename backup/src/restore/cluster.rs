@@ -13,9 +13,12 @@ use tokio::time::sleep;
 
 use super::files::Layout;
 use super::find::{Found, Target, find};
-use super::source::Source;
+use super::scratch::Scratch;
+use super::source::{Content, Source};
+use super::staging::Staging;
 use super::{Written, room};
 use crate::archive::Archive;
+use crate::budget::Budget;
 use crate::error::{Error, Result};
 use crate::state::{GRACE, State};
 use crate::store::Store;
@@ -70,7 +73,7 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: Restore
     }
 }
 
-fn tell(state: &State, change: impl FnOnce(&mut RestoreReport)) {
+pub(super) fn tell(state: &State, change: impl FnOnce(&mut RestoreReport)) {
     change(state.facts().report.restore.get_or_insert_default());
 }
 
@@ -137,20 +140,23 @@ async fn write(
             .map(|byte| format!("{byte:02x}"))
             .collect()
     };
-    let files = shares.iter().map(|(path, slots)| (path.clone(), history(slots))).collect();
-    let layout =
-        Layout { shares, groups: order.groups.clone(), patterns: settings.keys.clone(), ..Layout::default() };
+    let replids = order.shards.iter().map(history).collect();
+    let scratch = Scratch::new(folder.path(), Budget::of_container());
+    let layout = Layout {
+        shares,
+        groups: order.groups.clone(),
+        patterns: settings.keys.clone(),
+        max_bytes: Some(scratch.staging_bytes),
+        ..Layout::default()
+    };
     let written =
-        super::write(&found, layout, folder.path(), |now| tell(state, |report| report.progress = now))
+        super::write(&found, layout.clone(), &scratch, |now| tell(state, |report| report.progress = now))
             .await?;
     prepare_masters(state, nodes, &written).await;
     let keys = written.keys();
     tracing::info!("{keys} keys are ready to be loaded by the masters");
-    state.source.send_replace(Some(Arc::new(Source {
-        password: order.password.clone(),
-        files,
-        _folder: folder,
-    })));
+    let content = Content::Staged(Box::new(Staging::new(found, layout, written, scratch, folder)));
+    state.source.send_replace(Some(Arc::new(Source { password: order.password.clone(), replids, content })));
     tell(state, |report| report.keys = Some(keys));
     Ok(())
 }

@@ -1,32 +1,31 @@
 //! Writes keys to RDB files, one file per set of slots (a "share").
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use kv_core::backup::catalog::Moment;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, SlotSet};
-use kv_data::command::digest::of_entry;
 use kv_data::command::glob::glob_match;
 use kv_data::keyspace::{ResidentEntry, Tracking};
-use kv_data::rdb::{AuxFields, Dialect, Finisher, Format, RdbWriter};
-use ring::digest::{Context, SHA256};
+use kv_data::rdb::{AuxFields, ChunkedValue, Dialect, Finisher, Format, RdbWriter};
+use kv_data::transfer::RawChunk;
+use kv_data::value::ValueRef;
 
+use super::footprint::Footprint;
 use super::libraries::Libraries;
 use crate::error::{Error, Result};
 
-/// Size of each file's write buffer.
+/// The maximum size of one file's write buffer, and of all write buffers together.
 const PIECE: usize = 128 * 1024;
-
-/// Minimum memory overhead per key on a node, excluding its name and value.
-const KEY_OVERHEAD: usize = 8;
+const ALL_PIECES: usize = 4 << 20;
 
 /// Describes the files to generate from a recovery point.
 #[derive(Clone, Default)]
 pub(crate) struct Layout {
-    /// Each file's path and slots. Together they cover every slot exactly once.
+    /// Each file's path and slots. Keys in other slots are omitted.
     pub shares: Vec<(PathBuf, SlotSet)>,
     /// The key groups used to map keys to slots.
     pub groups: KeyGroups,
@@ -34,113 +33,166 @@ pub(crate) struct Layout {
     pub patterns: Vec<String>,
     /// The RDB dialect to use if hash fields have TTLs.
     pub dialect: Dialect,
-    /// Whether to compute a digest of each file's keys, which is slower.
-    pub has_digests: bool,
-}
-
-/// The count and order-independent digest of a set of keys.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tally {
-    pub keys: u64,
-    digest: [u8; 32],
-}
-
-impl Tally {
-    pub(crate) fn add(&mut self, db: u64, entry: &ResidentEntry<'_>) {
-        let mut context = Context::new(&SHA256);
-        let value = of_entry(entry).to_string();
-        [&db.to_le_bytes()[..], &entry.expire_at.to_le_bytes(), value.as_bytes(), entry.key]
-            .iter()
-            .for_each(|part| context.update(part));
-        self.digest.iter_mut().zip(context.finish().as_ref()).for_each(|(byte, other)| *byte ^= other);
-        self.keys += 1;
-    }
+    /// Function libraries to include, which take precedence over those of the shards that are read.
+    pub libraries: Libraries,
+    /// While the files exceed this many bytes, the last one is deleted, and its share is only measured. The first file
+    /// is always kept.
+    pub max_bytes: Option<u64>,
 }
 
 /// Summary of one file's contents.
+#[derive(Default)]
 pub(crate) struct Share {
-    pub tally: Tally,
-    /// Estimated memory usage of the keys on a node, in bytes.
-    pub memory: u64,
+    pub keys: u64,
+    pub footprint: Footprint,
+    pub file_bytes: u64,
+    /// Whether the file was deleted because of [`Layout::max_bytes`].
+    pub is_deleted: bool,
 }
 
 struct Output {
     path: PathBuf,
-    file: File,
+    file: Option<File>,
     writer: RdbWriter,
     finisher: Finisher,
     share: Share,
 }
 
 impl Output {
+    /// Writes the buffer to the file.
     fn flush(&mut self) -> Result<()> {
         let bytes = self.finisher.finish(self.writer.take(), true);
-        self.file.write_all(&bytes).map_err(Error::file(&self.path))
+        self.share.file_bytes += bytes.len() as u64;
+        self.file.iter_mut().try_for_each(|file| file.write_all(&bytes)).map_err(Error::file(&self.path))
     }
 }
 
-pub(super) struct Files {
+pub(crate) struct Files {
     layout: Layout,
     outputs: Vec<Output>,
     /// The index of each slot's file.
-    by_slot: Vec<usize>,
+    by_slot: Vec<Option<usize>>,
+    has_expiring_fields: bool,
+    /// The estimated memory so far of the value that [`Files::add_raw`] is writing.
+    raw_bytes: usize,
     /// Function libraries, which are written to every file.
     pub libraries: Libraries,
 }
 
 impl Files {
     /// Creates the files. Fails if any of them already exists.
-    pub(super) fn create(layout: Layout, moment: &Moment) -> Result<Self> {
-        let aux = AuxFields { ctime: i64::try_from(moment.time_ms / 1000).ok(), ..AuxFields::default() };
-        let (mut outputs, mut by_slot) = (Vec::new(), vec![usize::MAX; SLOT_COUNT.into()]);
+    pub(crate) fn create(mut layout: Layout, moment: &Moment) -> Result<Self> {
+        let Moment { time_ms, has_expiring_fields, .. } = *moment;
+        let aux = AuxFields { ctime: i64::try_from(time_ms / 1000).ok(), ..AuxFields::default() };
+        let (mut outputs, mut by_slot) = (Vec::new(), vec![None; SLOT_COUNT.into()]);
         for (path, slots) in &layout.shares {
             for slot in slots.iter() {
-                by_slot.get_mut(usize::from(slot)).into_iter().for_each(|index| *index = outputs.len());
+                by_slot.get_mut(usize::from(slot)).into_iter().for_each(|index| *index = Some(outputs.len()));
             }
+            let file = File::options().write(true).create_new(true).mode(0o600).open(path);
             outputs.push(Output {
                 path: path.clone(),
-                file: File::options()
-                    .write(true)
-                    .create_new(true)
-                    .mode(0o600)
-                    .open(path)
-                    .map_err(Error::file(path))?,
+                file: Some(file.map_err(Error::file(path))?),
                 writer: RdbWriter::new(&aux, Tracking::default())
-                    .in_dialect(layout.dialect, moment.has_expiring_fields),
+                    .in_dialect(layout.dialect, has_expiring_fields),
                 finisher: Finisher::new(Format { compress: false, checksum: true }),
-                share: Share { tally: Tally::default(), memory: 0 },
+                share: Share::default(),
             });
         }
-        Ok(Self { layout, outputs, by_slot, libraries: Libraries::default() })
+        let libraries = std::mem::take(&mut layout.libraries);
+        Ok(Self { layout, outputs, by_slot, has_expiring_fields, raw_bytes: 0, libraries })
     }
 
-    pub(super) fn add(&mut self, db: usize, entry: &ResidentEntry<'_>) -> Result<()> {
-        let Layout { patterns, groups, has_digests, .. } = &self.layout;
-        if !patterns.is_empty() && !patterns.iter().any(|pattern| glob_match(pattern.as_bytes(), entry.key)) {
-            return Ok(());
+    /// The index of the key's file, or `None` if the key is omitted.
+    fn index_of(&self, key: &[u8]) -> Option<usize> {
+        let Layout { patterns, groups, .. } = &self.layout;
+        let matches =
+            patterns.is_empty() || patterns.iter().any(|pattern| glob_match(pattern.as_bytes(), key));
+        self.by_slot.get(usize::from(groups.slot(key)))?.filter(|_| matches)
+    }
+
+    /// Lets `fill` add to a file's buffer, and writes the buffer if it is full.
+    fn write<T>(&mut self, index: usize, fill: impl FnOnce(&mut Output) -> T) -> Result<T> {
+        let piece = PIECE.min(ALL_PIECES / self.outputs.len());
+        #[expect(clippy::indexing_slicing, reason = "`by_slot` contains only valid indices")]
+        let output = &mut self.outputs[index];
+        let result = fill(output);
+        if output.writer.pending() >= piece {
+            output.flush()?;
+            self.delete_excess()?;
         }
-        let slot = groups.slot(entry.key);
-        let output = self.by_slot.get(usize::from(slot)).and_then(|index| self.outputs.get_mut(*index));
-        let output =
-            output.ok_or_else(|| Error::Settings(format!("slot {slot} is not assigned to any shard")))?;
-        output.writer.write_entry(db, entry);
-        output.share.memory += (entry.key.len() + entry.value.memory() + KEY_OVERHEAD) as u64;
-        if *has_digests {
-            output.share.tally.add(db as u64, entry);
-        } else {
-            output.share.tally.keys += 1;
+        Ok(result)
+    }
+
+    fn delete_excess(&mut self) -> Result<()> {
+        let (Some(max_bytes), mut bytes) = (self.layout.max_bytes, 0) else { return Ok(()) };
+        for (index, output) in self.outputs.iter_mut().enumerate() {
+            bytes += output.share.file_bytes;
+            if index > 0 && bytes > max_bytes && output.file.take().is_some() {
+                output.share.is_deleted = true;
+                std::fs::remove_file(&output.path).map_err(Error::file(&output.path))?;
+            }
         }
-        if output.writer.pending() >= PIECE { output.flush() } else { Ok(()) }
+        Ok(())
+    }
+
+    pub(crate) fn add(&mut self, db: usize, entry: &ResidentEntry<'_>) -> Result<()> {
+        let Some(index) = self.index_of(entry.key) else { return Ok(()) };
+        let long_string = entry.value.string().filter(|bytes| bytes.len() > PIECE);
+        let mut chunked = self.write(index, |Output { writer, share, .. }| {
+            let is_collection = !matches!(entry.value, ValueRef::Str { .. } | ValueRef::Module(_));
+            share.footprint.add(entry.key, entry.expire_at != 0, entry.value.memory(), is_collection);
+            share.keys += 1;
+            if long_string.is_some() {
+                writer.append(&writer.header_for(db, entry));
+            } else if !entry.value.is_chunked() {
+                writer.write_entry(db, entry);
+            }
+            ChunkedValue::of(writer, db, entry, false)
+        })?;
+        for piece in long_string.unwrap_or_default().chunks(PIECE) {
+            self.write(index, |output| output.writer.text(piece))?;
+        }
+        while let Some(value) = &mut chunked {
+            let step = |Output { writer, path, .. }: &mut Output| {
+                value.step(writer).map_err(io::Error::other).map_err(Error::file(path))
+            };
+            if self.write(index, step)?? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the value's encoding is valid in the files' RDB version.
+    pub(super) fn accepts_raw(&self, chunk: &RawChunk<'_>) -> bool {
+        chunk.dialect.is_none_or(|dialect| dialect == self.layout.dialect && self.has_expiring_fields)
+    }
+
+    /// Copies the next chunk of a large value.
+    pub(super) fn add_raw(&mut self, chunk: &RawChunk<'_>) -> Result<()> {
+        let Some(index) = self.index_of(chunk.key) else { return Ok(()) };
+        self.raw_bytes = chunk.memory() + if chunk.is_first { 0 } else { self.raw_bytes };
+        let bytes = self.raw_bytes;
+        self.write(index, |Output { writer, share, .. }| {
+            writer.write_raw(chunk);
+            if chunk.is_last {
+                share.footprint.add(chunk.key, chunk.expire_at != 0, bytes, chunk.is_collection());
+                share.keys += 1;
+            }
+        })
     }
 
     /// Finalizes the files and returns a summary of each.
-    pub(super) fn finish(self) -> Result<Vec<Share>> {
+    pub(crate) fn finish(self) -> Result<Vec<Share>> {
         let libraries = self.libraries.texts();
         let finish = |mut output: Output| {
             output.writer.write_libraries(&libraries);
             output.writer.finish();
             output.flush()?;
-            output.file.write_all(&output.finisher.end()).map_err(Error::file(&output.path))?;
+            if let Some(mut file) = output.file {
+                file.write_all(&output.finisher.end()).map_err(Error::file(&output.path))?;
+            }
             Ok(output.share)
         };
         self.outputs.into_iter().map(finish).collect()

@@ -7,8 +7,8 @@ use kv_data::command::Args;
 use kv_data::rdb::Text;
 use kv_data::rdb::payload::restore_libraries;
 
-#[derive(Default)]
-pub(super) struct Libraries(BTreeMap<Vec<u8>, Text>);
+#[derive(Clone, Default)]
+pub(crate) struct Libraries(BTreeMap<Vec<u8>, Text>);
 
 /// The name in the first line of a library, such as `#!lua name=cart`.
 fn name(text: &[u8]) -> Vec<u8> {

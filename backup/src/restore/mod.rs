@@ -1,85 +1,153 @@
 //! Turns a recovery point into RDB files. Used by cluster restores, drills and `kv-backup export`.
 
 pub(crate) mod cluster;
+pub(crate) mod commands;
+pub(crate) mod dataset;
 pub(crate) mod files;
 pub(crate) mod find;
-mod libraries;
+mod footprint;
+pub(crate) mod libraries;
+mod links;
+mod partition;
 mod replay;
+#[cfg(test)]
+mod replay_tests;
 mod room;
+pub(crate) mod scratch;
 pub(crate) mod source;
 mod spool;
+mod staging;
+mod survey;
 #[cfg(test)]
 mod tests;
 
+use std::collections::VecDeque;
 use std::io::{self, BufRead, Read};
-use std::path::Path;
+use std::sync::Arc;
 
 use futures::{StreamExt, stream};
-use kv_core::backup::catalog::Snapshot;
+use kv_core::backup::catalog::{Cut, Snapshot};
 use kv_core::backup::orders::Progress;
+use kv_core::slot::SlotSet;
 use kv_core::users::Table;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
+use self::commands::Commands;
 use self::files::{Files, Layout, Share};
 use self::find::Found;
+use self::libraries::Libraries;
 use self::replay::Shard;
+use self::scratch::Scratch;
 use crate::archive::Archive;
 use crate::error::Result;
 
-/// How many parts of a snapshot are fetched at a time.
-const DOWNLOADS: usize = 4;
+/// The maximum number of streams that one pass over the segments downloads. Each stream needs a write buffer.
+const MAX_STREAMS: usize = 32;
 
-/// A summary of each file, in layout order, and the cluster's ACL users at the recovery point.
+/// A summary of each file, in layout order, and the cluster's ACL users and functions at the recovery point.
 pub(crate) struct Written {
     pub shares: Vec<Share>,
     pub users: Table,
+    libraries: Libraries,
 }
 
 impl Written {
     /// The number of keys in all files.
     pub(crate) fn keys(&self) -> u64 {
-        self.shares.iter().map(|share| share.tally.keys).sum()
+        self.shares.iter().map(|share| share.keys).sum()
     }
 }
 
-/// Writes the files described by `layout`, processing one archived shard at a time. Streams are spooled to
-/// `scratch`. On failure, the caller must delete the files.
+/// Writes the files described by `layout`. On failure, the caller must delete the files.
 pub(crate) async fn write(
     found: &Found,
     layout: Layout,
-    scratch: &Path,
+    scratch: &Scratch,
     tell: impl Fn(Progress),
 ) -> Result<Written> {
-    let Found { archive, moment, .. } = found;
-    let mut progress = Progress {
-        done_bytes: 0,
-        total_bytes: moment.cuts.iter().map(|cut| cut.snapshot.bytes).fold(0, u64::saturating_add),
-    };
+    let wanted = layout.shares.iter().map(|(_, slots)| slots).fold(SlotSet::default(), SlotSet::union);
+    let mut cuts = found.moment.cuts.clone();
+    cuts.retain(|cut| layout.groups != found.moment.groups || !cut.slots.is_disjoint(&wanted));
+    let sizes = cuts.iter().flat_map(|cut| [cut.snapshot.bytes, stream_bytes(cut)]);
+    let mut progress = Progress { done_bytes: 0, total_bytes: sizes.fold(0, u64::saturating_add) };
     tell(progress);
-    let (spools, users) = spool::fetch(found, scratch).await?;
-    let mut files = Files::create(layout, moment)?;
-    for (cut, spool) in moment.cuts.iter().zip(spools) {
+    let (mut shards, mut files) = (Shards::new(found, &cuts, scratch), Files::create(layout, &found.moment)?);
+    for _ in &cuts {
+        let count = |bytes| {
+            progress.done_bytes = progress.done_bytes.saturating_add(bytes);
+            tell(progress);
+        };
+        files = shards.write_next(files, count).await?;
+    }
+    let libraries = files.libraries.clone();
+    Ok(Written { shares: spawn_blocking(move || files.finish()).await??, users: shards.users, libraries })
+}
+
+fn stream_bytes(cut: &Cut) -> u64 {
+    cut.offset.saturating_sub(cut.snapshot.offset)
+}
+
+/// Restores archived shards one at a time. Dropping it cancels the work in progress.
+pub(crate) struct Shards<'a> {
+    found: &'a Found,
+    /// The remaining shards, and the streams that have been downloaded for the first of them.
+    cuts: &'a [Cut],
+    streams: VecDeque<Commands>,
+    users: Table,
+    scratch: Scratch,
+    _owner: Arc<()>,
+}
+
+impl<'a> Shards<'a> {
+    pub(crate) fn new(found: &'a Found, cuts: &'a [Cut], scratch: &Scratch) -> Self {
+        let owner = Arc::new(());
+        let scratch = scratch.owned_by(&owner);
+        Self { found, cuts, streams: VecDeque::new(), users: Table::default(), scratch, _owner: owner }
+    }
+
+    /// Adds the next shard to `files`, and reports the processed bytes to `count`.
+    pub(crate) async fn write_next(&mut self, mut files: Files, mut count: impl FnMut(u64)) -> Result<Files> {
+        if self.streams.is_empty() {
+            self.fetch_streams().await?;
+        }
+        let Some((cut, commands)) = self.cuts.split_off_first().zip(self.streams.pop_front()) else {
+            return Ok(files);
+        };
+        let Found { archive, moment, .. } = self.found;
         let (url, groups) = (archive.snapshot_url(&cut.snapshot), moment.groups.clone());
-        let shard = Shard { cut: cut.clone(), time_ms: moment.time_ms, groups, url, spool };
+        let shard =
+            Shard { cut: cut.clone(), time_ms: moment.time_ms, groups, url, scratch: self.scratch.clone() };
         let (sender, parts) = mpsc::channel(1);
         let snapshot = SnapshotReader { parts, part: io::Cursor::default() };
-        let work = spawn_blocking(move || shard.write(snapshot, &mut files).map(|()| files));
-        let fetched = fetch_parts(archive, &cut.snapshot, sender, |bytes| {
-            progress.done_bytes += bytes;
-            tell(progress);
-        });
-        let (fetched, written) = (fetched.await, work.await?);
-        fetched?;
-        files = written?;
+        let work = spawn_blocking(move || shard.write(snapshot, commands, &mut files).map(|()| files));
+        let fetched =
+            fetch_parts(archive, &cut.snapshot, self.scratch.budget.downloads(), sender, &mut count).await;
+        let files = fetched.and(work.await?)?;
+        count(stream_bytes(cut));
+        Ok(files)
     }
-    Ok(Written { shares: spawn_blocking(move || files.finish()).await??, users })
+
+    /// Downloads the streams of as many shards as fit, since every segment contains parts of all streams.
+    async fn fetch_streams(&mut self) -> Result<()> {
+        let mut bytes = 0;
+        let fits = |cut: &&Cut| {
+            bytes = stream_bytes(cut).saturating_add(bytes);
+            bytes <= self.scratch.staging_bytes
+        };
+        let count = self.cuts.iter().take_while(fits).count().clamp(1, MAX_STREAMS);
+        let (streams, users) =
+            spool::fetch(self.found, self.cuts.get(..count).unwrap_or_default(), &self.scratch).await?;
+        (self.streams, self.users) = (streams.into(), users);
+        Ok(())
+    }
 }
 
 /// Downloads the parts of a snapshot and sends them in order. Stops if the receiver is dropped.
 async fn fetch_parts(
     archive: &Archive,
     snapshot: &Snapshot,
+    downloads: usize,
     sender: mpsc::Sender<Vec<u8>>,
     mut count: impl FnMut(u64),
 ) -> Result<()> {
@@ -89,7 +157,7 @@ async fn fetch_parts(
         let (archive, snapshot) = (archive.clone(), snapshot.clone());
         tokio::spawn(async move { archive.part(&snapshot, part).await })
     };
-    let mut parts = stream::iter(0..snapshot.parts).map(fetch).buffered(DOWNLOADS);
+    let mut parts = stream::iter(0..snapshot.parts).map(fetch).buffered(downloads);
     while let Some(part) = parts.next().await.transpose()?.transpose()? {
         count(part.len() as u64);
         if sender.send(part).await.is_err() {

@@ -1,64 +1,29 @@
-//! Rolls one shard forward from its snapshot to the recovery point by replaying the replication stream.
+//! Rolls one shard forward from its snapshot to the recovery point, in bounded memory.
 //!
-//! Only keys referenced by the stream are held in memory. All others go straight from the snapshot to the
-//! files.
+//! Keys that the stream does not access are copied from the snapshot to the files in chunks. The other keys are
+//! replayed in a tiered keyspace. If even their names would not fit in memory, they are first split into
+//! [partitions](super::partition), each of which is handled like a small shard.
 
-use std::hash::BuildHasher;
 use std::io::BufRead;
 
 use kv_core::backup::catalog::Cut;
 use kv_core::key_groups::KeyGroups;
-use kv_core::slot::SLOT_COUNT;
-use kv_data::command::replicated::Change;
-use kv_data::command::row::Row;
-use kv_data::command::{Args, Ctx, DataHandler, Effects, Settings};
-use kv_data::keyspace::{ExpiryMode, Keyspace, ResidentEntry};
-use kv_data::rdb::{self, LoadedSnapshot, RdbErrorKind};
-use kv_data::resp::{Protocol, Reply};
+use kv_data::keyspace::ResidentEntry;
+use kv_data::rdb::Dialect;
+use kv_data::transfer::RawChunk;
 
+use super::commands::{Commands, invalid};
+use super::dataset::Dataset;
 use super::files::Files;
 use super::libraries::Libraries;
-use super::spool::Spool;
+use super::partition::{Partition, SnapshotWriter, each_chunk};
+use super::scratch::{Scratch, ScratchFile};
+use super::survey::{Demand, Survey};
+use crate::budget::release_free_memory;
 use crate::error::{Error, Result};
 
-/// The maximum of the `databases` directive.
-const MAX_DATABASES: usize = 1_000_000;
-
-/// Returns the command table entry, or `None` if the command modifies no keys.
-fn row_of(args: Args<'_>, stream: &str) -> Result<Option<&'static Row<DataHandler>>> {
-    match Change::of(args) {
-        Change::Keys(row) => Ok(Some(row)),
-        Change::Nothing | Change::Libraries => Ok(None),
-        Change::Unknown => Err(Error::Later(stream.to_owned())),
-    }
-}
-
-/// The set of keys that a stream reads or writes. Hash collisions may add a few false positives.
-struct Named {
-    hasher: foldhash::quality::RandomState,
-    /// `None` for all keys.
-    hashes: Option<foldhash::HashSet<u64>>,
-}
-
-impl Named {
-    fn of(spool: &mut Spool) -> Result<Self> {
-        let (name, hasher) = (spool.name.clone(), foldhash::quality::RandomState::default());
-        let mut hashes = Some(foldhash::HashSet::default());
-        spool.each_command(|args| {
-            let Some((row, set)) = row_of(args, &name)?.zip(hashes.as_mut()) else { return Ok(()) };
-            let count =
-                row.spec.keys.indices(args).map(|index| set.insert(hasher.hash_one(args.at(index)))).count();
-            // Flushes and SWAPDB have no key arguments.
-            hashes.take_if(|_| count == 0 || row.details.reads_by_pattern(args));
-            Ok(())
-        })?;
-        Ok(Self { hasher, hashes })
-    }
-
-    fn contains(&self, key: &[u8]) -> bool {
-        self.hashes.as_ref().is_none_or(|hashes| hashes.contains(&self.hasher.hash_one(key)))
-    }
-}
+/// How often keys may be split. This allows for a billion partitions.
+const MAX_SPLITS: usize = 6;
 
 /// A shard at a recovery point.
 pub(super) struct Shard {
@@ -67,93 +32,142 @@ pub(super) struct Shard {
     pub groups: KeyGroups,
     /// The URL of the shard's snapshot, for messages.
     pub url: String,
-    pub spool: Spool,
+    pub scratch: Scratch,
 }
 
 impl Shard {
     /// Writes the shard's keys and functions. Fails if the key count differs from the master's at the
     /// recovery point.
-    pub(super) fn write(mut self, snapshot: impl BufRead, files: &mut Files) -> Result<()> {
-        let named = Named::of(&mut self.spool)?;
-        let databases = self.cut.snapshot.databases;
-        if databases > MAX_DATABASES {
-            return Err(Error::damaged(&self.spool.name, format!("its index lists {databases} databases")));
-        }
-        let mut keyspace = Keyspace::new(databases).grouped_by(&self.groups);
-        keyspace.set_expiry_mode(ExpiryMode::Ignore);
-        let (mut passed, mut failure) = (0, None);
-        let is_named = |key: &[u8]| named.contains(key);
-        let loaded = rdb::load_matching(snapshot, keyspace, is_named, |item| {
-            let db = usize::try_from(item.db).map_err(|_| RdbErrorKind::Database(item.db))?;
-            passed += 1;
-            failure = self.add(db, &item.entry(), files).err();
-            failure.as_ref().map_or(Ok(()), |_| Err(RdbErrorKind::Corrupt("the key cannot be written")))
-        });
-        failure.map_or(Ok(()), Err)?;
-        let LoadedSnapshot { mut keyspace, aux } =
-            loaded.map_err(|error| Error::damaged(&self.url, error))?;
-        let mut libraries = Libraries::of(aux.functions);
-        self.apply_stream(&mut keyspace, &mut libraries)?;
-        let (found, expected) = (passed + keyspace.total() as u64, self.cut.keys);
+    pub(super) fn write(
+        &self,
+        mut snapshot: impl BufRead,
+        commands: Commands,
+        files: &mut Files,
+    ) -> Result<()> {
+        let is_valkey = snapshot.fill_buf().is_ok_and(|head| head.starts_with(b"VALKEY"));
+        let dialect = if is_valkey { Dialect::Valkey } else { Dialect::Redis };
+        let (name, mut replay) = (commands.name.clone(), Replay { shard: self, dialect, files, keys: 0 });
+        replay.run(snapshot, commands, MAX_SPLITS)?;
+        let (found, expected) = (replay.keys, self.cut.keys);
         if found != expected {
-            let name = &self.spool.name;
             return Err(Error::Differs(format!(
-                "replaying {name} produced {found} keys, but its master had {expected}; choose another \
-                 backup"
+                "replaying {name} produced {found} keys, but its master had {expected}; choose another backup"
             )));
         }
-        for db in keyspace.used_databases() {
-            let mut entries = (0..SLOT_COUNT).flat_map(|slot| keyspace.iter_slot(db, slot));
-            entries.try_for_each(|entry| {
-                let added = keyspace.with_resident(&entry, |entry| self.add(db, entry, files));
-                added.map_err(|error| Error::damaged(&self.url, error))?
-            })?;
-        }
-        files.libraries.extend(libraries);
         Ok(())
     }
 
-    /// Writes a key if the shard owned its slot. Other keys are copies from an incoming or outgoing slot
-    /// migration.
-    fn add(&self, db: usize, entry: &ResidentEntry<'_>, files: &mut Files) -> Result<()> {
-        if self.cut.slots.contains(self.groups.slot(entry.key)) { files.add(db, entry) } else { Ok(()) }
+    /// Whether the shard owned the key's slot. Other keys are copies from a slot migration.
+    fn owns(&self, key: &[u8]) -> bool {
+        self.cut.slots.contains(self.groups.slot(key))
+    }
+}
+
+struct Replay<'a> {
+    shard: &'a Shard,
+    /// The dialect of the shard's snapshot.
+    dialect: Dialect,
+    files: &'a mut Files,
+    /// The number of finished keys, including those that are not restored.
+    keys: u64,
+}
+
+/// The snapshot keys that must be loaded for the replay.
+struct Accessed {
+    snapshot: ScratchFile,
+    demand: Demand,
+    /// The size of the largest string or module value.
+    largest: usize,
+}
+
+impl Replay<'_> {
+    fn run(&mut self, snapshot: impl BufRead, commands: Commands, splits_left: usize) -> Result<()> {
+        let Shard { scratch, groups, time_ms, url, .. } = self.shard;
+        let survey = Survey::of(&commands, scratch.budget)?;
+        let Accessed { snapshot, demand, largest } = self.copy_unaccessed(snapshot, &commands, &survey)?;
+        let loaded = demand.resident(survey.is_active);
+        let resident = loaded + survey.demand.resident(survey.is_active);
+        if resident > scratch.budget.keyspace() / 4 * 3 && splits_left > 0 {
+            let whole = Partition { snapshot, commands, is_divisible: true };
+            for part in whole.split(survey, self.dialect, scratch)? {
+                let splits_left = if part.is_divisible { splits_left - 1 } else { 0 };
+                self.run(part.snapshot.into_reader()?, part.commands, splits_left)?;
+            }
+            return Ok(());
+        }
+        // Loading a value makes a temporary copy of it.
+        scratch.budget.check(loaded + largest)?;
+        let mut dataset = Dataset::new(commands.databases, groups, *time_ms, scratch);
+        if !survey.is_active && resident > 0 {
+            dataset.spill_above(scratch.budget.keyspace_for(resident))?;
+        }
+        let mut dataset = dataset.load(snapshot.into_reader()?, url)?;
+        commands.each_write(|write| dataset.apply(write, &commands.name))?;
+        drop(commands);
+        dataset.each_entry(|db, entry| {
+            self.keys += 1;
+            if self.shard.owns(entry.key) { self.files.add(db, entry) } else { Ok(()) }
+        })?;
+        drop(dataset);
+        release_free_memory();
+        Ok(())
     }
 
-    fn apply_stream(&mut self, keyspace: &mut Keyspace, libraries: &mut Libraries) -> Result<()> {
-        let (name, now, databases) = (self.spool.name.clone(), self.time_ms, keyspace.databases());
-        let settings =
-            Settings { max_bulk: usize::MAX, cluster_enabled: false, databases, obeys: true, is_part: false };
-        let (mut db, mut void) = (self.cut.snapshot.db, Vec::new());
-        let (mut effects, mut random) = (Effects::default(), fastrand::Rng::with_seed(0));
-        self.spool.each_command(|args| {
-            // The arguments are user data, so keep them out of the message.
-            let failed = || {
-                Error::damaged(&name, format!("its command {} cannot be applied", args.at(0).escape_ascii()))
-            };
-            if args.is(0, "select") {
-                let chosen = args.integer(1).ok().and_then(|db| usize::try_from(db).ok());
-                db = chosen.filter(|db| *db < databases).ok_or_else(failed)?;
-            } else if args.is(0, "function") {
-                libraries.apply(args).ok_or_else(failed)?;
-            } else if let Some(Row { spec, .. }) = row_of(args, &name)? {
-                spec.check(args).map_err(|_| failed())?;
-                void.clear();
-                let reply = Reply::new(&mut void, Protocol::Resp2).limited(0);
-                let mut ctx = Ctx {
-                    keyspace,
-                    db,
-                    now,
-                    reply,
-                    effects: &mut effects,
-                    random: &mut random,
-                    settings: &settings,
-                };
-                (spec.handler)(&mut ctx, args).map_err(|_| failed())?;
-                keyspace.settle_touched(effects.dirty() > 0);
-                drop((effects.take_wait(), keyspace.take_lapsed()));
-                effects.clear();
+    /// Writes the function libraries and the keys that need no replay. Returns the remaining keys.
+    fn copy_unaccessed(
+        &mut self,
+        snapshot: impl BufRead,
+        commands: &Commands,
+        survey: &Survey,
+    ) -> Result<Accessed> {
+        let Shard { scratch, url, .. } = self.shard;
+        let mut rest = SnapshotWriter::new(scratch, self.dialect, commands.databases, survey.is_active)?;
+        let (mut demand, mut bytes, mut largest) = (Demand::new(scratch.budget), 0, 0);
+        let aux = each_chunk(snapshot, url, scratch, |mut chunk| {
+            // The additional databases of an active-active site contain metadata.
+            let is_metadata = chunk.db >= commands.databases as u64;
+            let is_accessed = survey.accesses(chunk.key);
+            if is_metadata && !(is_accessed && survey.is_active) {
+                return Ok(());
             }
-            Ok(())
-        })
+            if !is_accessed && (is_whole(&chunk) || self.files.accepts_raw(&chunk)) {
+                return survey.destination(chunk.db).map_or(Ok(()), |db| self.copy(db, chunk));
+            }
+            bytes = chunk.bytes.len() + if chunk.is_first { 0 } else { bytes };
+            if chunk.is_last {
+                demand.add_key(chunk.key);
+                demand.add_value(chunk.key, bytes, chunk.is_collection());
+                largest = if chunk.is_collection() { largest } else { bytes.max(largest) };
+            }
+            chunk.dot.take_if(|_| !survey.is_active);
+            rest.add(&chunk)
+        })?;
+        let mut libraries = Libraries::of(aux.functions);
+        if survey.changes_libraries {
+            commands.each(|args| match args.is(0, "function") {
+                true => libraries.apply(args).ok_or_else(|| invalid(&commands.name, args)),
+                false => Ok(()),
+            })?;
+        }
+        self.files.libraries.extend(libraries);
+        Ok(Accessed { snapshot: rest.finish()?, demand, largest })
     }
+
+    fn copy(&mut self, db: usize, mut chunk: RawChunk<'_>) -> Result<()> {
+        self.keys += u64::from(chunk.is_last);
+        if !self.shard.owns(chunk.key) {
+            return Ok(());
+        }
+        if !is_whole(&chunk) {
+            (chunk.db, chunk.dot, chunk.usage) = (db as u64, None, None);
+            return self.files.add_raw(&chunk);
+        }
+        // Decoding validates the value, and gives its exact size in memory.
+        let value = chunk.decode().map_err(|error| Error::damaged(&self.shard.url, error.kind))?;
+        self.files.add(db, &ResidentEntry::new(chunk.key, (&value).into(), chunk.expire_at, None))
+    }
+}
+
+fn is_whole(chunk: &RawChunk<'_>) -> bool {
+    chunk.is_first && chunk.is_last
 }

@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use kv_core::backup::orders::restore_user;
 use kv_data::command::Args;
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::block_in_place;
 use tokio::time::{interval, timeout};
 
+use super::cluster::tell;
+use super::staging::Staging;
 use crate::port::Socket;
+use crate::state::State;
 
 /// Number of bytes to send at a time. Small enough to fit in the CPU cache.
 const PIECE: usize = 256 * 1024;
@@ -23,22 +25,27 @@ const PING: Duration = Duration::from_secs(1);
 /// Timeout for an unresponsive node. After loading its file, a node sends an acknowledgement every second.
 const SILENCE: Duration = Duration::from_secs(300);
 
-/// The RDB files for a cluster's shards. They are deleted on drop.
+/// The data for a cluster's shards.
 pub(crate) struct Source {
     /// The password of each shard's user.
     pub password: String,
-    /// Each shard's file, and a replication ID that is unique to its contents.
-    pub files: Vec<(PathBuf, String)>,
-    pub _folder: TempDir,
+    /// For each shard, a replication ID that is unique to its data.
+    pub replids: Vec<String>,
+    pub content: Content,
+}
+
+pub(crate) enum Content {
+    /// The RDB file of the only shard.
+    File(PathBuf),
+    Staged(Box<Staging>),
 }
 
 impl Source {
-    /// Returns the file and replication ID of the shard that authenticates as `user`.
-    pub(crate) fn of(&self, user: &[u8]) -> Option<&(PathBuf, String)> {
-        (0..)
-            .zip(&self.files)
-            .find(|(shard, _)| restore_user(*shard).as_bytes() == user)
-            .map(|(_, file)| file)
+    /// Returns the index and replication ID of the shard that authenticates as `user`.
+    pub(crate) fn of(&self, user: &[u8]) -> Option<(usize, String)> {
+        let (shard, replid) =
+            (0..).zip(&self.replids).find(|(shard, _)| restore_user(*shard).as_bytes() == user)?;
+        Some((shard.into(), replid.clone()))
     }
 }
 
@@ -51,18 +58,32 @@ pub(crate) fn info(replid: &str) -> String {
 /// to date, because the stream carries no data.
 pub(crate) async fn feed(
     socket: &mut Box<dyn Socket>,
-    (path, replid): &(PathBuf, String),
+    state: &State,
+    source: &Source,
+    (shard, replid): &(usize, String),
     args: Args<'_>,
 ) -> io::Result<()> {
     if args.at(1) == replid.as_bytes() {
         socket.write_all(format!("+CONTINUE {replid}\r\n").as_bytes()).await?;
+        if let Content::Staged(staging) = &source.content {
+            staging.claim(*shard);
+        }
     } else {
-        let (mut file, mut piece) = (File::open(path)?, vec![0; PIECE]);
-        let length = file.metadata()?.len();
-        socket.write_all(format!("+FULLRESYNC {replid} 0\r\n${length}\r\n").as_bytes()).await?;
-        // `tokio::fs` would make an extra copy of each piece.
-        while let count @ 1.. = block_in_place(|| file.read(&mut piece))? {
-            socket.write_all(piece.get(..count).unwrap_or_default()).await?;
+        socket.write_all(format!("+FULLRESYNC {replid} 0\r\n").as_bytes()).await?;
+        match &source.content {
+            Content::File(path) => send(socket, File::open(path)?).await?,
+            Content::Staged(staging) => {
+                let opened = tokio::select! {
+                    biased;
+                    opened = staging.open(*shard) => opened,
+                    ended = keep_alive(socket, b"\n") => return ended,
+                };
+                let opened =
+                    opened.inspect_err(|error| tracing::warn!("cannot restore shard {shard}: {error}"));
+                tell(state, |report| report.problem = opened.as_ref().err().map(|error| error.problem()));
+                let (file, _in_use) = opened.map_err(io::Error::other)?;
+                send(socket, file).await?;
+            }
         }
     }
     let (mut reader, mut writer) = tokio::io::split(socket);
@@ -71,16 +92,28 @@ pub(crate) async fn feed(
         while timeout(SILENCE, reader.read(&mut room)).await?? > 0 {}
         Ok(())
     };
-    let ping = async {
-        let mut period = interval(PING);
-        loop {
-            period.tick().await;
-            writer.write_all(b"*1\r\n$4\r\nPING\r\n").await?;
-            writer.flush().await?;
-        }
-    };
     tokio::select! {
         ended = listen => ended,
-        ended = ping => ended,
+        ended = keep_alive(&mut writer, b"*1\r\n$4\r\nPING\r\n") => ended,
+    }
+}
+
+async fn send(socket: &mut Box<dyn Socket>, mut file: File) -> io::Result<()> {
+    let mut piece = vec![0; PIECE];
+    socket.write_all(format!("${}\r\n", file.metadata()?.len()).as_bytes()).await?;
+    // `tokio::fs` would make an extra copy of each piece.
+    while let count @ 1.. = block_in_place(|| file.read(&mut piece))? {
+        timeout(SILENCE, socket.write_all(piece.get(..count).unwrap_or_default())).await??;
+    }
+    Ok(())
+}
+
+/// Sends `message` periodically, until that fails.
+async fn keep_alive(writer: &mut (impl AsyncWriteExt + Unpin), message: &[u8]) -> io::Result<()> {
+    let mut period = interval(PING);
+    loop {
+        period.tick().await;
+        writer.write_all(message).await?;
+        writer.flush().await?;
     }
 }

@@ -14,6 +14,8 @@ use tempfile::TempDir;
 
 use super::files::Layout;
 use super::find::{Target, find};
+use super::scratch::Scratch;
+use crate::budget::Budget;
 use crate::error::Result;
 use crate::store::Store;
 
@@ -55,7 +57,9 @@ impl Folder {
         let (file, patterns) =
             (scratch.path().join("dump.rdb"), patterns.iter().map(|one| (*one).to_owned()).collect());
         let layout = Layout { shares: vec![(file.clone(), SlotSet::all())], patterns, ..Layout::default() };
-        let written = super::write(&found, layout, scratch.path(), |_| {}).await?;
+        let written =
+            super::write(&found, layout, &Scratch::new(scratch.path(), Budget { limit: None }), |_| {})
+                .await?;
         let mut keys = Vec::new();
         let aux = rdb::read_keys(fs::read(file).unwrap().as_slice(), |item| {
             let db = if item.db == 0 { String::new() } else { format!("{}:", item.db) };

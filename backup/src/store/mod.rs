@@ -79,6 +79,15 @@ impl Store {
         Ok(found.bytes().await.map_err(self.failed("read", name))?.into())
     }
 
+    /// Like [`Store::get`], but returns `None` if the object is larger than `most` bytes.
+    pub(crate) async fn get_if_small(&self, name: &str, most: usize) -> Result<Option<Vec<u8>>> {
+        let found = self.client().get(&self.path(name)).await.map_err(self.failed("read", name))?;
+        if found.meta.size > most as u64 {
+            return Ok(None);
+        }
+        Ok(Some(found.bytes().await.map_err(self.failed("read", name))?.into()))
+    }
+
     /// When an object was written, by the store's clock.
     pub(crate) async fn written_ms(&self, name: &str) -> Result<u64> {
         let found = self.client().head(&self.path(name)).await.map_err(self.failed("read", name))?;

@@ -201,6 +201,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("NoRoomForData", "The data does not fit in a shard."),
             ("NodeFails", "A request to a node failed."),
             ("FileFails", "A local file cannot be read or written."),
+            ("BackupOutOfMemory", "A restore or drill needs a higher memory limit for kv-backup."),
             ("DataDiffers", "The restored data failed verification."),
             ("DrillInterrupted", "A drill was interrupted and will be retried once."),
             ("DrillInterruptedTwice", "The retry of an interrupted drill was interrupted too."),

@@ -126,8 +126,19 @@ impl Cluster {
     }
 
     pub fn up(&mut self) {
+        self.up_with_env(&[]);
+    }
+
+    pub fn up_with_env(&mut self, variables: &[(&str, &str)]) {
         let log = std::fs::File::options().create(true).append(true).open(self.log()).unwrap();
-        self.up = Some(self.up_command().stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
+        self.up = Some(
+            self.up_command()
+                .envs(variables.iter().copied())
+                .stdout(log.try_clone().unwrap())
+                .stderr(log)
+                .spawn()
+                .unwrap(),
+        );
     }
 
     fn log(&self) -> PathBuf {

@@ -20,6 +20,7 @@ mod lifecycle;
 mod policy;
 mod proxy;
 mod restore;
+mod restore_limits;
 mod state;
 mod tiering;
 mod usage;

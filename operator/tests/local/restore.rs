@@ -22,7 +22,7 @@ fn archived(shards: u16, fields: &str) -> (Cluster, String) {
 }
 
 /// Waits until all writes so far are archived, and returns a recovery point that includes them.
-fn archived_time(cluster: &Cluster) -> Timestamp {
+pub fn archived_time(cluster: &Cluster) -> Timestamp {
     let now = Timestamp::now();
     let until = || json(cluster, &["backups"])["restorableUntil"].as_str()?.parse::<Timestamp>().ok();
     eventually("the store is up to date", || until().filter(|until| *until > now))

@@ -1,0 +1,107 @@
+//! Derives the sizes of all large buffers from the container's memory limit.
+
+use std::path::Path;
+use std::sync::LazyLock;
+
+use crate::error::{Error, Result};
+
+const MB: usize = 1 << 20;
+
+/// Buffers are sized for this limit if the container has none.
+const DEFAULT_LIMIT: usize = 256 * MB;
+
+/// The memory budget of this process. All sizes are in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budget {
+    /// The container's memory limit.
+    pub limit: Option<usize>,
+}
+
+impl Budget {
+    pub(crate) fn of_container() -> Self {
+        static LIMIT: LazyLock<Option<usize>> =
+            LazyLock::new(|| kv_cgroup::memory(Path::new("/"))?.limit.try_into().ok());
+        Self { limit: *LIMIT }
+    }
+
+    fn total(self) -> usize {
+        self.limit.unwrap_or(DEFAULT_LIMIT)
+    }
+
+    /// The size of a snapshot part before compression.
+    pub(crate) fn part(self) -> usize {
+        (self.total() / 64).min(8 * MB)
+    }
+
+    /// How many snapshot parts may be filled or uploaded at a time, for all shards together.
+    pub(crate) fn uploads(self) -> usize {
+        (self.total() / (64 * MB)).clamp(4, 9)
+    }
+
+    /// How many snapshot parts are downloaded at a time.
+    pub(crate) fn downloads(self) -> usize {
+        (self.total() / (128 * MB)).clamp(1, 4)
+    }
+
+    /// How much of the replication streams may wait for upload. Beyond that, the masters retain the streams.
+    pub(crate) fn stream_buffer(self) -> usize {
+        (self.limit.unwrap_or(usize::MAX) / 16).min(48 * MB)
+    }
+
+    /// The size at which a segment is uploaded.
+    pub(crate) fn segment(self) -> usize {
+        (self.stream_buffer() / 2).min(8 * MB)
+    }
+
+    /// Memory for the keys that are being replayed.
+    pub(crate) fn keyspace(self) -> usize {
+        self.total().min(DEFAULT_LIMIT) / 4
+    }
+
+    /// Like [`Self::keyspace`], but larger if `resident` bytes, which cannot be spilled to disk, require it.
+    pub(crate) fn keyspace_for(self, resident: usize) -> usize {
+        resident.saturating_add(resident / 3).min(self.total() / 2).max(self.keyspace())
+    }
+
+    /// Fails if `needed` bytes of data that cannot be divided would exhaust the container's memory.
+    pub(crate) fn check(self, needed: usize) -> Result<()> {
+        match self.limit {
+            Some(limit) if needed > limit / 4 * 3 => {
+                Err(Error::OutOfMemory { needed: needed / 3 * 4, limit })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Makes glibc return large buffers to the kernel when they are freed, and share its free memory between threads. By
+/// default, each thread retains memory that the budget cannot account for.
+pub(crate) fn configure_allocator() {
+    #[cfg(target_env = "gnu")]
+    {
+        glibc::mallopt(glibc::M_MMAP_THRESHOLD, 1 << 20);
+        glibc::mallopt(glibc::M_TRIM_THRESHOLD, 4 << 20);
+        glibc::mallopt(glibc::M_ARENA_MAX, 1);
+    }
+}
+
+/// Returns the allocator's free memory to the kernel.
+pub(crate) fn release_free_memory() {
+    #[cfg(target_env = "gnu")]
+    glibc::malloc_trim(0);
+}
+
+#[cfg(target_env = "gnu")]
+mod glibc {
+    use std::ffi::c_int;
+
+    pub(super) const M_TRIM_THRESHOLD: c_int = -1;
+    pub(super) const M_MMAP_THRESHOLD: c_int = -3;
+    pub(super) const M_ARENA_MAX: c_int = -8;
+
+    #[expect(unsafe_code, reason = "declares glibc functions, which accept any arguments")]
+    unsafe extern "C" {
+        pub(super) safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+        pub(super) safe fn malloc_trim(pad: usize) -> c_int;
+    }
+}

@@ -1,0 +1,97 @@
+//! The disk space and memory that a restore works in.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use crate::budget::Budget;
+use crate::envelope::LEVEL;
+use crate::error::{Error, Result};
+
+/// The variable with the container's `ephemeral-storage` limit in bytes, which the file system does not reveal.
+const LIMIT_VARIABLE: &str = "KV_SCRATCH_LIMIT";
+
+/// Buffers and compression windows are small, because dozens of files are written at a time.
+const BUFFER: usize = 32 * 1024;
+const WINDOW_LOG: u32 = 16;
+
+#[derive(Clone)]
+pub(crate) struct Scratch {
+    pub dir: PathBuf,
+    pub budget: Budget,
+    /// Several shards are staged together only while they fit in this many bytes, which saves reading the archive
+    /// again. One shard is staged regardless of its size.
+    pub staging_bytes: u64,
+    owner: Option<Weak<()>>,
+}
+
+impl Scratch {
+    pub(crate) fn new(dir: &Path, budget: Budget) -> Self {
+        let free = rustix::fs::statvfs(dir).map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
+        let limit = std::env::var(LIMIT_VARIABLE).ok().and_then(|text| text.parse().ok());
+        Self { dir: dir.to_owned(), budget, staging_bytes: free.min(limit.unwrap_or(free)) / 4, owner: None }
+    }
+
+    /// Returns a copy for work on another thread, which is cancelled when `owner` is dropped.
+    pub(super) fn owned_by(&self, owner: &Arc<()>) -> Self {
+        Self { owner: Some(Arc::downgrade(owner)), ..self.clone() }
+    }
+
+    /// Fails if the work was cancelled.
+    pub(super) fn check_cancelled(&self) -> Result<()> {
+        match self.owner.as_ref().is_some_and(|owner| owner.strong_count() == 0) {
+            true => Err(self.failed(io::Error::other("the restore was cancelled"))),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn failed(&self, error: io::Error) -> Error {
+        Error::file(&self.dir)(error)
+    }
+
+    /// Creates a compressed file that is deleted on drop.
+    pub(super) fn create(&self) -> Result<ScratchWriter> {
+        let create = || {
+            let mut encoder = zstd::Encoder::new(tempfile::tempfile_in(&self.dir)?, LEVEL)?;
+            encoder.window_log(WINDOW_LOG)?;
+            encoder.include_checksum(true)?;
+            Ok(BufWriter::with_capacity(BUFFER, encoder))
+        };
+        Ok(ScratchWriter { output: create().map_err(Error::file(&self.dir))?, scratch: self.clone() })
+    }
+}
+
+pub(super) struct ScratchWriter {
+    output: BufWriter<zstd::Encoder<'static, File>>,
+    scratch: Scratch,
+}
+
+impl ScratchWriter {
+    pub(super) fn write(&mut self, bytes: &[u8]) -> Result<()> {
+        self.output.write_all(bytes).map_err(Error::file(&self.scratch.dir))
+    }
+
+    pub(super) fn finish(self) -> Result<ScratchFile> {
+        let file = self.output.into_inner().map_err(io::Error::from).and_then(zstd::Encoder::finish);
+        Ok(ScratchFile { file: file.map_err(Error::file(&self.scratch.dir))?, scratch: self.scratch })
+    }
+}
+
+pub(super) struct ScratchFile {
+    file: File,
+    pub scratch: Scratch,
+}
+
+impl ScratchFile {
+    /// Reads the file from the beginning. Readers share their position, so only the newest one may be used.
+    pub(super) fn reader(&self) -> Result<impl BufRead + use<>> {
+        let decoder = (&self.file).rewind().and_then(|()| zstd::Decoder::new(self.file.try_clone()?));
+        Ok(BufReader::with_capacity(BUFFER, decoder.map_err(Error::file(&self.scratch.dir))?))
+    }
+
+    /// Like [`Self::reader`], but the file is deleted when the reader is dropped.
+    pub(super) fn into_reader(self) -> Result<impl BufRead> {
+        self.reader()
+    }
+}
