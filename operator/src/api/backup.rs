@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::schedule::{self, Schedule, ScheduleError};
 use super::store::{Encryption, Store};
 use super::validate::Findings;
-use super::{KvClusterSpec, duration};
+use super::{KvClusterSpec, duration, quantity};
 use crate::object::Quantity;
 
 /// Condition type that reports whether the cluster can be restored from its backups.
@@ -55,6 +55,8 @@ pub(crate) struct Backup {
     pub encryption: Option<Encryption>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<BackupResources>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scratch: Option<Scratch>,
 }
 
 /// Compute resources for the `kv-backup` container.
@@ -77,7 +79,7 @@ impl BackupResources {
             schema
         };
         json!({
-            "description": "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi \
+            "description": "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi \
                  memory, or the namespace's LimitRange defaults. Local clusters ignore this field.",
             "type": "object",
             "properties": {
@@ -87,6 +89,44 @@ impl BackupResources {
         })
     }
 }
+
+/// A volume for the temporary files of `kv-backup`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Scratch {
+    pub size: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class_name: Option<String>,
+}
+
+impl Scratch {
+    fn schema(parent: &str) -> Value {
+        json!({
+            "description": "A volume for temporary files, which is deleted with the kv-backup pod. Default: an \
+                 emptyDir. Local clusters ignore this field.",
+            "type": "object",
+            "required": ["size"],
+            "properties": {
+                "size": {
+                    "description": "Size of the volume, such as `100Gi`.",
+                    "type": "string",
+                    "maxLength": 32,
+                    "x-kubernetes-validations": [{
+                        "rule": "isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))",
+                        "message": format!("{parent}.scratch.size {POSITIVE_SIZE}"),
+                    }],
+                },
+                "storageClassName": {
+                    "description": "Storage class of the volume. If unset, the default storage class is used.",
+                    "type": "string",
+                    "maxLength": 253,
+                },
+            },
+        })
+    }
+}
+
+const POSITIVE_SIZE: &str = "must be a quantity above 0, such as 100Gi";
 
 /// Whether writes are archived between backups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +168,8 @@ pub(crate) struct Restore {
     pub encryption: Option<Encryption>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<BackupResources>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scratch: Option<Scratch>,
 }
 
 impl Backup {
@@ -217,6 +259,7 @@ impl Backup {
                 "encryption": Encryption::schema("Encrypts data before it is written to the store. Nothing can be restored without the \
                      key."),
                 "resources": BackupResources::schema(),
+                "scratch": Scratch::schema(Self::FIELD),
             },
         })
     }
@@ -263,6 +306,7 @@ impl Restore {
                 },
                 "encryption": Encryption::schema("Keys for decrypting the backups."),
                 "resources": BackupResources::schema(),
+                "scratch": Scratch::schema(Self::FIELD),
             },
             "x-kubernetes-validations": [{
                 "rule": "!(has(self.backup) && has(self.time))",
@@ -305,6 +349,7 @@ pub(super) fn root_rules() -> [Value; 4] {
 impl Findings {
     pub(super) fn backup(&mut self, backup: &Backup) {
         self.store(Backup::FIELD, &backup.store, backup.encryption.as_ref());
+        self.scratch(Backup::FIELD, backup.scratch.as_ref());
         self.times("spec.backup.schedule", &backup.schedule);
         self.duration("spec.backup.retention", &backup.retention, SHORTEST..=LONGEST, "from 1m to 87600h");
         if let Some(drill) = &backup.drill {
@@ -312,6 +357,15 @@ impl Findings {
         }
         if let Some(BackupResources { limits, requests }) = &backup.resources {
             self.resources("spec.backup.resources", limits, requests);
+        }
+    }
+
+    fn scratch(&mut self, parent: &str, scratch: Option<&Scratch>) {
+        if let Some(Scratch { size, .. }) = scratch {
+            let is_valid = quantity(size).is_some_and(|bytes| bytes > 0.0);
+            self.require(is_valid, &format!("{parent}.scratch.size"), || {
+                format!("{POSITIVE_SIZE}, not {size:?}")
+            });
         }
     }
 
@@ -324,7 +378,8 @@ impl Findings {
     }
 
     pub(super) fn restore(&mut self, restore: &Restore, spec: &KvClusterSpec) {
-        let Restore { store, cluster, backup, time, keys, encryption, resources } = restore;
+        let Restore { store, cluster, backup, time, keys, encryption, resources, scratch } = restore;
+        self.scratch(Restore::FIELD, scratch.as_ref());
         if let Some(BackupResources { limits, requests }) = resources {
             self.resources("spec.restore.resources", limits, requests);
         }
@@ -404,6 +459,8 @@ mod tests {
         for (parent, fields, expected) in [
             ("backup", "retention: 14d", "spec.backup.retention"),
             ("backup", "resources: {limits: {memory: 1GB}}", "spec.backup.resources.limits.memory"),
+            ("backup", "scratch: {size: 0Gi}", "spec.backup.scratch.size"),
+            ("restore", "cluster: a, scratch: {size: lots}", "spec.restore.scratch.size"),
             ("backup", "retention: 59s", "spec.backup.retention"),
             ("backup", "schedule: {cron: '0 2 30 2 *'}", "spec.backup.schedule.cron"),
             ("backup", "drill: {cron: '@weekly', timeZone: Mars}", "spec.backup.drill.timeZone"),

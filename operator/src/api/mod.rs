@@ -64,11 +64,11 @@ mod validate;
 pub use kv_core::plan::{MoveState, NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
 
 pub(crate) use active_active::active_active_refusals;
-#[cfg(feature = "kubernetes")]
-pub(crate) use backup::BackupResources;
 pub(crate) use backup::{
     Backup, HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORABLE, RESTORED, Restore, Stream,
 };
+#[cfg(feature = "kubernetes")]
+pub(crate) use backup::{BackupResources, Scratch};
 pub(crate) use document::keys_without_value;
 pub(crate) use document::read;
 pub use document::{ReadError, is_cluster, objects, secrets};

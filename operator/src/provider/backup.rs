@@ -107,6 +107,13 @@ impl BackupWork {
         of_restore.or(self.backup.as_ref().and_then(|backup| backup.resources.as_ref()))
     }
 
+    /// The scratch volume from the spec. A restore's volume takes precedence.
+    #[cfg(feature = "kubernetes")]
+    pub(crate) fn scratch(&self) -> Option<&crate::api::Scratch> {
+        let of_restore = self.restore.as_ref().and_then(|restore| restore.scratch.as_ref());
+        of_restore.or(self.backup.as_ref().and_then(|backup| backup.scratch.as_ref()))
+    }
+
     /// Returns the names of the Secrets that `kv-backup` reads. May contain duplicates.
     pub(crate) fn secrets(&self) -> impl Iterator<Item = &str> {
         let of_stores = self.stores().flat_map(|(store, keys)| {

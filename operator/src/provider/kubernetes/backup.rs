@@ -204,7 +204,7 @@ fn eviction(pods: &[Arc<Pod>]) -> Option<String> {
     pods.iter().filter(|pod| pod.labels().get(names::TEMPLATE_HASH) == template).find_map(|pod| {
         let status = pod.status.as_ref().filter(|status| status.reason.as_deref() == Some("Evicted"))?;
         let why = deployed::short(status.message.as_deref().unwrap_or_default());
-        let remedy = "request enough ephemeral-storage and memory in spec.restore.resources";
+        let remedy = "request enough ephemeral-storage and memory in spec.restore.resources, or set spec.restore.scratch";
         Some(format!("pod {} was evicted ({}); {remedy}", pod.name_any(), why.trim_end_matches([' ', '.'])))
     })
 }

@@ -29,6 +29,9 @@ const CLAIMS: &str = "/claims";
 /// Name and mount point of the scratch volume for restores and restore tests.
 const SCRATCH: (&str, &str) = ("scratch", "/scratch");
 
+/// The default memory request, which covers the buffers of a backup or a restore.
+const MEMORY_REQUEST: &str = "128Mi";
+
 /// The taints on a failed Kubernetes node, and how many seconds the pod tolerates them. With the default
 /// toleration, archiving would stop for five minutes.
 const LOST: [&str; 2] = ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
@@ -131,8 +134,22 @@ impl DesiredCluster {
             "securityContext": container_security(),
             "volumeMounts": mounts,
         });
-        if let Some(resources) = self.resources(work.resources().map(|given| json!(given))) {
+        let given = work.resources().map(|given| json!(given)).filter(|given| *given != json!({}));
+        let limits_disk =
+            given.as_ref().is_some_and(|given| given.pointer("/limits/ephemeral-storage").is_some());
+        let default =
+            || (!self.is_limited).then(|| json!({ "requests": { "cpu": "10m", "memory": MEMORY_REQUEST } }));
+        if let Some(resources) = given.or_else(default) {
             names::merge(&mut container, json!({ "resources": resources }));
+        }
+        // An emptyDir reports the host's free space, even though the pod is evicted at its own limit.
+        if work.scratch().is_none() && work.stores().next().is_some() && (limits_disk || self.is_limited) {
+            let limit =
+                json!({ "resourceFieldRef": { "resource": "limits.ephemeral-storage", "divisor": "1" } });
+            names::merge(
+                &mut container,
+                json!({ "env": [{ "name": "KV_SCRATCH_LIMIT", "valueFrom": limit }] }),
+            );
         }
         container
     }
@@ -153,10 +170,7 @@ impl DesiredCluster {
                 json!({ "name": "config", "projected": { "defaultMode": 0o440, "sources": sources } }),
                 json!({ "name": "config", "mountPath": FOLDER, "readOnly": true }),
             ),
-            (
-                json!({ "name": SCRATCH.0, "emptyDir": {} }),
-                json!({ "name": SCRATCH.0, "mountPath": SCRATCH.1 }),
-            ),
+            (scratch_volume(work), json!({ "name": SCRATCH.0, "mountPath": SCRATCH.1 })),
         ];
         // Use an index, because Secret and PVC names may be too long for a volume name or contain dots.
         for (index, secret) in work.secrets().collect::<BTreeSet<_>>().into_iter().enumerate() {
@@ -178,6 +192,16 @@ impl DesiredCluster {
         }
         volumes
     }
+}
+
+fn scratch_volume(work: &BackupWork) -> Value {
+    let Some(scratch) = work.scratch() else { return json!({ "name": SCRATCH.0, "emptyDir": {} }) };
+    let mut claim =
+        json!({ "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": scratch.size } } });
+    if let Some(class) = &scratch.storage_class_name {
+        names::merge(&mut claim, json!({ "storageClassName": class }));
+    }
+    json!({ "name": SCRATCH.0, "ephemeral": { "volumeClaimTemplate": { "spec": claim } } })
 }
 
 /// Adds tolerations for the [`LOST`] taints to a pod spec, unless the user has set their own.

@@ -103,6 +103,22 @@ fn backups_change_nothing_about_nodes_and_proxies_and_their_pod_is_taken_for_nei
 }
 
 #[test]
+fn the_backup_pod_gets_a_scratch_volume_or_learns_its_disk_limit() {
+    let pod = |fields: &str| {
+        let store = "store: {url: 'gs://b', credentials: {workloadIdentity: {}}}";
+        let mut all = objects(&format!("{{shards: 1, backup: {{{store}, {fields}}}}}"));
+        all.pop().unwrap().object["spec"]["template"]["spec"].take()
+    };
+    let with_volume = pod("scratch: {size: 100Gi, storageClassName: fast}");
+    let claim = &with_volume["volumes"][1]["ephemeral"]["volumeClaimTemplate"]["spec"];
+    assert_eq!(claim["resources"]["requests"]["storage"], "100Gi");
+    assert_eq!(claim["storageClassName"], "fast");
+    assert_eq!(with_volume["containers"][0]["resources"]["requests"]["memory"], "128Mi");
+    let limited = pod("resources: {limits: {ephemeral-storage: 5Gi}}");
+    assert_eq!(limited["containers"][0]["env"][0]["name"], "KV_SCRATCH_LIMIT");
+}
+
+#[test]
 fn sites_add_only_the_link_and_a_switchover_changes_no_pod() {
     // Skip the ConfigMap, which stores a copy of the spec.
     let objects =
