@@ -58,9 +58,9 @@ impl Budget {
         self.total().min(DEFAULT_LIMIT) / 4
     }
 
-    /// Like [`Self::keyspace`], but larger if `resident` bytes, which cannot be spilled to disk, require it.
-    pub(crate) fn keyspace_for(self, resident: usize) -> usize {
-        resident.saturating_add(resident / 3).min(self.total() / 2).max(self.keyspace())
+    /// Like [`Self::keyspace`], but larger if `pinned` bytes, which cannot be spilled to disk, require it.
+    pub(crate) fn keyspace_for(self, pinned: usize) -> usize {
+        pinned.saturating_add(pinned / 3).min(self.total() / 2).max(self.keyspace())
     }
 
     /// Fails if `needed` bytes of data that cannot be divided would exhaust the container's memory.

@@ -159,9 +159,6 @@ fn run(command: Command) -> Result<String> {
         return Err(Error::file(Path::new(program))(error));
     }
     budget::configure_allocator();
-    if matches!(command, Command::Drill { .. }) {
-        drill::process::lower_priority();
-    }
     if matches!(command, Command::Run { .. } | Command::Drill { .. }) {
         tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
     }

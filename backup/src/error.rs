@@ -55,11 +55,11 @@ pub(crate) enum Error {
         "shard {shard} needs about {} MB in total and {} MB of that in memory, but has {} MB in total and {} MB of \
          memory; raise maxmemory or the volume size, restore fewer keys, or recreate the KvCluster with more shards",
         needed.div_ceil(1 << 20),
-        resident.div_ceil(1 << 20),
+        pinned.div_ceil(1 << 20),
         capacity >> 20,
         maxmemory >> 20
     )]
-    NoTieredRoom { shard: u16, needed: u64, capacity: u64, resident: u64, maxmemory: u64 },
+    NoTieredRoom { shard: u16, needed: u64, capacity: u64, pinned: u64, maxmemory: u64 },
     #[error(
         "kv-backup needs at least {} MB of memory for one value or for keys that depend on each other, but its \
          limit is {} MB; raise the limit in spec.restore.resources, or in spec.backup.resources for drills",

@@ -20,9 +20,6 @@ const MAX_RESERVE: u64 = 64 << 20;
 /// Short enough that the drill cannot use up the reserve between two checks.
 const POLL: Duration = Duration::from_millis(5);
 
-/// The drill's `nice` value, which lets the archiver and its memory checks run first.
-const NICENESS: i32 = 5;
-
 /// The number of verified keys, or the reason for the failure.
 pub(super) type Outcome = std::result::Result<u64, Problem>;
 
@@ -58,15 +55,10 @@ fn wait(mut child: Child, memory: impl Fn() -> Option<Memory>) -> Result<ExitSta
     child.wait().map_err(failed)
 }
 
-/// Makes this process yield CPU time and memory to the archiver. Must be called before threads are started.
-pub(crate) fn lower_priority() {
-    // The drill also works without these settings.
-    let _ = rustix::process::nice(NICENESS);
-    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
-}
-
 /// The child's entry point. Returns the [`Outcome`] as JSON.
 pub(crate) async fn run(config: &Path) -> Result<String> {
+    // If the kernel kills only one process, it should choose this one. The drill also works without this setting.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
     let settings = crate::service::read_settings(config)?;
     let outcome: Outcome = super::verify::run(&settings).await.map_err(|error| error.problem());
     Ok(serde_json::to_string(&outcome).unwrap_or_default())

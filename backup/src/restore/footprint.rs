@@ -30,7 +30,7 @@ pub(crate) struct Footprint {
     /// The size of all keys and values in bytes.
     pub total: u64,
     /// The bytes that stay in memory regardless of `maxmemory`.
-    resident: u64,
+    pinned: u64,
     /// The total bytes of the large strings and module values, by their rounded size.
     large: BTreeMap<usize, u64>,
 }
@@ -39,7 +39,7 @@ impl Footprint {
     /// Adds a key whose value takes `value` bytes of memory.
     pub(super) fn add(&mut self, key: &[u8], has_ttl: bool, value: usize, is_collection: bool) {
         let entry = key.len() + KEY_OVERHEAD + if has_ttl { TTL_OVERHEAD } else { 0 };
-        let resident = if is_collection && value > CHUNKED {
+        let pinned = if is_collection && value > CHUNKED {
             value / INDEX_DIVISOR
         } else if value < SMALLEST_SPILLED || key.len() > LONGEST_SPILLED_KEY {
             value
@@ -50,13 +50,13 @@ impl Footprint {
             STUB
         };
         self.total += (entry + value) as u64;
-        self.resident += (entry + resident) as u64;
+        self.pinned += (entry + pinned) as u64;
     }
 
     /// The bytes that a tiered node with this `maxmemory` cannot spill to disk.
-    pub(super) fn resident(&self, maxmemory: u64) -> u64 {
+    pub(super) fn pinned(&self, maxmemory: u64) -> u64 {
         let oversized = self.large.range(largest_spilled(maxmemory as usize) + 1..);
         // Tiering keeps a sixteenth of the memory free.
-        self.resident + self.resident / 16 + oversized.map(|(_, bytes)| bytes).sum::<u64>()
+        self.pinned + self.pinned / 16 + oversized.map(|(_, bytes)| bytes).sum::<u64>()
     }
 }

@@ -85,9 +85,9 @@ impl Replay<'_> {
         let Shard { scratch, groups, time_ms, url, .. } = self.shard;
         let survey = Survey::of(&commands, scratch.budget)?;
         let Accessed { snapshot, demand, largest } = self.copy_unaccessed(snapshot, &commands, &survey)?;
-        let loaded = demand.resident(survey.is_active);
-        let resident = loaded + survey.demand.resident(survey.is_active);
-        if resident > scratch.budget.keyspace() / 4 * 3 && splits_left > 0 {
+        let loaded = demand.pinned(survey.is_active);
+        let pinned = loaded + survey.demand.pinned(survey.is_active);
+        if pinned > scratch.budget.keyspace() / 4 * 3 && splits_left > 0 {
             let whole = Partition { snapshot, commands, is_divisible: true };
             for part in whole.split(survey, self.dialect, scratch)? {
                 let splits_left = if part.is_divisible { splits_left - 1 } else { 0 };
@@ -98,8 +98,8 @@ impl Replay<'_> {
         // Loading a value makes a temporary copy of it.
         scratch.budget.check(loaded + largest)?;
         let mut dataset = Dataset::new(commands.databases, groups, *time_ms, scratch);
-        if !survey.is_active && resident > 0 {
-            dataset.spill_above(scratch.budget.keyspace_for(resident))?;
+        if !survey.is_active && pinned > 0 {
+            dataset.spill_above(scratch.budget.keyspace_for(pinned))?;
         }
         let mut dataset = dataset.load(snapshot.into_reader()?, url)?;
         commands.each_write(|write| dataset.apply(write, &commands.name))?;

@@ -26,11 +26,11 @@ pub(super) async fn check(nodes: &Nodes, shares: &[Share]) -> Result<()> {
 
 /// `capacity` is `maxmemory` plus the disk space for tiered values, or 0 if there is no limit.
 fn compare(shard: u16, footprint: &Footprint, capacity: u64, maxmemory: u64) -> Result<()> {
-    let (needed, resident) = (footprint.total, footprint.resident(maxmemory));
+    let (needed, pinned) = (footprint.total, footprint.pinned(maxmemory));
     // Allow 10% extra so that a full cluster can be restored at the same size. Containers have 25% headroom.
     let is_too_large = capacity > 0 && needed > capacity.saturating_add(capacity / 10);
-    if capacity > maxmemory && (is_too_large || resident > maxmemory) {
-        Err(Error::NoTieredRoom { shard, needed, capacity, resident, maxmemory })
+    if capacity > maxmemory && (is_too_large || pinned > maxmemory) {
+        Err(Error::NoTieredRoom { shard, needed, capacity, pinned, maxmemory })
     } else if is_too_large {
         Err(Error::NoRoom { shard, needed, most: capacity })
     } else {

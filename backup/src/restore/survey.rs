@@ -44,29 +44,29 @@ impl Filter {
 #[derive(Clone, Copy)]
 pub(super) struct Demand {
     largest_spilled: usize,
-    unspillable: usize,
+    pinned: usize,
     spillable: usize,
 }
 
 impl Demand {
     pub(super) fn new(budget: Budget) -> Self {
-        Self { largest_spilled: largest_spilled(budget.keyspace()), unspillable: 0, spillable: 0 }
+        Self { largest_spilled: largest_spilled(budget.keyspace()), pinned: 0, spillable: 0 }
     }
 
     pub(super) fn add_key(&mut self, key: &[u8]) {
-        self.unspillable += key.len() + KEY_OVERHEAD;
+        self.pinned += key.len() + KEY_OVERHEAD;
     }
 
     pub(super) fn add_value(&mut self, key: &[u8], bytes: usize, is_collection: bool) {
         match key.len() > LONGEST_SPILLED_KEY || (!is_collection && bytes > self.largest_spilled) {
-            true => self.unspillable += bytes,
+            true => self.pinned += bytes,
             false => self.spillable += bytes,
         }
     }
 
     /// The bytes that must stay in memory. Active-active data cannot be spilled, and carries metadata.
-    pub(super) fn resident(self, is_active: bool) -> usize {
-        self.unspillable + if is_active { 2 * self.spillable } else { self.spillable / INDEX_DIVISOR }
+    pub(super) fn pinned(self, is_active: bool) -> usize {
+        self.pinned + if is_active { 2 * self.spillable } else { self.spillable / INDEX_DIVISOR }
     }
 }
 
@@ -137,7 +137,7 @@ impl Survey {
         }
         if write.row.spec.name == "append" {
             // The string may become too large to spill.
-            self.demand.unspillable += write.args.at(2).len();
+            self.demand.pinned += write.args.at(2).len();
         }
         self.is_active |= write.row.spec.name == "crdt";
         if write.links_keys() {
