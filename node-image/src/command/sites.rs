@@ -4,6 +4,8 @@
 use std::cell::RefCell;
 
 use kv_core::id::ClusterUid;
+use kv_core::sites::Batch;
+use kv_core::slot::SlotSet;
 use kv_data::active::conflicts;
 use zstd::bulk::Compressor;
 
@@ -12,7 +14,8 @@ use super::stream::json;
 use super::{Args, CommandError, CommandResult};
 use crate::persist::rdb::payload::dump_libraries;
 use crate::resp::Reply;
-use crate::server::replication::peers::{context_page, copy_slots};
+use crate::server::replication::peers::{MergeTarget, context_page, copy_slots};
+use crate::server::replication::site_batches::deletions;
 use crate::server::{ClientKey, Server, ServerHandler};
 
 /// The zstd compression level. Kept low because compression runs on the data thread.
@@ -57,8 +60,9 @@ fn reply_with_bytes(
 fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     let is_for_active = match name {
         b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
-        | b"heard" | b"functions" => true,
+        | b"heard" | b"functions" | b"copysmall" | b"chunk" | b"large" | b"begin" | b"request" => true,
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
+        b"effects" | b"stage" | b"commit" | b"purge" => false,
         _ => return Ok(()),
     };
     match (is_for_active, server.replication.active.is_enabled()) {
@@ -95,8 +99,26 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         }
         (b"copy", 6) => {
             let own = server.state_for(args.text(4)?)?.status.slots;
-            let (slots, bytes) = copy_slots(&server.keyspace, &own, args.at(5))?;
+            let (slots, bytes) = copy_slots(&server.keyspace, &own, args.at(5), None)?;
             return reply_with_bytes(&mut server.reply(key), &slots, &bytes, LEVEL);
+        }
+        (b"copysmall", 6) => {
+            let (own, mut large) = (server.state_for(args.text(4)?)?.status.slots, SlotSet::default());
+            let (slots, bytes) = copy_slots(&server.keyspace, &own, args.at(5), Some(&mut large))?;
+            return reply_with_bytes(&mut server.reply(key), &(slots, large), &bytes, LEVEL);
+        }
+        (b"chunk", 7) => {
+            let (merge, state) = ((args.text(4)?, unsigned(args, 5)?), server.state_for(args.text(4)?)?);
+            let merges = &mut server.replication.active.merges;
+            let bytes = merges.answer(
+                &mut server.keyspace,
+                &state,
+                merge,
+                args.at(6),
+                server.config.dir(),
+                server.clock.instant,
+            )?;
+            return reply_with_bytes(&mut server.reply(key), &(), &bytes, LEVEL);
         }
         (b"conflicts", 2) => json(&conflicts(&server.keyspace, server.clock.unix_ms).collect::<Vec<_>>())?,
         (b"masters", 2) => {
@@ -120,6 +142,11 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             reply.bulk(&bytes);
             return Ok(());
         }
+        (b"effects", 5) => {
+            server.site_status()?;
+            server.replication.site.describes_effects = parse(args.at(4), "flag")?;
+            Vec::new()
+        }
         (b"libraries", 4) => server.site_status().map(|_| dump_libraries(&server.functions.texts()))?,
         (b"users", 4) => server.site_status().and_then(|_| json(&server.accounts.table().of_clients()))?,
         _ => return Err(CommandError::Syntax),
@@ -133,10 +160,24 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
     let name = args.at(2).to_ascii_lowercase();
     check_mode(server, &name)?;
     let text = match (name.as_slice(), args.len()) {
+        (b"purge", 9) => {
+            let batch: Batch = parse(args.at(5), "batch")?;
+            let (db, keep) = (parse(args.at(6), "database")?, parse(args.at(7), "count")?);
+            let commands = deletions(&server.keyspace, &batch.slots, db, keep);
+            match (&commands, parse(args.at(8), "position")?) {
+                (Some(commands), _) => server.apply_batch(&batch, commands)?,
+                (None, Some(to)) => server.apply_batch(&Batch { to, ..batch }, &[])?,
+                (None, None) => {}
+            }
+            json(&commands.is_some())?
+        }
         (b"status", 5) => json(&server.site_status()?)?,
         (b"state", 5) => json(&server.active_state()?)?,
         (b"update", 6..) => json(&server.take_peer_updates(args.text(5)?, args.from(6))?)?,
         (b"wanted", 7) => server.wanted(args.text(5)?, &parse(args.at(6), "slots")?)?,
+        (b"large", 7) => json(&MergeTarget(server).large(args.text(5)?, &parse(args.at(6), "slots")?)?)?,
+        (b"request", 7) => MergeTarget(server).request(args.text(5)?, unsigned(args, 6)?)?,
+        (b"chunk", 8) => json(&MergeTarget(server).merge(args.text(5)?, unsigned(args, 6)?, args.at(7))?)?,
         _ => return order(server, &name, args).map(|()| server.reply(key).ok()),
     };
     server.reply(key).bulk(&text);
@@ -147,10 +188,26 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
 fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
     match (name, args.len()) {
         (b"merge", 7) => server.merge_copies(args.text(5)?, args.at(6))?,
+        (b"begin", 8) => {
+            MergeTarget(server).begin(args.text(5)?, unsigned(args, 6)?, parse(args.at(7), "slot")?)?
+        }
         (b"heard", 7) => server.note_heard(args.text(5)?, parse(args.at(6), "heard")?)?,
         (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,
         (b"apply", 7) => server.apply_batch(&parse(args.at(5), "batch")?, args.at(6))?,
+        (b"stage", 8) => {
+            let (id, offset) = (unsigned(args, 5)?, parse(args.at(6), "offset")?);
+            server.replication.site.batches.write(id, offset, args.at(7), server.clock.instant)?;
+        }
+        (b"commit", 8) => {
+            let (batch, id) = (parse(args.at(5), "batch")?, unsigned(args, 6)?);
+            let commands = server.replication.site.batches.take(id, parse(args.at(7), "length")?)?;
+            let outcome = server.apply_batch(&batch, &commands);
+            if outcome.as_ref().is_err_and(|error| error.to_string().starts_with("TRYAGAIN")) {
+                server.replication.site.batches.keep(id, commands, server.clock.instant);
+            }
+            outcome?;
+        }
         (b"synced", 7) => server.note_synced(unsigned(args, 5)?, unsigned(args, 6)?)?,
         (b"lost", 7) => server.note_loss(unsigned(args, 5)?, &parse(args.at(6), "loss")?)?,
         (b"libraries", 7) => server.replace_libraries(unsigned(args, 5)?, args.at(6))?,

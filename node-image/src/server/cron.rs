@@ -11,7 +11,7 @@ impl Server {
             || self.storage.persistence.can_step()
             || self.log.file().can_step()
             || self.storage.eviction.is_running()
-            || self.storage.has_tiering_work(&self.clients, self.clock.instant)
+            || self.storage.has_tiering_work(self.clock.instant)
             || self.storage.compaction.can_step(self.clock.instant)
             || self.is_expiring()
             || self.is_moving()
@@ -25,6 +25,7 @@ impl Server {
     /// writer threads can accept more data.
     pub(super) fn has_work_soon(&self) -> bool {
         self.storage.throttles_streams()
+            || self.keyspace.observer_memory().retained > 0
             || self.storage.persistence.walking()
             || self.log.file().is_walking()
             || self.storage.compaction.has_job()

@@ -13,6 +13,7 @@ mod db;
 mod edit;
 mod eviction;
 mod expiry;
+mod flushed;
 mod groups;
 mod lapse;
 mod lazy;
@@ -41,12 +42,13 @@ use db::{Address, Db, Seen};
 pub use eviction::{Policy, Pool};
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
+pub use flushed::FlushedDb;
 pub use lapse::{Lapse, Lapsed};
 pub use lazy::LazyFree;
 pub(crate) use load::Coming;
 pub use lookup::Lookups;
 use memo::Memo;
-pub use observe::WriteObserver;
+pub use observe::{ObserverMemory, Urgency, WriteObserver};
 pub use sizes::SlotSizes;
 use table::Place;
 pub use tuning::Tuning;
@@ -125,6 +127,8 @@ pub struct Keyspace {
     /// Slots being imported from another shard. Their keys are exempt from expiry and eviction, and are
     /// invisible to clients.
     staged: Option<Box<SlotSet>>,
+    #[doc(hidden)]
+    pub imports: Option<Box<Imports>>,
     /// Sequence number of the current snapshot. The observer has not yet seen pages with an older number.
     version: u32,
     /// The key groups. Each database also keeps a copy.
@@ -154,6 +158,17 @@ impl std::fmt::Debug for Keyspace {
     }
 }
 
+/// The slots that a master is importing, as far as `FLUSHDB` is concerned.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct Imports {
+    pub slots: SlotSet,
+    /// Whether `FLUSHDB` may spare their keys.
+    pub survive_flush: bool,
+    /// Set when `FLUSHDB` deletes some of their keys.
+    pub were_flushed: bool,
+}
+
 impl Keyspace {
     /// Creates an empty keyspace. Each database is allocated when it receives its first key.
     #[must_use]
@@ -179,6 +194,7 @@ impl Keyspace {
             flushed: false,
             random: fastrand::Rng::new(),
             staged: None,
+            imports: None,
             version: 0,
             groups: KeyGroups::default(),
             is_regrouping: false,
@@ -488,26 +504,14 @@ impl Keyspace {
 
     /// Flushes a database. If `lazily` is set, its memory is freed in the background.
     pub fn flush(&mut self, db: usize, lazily: bool) {
-        /// During a snapshot, a database up to this size is flushed key by key, so that the snapshot does not
-        /// have to restart. Pages that the snapshot has not yet visited are copied first.
-        const FEW: usize = 10_000;
-        const LITTLE: usize = 4 * 1024 * 1024;
-        let is_small = self.len(db) <= FEW && self.db(db).map_or(0, Db::memory) <= LITTLE;
-        if self.observer.is_some() && is_small {
-            self.watches.mark_all();
-            let slots: Vec<Slot> = self.db(db).into_iter().flat_map(Db::occupied).collect();
-            let entries = slots.iter().flat_map(|slot| self.iter_slot(db, *slot));
-            let keys: Vec<Box<[u8]>> = entries.map(|entry| entry.key.into()).collect();
-            keys.iter().for_each(|key| _ = self.delete(At { db, now: 0 }, key, lazily));
-            return;
-        }
         self.memo.forget();
         self.touch_all(db, |_, _| false);
+        let mut flushed = self.dbs.get_mut(db).and_then(Option::take).map(FlushedDb::new);
         if let Some(observer) = &mut self.observer {
-            observer.before_flush(&[db]);
+            flushed = flushed.and_then(|flushed| observer.adopt(db, flushed));
         }
-        if let Some(flushed) = self.dbs.get_mut(db).and_then(Option::take) {
-            self.freer.db(flushed, lazily);
+        if let Some(flushed) = flushed {
+            self.freer.db(flushed.db, lazily);
         }
     }
 
@@ -519,7 +523,11 @@ impl Keyspace {
     /// Flushes all databases. If `lazily` is set, their memory is freed in the background.
     pub fn flush_all(&mut self, lazily: bool) {
         self.flushed = true;
-        self.take_all().dbs.into_iter().flatten().for_each(|db| self.freer.db(db, lazily));
+        self.observer.iter_mut().for_each(|observer| observer.before_flush_all());
+        (0..self.dbs.len()).for_each(|db| self.flush(db, lazily));
+        if let Some(active) = &mut self.active {
+            **active = active::Active::default();
+        }
     }
 
     /// Takes the data out of every database, so that another thread can free it.
@@ -552,7 +560,7 @@ impl Keyspace {
             return true;
         }
         if let Some(observer) = &mut self.observer {
-            observer.before_flush(&[a, b]);
+            observer.before_swap(a, b);
         }
         self.touch_all(a, |all, key| all.is_alive(At { db: b, now }, key));
         self.touch_all(b, |all, key| all.is_alive(At { db: a, now }, key));
@@ -566,7 +574,9 @@ impl Keyspace {
         let databases =
             if loaded.is_active() { loaded.databases } else { self.databases.max(loaded.databases) };
         (0..databases).for_each(|db| self.touch_all(db, |_, key| loaded.locate(db, key).is_some()));
-        self.flush_all(self.freer.lazily.replica_flush); // also clears the address cache
+        self.flushed = true;
+        let (old, lazily) = (self.take_all(), self.freer.lazily.replica_flush);
+        old.dbs.into_iter().flatten().for_each(|db| self.freer.db(db, lazily));
         (self.dbs, self.databases, self.active) = (loaded.dbs, databases, loaded.active);
         self.dbs.resize_with(databases.max(self.dbs.len()), || None);
         self.set_groups(self.groups.clone());

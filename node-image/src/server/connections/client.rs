@@ -115,6 +115,8 @@ pub struct Client {
     pub knows_cluster: bool,
     /// The client sent `CLIENT CAPA redirect`, so it follows a redirection to the master.
     pub follows_redirects: bool,
+    /// The replica sent `REPLCONF capa kv-staging`, so it can apply the staging updates of a chunked merge.
+    pub(crate) can_stage: bool,
     /// The client sent `HELLO ... PROXY`. Script errors are marked as such, `CONFIG SET` applies to the
     /// cluster, and scripts must not mistake one shard for the whole dataset.
     pub(crate) is_proxy: bool,
@@ -162,7 +164,7 @@ pub struct Client {
     /// The cold values that the client's next requests are waiting for.
     pub(crate) fetching: crate::server::storage::tiering::Fetching,
     /// The part of the last reply that has not been written yet.
-    pub(crate) rest: Option<Box<kv_data::command::LongReply>>,
+    pub(crate) rest: Option<Box<super::streaming::StreamedReply>>,
     /// The client is a replica that asked to be told which keys are read.
     pub(crate) keeps_warm: bool,
     /// `CLIENT IMPORT-SOURCE`: under `import-mode` the client sees keys that have expired.
@@ -246,6 +248,7 @@ impl Client {
             readonly: false,
             knows_cluster: false,
             follows_redirects: false,
+            can_stage: false,
             is_proxy: false,
             listens_elsewhere: false,
             crosses_slots: false,
@@ -458,7 +461,8 @@ impl Client {
         let texts = self.name.capacity() + self.lib_name.capacity() + self.lib_version.capacity();
         let session = self.session.as_ref().map_or(0, |session| size_of::<Session>() + session.bytes());
         let buffers = self.input.capacity() + self.request.memory() + self.output.capacity();
-        size_of::<Self>() + buffers + self.stream.in_flight() + texts + session
+        let rest = self.rest.as_ref().map_or(0, |rest| rest.memory());
+        size_of::<Self>() + buffers + rest + self.stream.in_flight() + texts + session
     }
 
     /// The client's memory accounting category.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::scheme::{Hashes, Scheme};
+use crate::value::LONG;
 use crate::value::compaction::{Mover, Progress};
 
 /// Block size in bytes. Clones of a filter share unmodified blocks.
@@ -39,13 +40,29 @@ impl Layer {
     /// Creates a layer from `bits`. Returns `None` if the parameters are invalid.
     #[must_use]
     pub fn of(bits: &[u8], probes: u32, capacity: u64) -> Option<Self> {
-        let blocks = bits.chunks(BLOCK).map(|block| Arc::new(block.to_vec())).collect();
-        Some(Self { blocks, ..Self::empty(bits.len(), probes, capacity)? })
+        Self::from_buffer(bits.to_vec(), probes, capacity)
+    }
+
+    /// Like [`Layer::of`], but frees the buffer as it is copied, so that the bits are never in memory twice.
+    fn from_buffer(mut bits: Vec<u8>, probes: u32, capacity: u64) -> Option<Self> {
+        let mut layer = Self::empty(bits.len(), probes, capacity)?;
+        for (index, block) in layer.blocks.iter_mut().enumerate().rev() {
+            *block = Arc::new(bits.get(index * BLOCK..)?.to_vec());
+            bits.truncate(index * BLOCK);
+            if bits.capacity() - bits.len() >= LONG {
+                bits.shrink_to_fit();
+            }
+        }
+        Some(layer)
     }
 
     /// Like [`Layer::of`], but creates an empty layer of `omitted` bytes if the reader omitted the bits.
-    pub(super) fn loaded(bits: &[u8], omitted: usize, probes: u32, capacity: u64) -> Option<Self> {
-        if omitted == 0 { Self::of(bits, probes, capacity) } else { Self::empty(omitted, probes, capacity) }
+    pub(super) fn loaded(bits: Vec<u8>, omitted: usize, probes: u32, capacity: u64) -> Option<Self> {
+        if omitted == 0 {
+            Self::from_buffer(bits, probes, capacity)
+        } else {
+            Self::empty(omitted, probes, capacity)
+        }
     }
 
     /// Reads up to `most` bytes starting at `offset`.

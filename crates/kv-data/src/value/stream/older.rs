@@ -2,6 +2,7 @@
 //! entries stay in memory.
 
 use std::collections::BTreeMap;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use super::{Body, Marks, NODE_BYTES, Node, Stream, StreamId};
@@ -62,11 +63,18 @@ impl Body {
         let is_wanted = |_: &&Chunked| {
             from <= to && self.nodes.first_key_value().is_none_or(|(newest, _)| from < *newest)
         };
-        self.older.as_deref().filter(is_wanted).into_iter().flat_map(move |older| {
-            let start =
-                if from <= self.marks.first { 0 } else { self.older_until(older, from).saturating_sub(1) };
-            older.nodes(start..self.older_until(older, to))
-        })
+        self.older
+            .as_deref()
+            .filter(is_wanted)
+            .into_iter()
+            .flat_map(move |older| older.nodes(self.older_range(older, from, to)))
+    }
+
+    /// The indices of the chunked blocks that may contain entries from `from` to `to`.
+    pub(super) fn older_range(&self, older: &Chunked, from: StreamId, to: StreamId) -> Range<usize> {
+        let start =
+            if from <= self.marks.first { 0 } else { self.older_until(older, from).saturating_sub(1) };
+        start..self.older_until(older, to)
     }
 
     /// Iterates over the chunked blocks after block `id`.
@@ -94,6 +102,19 @@ impl Body {
 }
 
 impl Stream {
+    /// For a copy of a stream, returns the size of the leading blocks after `checked` that the original has dropped,
+    /// and advances `checked` past them.
+    #[doc(hidden)]
+    pub fn newly_unshared(&self, checked: &mut Option<StreamId>) -> usize {
+        let later = self.0.nodes.range((checked.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let mut bytes = 0;
+        for (id, node) in later.take_while(|(_, node)| Arc::strong_count(node) == 1) {
+            bytes += NODE_BYTES + node.bytes().len();
+            *checked = Some(*id);
+        }
+        bytes
+    }
+
     pub(crate) fn chunked(&self) -> Option<&Chunked> {
         self.0.older.as_deref()
     }

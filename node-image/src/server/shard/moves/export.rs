@@ -1,5 +1,6 @@
 //! The source side of a slot migration. Sends the existing keys, followed by all changes to them.
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kv_core::control::{ExportReport, NodeState};
@@ -9,31 +10,29 @@ use kv_core::shard::Transfer;
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::COMMAND;
-use kv_data::active::Walk;
+use kv_data::active::Migration;
 use kv_data::transfer::{Batch, Large, push_updates};
 
 use super::databases::{hold_id, push_change, push_mark};
 use super::pace::Pace;
 use super::slot::SlotCopy;
+use super::throttle::{BufferLimits, Throttle};
 use super::watchers::Watchers;
 use super::{COPIED, Direction, Moves, Partner, SLICE, State};
 use crate::command::{Args, CommandError, CommandResult, table};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
+use crate::memory::budget;
 use crate::persist::rdb::pace::SAVING;
 use crate::replication::random_hex;
 use crate::resp::encode;
+use crate::server::replication::Replication;
 use crate::server::shard::groups::check_regrouped;
 use crate::server::{ClientKey, Clients, Clock, Kind, Pauses, Refusal, Server, Stats};
 use crate::{notice, warning};
 
 /// Copying pauses while more than this many bytes are queued for the target.
 const AHEAD: usize = 1024 * 1024;
-
-/// Maximum number of bytes queued for the target, not counting one part of a copied value. If the target
-/// stops reading for too long, the export fails and must be restarted. In an unmanaged cluster,
-/// `client-output-buffer-limit replica` can lower this limit.
-pub(super) const MOST: usize = 256 * 1024 * 1024;
 
 /// Writes can be paused for the handover once at most this many bytes are queued.
 const LITTLE: usize = 256 * 1024;
@@ -65,13 +64,13 @@ pub(crate) struct Export {
     next: Slot,
     begun: Option<SlotCopy>,
     /// Used instead of `begun` at an active-active site.
-    walk: Option<Walk>,
+    walk: Option<Migration>,
     copied: bool,
     /// Set while a requested write pause is waiting for `WATCH` transactions to finish.
     pub(super) watchers: Option<Watchers>,
     hold: Option<Hold>,
     keys: u64,
-    /// The size of the largest part that was sent. A single element can be larger than [`MOST`].
+    /// The size of the largest part that was sent. A single element can be larger than the limits.
     largest: usize,
     began: Instant,
     /// Total size of the slots when the export started, and the amount sent so far.
@@ -81,6 +80,12 @@ pub(crate) struct Export {
     /// Duration of the longest write pause.
     longest_hold: Duration,
     beat: Instant,
+    limits: BufferLimits,
+    throttle: Throttle,
+    /// The slots whose writes are waiting for the export to catch up.
+    pub(super) throttled: Option<SlotSet>,
+    /// The directory for temporary files.
+    directory: PathBuf,
 }
 
 /// An active write pause on the migrating slots.
@@ -174,12 +179,44 @@ impl Export {
     }
 
     fn large(&self) -> Option<&Large> {
-        self.begun.as_ref()?.large()
+        self.walk.as_ref().map_or_else(|| self.begun.as_ref()?.large(), Migration::large)
     }
 
     /// Whether to ignore the rate limit because changes are queued behind the copy.
     fn is_urgent(&self) -> bool {
-        self.large().is_some_and(Large::is_urgent)
+        self.throttled.is_some() || self.large().is_some_and(Large::is_urgent)
+    }
+
+    /// Updates the slots whose writes must wait. Returns whether they have changed.
+    pub(super) fn update_throttle(&mut self, clients: &Clients, now: Instant) -> bool {
+        let pending = clients.get(self.client).map_or(0, |client| client.pending());
+        let is_behind = self.throttle.update(pending, self.limits.pause, self.copied, now);
+        let slots = match &self.begun {
+            _ if self.throttle.is_stalled(now) => None,
+            _ if is_behind => Some(self.slots.clone()),
+            Some(begun) if begun.pauses_writes() => Some([self.next].into_iter().collect()),
+            _ => None,
+        };
+        std::mem::replace(&mut self.throttled, slots) != self.throttled
+    }
+
+    /// Forwards a flush of one or all databases. Returns false if the slots have already been handed over.
+    pub(super) fn flush(
+        &mut self,
+        keyspace: &mut Keyspace,
+        clients: &mut Clients,
+        db: Option<usize>,
+    ) -> bool {
+        let is_final = self.given.is_some() || self.hold.as_ref().is_some_and(|hold| hold.given);
+        let Some(client) = clients.get_mut(self.client).filter(|_| !is_final) else { return false };
+        // The handover needs a new marker that follows the flush.
+        self.hold = None;
+        self.begun.iter_mut().for_each(|begun| begun.flush(keyspace, db));
+        // An older target rejects this command, and restarts the import.
+        let db = db.map_or("ALL".to_owned(), |db| db.to_string());
+        encode(&mut client.output, &[b"KV", b"FLUSH", db.as_bytes()]);
+        clients.queue_write(self.client);
+        true
     }
 
     /// Advances to the next non-empty slot, marking skipped empty slots as sent.
@@ -189,12 +226,13 @@ impl Export {
             if self.slots.contains(self.next) {
                 if keyspace.is_active() {
                     push_updates(out, |updates| updates.push_slot(keyspace, self.next));
-                    (self.of_begun, self.walk) = ((sizes.memory(self.next), 0), Some(Walk::default()));
+                    (self.of_begun, self.walk) =
+                        ((sizes.memory(self.next), 0), Some(Migration::new(self.directory.clone())));
                     return;
                 }
                 if sizes.keys(self.next) > 0 {
                     self.of_begun = (sizes.memory(self.next), 0);
-                    self.begun = Some(SlotCopy::default());
+                    self.begun = Some(SlotCopy::new(self.limits, self.directory.clone()));
                     return;
                 }
                 self.done.insert(self.next);
@@ -226,7 +264,10 @@ impl Export {
         args: Args<'_>,
         out: &mut Vec<u8>,
     ) {
-        if self.done.contains(slot) || (self.walk.is_some() && self.next == slot) {
+        if self.done.contains(slot) {
+            push_change(out, db, args);
+        } else if let Some(walk) = self.walk.as_mut().filter(|_| self.next == slot) {
+            push_updates(out, |updates| walk.before_forwarding(keyspace, args.at(1), args.at(2), updates));
             push_change(out, db, args);
         } else if let Some(begun) = self.begun.as_mut().filter(|_| self.next == slot) {
             begun.pass(keyspace, db, keys, args, out);
@@ -245,6 +286,10 @@ impl Export {
 }
 
 impl Moves {
+    pub(in crate::server) fn is_exporting_slot(&self, slot: Slot) -> bool {
+        self.exports.iter().any(|export| export.slots.contains(slot))
+    }
+
     pub(crate) fn export_named(&self, name: &str) -> Option<&Export> {
         self.exports.iter().find(|export| export.name == name)
     }
@@ -320,6 +365,7 @@ pub(crate) struct Handover<'a> {
     pub(super) random: &'a mut fastrand::Rng,
     pub(super) moves: &'a mut Moves,
     pub(super) keyspace: &'a Keyspace,
+    replication: &'a Replication,
     pub(super) clock: Clock,
 }
 
@@ -345,6 +391,11 @@ impl Handover<'_> {
         {
             let sizes = self.keyspace.slot_sizes();
             let id = hold_id(id, export.slots.iter().any(|slot| sizes.databases(slot).any(|db| db > 0)));
+            // The target must know which slots of a standby are partially copied by now.
+            let site = &self.replication.site;
+            if let Some(record) = site.serialized_record().filter(|_| site.is_standby()) {
+                encode(&mut client.output, &[b"PING", &record]);
+            }
             push_mark(&mut client.output, &id);
             export.watchers = None;
             export.hold = Some(Hold { id, since, until, given: false });
@@ -362,6 +413,7 @@ impl Server {
             random: &mut self.random,
             moves: &mut self.shard.moves,
             keyspace: &self.keyspace,
+            replication: &self.replication,
             clock: self.clock,
         }
     }
@@ -446,6 +498,10 @@ impl Server {
             of_begun: (0, 0),
             longest_hold: Duration::ZERO,
             beat: self.clock.instant,
+            limits: BufferLimits::new(budget::process_limit()),
+            throttle: Throttle::new(self.clock.instant),
+            throttled: None,
+            directory: self.config.dir(),
         });
         self.review_waiting(); // clients may no longer block on keys in several slots
     }
@@ -467,7 +523,9 @@ impl Server {
             let sent = client.output.len().saturating_sub(before);
             export.largest = export.largest.max(sent);
             pace.sent(sent, began);
-            if let Some(error) = batch.failure {
+            export.throttle.note_copied(sent);
+            let failure = export.begun.as_mut().and_then(|begun| begun.failure.take());
+            if let Some(error) = failure.or(batch.failure.take().map(Into::into)) {
                 let name = export.name.clone();
                 return self.drop_export(&name, &error.to_string());
             }
@@ -513,13 +571,26 @@ impl Server {
         let Some(export) = concerned.filter(|export| export.given.is_none()) else { return };
         let Some(client) = self.clients.get_mut(export.client) else { return };
         let before = client.output.len();
+        let size: usize = args.all().iter().map(|word| word.len()).sum();
+        if size > AHEAD && slot <= export.next {
+            export.largest = export.largest.max(size);
+            if budget::check_incoming(size, 0).is_err() {
+                let name = export.name.clone();
+                return self.drop_export(
+                    &name,
+                    &format!("OOM: not enough memory to forward a write of {size} bytes"),
+                );
+            }
+        }
         export.pass(&mut self.keyspace, (db, slot), &keys, args, &mut client.output);
         pace.sent(client.output.len().saturating_sub(before), self.clock.instant);
+        export.throttle.note_forwarded(client.output.len().saturating_sub(before));
         let most = match (export.to, usize::try_from(self.tunables.replica_output.hard)) {
-            (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * AHEAD, MOST),
-            _ => MOST,
+            (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * AHEAD, export.limits.fail),
+            _ => export.limits.fail,
         };
-        if client.pending() + export.large().map_or(0, Large::kept) > most.saturating_add(export.largest) {
+        let queued = export.large().map(Large::kept).or(export.begun.as_ref().map(SlotCopy::buffered));
+        if client.pending() + queued.unwrap_or(0) > most.saturating_add(export.largest) {
             let name = export.name.clone();
             return self.drop_export(&name, "Connection lost to target: it cannot keep up with the changes");
         }
