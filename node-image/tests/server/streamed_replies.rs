@@ -101,7 +101,7 @@ fn a_long_string_is_streamed_until_a_write_would_have_to_copy_it() {
 
 #[test]
 fn commands_that_would_load_too_much_from_disk_are_refused() {
-    let fields = format!("HMGET k {0} {0}, DUMP k, HRANDFIELD k 7999 WITHVALUES", all_numbers());
+    let fields = format!("HMGET k{}, DUMP k, HRANDFIELD k 7999 WITHVALUES", " 1".repeat(7000));
     for (template, commands) in [
         (
             "SADD k @ a@",
