@@ -108,6 +108,15 @@ pub(crate) fn check_input(buffer: &Vec<u8>, bytes: usize) -> Result<(), Shortfal
     check_incoming(bytes.saturating_add(copied(buffer.len(), buffer.capacity(), bytes)), buffer.len())
 }
 
+/// Checks that a message of `bytes` can be added to an output buffer, behind `waiting` unsent bytes. Most short messages
+/// pass without a measurement.
+#[inline]
+pub(crate) fn check_message(output: &Vec<u8>, waiting: usize, bytes: usize) -> Result<(), Shortfall> {
+    const STEP: usize = 4096;
+    let bytes = bytes + copied(output.len(), output.capacity(), bytes);
+    if waiting % STEP + bytes < STEP { Ok(()) } else { check_incoming(bytes.max(STEP), waiting) }
+}
+
 /// How many bytes the allocator copies when `added` bytes are appended to a buffer.
 fn copied(length: usize, capacity: usize, added: usize) -> usize {
     if capacity - length < added && capacity < MAPPED_FROM { length } else { 0 }

@@ -1,13 +1,13 @@
 //! A pool of output buffers, so that idle clients hold no buffer and busy clients do not allocate for each
 //! reply.
 
-use crate::memory::SpareBuffers;
+use crate::memory::{SpareBuffers, budget};
 
 /// Buffers up to this size may be given to any client.
 const SMALL: usize = 64 * 1024;
 /// Maximum number of small buffers.
 const MOST_SMALL: usize = 64;
-/// Maximum total size of large buffers.
+/// Maximum total size of large buffers. A small memory limit lowers it.
 const LARGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// The pool of empty buffers.
@@ -35,6 +35,8 @@ impl Spares {
         if buffer.capacity() <= SMALL {
             self.small.extend((self.small.len() < MOST_SMALL).then_some(buffer));
         } else {
+            self.large
+                .limit(budget::container_limit().map_or(LARGE_BYTES, |limit| LARGE_BYTES.min(limit / 64)));
             self.large.put(buffer);
         }
     }
@@ -55,7 +57,7 @@ mod tests {
     fn large_buffers_go_to_large_replies_until_nobody_needs_them() {
         let mut spares = Spares::default();
         (0..100).for_each(|_| spares.put(Vec::with_capacity(MB)));
-        assert_eq!(spares.large.bytes(), LARGE_BYTES);
+        assert!((MB..=LARGE_BYTES).contains(&spares.large.bytes()));
         assert_eq!(spares.take(100).capacity(), 0);
         for _ in 0..3 {
             let buffer = spares.take(MB / 2);

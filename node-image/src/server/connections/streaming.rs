@@ -248,6 +248,8 @@ impl Server {
             if is_stalled || (1..rest.messages.len() as u64).contains(&client.most_output(&self.tunables)) {
                 self.close_unread(key);
             } else if is_ready {
+                self.clients.lend_output(key);
+                let Some(client) = self.clients.get_mut(key) else { return false };
                 let start = client.output.len();
                 match client.continue_reply(&self.keyspace, ahead) {
                     Ok(Step::Pending) => {}

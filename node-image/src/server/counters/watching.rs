@@ -10,6 +10,7 @@ use kv_core::directive::{self, Directive, Kind};
 use super::Counters;
 use crate::command::{Args, CommandSpec, Flags};
 use crate::config::Tunables;
+use crate::memory::budget;
 use crate::server::{Client, ClientKey, Clients, Clock, Server, Tally};
 
 /// How many arguments of a command the log stores, and how many bytes of each.
@@ -175,19 +176,22 @@ impl Counters {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         // Escaping turns a byte into up to four.
         let bytes = 4 * args.all().iter().map(|arg| arg.len() + 1).sum::<usize>();
-        if let Err(shortfall) = crate::memory::budget::check_incoming(bytes * (self.monitors.len() + 1), 0) {
-            for &monitor in &self.monitors {
-                if let Some(client) = clients.get(monitor).filter(|client| !client.doomed) {
-                    crate::warning!("Closing MONITOR client {}: {shortfall}", client.peer);
-                    clients.doom(monitor);
-                }
-            }
-            return;
-        }
-        let line = line(now.as_micros(), client, &shown(spec, args));
-        for monitor in self.monitors.clone() {
-            let start = clients.get(monitor).map_or(0, |client| client.output.len());
-            clients.reply(tunables, monitor).simple(&line);
+        let line =
+            budget::check_incoming(bytes, 0).map(|()| line(now.as_micros(), client, &shown(spec, args)));
+        for &monitor in &self.monitors {
+            let Some(client) = clients.get(monitor).filter(|client| !client.doomed) else { continue };
+            let start = client.output.len();
+            let fits =
+                |line: &String| budget::check_message(&client.output, client.pending(), line.len()).is_ok();
+            let Some(line) = line.as_ref().ok().filter(|line| fits(line)) else {
+                crate::warning!(
+                    "Closing client {}: its MONITOR output would exceed the node's memory limit",
+                    client.peer
+                );
+                clients.doom(monitor);
+                continue;
+            };
+            clients.reply(tunables, monitor).simple(line);
             if let Some(client) = clients.get_mut(monitor) {
                 client.note_plain(start);
             }

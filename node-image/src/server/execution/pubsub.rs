@@ -401,8 +401,7 @@ pub(in crate::server) fn send(
     }
     // A message from another node cannot be rejected, so disconnect the subscriber rather than drop the message
     // silently.
-    let is_check_due = waiting % LARGE_MESSAGE + frame.len() >= LARGE_MESSAGE;
-    if is_check_due && budget::check_incoming(frame.len().max(LARGE_MESSAGE), 0).is_err() {
+    if budget::check_message(&client.output, waiting, frame.len()).is_err() {
         crate::warning!(
             "Closing client {}: its pending messages would exceed the node's memory limit",
             client.peer
