@@ -49,10 +49,10 @@ impl<'a> Generator<'a> {
         self.key(self.plan.huge_kind, "huge:", self.plan.seed as usize)
     }
 
-    /// Keys in the first shard's initial slots, because filling only one shard is cheaper.
-    fn first_shard_keys(&self, prefix: &str) -> impl Iterator<Item = Key> {
+    /// Keys in the first shard's slots, because filling only one shard is cheaper.
+    fn first_shard_keys(&self, prefix: &str, shards: usize) -> impl Iterator<Item = Key> {
         let keys = (0..).map(move |number| self.key(Kind::String, prefix, number));
-        keys.filter(|key| usize::from(key.slot()) < 16384 / self.plan.shards)
+        keys.filter(move |key| usize::from(key.slot()) < 16384 / shards)
     }
 
     pub fn initial(&self, now_ms: u64) -> Vec<Write> {
@@ -90,16 +90,23 @@ impl<'a> Generator<'a> {
             }
         }
         if plan.has(Feature::Tiering) && !plan.has(Feature::FullMemory) {
-            writes.extend(self.first_shard_keys("cold:").take(800).map(|key| self.write(&key, 16_000, None)));
+            writes.extend(
+                self.first_shard_keys("cold:", plan.shards)
+                    .take(800)
+                    .map(|key| self.write(&key, 16_000, None)),
+            );
         }
         writes
     }
 
     /// More data than the memory of two shards. Tiering cannot spill values whose keys are this long.
-    pub fn filler(&self, now_ms: u64) -> Vec<Write> {
+    pub fn filler(&self, shards: usize, now_ms: u64) -> Vec<Write> {
         let expires = self.plan.has(Feature::Eviction).then_some(now_ms + DAY_MS);
         let prefix = format!("{:-<520}", "filler");
-        self.first_shard_keys(&prefix).take(6000).map(|key| self.write(&key, 30_000, expires)).collect()
+        self.first_shard_keys(&prefix, shards)
+            .take(6000)
+            .map(|key| self.write(&key, 30_000, expires))
+            .collect()
     }
 
     /// Small writes that are spread over the slots.
@@ -134,5 +141,27 @@ impl<'a> Generator<'a> {
             .flatten()
             .filter(|_| self.plan.has(Feature::Ttls));
         self.write(&key, random.usize(..150), ttl.map(|ttl| now_ms + ttl))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::swarm::FULL_RUN;
+    use crate::swarm::plan::LIMITS;
+
+    #[test]
+    fn a_full_run_includes_a_key_that_exceeds_the_memory_limit() {
+        let huge_bytes = |plan: Plan| {
+            let generator = Generator::new(&plan);
+            let key = generator.huge_key();
+            generator
+                .initial(0)
+                .iter()
+                .filter(|write| write.item.key == key)
+                .map(|write| write.content.padding as u64)
+                .sum::<u64>()
+        };
+        assert!((1..=FULL_RUN).map(Plan::draw).map(huge_bytes).any(|bytes| bytes > LIMITS.node));
     }
 }

@@ -140,10 +140,12 @@ impl Runner<'_> {
     }
 
     fn shrink(&self, plan: &Plan, failure: &Failure) -> Plan {
-        plan.shrink(|smaller| match self.run_one(smaller, &format!("{}-shrunk", plan.seed)) {
+        let fails = |smaller: &Plan| match self.run_one(smaller, &format!("{}-shrunk", plan.seed)) {
             Ok(_) | Err(Failure::Interrupted) => false,
             Err(other) => discriminant(&other) == discriminant(failure),
-        })
+        };
+        // Many failures depend on timing, so one passing run is weak evidence.
+        plan.shrink(|smaller| (0..2).any(|_| fails(smaller)))
     }
 
     fn run_one(&self, plan: &Plan, name: &str) -> failure::Result<Features> {

@@ -72,7 +72,7 @@ impl Plan {
             shards: random.usize(1..=2),
             other_shards: random.usize(1..=2),
             huge_kind: random.choice(Kind::TYPES).unwrap_or(Kind::Hash),
-            exceeds_limits: random.u8(..3) == 0,
+            exceeds_limits: random.u8(..3) < 2,
             kills_peer: random.bool(),
             rounds: draw_rounds(&features, &mut random),
             features,
@@ -127,6 +127,14 @@ impl Plan {
             }
         }
         spec
+    }
+
+    /// The initial spec of the second site, without `sites`.
+    pub fn peer_spec(&self) -> Value {
+        // A site without free memory rightly stops replicating, so it needs more shards than a full first site.
+        let roomy = self.shards + usize::from(self.has(Feature::Resharding)) + 1;
+        let shards = if self.rounds.iter().any(|round| round.fills) { roomy } else { self.other_shards };
+        self.spec(shards, usize::from(self.kills_peer && self.has(Feature::KillMaster)))
     }
 
     /// The spec fields that all clusters share.

@@ -144,7 +144,7 @@ impl Trial<'_> {
         let (workload, mut removals) = (self.workload, Vec::new());
         let is_only_writer = !self.plan.has(Feature::ActiveActive) || self.peer.is_none();
         if round.fills {
-            removals = workload.fill(&self.main.endpoint).await?;
+            removals = workload.fill(&self.main.endpoint, self.main.shards()).await?;
             self.note("memory is full");
             if is_only_writer {
                 checks::masters(workload, &self.main, true).await?;
@@ -220,8 +220,7 @@ impl Trial<'_> {
 
     async fn add_peer(&mut self) -> Result<()> {
         let plan = self.plan;
-        let mut spec =
-            plan.spec(plan.other_shards, usize::from(plan.kills_peer && plan.has(Feature::KillMaster)));
+        let mut spec = plan.peer_spec();
         merge(&mut spec, sites_spec(plan, PEER, Some(&self.main.endpoint)));
         let peer = self.peer.insert(Site::start(PEER, spec, self.main.endpoint.ca()?, self.containers)?);
         peer.wait("a master", |view| view.master(0).is_some()).await?;

@@ -78,9 +78,9 @@ impl<'a> Workload<'a> {
 
     /// Writes until a master evicts keys or, without eviction, rejects writes. Returns the writes that free the
     /// memory again.
-    pub async fn fill(&self, endpoint: &Endpoint) -> Result<Vec<Write>> {
+    pub async fn fill(&self, endpoint: &Endpoint, shards: usize) -> Result<Vec<Write>> {
         let (mut client, mut removals) = (Client::new(endpoint, Route::Masters), Vec::new());
-        for batch in self.generator.filler(now() / 1000).chunks(32) {
+        for batch in self.generator.filler(shards, now() / 1000).chunks(32) {
             removals.extend(batch.iter().map(|write| Write { removes: true, ..write.clone() }));
             let is_full = eventually("memory to fill", async || {
                 let replies = self.attempt(&mut client, 0, batch).await?;
