@@ -90,6 +90,10 @@ impl Receiver {
     /// If a chunk was lost, is malformed or does not fit in memory. The slot remains valid, but the merge must
     /// start again.
     pub fn merge(&mut self, target: &mut dyn Target, chunk: &Chunk<'_>) -> Result<bool, CommandError> {
+        self.merge_chunk(target, chunk).inspect_err(|_| _ = self.discard_staged(target))
+    }
+
+    fn merge_chunk(&mut self, target: &mut dyn Target, chunk: &Chunk<'_>) -> Result<bool, CommandError> {
         let mut own = context(target.keyspace(), self.slot);
         if (chunk.copy.slot, chunk.sequence) != (self.slot, self.received) || !chunk.copy.fits(&own) {
             return Err(interrupted());

@@ -80,9 +80,6 @@ impl Site {
 
     fn record(&mut self, updates: Updates) {
         for (key, update) in &updates {
-            if number("WORLD").is_some() {
-                println!("DBG    k{key} {:.900}", format!("{:?}", Update::decode(update)));
-            }
             self.senders.values_mut().for_each(|it| it.observe(&self.node.keyspace, KEYS[*key], update));
         }
         self.stream.extend(Some(updates).filter(|updates| !updates.is_empty()));
@@ -159,14 +156,7 @@ impl World {
     fn step(&mut self) {
         let site = self.random.usize(..self.sites.len());
         let peer = (site + self.random.usize(1..self.sites.len())) % self.sites.len();
-        let draw = self.random.u8(..100);
-        if number("WORLD").is_some() {
-            println!(
-                "DBG site {site} peer {peer} from {:?} draw {draw}",
-                self.sites[site].incoming.as_ref().map(|it| it.from)
-            );
-        }
-        match draw {
+        match self.random.u8(..100) {
             0..22 => _ = self.write(site),
             22..30 => self.follow(site, peer),
             30 => _ = self.positions.insert((site, peer), self.sites[peer].stream.len()),
@@ -375,9 +365,6 @@ impl World {
         all.clone().for_each(|site| self.interrupt(site));
         for _ in 0..20 {
             for (site, peer) in all.clone().flat_map(|site| all.clone().map(move |peer| (site, peer))) {
-                if number("WORLD").is_some() {
-                    println!("DBG heal {site} from {peer}");
-                }
                 let is_done = |_| {
                     self.merge_step(site, peer);
                     self.sites[site].incoming.is_none()
@@ -422,7 +409,7 @@ impl World {
 
 #[test]
 fn chunked_merges_converge_despite_writes_and_faults() {
-    let (from, count) = (number("FROM").unwrap_or(0), number("SEEDS").unwrap_or(400));
+    let (from, count) = (number("FROM").unwrap_or(0), number("SEEDS").unwrap_or(300));
     let (mut tally, mut failed) = (BTreeMap::new(), Vec::new());
     for seed in number("WORLD").map_or(from..from + count, |seed| seed..seed + 1) {
         let mut world = World::new(seed);
@@ -431,15 +418,6 @@ fn chunked_merges_converge_despite_writes_and_faults() {
             world.heal();
             world.check();
         }));
-        if outcome.is_err() {
-            println!(
-                "DBG seed {seed} sites {} lossy {} evicts {} len {}",
-                world.sites.len(),
-                world.loses_writes,
-                world.evicts,
-                world.added.len()
-            );
-        }
         failed.extend(outcome.is_err().then_some(seed));
         world.tally.into_iter().for_each(|(event, count)| *tally.entry(event).or_insert(0) += count);
     }

@@ -6,6 +6,10 @@ use kv_crdt::{Origin, Route, Update};
 
 use crate::units::Units;
 
+/// A longer write or transaction is skipped, and its slots are merged in chunks instead. Otherwise, the replicator
+/// and the local master would each hold several copies of it.
+const LONGEST_UNIT: u64 = 8 << 20;
+
 /// A local master that shares slots with the stream's shard.
 pub(super) struct Target {
     /// The shared slots.
@@ -35,7 +39,7 @@ pub(super) fn sort(
                 each(index, args.at(1), args.at(2));
             }
         }
-    })
+    }) && units.waiting() <= LONGEST_UNIT
 }
 
 #[cfg(test)]

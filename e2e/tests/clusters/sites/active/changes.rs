@@ -193,3 +193,20 @@ async fn a_site_gets_from_a_second_what_a_third_has_evicted() -> Result<()> {
     .await;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_transaction_is_merged_in_chunks_while_both_sites_write() -> Result<()> {
+    const FILL: &str = "for i = 1, 3000 do redis.call('HSET', KEYS[1], i, ('x'):rep(4000)) end";
+    let mesh = Mesh::of(&[ONE, ONE], &json!({})).await?;
+    let mut load = Load::new(&mesh).await?;
+    load.during(&[EU, US], async {
+        mesh.sites[EU].run(&["EVAL", FILL, "1", "large"]).await;
+        mesh.all_say(&["HLEN", "large"], 3000).await;
+        mesh.sites[US].run(&["DEL", "large"]).await;
+        mesh.all_say(&["EXISTS", "large"], 0).await;
+        mesh.in_sync().await
+    })
+    .await?;
+    load.check(&mesh).await;
+    Ok(())
+}
