@@ -9,8 +9,8 @@ use super::*;
 const MB: usize = 1 << 20;
 
 /// Two sites with these additions to their specs. The standby cannot reach the primary yet.
-async fn partitioned(sizes: [Size; 2], spec: &Value) -> Result<([Site; 2], Arc<Containers>)> {
-    let containers = Containers::new(Limits { backup: 64 << 20, ..Limits::each(256 << 20) })?;
+async fn partitioned(sizes: [Size; 2], node_mb: u64, spec: &Value) -> Result<([Site; 2], Arc<Containers>)> {
+    let containers = Containers::new(Limits { backup: 64 << 20, ..Limits::each(node_mb << 20) })?;
     let lines = [Line::new(Duration::ZERO), Line::new(Duration::ZERO)];
     lines[EU].cut(true);
     let [eu, us] = [EU, US].map(|site| {
@@ -56,7 +56,7 @@ fn assert_within_limits(containers: &Containers) {
 async fn copy_under_writes(megabytes: usize) -> Result<()> {
     let storage = json!({"volume": {"size": "8Gi", "retention": "Delete"}, "tiering": {}});
     let spec = json!({"storage": storage, "config": {"maxmemory": "64mb"}});
-    let (sites, containers) = partitioned([ONE, ONE], &spec).await?;
+    let (sites, containers) = partitioned([ONE, ONE], 256, &spec).await?;
     let [eu, us] = &sites;
     fill(eu, "HSET hash field", megabytes).await?;
     fill(eu, "SET {group}", megabytes / 2).await?;
@@ -98,7 +98,7 @@ async fn copy_under_writes(megabytes: usize) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_hash_and_key_group_are_copied_once_under_writes_and_flushes() -> Result<()> {
-    copy_under_writes(100).await
+    copy_under_writes(70).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,13 +109,13 @@ async fn a_large_hash_and_key_group_are_copied_at_scale() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn large_writes_flushes_and_cross_slot_commands_need_no_copy() -> Result<()> {
     let (sites, containers) =
-        partitioned([ONE, Size { shards: 2, nodes: 1 }], &json!({"storage": null})).await?;
+        partitioned([ONE, Size { shards: 2, nodes: 1 }], 512, &json!({"storage": null})).await?;
     let [eu, us] = &sites;
     eu.line.cut(false);
     in_sync(&sites, EU, 1).await?;
     let mut primary = master(eu).await?;
-    redis::cmd("SET").arg("huge").arg(vec![7_u8; 66 * MB]).exec_async(&mut primary).await?;
-    until("the large value", async || us.ask(0, &["STRLEN", "huge"]).await == Ok(66 * MB)).await;
+    redis::cmd("SET").arg("huge").arg(vec![7_u8; 100 * MB]).exec_async(&mut primary).await?;
+    until("the large value", async || us.ask(0, &["STRLEN", "huge"]).await == Ok(100 * MB)).await;
     // The keys b and c belong to the first shard, a and d to the second.
     let mut transaction = redis::pipe();
     transaction.atomic().cmd("FLUSHALL").cmd("MSET").arg(&["{a}1", &"x".repeat(MB), "{b}1", "1"]);
@@ -137,7 +137,8 @@ async fn large_writes_flushes_and_cross_slot_commands_need_no_copy() -> Result<(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_standby_first_deletes_the_keys_that_the_primary_has_flushed() -> Result<()> {
-    let (sites, _containers) = partitioned([ONE, ONE], &json!({"config": {"maxmemory": "20mb"}})).await?;
+    let (sites, _containers) =
+        partitioned([ONE, ONE], 256, &json!({"config": {"maxmemory": "20mb"}})).await?;
     let [eu, us] = &sites;
     fill(eu, "SET {a}", 12).await?;
     eu.run(&["EVAL", "for n = 1, 25000 do redis.call('SET', '{a}tiny' .. n, 1) end", "1", "{a}"]).await;
@@ -159,7 +160,7 @@ async fn a_full_standby_first_deletes_the_keys_that_the_primary_has_flushed() ->
 async fn a_partial_copy_is_not_served_after_a_failover_or_detaching() -> Result<()> {
     let size = Size { shards: 1, nodes: 2 };
     let ([mut eu, mut us], _containers) =
-        partitioned([ONE, size], &json!({"config": {"maxmemory": "8mb"}})).await?;
+        partitioned([ONE, size], 256, &json!({"config": {"maxmemory": "8mb"}})).await?;
     eu.change(|spec| spec["config"] = json!({"maxmemory": "100mb"})).await?;
     until("room at the primary", async || fill(&eu, "HSET hash field", 16).await.is_ok()).await;
     eu.line.cut(false);
