@@ -1,9 +1,10 @@
 //! Checks that the masters of a new cluster have enough space for their files. A node loads whatever its
 //! source sends, so it would otherwise be OOM-killed or evict restored keys.
 
-use kv_client::{Master, Nodes};
-use kv_core::control::NodeReport;
-use kv_wire::{Command, info_field};
+use kv_client::{Connection, Master, Nodes};
+use kv_core::control::{NodeReport, NodeState};
+use kv_core::pulse::ReportExtension;
+use kv_wire::{Command, Reply};
 
 use super::files::Share;
 use super::footprint::Footprint;
@@ -12,16 +13,22 @@ use crate::error::{Error, Result};
 /// Fails if a shard's data exceeds the limits that its master reports.
 pub(super) async fn check(nodes: &Nodes, shares: &[Share]) -> Result<()> {
     for (shard, share) in (0..).zip(shares) {
-        let mut master = Master::new(shard);
-        let report: NodeReport = master.ask(nodes, &Command::new("KV REPORT")).await?;
-        let read_maxmemory = |connection: &kv_client::Connection, reply: kv_wire::Reply| {
-            let found = info_field(reply.value().text(), "maxmemory").and_then(|text| text.parse().ok());
-            found.ok_or_else(|| connection.failed("INFO does not report maxmemory"))
-        };
-        let maxmemory = master.call(nodes, &Command::new("INFO memory"), read_maxmemory).await?;
-        compare(shard, &share.footprint, report.usage.max_bytes, maxmemory)?;
+        let report = Command::new("KV REPORT");
+        let (capacity, maxmemory) = Master::new(shard).call(nodes, &report, read_limits).await?;
+        compare(shard, &share.footprint, capacity, maxmemory)?;
     }
     Ok(())
+}
+
+/// Returns a master's capacity and `maxmemory`. Earlier releases report only the capacity, which then stands for both.
+fn read_limits(connection: &Connection, reply: Reply) -> std::result::Result<(u64, u64), kv_client::Error> {
+    let json = reply.value().bytes();
+    let report: NodeReport = connection.parse(json)?;
+    if report.state != NodeState::Master {
+        return Err(connection.failed("the node is not the master of its shard yet"));
+    }
+    let capacity = report.usage.max_bytes;
+    Ok((capacity, ReportExtension::read(json).pinned.map_or(capacity, |pinned| pinned.limit)))
 }
 
 /// `capacity` is `maxmemory` plus the disk space for tiered values, or 0 if there is no limit.
