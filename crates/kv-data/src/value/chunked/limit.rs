@@ -25,8 +25,8 @@ thread_local! {
 }
 
 impl ReadLimit {
-    /// Applies `budget` until [`ReadLimit::end`]. A write is only refused while it accumulates elements, and only
-    /// before its first lasting change.
+    /// Applies `budget` until [`ReadLimit::end`]. A write is only refused while it accumulates elements or reads a huge
+    /// element, and only before its first lasting change.
     pub fn begin(budget: Budget, is_write: bool) {
         LIMIT.set(Some(Self { budget, is_write, pinned: 0, checked: 0, status: Ok(()) }));
     }
@@ -53,9 +53,11 @@ impl ReadLimit {
     pub(super) fn allows(chunks: &ChunkTable, bytes: usize, has_pinned: bool) -> bool {
         let Some(mut limit) = LIMIT.get() else { return true };
         let is_due = limit.pinned + bytes > limit.checked + CHECK_EVERY;
-        if limit.status.is_ok() && is_due && (has_pinned || !limit.is_write) {
+        if limit.status.is_ok() && is_due && (has_pinned || !limit.is_write || bytes > 4 * CHECK_EVERY) {
+            // A write also keeps the old version for a rollback, and encodes the new one.
+            let copies = if limit.is_write { 4 } else { 2 };
             (limit.checked, limit.status) =
-                (limit.pinned, (limit.budget)(2 * bytes + CHECK_EVERY, limit.pinned));
+                (limit.pinned, (limit.budget)(copies * bytes + CHECK_EVERY, limit.pinned));
             LIMIT.set(Some(limit));
         }
         limit.status.inspect_err(|_| chunks.note_refusal()).is_ok()
