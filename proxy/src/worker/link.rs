@@ -116,6 +116,8 @@ pub(super) enum Heard {
 
 pub(super) struct Link {
     pub key: LinkKey,
+    /// The value of `key.sharing` before the link was retired.
+    pub opened_for: Sharing,
     /// A serial number that is unique within this worker.
     pub serial: u64,
     pub node: Arc<Node>,
@@ -173,6 +175,7 @@ impl Link {
     ) -> Self {
         Self {
             key,
+            opened_for: key.sharing,
             serial,
             node,
             client,

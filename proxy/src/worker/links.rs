@@ -137,12 +137,25 @@ impl Links {
         Some(link)
     }
 
-    /// Closes a retired link once no client waits for its replies.
+    /// Closes a retired link once no client waits for its replies. An idle shared link that has not been replaced
+    /// returns to the pool instead, because the node may be refusing new connections.
     pub fn close_if_finished(&mut self, index: usize) {
         let Some(link) = self.all.get(index) else { return };
         let key = link.key;
-        if matches!(key.sharing, Sharing::Retired(_)) && link.jobs().next().is_none() {
+        if !matches!(key.sharing, Sharing::Retired(_)) || link.jobs().next().is_some() {
+            return;
+        }
+        let shared = LinkKey { sharing: Sharing::All, ..key };
+        let is_replaced = self.get(&shared).is_some_and(|other| other.is_ready);
+        if is_replaced || link.opened_for != Sharing::All || !link.is_idle() {
             self.close(&key);
+            return;
+        }
+        self.close(&shared);
+        self.by_key.remove(&key);
+        self.by_key.insert(shared, index);
+        if let Some(link) = self.all.get_mut(index) {
+            link.key = shared;
         }
     }
 

@@ -32,7 +32,7 @@ pub(super) enum Sharing {
     Readers,
     /// The client that holds this lease. The link stays open for the next holder.
     Leased(u32),
-    /// Nobody. The link closes after its last reply. The number makes its key unique.
+    /// Nobody, at least until the last reply has arrived. The number makes its key unique.
     Retired(u32),
 }
 

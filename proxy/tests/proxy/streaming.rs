@@ -133,6 +133,19 @@ fn a_node_failure_in_the_middle_of_a_reply_closes_the_client() {
 }
 
 #[test]
+fn a_shared_link_survives_a_long_reply_if_the_node_refuses_new_connections() {
+    let server = Server::start("");
+    let proxy = Proxy::start(&server, SETTINGS);
+    let (mut reader, mut other) = (proxy.client(), proxy.client());
+    let string = long_string(&mut reader, "long");
+    other.expect("INCR n", "1");
+    server.client().expect("CONFIG SET maxclients 1", "OK");
+    reader.send("GET long");
+    expect_replies(&mut reader, &[&string]);
+    other.expect("INCR n", "2");
+}
+
+#[test]
 fn a_message_waits_for_the_end_of_a_reply() {
     let server = Server::start("");
     let proxy = Proxy::start(&server, SETTINGS);
