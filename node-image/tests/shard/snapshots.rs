@@ -245,6 +245,20 @@ fn a_replica_without_disk_space_keeps_the_only_other_copy() {
 }
 
 #[test]
+fn the_only_replica_of_a_healthy_master_resyncs_on_a_volume_of_twice_the_data() {
+    let mut shard = shard(&[&TIERED[..], &["--appendonly", "yes"]].concat(), 1);
+    write(shard.master(), 0..KEYS, 0);
+    until_equal(&shard.nodes[1], shard.master());
+    shard.nodes[1].stop();
+    configure(shard.master(), "client-output-buffer-limit", "replica 1mb 0 0");
+    write(shard.master(), 0..KEYS, 1);
+    shard.nodes[1].restart_with(&["--kv-tiering-volume-size", "13mb"]);
+    let replica = &shard.nodes[1];
+    until_equal(replica, shard.master());
+    assert!(replica.log().contains("deleting the old data first"), "{}", replica.log());
+}
+
+#[test]
 fn a_node_that_missed_the_switch_to_tiering_starts_in_a_smaller_container() {
     let Some(group) = Group::with_memory(48 * MB) else { return };
     let mut shard = shard(&["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"], 1);

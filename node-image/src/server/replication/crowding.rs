@@ -1,25 +1,34 @@
 //! Frees the old data before a full resync if it does not fit in memory alongside the upstream's data. The
 //! files on disk keep the old data until the new data is complete, and are reloaded if the resync fails. They
 //! are deleted up front only if a tiering volume has no space for both datasets, and the data is either a cache or
-//! up to date on two other nodes.
+//! up to date on a healthy node of the shard.
 
 use kv_core::control::{DataState, LinkState, NodeReport};
+use kv_core::shard::ShardConfig;
 
 use crate::keyspace::Keyspace;
+use crate::server::storage::damage::master_with_data;
 use crate::server::{Ending, Server};
 use crate::{memory, notice, warning};
 
 /// Why a full resync was refused. The old data is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "The volume has no space for the upstream's {0} bytes in addition to this node's files, and deleting them would \
-     leave only one copy of the data: expand the volume, or rebuild this node to discard its data"
+    "The volume has no space for the upstream's {0} bytes in addition to this node's files, and no other node is \
+     known to have an intact copy: expand the volume, or rebuild this node to discard its data"
 )]
 pub(super) struct NoDiskSpace(u64);
 
 fn is_replica_in_sync(report: &NodeReport) -> bool {
     let is_streaming = report.link.as_ref().is_some_and(|link| link.state == LinkState::Streaming);
     is_streaming && report.data == DataState::Live && report.disk_error.is_none()
+}
+
+/// Whether another node has every write that this node has acknowledged. The master is enough, as it is for damaged
+/// files: a shard of two nodes could otherwise never regain its redundancy.
+fn has_intact_copy(config: &ShardConfig, reports: &[NodeReport]) -> bool {
+    master_with_data(config, reports).is_some_and(|master| master.disk_error.is_none())
+        || reports.iter().any(is_replica_in_sync)
 }
 
 impl Server {
@@ -30,7 +39,7 @@ impl Server {
             && self.log.file().is_open()
             && !self.storage.has_disk_for(&self.log, needed);
         let is_cache = self.tunables.eviction_policy.is_some_and(|policy| !policy.volatile);
-        let has_other_copy = |config| self.gather_reports(config).iter().any(is_replica_in_sync);
+        let has_other_copy = |config: &ShardConfig| has_intact_copy(config, &self.gather_reports(config));
         if lacks_disk && !is_cache && !self.routing.config().is_some_and(has_other_copy) {
             return Err(NoDiskSpace(needed));
         }

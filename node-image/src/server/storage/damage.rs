@@ -75,7 +75,10 @@ fn finding(error: &LoadError) -> Option<(&Path, Finding)> {
 /// Returns the master of the newest config, if its data has reached that config's epoch. Such a master has
 /// every write acknowledged by a node with the config `own`, because nodes acknowledge only under their
 /// master's current config.
-fn master_with_data<'a>(own: &ShardConfig, reports: &'a [NodeReport]) -> Option<&'a NodeReport> {
+pub(in crate::server) fn master_with_data<'a>(
+    own: &ShardConfig,
+    reports: &'a [NodeReport],
+) -> Option<&'a NodeReport> {
     let of_shard = || reports.iter().filter(|report| (&report.uid, report.shard) == (&own.uid, own.shard));
     let configs = of_shard().filter_map(|report| report.config.as_ref());
     let newest = configs.max_by_key(|config| config.epoch).filter(|newest| newest.epoch >= own.epoch)?;

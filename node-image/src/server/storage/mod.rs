@@ -2,7 +2,7 @@
 //! module schedules the work; the file handling is in `persist/`.
 
 mod compaction;
-mod damage;
+pub(super) mod damage;
 pub(super) mod eviction;
 mod expiry;
 mod footprint;
