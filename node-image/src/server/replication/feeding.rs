@@ -152,7 +152,9 @@ impl Feeder<'_> {
                 // A SYNC replica sends no acknowledgements, so its progress is only visible during the
                 // snapshot.
                 let is_heard = !feed.silent || feed.state == FeedState::Snapshot;
-                is_heard && silence > STUCK && lacks_much(self.log, self.tunables, client, feed)
+                let pauses_writes = lacks_much(self.log, self.tunables, client, feed)
+                    || (is_node_in_resync(feed) && nears_output_limit(self.log, self.tunables, 0, feed));
+                is_heard && silence > STUCK && pauses_writes
             })
         };
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();
