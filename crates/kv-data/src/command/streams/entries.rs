@@ -188,6 +188,9 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if fields.iter().map(|text| text.len()).sum::<usize>() > ENTRY_MAX {
         return Err(CommandError::text("ERR Elements are too large to be stored"));
     }
+    if ctx.keyspace.tier().is_some() {
+        ctx.reply.ensure(3 * ctx.keyspace.peek_value::<Stream>(at, key)?.map_or(0, Stream::tail_bytes))?;
+    }
     let mut done = None;
     let (len, trimmed) = ctx.keyspace.upsert_value(at, key, |stream: &mut Stream| {
         stream.push(id, fields);

@@ -20,6 +20,11 @@ impl Chunked {
         self.main.put(&self.reads.chunks, (id.ms, &name), old, new);
     }
 
+    /// The size of the last chunk in bytes.
+    pub(in crate::value) fn last_chunk_bytes(&self) -> usize {
+        self.main.spot(To::Position(usize::MAX)).map_or(0, |spot| spot.leaf.bytes)
+    }
+
     /// The number of blocks whose ID is at most `id`.
     pub(in crate::value) fn nodes_until(&self, id: StreamId) -> usize {
         let name = id.seq.to_be_bytes();

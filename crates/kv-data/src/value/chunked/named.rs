@@ -128,6 +128,9 @@ impl Chunked {
             return old_mark;
         }
         let new = new.map(|(mark, value)| Entry { order: key.0, name, mark, value, is_tombstone: false });
+        if self.undo.is_some() && new.is_some_and(|new| !self.allows_split(new)) {
+            return None;
+        }
         let measure = |entry: Entry<'_>| (entry.mark, entry.size());
         if let Some(undo) = self.undo.as_mut().filter(|undo| undo.trees.is_none()) {
             let old = old.map(|old| (old.mark, old.value.into()));
@@ -138,6 +141,19 @@ impl Chunked {
             self.note_expiry(old_mark.unwrap_or(0), new.map_or(0, |new| new.mark));
         }
         old_mark
+    }
+
+    /// Whether there is memory to split the chunks that receive `entry`, which copies any huge element in them. A refusal
+    /// counts as a failed read.
+    fn allows_split(&self, entry: Entry<'_>) -> bool {
+        let spots = [
+            self.main.spot(To::Key(entry.key())),
+            by_mark(entry).and_then(|entry| self.marked.spot(To::Key(entry.key()))),
+        ];
+        spots
+            .into_iter()
+            .flatten()
+            .all(|spot| spot.leaf.bytes < crate::value::LONG || self.reads.allows(spot.leaf.bytes))
     }
 
     /// Updates both trees. `old` is the mark (expiry time or score) and size of the current entry.

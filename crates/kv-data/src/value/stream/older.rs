@@ -102,6 +102,12 @@ impl Body {
 }
 
 impl Stream {
+    /// The size of the newest block and the last chunk. With tiering, adding an entry may copy both.
+    pub(crate) fn tail_bytes(&self) -> usize {
+        self.0.nodes.last_key_value().map_or(0, |(_, node)| node.bytes().len())
+            + self.0.older.as_deref().map_or(0, Chunked::last_chunk_bytes)
+    }
+
     /// For a copy of a stream, returns the size of the leading blocks after `checked` that the original has dropped,
     /// and advances `checked` past them.
     #[doc(hidden)]
