@@ -100,7 +100,14 @@ fn a_long_string_is_streamed_until_a_write_would_have_to_copy_it() {
 }
 
 #[test]
-fn commands_that_would_load_too_much_from_disk_are_refused() {
+fn elements_copied_from_chunks_count_towards_the_budget() {
+    let Some(Container { node, .. }) = &Container::start(&TIERED) else { return };
+    fill(node, "HSET k # @");
+    assert_refused(node, &format!("HMGET k{}", " 1".repeat(7000)));
+}
+
+#[test]
+fn commands_that_would_load_too_much_from_disk_are_refused_at_scale() {
     let fields = format!("HMGET k{}, DUMP k, HRANDFIELD k 7999 WITHVALUES", " 1".repeat(7000));
     for (template, commands) in [
         (
