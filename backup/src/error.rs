@@ -52,7 +52,7 @@ pub(crate) enum Error {
     )]
     NoRoom { shard: u16, needed: u64, most: u64 },
     #[error(
-        "shard {shard} needs about {} MB in total and {} MB of that in memory, but has {} MB in total and {} MB of \
+        "shard {shard} needs about {} MB of capacity and {} MB of memory, but has {} MB of capacity and {} MB of \
          memory; raise maxmemory or the volume size, restore fewer keys, or recreate the KvCluster with more shards",
         needed.div_ceil(1 << 20),
         pinned.div_ceil(1 << 20),

@@ -74,7 +74,7 @@ fn keys_that_tiering_cannot_spill_are_not_loaded_until_they_fit_in_memory() {
     cluster.write(&small);
     cluster.up();
     let told = wait_reason(&cluster, "Restored", "NoRoomForData");
-    assert!(told.contains("21 MB of that in memory") && told.contains("16 MB of memory"), "{told}");
+    assert!(told.contains("21 MB of memory") && told.contains("16 MB of memory"), "{told}");
     assert!(cluster.apply(&large).status.success());
     wait_reason(&cluster, "Restored", "RestoreFinished");
     assert_eq!(cmd("DBSIZE").query(&mut proxy(&cluster)), Ok(40_000));
