@@ -145,6 +145,20 @@ fn a_migration_continues_through_flushes_at_both_shards() {
 }
 
 #[test]
+fn a_flush_of_both_shards_deletes_keys_that_are_being_handed_over() {
+    let mut pair = Pair::new();
+    pair.move_slots(&[key_slot(b"own")].into_iter().collect());
+    client(&pair.nodes[0], 0).run("SET {x}cached 1");
+    pair.import_and_follow(&slots());
+    let id = pair.arrived(&pair.hold(&slots(), "10000").unwrap());
+    pair.give(&Transfer { slots: slots(), from: 0, to: 1, id }).unwrap();
+    for node in &pair.nodes {
+        assert_eq!(client(node, 0).run("FLUSHDB"), "+OK");
+    }
+    assert_eq!(pair.nodes[1].report().keys, 0);
+}
+
+#[test]
 fn a_proxy_learns_that_its_flush_may_miss_keys_that_have_left() {
     let mut pair = Pair::new();
     let mut proxy = client(&pair.nodes[0], 0);

@@ -150,11 +150,13 @@ impl Moves {
     }
 
     /// Lets `FLUSHDB` spare imported keys. It then deletes the other keys one by one, which must not happen after
-    /// the end-of-data marker of an export.
+    /// the end-of-data marker of an export. A complete import is not spared, because its source may have handed
+    /// the slots over, and then no longer forwards its own flush.
     fn protect_imports(&self, keyspace: &mut Keyspace, routing: &Routing) {
         if let Some(imports) = &mut keyspace.imports {
-            imports.survive_flush =
-                routing.is_managed() && self.exports.iter().all(|export| export.state() == State::Copying);
+            imports.survive_flush = routing.is_managed()
+                && self.exports.iter().all(|export| export.state() == State::Copying)
+                && self.imports.iter().all(|import| import.state() != State::Complete);
         }
     }
 
