@@ -14,7 +14,7 @@ const SMALLEST_SPILLED: usize = 24;
 pub(super) const LONGEST_SPILLED_KEY: usize = 512;
 
 /// A larger collection is spilled in chunks, whose index takes 1/`INDEX_DIVISOR` of its size.
-const CHUNKED: usize = 256 * 1024;
+pub(super) const CHUNKED: usize = 256 * 1024;
 pub(super) const INDEX_DIVISOR: usize = 25;
 
 /// The precision with which the sizes of large strings are recorded.

@@ -1,7 +1,7 @@
 //! Rolls one shard forward from its snapshot to the recovery point, in bounded memory.
 //!
 //! Keys that the stream does not access are copied from the snapshot to the files in chunks. The other keys are
-//! replayed in a tiered keyspace. If even their names would not fit in memory, they are first split into
+//! replayed in a tiered keyspace. If their names and large values would not fit in memory, they are first split into
 //! [partitions](super::partition), each of which is handled like a small shard.
 
 use std::io::BufRead;
@@ -87,7 +87,8 @@ impl Replay<'_> {
         let Accessed { snapshot, demand, largest } = self.copy_unaccessed(snapshot, &commands, &survey)?;
         let loaded = demand.pinned(survey.is_active);
         let pinned = loaded + survey.demand.pinned(survey.is_active);
-        if pinned > scratch.budget.keyspace() / 4 * 3 && splits_left > 0 {
+        let resident = pinned + demand.slow_to_spill + survey.demand.slow_to_spill;
+        if resident > scratch.budget.keyspace() / 4 * 3 && splits_left > 0 {
             let whole = Partition { snapshot, commands, is_divisible: true };
             for part in whole.split(survey, self.dialect, scratch)? {
                 let splits_left = if part.is_divisible { splits_left - 1 } else { 0 };

@@ -170,6 +170,22 @@ fn renamed_keys_whose_names_exceed_the_memory_limit_are_restored() {
 }
 
 #[test]
+fn large_bitmaps_are_not_read_from_disk_for_each_write() {
+    let bytes_read = || -> u64 {
+        let counters = fs::read_to_string("/proc/thread-self/io").unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("rchar: ")).unwrap().parse().unwrap()
+    };
+    let mut master = Master::new();
+    (0..40).for_each(|n| master.run(0, &format!("SETBIT bitmap{n} 800000 1")));
+    master.save();
+    (0..2000).for_each(|n| master.run(0, &format!("SETBIT bitmap{} {n} 1", n % 40)));
+    let before = bytes_read();
+    master.restore(Dialect::Redis).unwrap();
+    let megabytes = (bytes_read() - before) >> 20;
+    assert!(megabytes < 40, "{megabytes} MB were read to restore 4 MB");
+}
+
+#[test]
 fn linked_keys_that_cannot_fit_fail_with_the_memory_that_they_need() {
     let mut master = Master::new();
     master.run(0, "SET template 1");

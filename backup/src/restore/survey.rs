@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 
 use super::commands::{Commands, Write};
-use super::footprint::{INDEX_DIVISOR, LONGEST_SPILLED_KEY, largest_spilled};
+use super::footprint::{CHUNKED, INDEX_DIVISOR, LONGEST_SPILLED_KEY, largest_spilled};
 use crate::budget::Budget;
 use crate::error::Result;
 
 /// An upper estimate of a key's memory usage in addition to its name, once its value has been spilled.
 const KEY_OVERHEAD: usize = 64;
+
+/// Above this size, reading and rewriting a spilled value takes much longer than the command that modifies it.
+const SLOW_TO_SPILL: usize = 16 * 1024;
 
 /// With more `SORT` patterns than this, every key is assumed to match one.
 const MAX_PREFIXES: usize = 64;
@@ -46,11 +49,13 @@ pub(super) struct Demand {
     largest_spilled: usize,
     pinned: usize,
     spillable: usize,
+    /// The spillable bytes in large values that are spilled whole. A replay should keep these in memory.
+    pub slow_to_spill: usize,
 }
 
 impl Demand {
     pub(super) fn new(budget: Budget) -> Self {
-        Self { largest_spilled: largest_spilled(budget.keyspace()), pinned: 0, spillable: 0 }
+        Self { largest_spilled: largest_spilled(budget.keyspace()), pinned: 0, spillable: 0, slow_to_spill: 0 }
     }
 
     pub(super) fn add_key(&mut self, key: &[u8]) {
@@ -58,9 +63,13 @@ impl Demand {
     }
 
     pub(super) fn add_value(&mut self, key: &[u8], bytes: usize, is_collection: bool) {
-        match key.len() > LONGEST_SPILLED_KEY || (!is_collection && bytes > self.largest_spilled) {
-            true => self.pinned += bytes,
-            false => self.spillable += bytes,
+        if key.len() > LONGEST_SPILLED_KEY || (!is_collection && bytes > self.largest_spilled) {
+            self.pinned += bytes;
+            return;
+        }
+        self.spillable += bytes;
+        if bytes > SLOW_TO_SPILL && !(is_collection && bytes > CHUNKED) {
+            self.slow_to_spill += bytes;
         }
     }
 
