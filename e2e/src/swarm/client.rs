@@ -161,7 +161,8 @@ impl Client {
         Ok(infos)
     }
 
-    async fn pipeline(&mut self, port: u16, db: u8, commands: Vec<Cmd>) -> Result<Vec<Reply>> {
+    /// Sends commands to one server in a single write.
+    pub async fn pipeline(&mut self, port: u16, db: u8, commands: Vec<Cmd>) -> Result<Vec<Reply>> {
         let count = commands.len();
         let mut connection = match self.connection(port, db).await {
             Ok(connection) => connection,

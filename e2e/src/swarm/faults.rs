@@ -13,6 +13,7 @@ use super::feature::Feature;
 use super::model::Model;
 use super::now;
 use super::site::Site;
+use super::workload::Workload;
 use crate::cluster::containers::Containers;
 use crate::cluster::view::{Shard, View};
 use crate::cluster::{Cluster, info_number};
@@ -39,7 +40,7 @@ pub(super) async fn allow_failovers(site: &Site, model: &RefCell<Model>) -> Resu
 }
 
 /// Injects a fault into a shard, and returns once the status shows its effect.
-pub(super) async fn inject(site: &Site, fault: Feature, target: u8, model: &RefCell<Model>) -> Result<()> {
+pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &Workload<'_>) -> Result<()> {
     let index = usize::from(target) % site.shards();
     let is_ready = |shard: &Shard| {
         shard.master.is_some()
@@ -59,17 +60,21 @@ pub(super) async fn inject(site: &Site, fault: Feature, target: u8, model: &RefC
         Feature::Partition => {
             let (mut client, port) =
                 (Client::new(&site.endpoint, Route::Masters), site.endpoint.port(master)?);
-            eventually("a failover", async || {
-                client.ask::<()>(port, 0, &["KVFAULT", "ISOLATE", "4000"]).await?;
-                timeout(Duration::from_secs(3), site.wait("a failover", is_replaced))
-                    .await
-                    .map_err(pending)?
-                    .map(drop)
-            })
-            .await
+            let isolate = ["KVFAULT", "ISOLATE", "4000"];
+            let failover = eventually("a failover", async || {
+                match timeout(Duration::from_secs(3), site.wait("a failover", is_replaced)).await {
+                    Ok(view) => view.map(drop),
+                    Err(_) => {
+                        client.ask::<()>(port, 0, &isolate).await.and(Err(pending("the master is unchanged")))
+                    }
+                }
+            });
+            futures::future::try_join(workload.write_behind(&site.endpoint, port, &isolate), failover)
+                .await
+                .map(drop)
         }
         Feature::FreezeShard => freeze_shard(site, &shard).await,
-        _ => restart_master(site, &shard, fault, model).await,
+        _ => restart_master(site, &shard, fault, &workload.model).await,
     }
 }
 
@@ -81,7 +86,7 @@ async fn freeze_shard(site: &Site, shard: &Shard) -> Result<()> {
     let reported = site.wait("Ready to be false", |view| !view.ready() || shard.slots.is_empty());
     timeout(stretched(READY_WITHIN), reported).await.map_err(|_| {
         Failure::Condition(format!(
-            "Ready is true although shard {} has been frozen for {READY_WITHIN:?}",
+            "Ready is true although shard {} has been frozen for over {READY_WITHIN:?}",
             shard.index
         ))
     })??;

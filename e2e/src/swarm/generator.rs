@@ -114,6 +114,13 @@ impl<'a> Generator<'a> {
         (0..24).map(|number| self.write(&self.key(Kind::String, "probe:", number), 0, None)).collect()
     }
 
+    /// Writes to database 0 that are spread over the slots, and are never overwritten.
+    pub fn increments(&self) -> Vec<Write> {
+        (0..12)
+            .map(|number| self.write(&Key::new(0, Kind::Counters, &format!("counters:{number}")), 0, None))
+            .collect()
+    }
+
     /// A string to read or write. The second site uses only some of the first site's keys.
     pub fn string(&self, random: &mut Rng, site: usize) -> Key {
         let drawn = random.choice(STRINGS).filter(|(feature, ..)| self.plan.has(*feature) && random.bool());

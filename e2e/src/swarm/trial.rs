@@ -260,7 +260,7 @@ impl Trial<'_> {
             Some(fault) => {
                 let peer = self.peer.iter().filter(|_| fault == Feature::KillMaster && self.plan.kills_peer);
                 for site in peer.chain([&self.main]) {
-                    faults::inject(site, fault, round.target, &self.workload.model).await?;
+                    faults::inject(site, fault, round.target, self.workload).await?;
                 }
                 Ok(())
             }

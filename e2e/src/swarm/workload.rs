@@ -51,6 +51,21 @@ impl<'a> Workload<'a> {
         Ok(replies)
     }
 
+    /// Pipelines writes behind a command, so that the node runs them before it notices the command's effects.
+    pub async fn write_behind(&self, endpoint: &Endpoint, port: u16, words: &[&str]) -> Result<()> {
+        let (mut first, writes) = (redis::Cmd::new(), self.generator.increments());
+        first.arg(words);
+        let record =
+            |write: &Write| self.model.borrow_mut().write(&write.item, Some(write.content), None, now());
+        let indexes: Vec<_> = writes.iter().map(record).collect();
+        let commands = std::iter::once(first).chain(writes.iter().map(Write::command)).collect();
+        let replies = Client::new(endpoint, Route::Masters).pipeline(port, 0, commands).await?;
+        for (index, reply) in indexes.into_iter().zip(replies.iter().skip(1)) {
+            self.model.borrow_mut().complete(index, reply.outcome(), now());
+        }
+        Ok(())
+    }
+
     /// Sends writes, and repeats those that fail wherever that is safe.
     pub async fn store(&self, endpoint: &Endpoint, site: usize, writes: &[Write]) -> Result<()> {
         let mut client = Client::new(endpoint, self.route());
