@@ -75,15 +75,30 @@ fn push_messages_follow_the_reply() {
 fn a_stalled_reader_is_disconnected_before_a_write_is_refused() {
     let unlimited = Process::node(&["--maxmemory", "50mb"]);
     let Some(Container { node: limited, .. }) = &Container::start(&[]) else { return };
-    for node in [limited, &unlimited] {
+    for (node, has_spare_memory) in [(limited, false), (&unlimited, true)] {
         fill(node, "HSET k # @");
         for first in ["PING", "DEL k"] {
             let mut reader = begin(Wire::connect(node), "HGETALL k");
+            let evicted = node.info("evicted_clients");
             Wire::connect(node).run(first);
             fill(node, "HSET k # @");
+            if has_spare_memory {
+                until("the reader is evicted", || node.info("evicted_clients") != evicted);
+            }
             assert_eq!(reader.read_lengths(), None);
         }
     }
+}
+
+#[test]
+fn an_element_above_half_of_maxmemory_can_be_read() {
+    const BYTES: usize = 9_000_000;
+    let node = Process::node(&["--kv-tiering", "yes", "--maxmemory", "16mb"]);
+    let mut client = Wire::connect(&node);
+    client.send(&["RPUSH", "k", &"x".repeat(BYTES)]);
+    assert_eq!(client.read(), ":1");
+    client.send(&["LRANGE", "k", "0", "-1"]);
+    assert_eq!(client.read_lengths(), Some(vec![BYTES]));
 }
 
 #[test]

@@ -24,6 +24,8 @@ const SLICE: Duration = Duration::from_micros(300);
 /// disk while the node is out of space.
 const STALLED: Duration = Duration::from_secs(300);
 const STALLED_WHILE_FULL: Duration = Duration::from_secs(5);
+/// The time that applies while replies retain more old data than [`retention_limit`].
+const STALLED_WHILE_RETAINING: Duration = Duration::from_secs(1);
 
 /// The interval between two measurements of the retained data, as a multiple of the time that a measurement takes.
 const MEASUREMENT_INTERVAL: u32 = 20;
@@ -177,8 +179,9 @@ impl Streaming {
         })
     }
 
-    /// Returns the client that retains the most old data, if all replies together retain more than `limit` or than the
-    /// memory budget allows. With tiering (`spills`), that data counts as client memory so that values make way for it.
+    /// Returns the client that retains the most old data, if all replies together retain more than the memory budget
+    /// allows. If they only exceed `limit`, clients that keep reading are exempt. With tiering (`spills`), up to `limit`
+    /// bytes count as client memory, so that values are spilled to make room.
     fn find_excess(
         &mut self,
         clients: &mut Clients,
@@ -190,22 +193,30 @@ impl Streaming {
         if self.next_measurement.is_some_and(|due| began < due) {
             return None;
         }
-        let (mut total, mut largest) = (0, None);
+        let limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let (mut total, mut largest, mut stalled) = (0, None, None);
         for &key in &self.keys {
-            let Some(rest) = clients.get_mut(key).and_then(|client| client.rest.as_mut()) else { continue };
+            let Some(client) = clients.get_mut(key) else { continue };
+            let Some(rest) = &mut client.rest else { continue };
             let bytes = rest.reply.retained(keyspace);
-            rest.counted = if spills { bytes } else { 0 };
+            rest.counted = if spills { bytes.min(limit.saturating_sub(total)) } else { 0 };
+            if bytes > 0 && began.saturating_duration_since(client.active) > STALLED_WHILE_RETAINING {
+                stalled = stalled.max(Some((bytes, key)));
+            }
             clients.account(key);
             (total, largest) = (total + bytes, largest.max(Some((bytes, key))));
         }
         let check = if spills { budget::check_incoming } else { budget::check };
-        let is_excessive = total as u64 > limit || (total > TOTAL_AHEAD && check(1, total).is_err());
-        self.next_measurement = (!is_excessive).then(|| began + began.elapsed() * MEASUREMENT_INTERVAL);
-        largest.filter(|_| is_excessive)
+        let lacks_memory = (total > TOTAL_AHEAD && check(1, total).is_err())
+            || (total > limit && budget::free_for_buffers(began) == Some(0));
+        let excess = if lacks_memory { largest } else { stalled.filter(|_| total > limit) };
+        self.next_measurement = excess.is_none().then(|| began + began.elapsed() * MEASUREMENT_INTERVAL);
+        excess
     }
 }
 
-/// How many bytes of old data all replies may retain, given the memory that counts towards `maxmemory`.
+/// How many bytes of old data all replies may retain before stalled readers are disconnected. `used` is the memory that
+/// counts towards `maxmemory`.
 fn retention_limit(maxmemory: u64, used: u64, spills: bool) -> u64 {
     const MINIMUM: u64 = 8 << 20;
     match maxmemory {
