@@ -36,7 +36,7 @@ fn compare(shard: u16, footprint: &Footprint, capacity: u64, maxmemory: u64) -> 
     let (needed, pinned) = (footprint.total, footprint.pinned(maxmemory));
     // Allow 10% extra so that a full cluster can be restored at the same size. Containers have 25% headroom.
     let is_too_large = capacity > 0 && needed > capacity.saturating_add(capacity / 10);
-    if capacity > maxmemory && (is_too_large || pinned > maxmemory) {
+    if capacity > maxmemory && (is_too_large || pinned > maxmemory.saturating_add(maxmemory / 10)) {
         Err(Error::NoTieredRoom { shard, needed, capacity, pinned, maxmemory })
     } else if is_too_large {
         Err(Error::NoRoom { shard, needed, most: capacity })

@@ -26,6 +26,7 @@
 //! | `KV PERSIST uid CANCEL` | Undoes `KV PERSIST`, and removes the snapshot if nothing would keep it up to date |
 //! | `KV STREAM ...` | Reads the stream and snapshots without being a replica; see [`stream`](crate::backup::stream) |
 //! | `KV SITE ...` | The cross-site replicator reads and updates the shard's site record; see [`sites`](crate::sites) |
+//! | `KV TIERING` | None. Replies with the node's tiering directives, for a peer that is starting |
 //! | `KV DAMAGE` | None. Replies with a description of the files that the node set aside at startup, or an empty string |
 //! | `KV PUBLISH channel message [LAST]` | The node delivers a message that was published on another node. There is no reply |
 //! | `KV COMBINED` | None. Replies with the key prefixes that clients have used together ([`Combination`](crate::key_groups::advice::Combination)) |
