@@ -55,7 +55,12 @@ pub(super) struct Demand {
 
 impl Demand {
     pub(super) fn new(budget: Budget) -> Self {
-        Self { largest_spilled: largest_spilled(budget.keyspace()), pinned: 0, spillable: 0, slow_to_spill: 0 }
+        Self {
+            largest_spilled: largest_spilled(budget.keyspace()),
+            pinned: 0,
+            spillable: 0,
+            slow_to_spill: 0,
+        }
     }
 
     pub(super) fn add_key(&mut self, key: &[u8]) {

@@ -57,4 +57,3 @@ fn of_two_releases(views: &[View<'_>]) -> Option<Reason> {
     let differ = !spec.durable && spec.nodes_per_shard() == 1 && versions.any(|version| version != first);
     differ.then_some(Reason::ReleasesDiffer)
 }
-
