@@ -136,7 +136,7 @@ spec:
                     - secretRef
                     type: object
                   resources:
-                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
+                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
                       limits:
                         additionalProperties:
@@ -180,6 +180,23 @@ spec:
                         type: string
                     required:
                     - cron
+                    type: object
+                  scratch:
+                    description: "A volume for temporary files, which is deleted with the kv-backup pod. Default: an emptyDir. Local clusters ignore this field."
+                    properties:
+                      size:
+                        description: Size of the volume, such as `100Gi`.
+                        maxLength: 32
+                        type: string
+                        x-kubernetes-validations:
+                        - message: spec.backup.scratch.size must be a quantity above 0, such as 100Gi
+                          rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
+                      storageClassName:
+                        description: Storage class of the volume. If unset, the default storage class is used.
+                        maxLength: 253
+                        type: string
+                    required:
+                    - size
                     type: object
                   store:
                     description: Where backups are kept.
@@ -974,7 +991,7 @@ spec:
                     maxItems: 32
                     type: array
                   resources:
-                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
+                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
                       limits:
                         additionalProperties:
@@ -988,6 +1005,23 @@ spec:
                         description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
                         maxProperties: 32
                         type: object
+                    type: object
+                  scratch:
+                    description: "A volume for temporary files, which is deleted with the kv-backup pod. Default: an emptyDir. Local clusters ignore this field."
+                    properties:
+                      size:
+                        description: Size of the volume, such as `100Gi`.
+                        maxLength: 32
+                        type: string
+                        x-kubernetes-validations:
+                        - message: spec.restore.scratch.size must be a quantity above 0, such as 100Gi
+                          rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
+                      storageClassName:
+                        description: Storage class of the volume. If unset, the default storage class is used.
+                        maxLength: 253
+                        type: string
+                    required:
+                    - size
                     type: object
                   store:
                     description: Location of the backups, as in spec.backup.store of the original cluster.

@@ -144,7 +144,7 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   resources:
-                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
+                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
                       limits:
                         additionalProperties:
@@ -189,6 +189,24 @@ spec:
                         type: string
                     required:
                     - cron
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  scratch:
+                    description: "A volume for temporary files, which is deleted with the kv-backup pod. Default: an emptyDir. Local clusters ignore this field."
+                    properties:
+                      size:
+                        description: Size of the volume, such as `100Gi`.
+                        maxLength: 32
+                        type: string
+                        x-kubernetes-validations:
+                        - message: spec.backup.scratch.size must be a quantity above 0, such as 100Gi
+                          rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
+                      storageClassName:
+                        description: Storage class of the volume. If unset, the default storage class is used.
+                        maxLength: 253
+                        type: string
+                    required:
+                    - size
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   store:
@@ -1009,7 +1027,7 @@ spec:
                     maxItems: 32
                     type: array
                   resources:
-                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
+                    description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
                       limits:
                         additionalProperties:
@@ -1023,6 +1041,24 @@ spec:
                         description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
                         maxProperties: 32
                         type: object
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                  scratch:
+                    description: "A volume for temporary files, which is deleted with the kv-backup pod. Default: an emptyDir. Local clusters ignore this field."
+                    properties:
+                      size:
+                        description: Size of the volume, such as `100Gi`.
+                        maxLength: 32
+                        type: string
+                        x-kubernetes-validations:
+                        - message: spec.restore.scratch.size must be a quantity above 0, such as 100Gi
+                          rule: isQuantity(self) && quantity(self).isGreaterThan(quantity('0'))
+                      storageClassName:
+                        description: Storage class of the volume. If unset, the default storage class is used.
+                        maxLength: 253
+                        type: string
+                    required:
+                    - size
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   store:
