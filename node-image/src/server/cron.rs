@@ -30,6 +30,7 @@ impl Server {
             || self.log.file().is_walking()
             || self.storage.compaction.has_job()
             || self.storage.is_relocating()
+            || self.replication.slowdown.holds_writes
     }
 
     /// Advances incremental background work.

@@ -12,6 +12,7 @@ pub(crate) mod gate;
 mod process;
 pub(crate) mod replication;
 pub(crate) mod shard;
+mod slowdown;
 pub(crate) mod storage;
 pub mod tracking;
 mod waiting;

@@ -200,8 +200,9 @@ fn writes_wait_for_a_backup_snapshot_when_they_have_filled_the_volume() {
 }
 
 #[test]
-fn writes_wait_for_a_full_resync_instead_of_exceeding_the_output_limit() {
-    let mut shard = shard(&["--client-output-buffer-limit", "replica 4mb 0 0"], 1);
+fn a_full_resync_near_the_output_limit_throttles_writes_without_stopping_them() {
+    let mut shard =
+        shard(&["--client-output-buffer-limit", "replica 4mb 0 0", "--repl-backlog-size", "1mb"], 1);
     shard.nodes[1].kill();
     write(shard.master(), 0..10, 0);
     shard.master().control(&["CONFIG", r#"{"rdb-key-save-delay": "100000000"}"#]).unwrap();
@@ -209,11 +210,10 @@ fn writes_wait_for_a_full_resync_instead_of_exceeding_the_output_limit() {
     let master = shard.master();
     until("the resync has started", || master.info("rdb_bgsave_in_progress") == "1");
     let resyncs = master.info("sync_full");
-    std::thread::scope(|scope| {
-        scope.spawn(|| write(master, 0..KEYS * 9 / 10, 1));
-        until("writes wait", || master.info("paused_reason") == "replica_lag");
-        master.control(&["CONFIG", r#"{"client-output-buffer-limit": "replica 8mb 0 0"}"#]).unwrap();
-    });
+    let () = master.run(&["SET", "large", &"v".repeat(3_500_000)]).unwrap();
+    until("writes are throttled", || number(master, "paused_replica_lag_milliseconds") > 0);
+    run(master, "SET first 1; SET second 2");
+    master.control(&["CONFIG", r#"{"rdb-key-save-delay": "0"}"#]).unwrap();
     until_equal(&shard.nodes[1], master);
     assert_eq!(master.info("sync_full"), resyncs);
 }

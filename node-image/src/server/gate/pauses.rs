@@ -15,7 +15,7 @@ pub(crate) enum PauseReason {
     DiskBacklog,
     /// A running snapshot holds memory that writes need.
     SnapshotMemory,
-    /// A replica is far behind while memory is low.
+    /// A replica is far behind while memory is low, or its full resync is approaching the output limit.
     ReplicaLag,
     /// A backup is recording a recovery point across shards.
     BackupMark,

@@ -38,11 +38,16 @@ fn is_node_in_resync(feed: &Feed) -> bool {
     feed.node.is_some() && feed.is_filled() && feed.needs_backlog()
 }
 
-/// Whether further writes would soon abort the full resync of one of this shard's nodes. Every retry would fail in the
-/// same way, so the writes must wait. `least` is the lag that is allowed regardless of the output limit.
-fn nears_output_limit(log: &Log, tunables: &Tunables, least: u64, feed: &Feed) -> bool {
+/// The write rate, in bytes per second, that postpones the abort of a full resync at the output limit. The rate is
+/// unlimited up to half of the limit, and then falls with the square of the remaining space. `least` is the lag that is
+/// allowed regardless of the output limit.
+fn resync_write_rate(log: &Log, tunables: &Tunables, least: u64, feed: &Feed) -> Option<u64> {
+    /// How long the second half of the limit would last at the initial rate.
+    const SECONDS: f64 = 10.0;
     let hard = tunables.replica_output.hard;
-    hard > 0 && log.offset().saturating_sub(feed.position) > hard.max(least) / 4 * 3
+    let limit = hard.max(least);
+    let left = limit.saturating_sub(log.offset().saturating_sub(feed.position));
+    (hard > 0 && left < limit / 2).then(|| ((left as f64).powi(2) / (limit / 2) as f64 / SECONDS) as u64)
 }
 
 impl Clients {
@@ -153,14 +158,18 @@ impl Feeder<'_> {
                 // snapshot.
                 let is_heard = !feed.silent || feed.state == FeedState::Snapshot;
                 let pauses_writes = lacks_much(self.log, self.tunables, client, feed)
-                    || (is_node_in_resync(feed) && nears_output_limit(self.log, self.tunables, 0, feed));
+                    || (is_node_in_resync(feed)
+                        && resync_write_rate(self.log, self.tunables, 0, feed).is_some());
                 is_heard && silence > STUCK && pauses_writes
             })
         };
         let stuck: Vec<_> = self.clients.replicas().iter().copied().filter(is_stuck).collect();
         for key in stuck {
             if let Some(client) = self.clients.get(key) {
-                warning!("Memory is low and replica {} is not reading: closing its connection.", client.peer);
+                warning!(
+                    "Writes are paused and replica {} is not reading: closing its connection.",
+                    client.peer
+                );
             }
             self.clients.doom(key);
         }
@@ -605,11 +614,14 @@ impl Server {
             self.clients.feeds().any(|(client, feed)| lacks_much(&self.log, &self.tunables, client, feed))
                 && (self.storage.shortage.is_low(&self.log, self.clock)
                     || self.do_replicas_displace_values());
-        let replica_lags = replica_lags
-            || self.clients.feeds().filter(|(_, feed)| is_node_in_resync(feed)).any(|(_, feed)| {
-                let least = self.tunables.backlog as u64 + self.storage.room_for_replicas(&self.tunables);
-                nears_output_limit(&self.log, &self.tunables, least, feed)
-            });
+        let resyncs = self.clients.feeds().filter(|(_, feed)| is_node_in_resync(feed));
+        let rates = resyncs.filter_map(|(_, feed)| {
+            let least = self.tunables.backlog as u64 + self.storage.room_for_replicas(&self.tunables);
+            resync_write_rate(&self.log, &self.tunables, least, feed)
+        });
+        self.replication.slowdown.rate = rates.min();
+        self.replication.slowdown.note(self.log.offset(), self.clock.instant);
+        let replica_lags = replica_lags || self.replication.slowdown.holds_writes;
         let buffers = (&self.clients, &self.log);
         let awaits_snapshot =
             self.storage.limit_retained(&mut self.keyspace, buffers, &self.tunables, Urgency::Background)

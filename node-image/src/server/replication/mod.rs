@@ -22,6 +22,7 @@ mod uses;
 use std::time::Instant;
 
 use super::Clock;
+use super::slowdown::Slowdown;
 use crate::replication::{ParentLink, Stage, SyncJob};
 
 /// Replication state: the link to the upstream and the work in progress for replicas.
@@ -42,6 +43,8 @@ pub(crate) struct Replication {
     freshness: staleness::Freshness,
     /// The snapshot in progress for replicas.
     sync_job: Option<SyncJob>,
+    /// Throttles writes while a full resync approaches the replica output limit.
+    pub(super) slowdown: Slowdown,
     /// When the last heartbeat was added to the stream.
     last_ping: Instant,
     /// When a keepalive was last sent to replicas waiting for a snapshot.
@@ -69,6 +72,7 @@ impl Replication {
             is_away: false,
             freshness: staleness::Freshness::default(),
             sync_job: None,
+            slowdown: Slowdown::default(),
             last_ping: clock.instant,
             last_line: clock.instant,
             unread_since: None,

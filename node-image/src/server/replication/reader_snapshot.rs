@@ -156,6 +156,13 @@ impl ReaderSnapshots {
         })
     }
 
+    /// Called while the volume has space for writes, so that each pause is timed separately.
+    pub(in crate::server) fn end_pause(&mut self) {
+        if let Some(snapshot) = &mut self.current {
+            snapshot.crowded_since = None;
+        }
+    }
+
     /// Aborts the snapshot unless it is complete. The reader receives the reason on its next request.
     pub(in crate::server) fn abort(&mut self, keyspace: &mut Keyspace, why: &str) {
         if let Some(snapshot) = self.current.as_mut().filter(|one| one.is_walking()) {

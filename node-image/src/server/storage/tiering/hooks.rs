@@ -381,6 +381,8 @@ impl Server {
         let Some(look) = self.with_tiering(|tiering, node| tiering.look_at_volume(node)) else { return };
         if look.is_crowded {
             self.give_up_snapshots();
+        } else {
+            self.replication.reader_snapshots.end_pause();
         }
         let is_away = self.replication.is_away();
         if look.needs_rewrite && !is_away {
@@ -395,7 +397,9 @@ impl Server {
     fn give_up_snapshots(&mut self) {
         const WHY: &str = "writes have filled the volume, and space cannot be reclaimed during a snapshot: expand the \
              volume";
-        if self.replication.reader_snapshots.is_overdue(self.clock.instant) {
+        // A replica must keep reading its stream, because the master's writes may be waiting for its acknowledgements.
+        let is_replica = self.replication.link().is_some();
+        if is_replica || self.replication.reader_snapshots.is_overdue(self.clock.instant) {
             self.replication.reader_snapshots.abort(&mut self.keyspace, WHY);
         }
         if self.storage.persistence.walking() {

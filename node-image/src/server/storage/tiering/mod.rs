@@ -9,7 +9,6 @@ mod pressure;
 mod readers;
 mod report;
 mod room;
-mod slowdown;
 mod upkeep;
 mod volume;
 mod warming;
@@ -42,7 +41,7 @@ pub(crate) struct Tiering {
     /// `kv-tiering-all-cold`
     is_all_cold: bool,
     room: room::Room,
-    slowdown: slowdown::Slowdown,
+    slowdown: crate::server::slowdown::Slowdown,
     throttles_streams: bool,
     fetches: fetching::Fetches,
     upkeep: upkeep::Upkeep,
@@ -86,7 +85,7 @@ impl Tiering {
             is_on: false,
             is_all_cold: false,
             room: room::Room::default(),
-            slowdown: slowdown::Slowdown::default(),
+            slowdown: crate::server::slowdown::Slowdown::default(),
             throttles_streams: false,
             fetches: fetching::Fetches::new(mailbox),
             upkeep: upkeep::Upkeep::default(),
