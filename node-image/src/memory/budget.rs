@@ -5,6 +5,7 @@
 //! The limit is that of the container. Without one, a limit derived from `maxmemory` applies to the node's own buffers,
 //! and with tiering also to commands. The commands of other nodes are then unlimited, as in Redis.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
@@ -24,6 +25,10 @@ pub(crate) const LARGE_REQUEST: usize = 128 << 10;
 static DERIVED_LIMIT: AtomicU64 = AtomicU64::new(0);
 static IS_TIERED: AtomicBool = AtomicBool::new(false);
 static REFUSALS: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    static LAST_SHORTFALL: Cell<Option<Shortfall>> = const { Cell::new(None) };
+}
 
 /// The size of a container that suits `maxmemory`, or 0 for no limit. The data can exceed `maxmemory`, for example
 /// after that was lowered, and must remain usable then.
@@ -92,7 +97,9 @@ fn measure_and_check(bytes: usize, held: usize, is_incoming: bool) -> Result<(),
         None => Ok(()),
         Some(available) => {
             REFUSALS.fetch_add(1, Relaxed);
-            Err(Shortfall { needed, available: held + available })
+            let shortfall = Shortfall { needed, available: held + available };
+            LAST_SHORTFALL.set(Some(shortfall));
+            Err(shortfall)
         }
     }
 }
@@ -159,6 +166,11 @@ pub(crate) fn container_limit() -> Option<usize> {
 /// The limit in bytes that applies to the node's own buffers.
 pub(crate) fn process_limit() -> Option<usize> {
     usize::try_from(for_buffers(Gauge::recent(Instant::now()))?.limit).ok()
+}
+
+/// The most recent failed check on this thread. A `CommandError` has these figures only as text.
+pub(crate) fn take_shortfall() -> Option<Shortfall> {
+    LAST_SHORTFALL.take()
 }
 
 /// How many memory checks have failed since startup.

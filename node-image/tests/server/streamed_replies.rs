@@ -102,6 +102,21 @@ fn an_element_above_half_of_maxmemory_can_be_read() {
 }
 
 #[test]
+fn a_full_tiered_node_spills_values_to_load_a_large_element() {
+    const BYTES: usize = 6_000_000;
+    let args = ["--kv-tiering", "yes", "--maxmemory", "56mb"];
+    let Some(Container { node, .. }) = &Container::start(&args) else { return };
+    let mut client = Wire::connect(node);
+    assert_eq!(client.run(&format!("XADD k 1-1 f {}", "x".repeat(BYTES))), r#""1-1""#);
+    fill(node, "SET # @@");
+    assert_eq!(client.run("XADD k 1-2 f v"), r#""1-2""#);
+    fill(node, "SET # @@");
+    client.send(&["XRANGE", "k", "-", "+"]);
+    assert!(client.read_lengths().expect("the connection was closed").contains(&BYTES));
+    assert_eq!(client.run("XLEN k"), ":2");
+}
+
+#[test]
 fn a_long_string_is_streamed_until_a_write_would_have_to_copy_it() {
     let Some(Container { node, .. }) = &Container::start(&[]) else { return };
     let mut writer = Wire::connect(node);

@@ -42,6 +42,8 @@ pub(crate) struct StreamedReply {
     counted: usize,
     /// Whether the last step could make no progress. It is repeated in the next tick that has other work.
     is_pending: bool,
+    /// Whether the last step lacked the memory to read from disk. It is retried once, after spilling values.
+    was_refused: bool,
 }
 
 impl StreamedReply {
@@ -92,14 +94,17 @@ impl Client {
     }
 
     /// Generates more of the reply for one time slice. After an error, the connection is closed, because the reply's
-    /// header has announced more data.
+    /// header has announced more data. If the step can be retried, the reply stays in `rest` instead.
     fn continue_reply(&mut self, keyspace: &Keyspace, ahead: usize) -> Result<Step, Interrupted> {
         let (began, mut outcome) = (Instant::now(), Ok(Step::Done));
         while let Some(rest) = &mut self.rest {
             let reply = &mut Reply::new(&mut self.output, self.protocol);
             outcome = rest.reply.advance(Some(keyspace), reply);
             (rest.head, rest.is_pending) = (None, matches!(outcome, Ok(Step::Pending)));
+            rest.was_refused =
+                !rest.was_refused && matches!(outcome, Err(Interrupted::Memory(_))) && rest.reply.uses_disk();
             match &outcome {
+                Err(_) if rest.was_refused => break,
                 Err(error) => {
                     if rest.reply.is_between_elements() {
                         reply.error(format!("ERR {error}"));
@@ -157,6 +162,7 @@ impl Streaming {
             messages: Vec::new(),
             counted: 0,
             is_pending: false,
+            was_refused: false,
         }));
         if !self.keys.contains(&key) {
             self.keys.push(key);
@@ -200,7 +206,11 @@ impl Streaming {
             let Some(rest) = &mut client.rest else { continue };
             let bytes = rest.reply.retained(keyspace);
             rest.counted = if spills { bytes.min(limit.saturating_sub(total)) } else { 0 };
-            if bytes > 0 && began.saturating_duration_since(client.active) > STALLED_WHILE_RETAINING {
+            // A client without unsent output is waiting for the node, for example during a slow disk read.
+            if bytes > 0
+                && client.pending() > 0
+                && began.saturating_duration_since(client.active) > STALLED_WHILE_RETAINING
+            {
                 stalled = stalled.max(Some((bytes, key)));
             }
             clients.account(key);
@@ -262,7 +272,17 @@ impl Server {
                 self.clients.lend_output(key);
                 let Some(client) = self.clients.get_mut(key) else { return false };
                 let start = client.output.len();
-                match client.continue_reply(&self.keyspace, ahead) {
+                let outcome = loop {
+                    let Some(client) = self.clients.get_mut(key) else { return false };
+                    match client.continue_reply(&self.keyspace, ahead) {
+                        Err(Interrupted::Memory(refused)) if client.rest.is_some() => {
+                            self.with_tiering(|tiering, node| tiering.spill_for_retry(node, refused));
+                        }
+                        outcome => break outcome,
+                    }
+                };
+                let Some(client) = self.clients.get_mut(key) else { return false };
+                match outcome {
                     Ok(Step::Pending) => {}
                     Ok(_) => client.active = now,
                     Err(error) => {

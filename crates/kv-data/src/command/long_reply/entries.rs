@@ -5,7 +5,7 @@ use super::{Interrupted, LongReply, Source};
 use crate::resp::{Budget, Reply};
 use crate::value::chunked::ReadLimit;
 use crate::value::stream::{Entry, Selection, StreamSnapshot};
-use crate::value::{LONG, Stream, Unreadable, ValueRef};
+use crate::value::{LONG, Stream, ValueRef};
 
 #[derive(Debug)]
 pub(super) struct Entries {
@@ -46,30 +46,29 @@ impl Entries {
         out: &mut Writer<'_, '_>,
     ) -> Result<bool, Interrupted> {
         ReadLimit::begin(budget, false);
-        let more = self.write_block(key, out);
-        ReadLimit::end()?;
-        Ok(more?)
-    }
-
-    fn write_block(&mut self, key: &[u8], out: &mut Writer<'_, '_>) -> Result<bool, Unreadable> {
-        let Some((snapshot, count)) = &mut self.counting else {
-            return self.snapshot.read(key, |entry| write_entry(out, entry));
+        let more = match &mut self.counting {
+            None => self.snapshot.read(key, |entry| write_entry(out, entry)),
+            Some((snapshot, count)) => snapshot.read(key, |_| {
+                *count += 1;
+                true
+            }),
         };
-        let more = snapshot.read(key, |_| {
-            *count += 1;
-            true
-        })?;
-        if !more {
-            out.short(|reply| reply.raw(format!("{count}\r\n").as_bytes()));
-            out.end_element();
-            self.counting = None;
+        // A refused read looks like the end of the stream, so check for a refusal before writing the count.
+        ReadLimit::end()?;
+        if more? {
+            return Ok(true);
         }
+        let Some((_, count)) = self.counting.take() else { return Ok(false) };
+        out.short(|reply| reply.raw(format!("{count}\r\n").as_bytes()));
+        out.end_element();
         Ok(true)
     }
 }
 
 /// Returns whether the entry is complete.
 fn write_entry(out: &mut Writer<'_, '_>, entry: &Entry<'_>) -> bool {
+    // Each step scans the entry's fields again. Steps of proportional length keep the total time linear.
+    out.extend_step(entry.len / 2);
     out.short(|reply| {
         reply.array(2);
         reply.bulk(&entry.id.text());

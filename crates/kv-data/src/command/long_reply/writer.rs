@@ -32,18 +32,25 @@ pub(super) struct Writer<'a, 'r> {
     written: &'a mut Position,
     /// The number of tokens of the current element that have been presented in this step.
     presented: usize,
-    /// The buffer length at which this step ends.
-    end: usize,
+    /// The buffer length at which this step began.
+    start: usize,
+    /// The approximate number of bytes to write in this step.
+    step: usize,
 }
 
 impl<'a, 'r> Writer<'a, 'r> {
     pub(super) fn new(reply: &'a mut Reply<'r>, written: &'a mut Position) -> Self {
-        Self { end: reply.position() + STEP_BYTES, reply, written, presented: 0 }
+        Self { start: reply.position(), step: STEP_BYTES, reply, written, presented: 0 }
+    }
+
+    /// Lengthens this step to at least `bytes`.
+    pub(super) fn extend_step(&mut self, bytes: usize) {
+        self.step = self.step.max(bytes);
     }
 
     fn is_due(&mut self) -> bool {
         self.presented += 1;
-        self.presented == self.written.tokens + 1 && self.reply.position() < self.end
+        self.presented == self.written.tokens + 1 && self.reply.position() < self.start + self.step
     }
 
     /// Writes a token that is too short to be split.
@@ -62,7 +69,7 @@ impl<'a, 'r> Writer<'a, 'r> {
             return;
         }
         let start = self.written.begin_bulk(self.reply, bytes.len());
-        let end = bytes.len().min(start + STEP_BYTES);
+        let end = bytes.len().min(start + self.step);
         self.reply.raw(bytes.get(start..end).unwrap_or_default());
         self.written.bytes = Some(end);
         if end == bytes.len() {

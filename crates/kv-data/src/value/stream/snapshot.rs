@@ -59,7 +59,12 @@ impl StreamSnapshot {
             .as_mut()
             .filter(|(_, range)| range.start < range.end && (!reverse || self.newest.is_empty()));
         let Some((older, range)) = older else { return Ok(self.newest.pop_front()) };
-        let block = checked(key, Some(older), || older.take_node(range, reverse))?;
+        // A read that the memory budget refuses may be retried, and must not skip the block.
+        let mut remaining = range.clone();
+        let block = checked(key, Some(older), || older.take_node(&mut remaining, reverse))?;
+        if block.is_some() {
+            *range = remaining;
+        }
         Ok(block.map(|(id, node)| (id, Arc::new(node))))
     }
 

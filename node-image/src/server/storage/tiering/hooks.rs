@@ -206,7 +206,10 @@ impl Storage {
 /// Startup and configuration.
 impl Server {
     #[inline(always)]
-    fn with_tiering<R>(&mut self, work: impl FnOnce(&mut Tiering, &mut Node<'_>) -> R) -> Option<R> {
+    pub(in crate::server) fn with_tiering<R>(
+        &mut self,
+        work: impl FnOnce(&mut Tiering, &mut Node<'_>) -> R,
+    ) -> Option<R> {
         let node = &mut Node {
             limit: self.storage.memory_limit(&self.tunables),
             is_heap_crowded: self.storage.compaction.is_crowded,

@@ -36,6 +36,22 @@ impl Tiering {
         }
     }
 
+    /// Spills values until a refused request fits, or until nothing more can be spilled. Returns false, without
+    /// spilling, if the request cannot fit.
+    pub(in crate::server) fn spill_for_retry(&mut self, node: &mut Node<'_>, refused: Shortfall) -> bool {
+        if !self.is_on || refused.needed > refused.available.saturating_add(node.keyspace.used_memory()) {
+            return false;
+        }
+        while let Err(Shortfall { needed, available }) = memory::budget::check(refused.needed, 0) {
+            let before = node.keyspace.used_memory();
+            self.free_memory(node, needed.saturating_sub(available) as u64);
+            if node.keyspace.used_memory() >= before {
+                break;
+            }
+        }
+        true
+    }
+
     /// Spills about `bytes` of values, and returns their memory to the kernel.
     pub(super) fn free_memory(&mut self, node: &mut Node<'_>, bytes: u64) {
         let Some(limit) = node.limit else { return };

@@ -51,7 +51,7 @@ pub(crate) struct Tiering {
 }
 
 /// The parts of the server that tiering can access.
-struct Node<'a> {
+pub(in crate::server) struct Node<'a> {
     keyspace: &'a mut Keyspace,
     clients: &'a mut Clients,
     log: &'a Log,
