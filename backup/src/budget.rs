@@ -1,7 +1,10 @@
 //! Derives the sizes of all large buffers from the container's memory limit.
 
+use std::cell::Cell;
 use std::path::Path;
 use std::sync::LazyLock;
+
+use kv_data::resp::Shortfall;
 
 use crate::error::{Error, Result};
 
@@ -9,6 +12,11 @@ const MB: usize = 1 << 20;
 
 /// Buffers are sized for this limit if the container has none.
 const DEFAULT_LIMIT: usize = 256 * MB;
+
+thread_local! {
+    /// The last refusal of [`Budget::check_allocation`]. A command's own error contains only text.
+    static REFUSAL: Cell<Option<Error>> = const { Cell::new(None) };
+}
 
 /// The memory budget of this process. All sizes are in bytes.
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +80,35 @@ impl Budget {
             _ => Ok(()),
         }
     }
+
+    /// Checks that a command may allocate `bytes` in addition to the process's current memory usage.
+    pub(crate) fn check_allocation(self, bytes: usize) -> std::result::Result<(), Shortfall> {
+        let Some(limit) = self.limit else { return Ok(()) };
+        let usable = limit / 8 * 7;
+        let mut used = resident_memory().unwrap_or(0);
+        if used.saturating_add(bytes) > usable {
+            release_free_memory();
+            used = resident_memory().unwrap_or(0);
+        }
+        let total = used.saturating_add(bytes);
+        if total <= usable {
+            return Ok(());
+        }
+        REFUSAL.set(Some(Error::OutOfMemory { needed: total.saturating_add(total / 7), limit }));
+        Err(Shortfall { needed: bytes, available: usable.saturating_sub(used) })
+    }
+}
+
+/// Fails if [`Budget::check_allocation`] has refused an allocation on this thread since the last call.
+pub(crate) fn take_refusal() -> Result<()> {
+    REFUSAL.take().map_or(Ok(()), Err)
+}
+
+/// The anonymous resident memory of this process.
+fn resident_memory() -> Option<usize> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
+    value.split_whitespace().next()?.parse::<usize>().ok()?.checked_mul(1024)
 }
 
 /// Makes glibc return large buffers to the kernel when they are freed, and share its free memory between threads. By

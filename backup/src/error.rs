@@ -61,8 +61,8 @@ pub(crate) enum Error {
     )]
     NoTieredRoom { shard: u16, needed: u64, capacity: u64, pinned: u64, maxmemory: u64 },
     #[error(
-        "kv-backup needs at least {} MB of memory for one value or for keys that depend on each other, but its \
-         limit is {} MB; raise the limit in spec.restore.resources, or in spec.backup.resources for drills",
+        "kv-backup needs at least {} MB of memory for one value, one command or keys that depend on each other, \
+         but its limit is {} MB; raise the limit in spec.restore.resources, or in spec.backup.resources for drills",
         needed.div_ceil(1 << 20),
         limit >> 20
     )]

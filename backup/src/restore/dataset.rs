@@ -7,7 +7,7 @@ use std::time::Duration;
 use kv_core::key_groups::KeyGroups;
 use kv_data::command::row::Need;
 use kv_data::command::{Ctx, Effects, Settings};
-use kv_data::keyspace::tier::{ChunkTable, Relocation, Spilling, Tier};
+use kv_data::keyspace::tier::{ChunkTable, ReadLimit, Relocation, Spilling, Tier};
 use kv_data::keyspace::{At, ExpiryMode, Keyspace, ResidentEntry};
 use kv_data::rdb;
 use kv_data::resp::{Protocol, Reply};
@@ -16,6 +16,7 @@ use tempfile::TempDir;
 
 use super::commands::{Write, invalid};
 use super::scratch::Scratch;
+use crate::budget::{Budget, take_refusal};
 use crate::error::{Error, Result};
 
 /// The value log is checked for garbage whenever it has grown by this many bytes.
@@ -28,6 +29,8 @@ pub(crate) struct Dataset {
     time_ms: u64,
     effects: Effects,
     disk: Option<Disk>,
+    /// Limits the temporary memory of a command.
+    pub(super) check_allocation: kv_data::resp::Budget,
 }
 
 struct Disk {
@@ -48,7 +51,14 @@ impl Dataset {
     pub(crate) fn new(databases: usize, groups: &KeyGroups, time_ms: u64, scratch: &Scratch) -> Self {
         let mut keyspace = Keyspace::new(databases).grouped_by(groups);
         keyspace.set_expiry_mode(ExpiryMode::Ignore);
-        Self { keyspace, scratch: scratch.clone(), time_ms, effects: Effects::default(), disk: None }
+        Self {
+            keyspace,
+            scratch: scratch.clone(),
+            time_ms,
+            effects: Effects::default(),
+            disk: None,
+            check_allocation: |bytes, _| Budget::of_container().check_allocation(bytes),
+        }
     }
 
     /// Spills values whenever the data exceeds `memory` bytes.
@@ -99,11 +109,17 @@ impl Dataset {
             is_part: false,
         };
         let (mut discarded, random) = (Vec::new(), &mut fastrand::Rng::with_seed(0));
-        let reply = Reply::new(&mut discarded, Protocol::Resp2).limited(0);
+        let reply =
+            Reply::new(&mut discarded, Protocol::Resp2).limited(0).budgeted(self.check_allocation, false);
         keyspace.begin_command();
+        ReadLimit::begin(self.check_allocation, true);
         let outcome =
             (row.spec.handler)(&mut Ctx { keyspace, db, now, reply, effects, random, settings }, args);
-        keyspace.end_command(db, write.keys()).map_err(|error| disk_error(scratch, error))?;
+        // `take_refusal` also reports refused reads.
+        let _ = ReadLimit::end();
+        let ended = keyspace.end_command(db, write.keys());
+        take_refusal()?;
+        ended.map_err(|error| disk_error(scratch, error))?;
         outcome.map_err(|_| invalid(name, args))?;
         keyspace.settle_touched(effects.dirty() > 0);
         drop((effects.take_wait(), keyspace.take_lapsed()));

@@ -196,6 +196,19 @@ fn linked_keys_that_cannot_fit_fail_with_the_memory_that_they_need() {
 }
 
 #[test]
+fn a_command_whose_temporary_memory_cannot_fit_fails_with_the_memory_that_it_needs() {
+    let mut master = Master::new();
+    (0..2000).for_each(|n| master.run(0, &format!("SADD set {n:0100}")));
+    master.data.check_allocation = |bytes, _| Budget { limit: Some(1024) }.check_allocation(bytes);
+    for line in ["SUNIONSTORE result set other", "SORT set BY weight* GET # STORE result"] {
+        let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+        let write = Write { db: 0, row: row::find(words[0]).unwrap(), args: Args::new(&words) };
+        let outcome = master.data.apply(write, "");
+        assert!(matches!(outcome, Err(Error::OutOfMemory { needed, limit }) if needed > limit), "{line}");
+    }
+}
+
+#[test]
 fn collections_larger_than_the_memory_limit_are_restored() {
     for (snapshot_at, dialect) in [(2500, Dialect::Redis), (4999, Dialect::Valkey)] {
         let mut master = Master::new();
