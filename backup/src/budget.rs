@@ -61,9 +61,15 @@ impl Budget {
         (self.stream_buffer() / 2).min(8 * MB)
     }
 
+    /// Memory for work that can be divided, such as partitions and prefetched segments. It is capped because the
+    /// estimated size of a partition is only accurate up to a few million keys.
+    pub(crate) fn batch(self) -> usize {
+        self.total().min(DEFAULT_LIMIT) / 4
+    }
+
     /// Memory for the keys that are being replayed.
     pub(crate) fn keyspace(self) -> usize {
-        self.total().min(DEFAULT_LIMIT) / 4
+        self.total() / 4
     }
 
     /// Like [`Self::keyspace`], but larger if `pinned` bytes, which cannot be spilled to disk, require it.

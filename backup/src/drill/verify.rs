@@ -86,7 +86,7 @@ impl Verifier<'_> {
         commands::parse(chunk.commands, &name, scratch, |args| {
             let row = row::find(args.at(0)).ok_or_else(|| commands::invalid(&name, args))?;
             let may_start_batch = std::mem::take(&mut is_first) || CONTINUATIONS.contains(&row.spec.name);
-            if may_start_batch && self.batch.used_memory() >= scratch.budget.keyspace() / 4 {
+            if may_start_batch && self.batch.used_memory() >= scratch.budget.batch() / 4 {
                 self.verify_batch()?;
             }
             self.batch.apply(Write { db: chunk.db as usize, row, args }, &name)

@@ -127,7 +127,7 @@ impl Dataset {
         if let Some(disk) = &mut self.disk {
             let spilled = keyspace.spill_loaded(&mut disk.spilling, &mut disk.floor, now);
             spilled.map_err(|error| disk_error(scratch, error))?;
-            disk.compact_if_due(keyspace, scratch.budget.keyspace() / 16);
+            disk.compact_if_due(keyspace, scratch.budget.batch() / 16);
         }
         scratch.budget.check(keyspace.used_memory())
     }

@@ -88,7 +88,7 @@ impl Replay<'_> {
         let loaded = demand.pinned(survey.is_active);
         let pinned = loaded + survey.demand.pinned(survey.is_active);
         let resident = pinned + demand.slow_to_spill + survey.demand.slow_to_spill;
-        if resident > scratch.budget.keyspace() / 4 * 3 && splits_left > 0 {
+        if resident > scratch.budget.batch() / 4 * 3 && splits_left > 0 {
             let whole = Partition { snapshot, commands, is_divisible: true };
             for part in whole.split(survey, self.dialect, scratch)? {
                 let splits_left = if part.is_divisible { splits_left - 1 } else { 0 };

@@ -18,7 +18,7 @@ pub(super) async fn fetch(found: &Found, cuts: &[Cut], scratch: &Scratch) -> Res
     for cut in cuts {
         streams.push((Replay::new(cut), scratch.create()?));
     }
-    let (mut users, most) = (None, scratch.budget.keyspace() / (2 * READERS));
+    let (mut users, most) = (None, scratch.budget.batch() / (2 * READERS));
     let prefetch = |number| {
         let archive = archive.clone();
         tokio::spawn(async move { archive.prefetch_segment(number, most).await })
