@@ -247,6 +247,11 @@ impl PeerMaster {
         Self { link, shard, line: None }
     }
 
+    /// False before the first request and after a failed request.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.line.is_some()
+    }
+
     fn command(&self, word: &str) -> Command {
         let mut command = Command::new("SITESYNC");
         command.arg(word).arg(&self.link.peer.masters().uid.0).arg(self.shard);

@@ -18,8 +18,11 @@ use crate::error::{Error, Result};
 use crate::peer::{IN_FLIGHT, PAUSES, PeerMaster};
 use crate::{Link, lock};
 
-/// Limits the number of stream pieces in memory, for all shards together.
-static PIECES: Semaphore = Semaphore::const_new(32);
+/// Limits the number of reads in memory, for all shards together. A permit covers the first piece of a read.
+static READS: Semaphore = Semaphore::const_new(32);
+
+/// Limits the additional pieces of all reads. No read waits for these permits, since stalled shards may hold them.
+static READ_AHEAD: Semaphore = Semaphore::const_new(4 * (IN_FLIGHT - 1));
 
 /// Size of a spool file. Files are deleted once they have been applied.
 const SEGMENT: u64 = 16 << 20;
@@ -30,8 +33,8 @@ const MIN_SPOOL_LIMIT: u64 = 1 << 30;
 /// Number of spooled bytes that the primary still retains, so that a restart after a short copy can resume.
 const OVERLAP: u64 = 4 << 20;
 
-/// Consecutive pieces of the stream, each with the master's state. Hold the permit until they are applied.
-type Pieces = (Vec<(Status, Vec<u8>)>, Option<SemaphorePermit<'static>>);
+/// Consecutive pieces of the stream, each with the master's state. Hold the permits until they are applied.
+type Pieces = (Vec<(Status, Vec<u8>)>, [Option<SemaphorePermit<'static>>; 2]);
 
 pub(super) struct Source {
     link: Arc<Link>,
@@ -97,9 +100,15 @@ impl Spool {
 
 /// Reads as many pieces from the master as the limit for all shards allows.
 async fn fetch(master: &mut PeerMaster, at: (&str, u64), kept: u64, confirmed: u64) -> Result<Pieces> {
-    let wanted = (confirmed.saturating_sub(at.1) / PIECE as u64 + 1).min(IN_FLIGHT as u64);
-    let permit = PIECES.acquire_many(wanted as u32).await.ok();
-    Ok((master.read(None, at, kept, confirmed).await?, permit))
+    if !master.is_connected() {
+        // An unreachable master must not hold permits during each retry.
+        master.status::<Status>().await?;
+    }
+    let first = READS.acquire().await.ok();
+    let wanted = (confirmed.saturating_sub(at.1) / PIECE as u64).min(IN_FLIGHT as u64 - 1) as u32;
+    let ahead = (1..=wanted).rev().find_map(|count| READ_AHEAD.try_acquire_many(count).ok());
+    let last = at.1 + (ahead.as_ref().map_or(0, SemaphorePermit::num_permits) * PIECE) as u64;
+    Ok((master.read(None, at, kept, last).await?, [first, ahead]))
 }
 
 /// Appends the stream to the spool until the master cannot continue it or the spool is full.
@@ -176,9 +185,9 @@ impl Source {
         else {
             return fetch(&mut self.master, at, kept, confirmed).await;
         };
-        let permit = PIECES.acquire().await.ok();
+        let permit = READS.acquire().await.ok();
         let mut spool = lock(&spooler.spool);
         let bytes = block_in_place(|| spool.read(at.1, kept)).map_err(Error::file(&self.link.scratch))?;
-        Ok((vec![(spool.status(), bytes)], permit))
+        Ok((vec![(spool.status(), bytes)], [permit, None]))
     }
 }
