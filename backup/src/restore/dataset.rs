@@ -115,9 +115,9 @@ impl Dataset {
         ReadLimit::begin(self.check_allocation, true);
         let outcome =
             (row.spec.handler)(&mut Ctx { keyspace, db, now, reply, effects, random, settings }, args);
+        let ended = keyspace.end_command(db, write.keys());
         // `take_refusal` also reports refused reads.
         let _ = ReadLimit::end();
-        let ended = keyspace.end_command(db, write.keys());
         take_refusal()?;
         ended.map_err(|error| disk_error(scratch, error))?;
         outcome.map_err(|_| invalid(name, args))?;
