@@ -30,7 +30,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use model::{Entry, Model, Step, Value, draw, is_short_lived};
+use model::{Entry, Model, Step, Value, always_changes_data, draw, is_short_lived};
 use redis::{Connection, RedisResult};
 use support::tiering::{self, ALL_COLD};
 use support::volume::Volume;
@@ -117,7 +117,9 @@ impl Writer {
     fn required(&self, crash: &Crash, bound: Duration) -> usize {
         let old =
             self.sent.iter().take_while(|(_, at)| at.is_some_and(|at| at + bound <= crash.began)).count();
-        let last_batch = self.batches.iter().rfind(|(first, _)| self.sent[*first].1.is_some());
+        // A write that changes nothing, such as `DEL` of a missing key, does not need the disk.
+        let last_change = self.sent.iter().rposition(|(step, at)| at.is_some() && always_changes_data(step));
+        let last_batch = self.batches.iter().rfind(|(first, _)| Some(*first) <= last_change);
         match (crash.disk_failed, last_batch) {
             (Some(failed), Some(&(first, sent))) if bound.is_zero() => {
                 assert!(sent < failed, "{}: a write sent after the disk failed was acknowledged", self.name);

@@ -45,6 +45,12 @@ pub fn draw(random: &mut fastrand::Rng, name: &str, number: u64, now: u64) -> St
     (0..count).map(|index| draw_command(random, name, number * 10 + index as u64, now)).collect()
 }
 
+/// Whether a step modifies the data regardless of the state in which it runs.
+pub fn always_changes_data(step: &Step) -> bool {
+    const NAMES: [&str; 6] = ["APPEND", "INCRBY", "RPUSH", "LPUSH", "HSET", "ZINCRBY"];
+    step.iter().any(|command| NAMES.contains(&command[0].as_str()))
+}
+
 fn draw_command(random: &mut fastrand::Rng, name: &str, number: u64, now: u64) -> Command {
     let index = random.u64(..KEYS);
     let key = |kind: &str| format!("{name}:{kind}{index}");

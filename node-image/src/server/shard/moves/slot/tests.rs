@@ -388,8 +388,8 @@ fn keys_that_go_while_their_slot_is_copied_go_at_the_target_too() {
     (0..1000).for_each(|n| it.source.import_value(0, format!("{{x}}{n}").as_bytes(), Value::string(b"v"), 0));
     it.step();
     assert!(!it.out.is_empty() && !it.copy.scanned);
-    // Delete the keys, and touch enough others that they are sent during the scan.
-    let keys: Vec<_> = (1..=20_000).map(|n| format!("@{n}")).collect();
+    // Delete half of the keys, and touch enough others that they are sent during the scan.
+    let keys: Vec<_> = (1..=40_000).step_by(2).map(|n| format!("@{n}")).collect();
     it.write(&format!("UNLINK {}", keys.join(" ")));
     let buffered = it.copy.buffered();
     it.step();
