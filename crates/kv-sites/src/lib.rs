@@ -46,6 +46,8 @@ struct Link {
     nodes: Arc<Nodes>,
     peer: Peer,
     copies: Semaphore,
+    /// A chunked merge keeps its permit until it ends, because the peer buffers writes for it meanwhile.
+    chunked_merges: Arc<Semaphore>,
     copied_slots: AtomicU64,
     /// Locked for reading by each copy that is replacing keys at a standby.
     writing_copies: RwLock<()>,
@@ -67,6 +69,7 @@ pub async fn run(nodes: Arc<Nodes>, settings: LinkSettings, scratch: PathBuf, re
             nodes: Arc::clone(&nodes),
             peer: Peer::new(peer),
             copies: Semaphore::new(COPIES),
+            chunked_merges: Arc::new(Semaphore::new(COPIES)),
             copied_slots: 0.into(),
             writing_copies: RwLock::default(),
             problems: Problems::default(),

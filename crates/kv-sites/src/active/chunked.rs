@@ -7,6 +7,7 @@ use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
 use kv_crdt::protocol::State;
 use kv_crdt::{Update, Wire};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 
 use super::command;
@@ -38,6 +39,7 @@ pub(super) struct ChunkedMerge {
     depth: usize,
     was_contended: bool,
     registry: Arc<Mutex<Registry>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for ChunkedMerge {
@@ -47,8 +49,9 @@ impl Drop for ChunkedMerge {
 }
 
 impl ChunkedMerge {
-    /// Returns `None` if the slot is being merged from another site.
-    pub(super) fn new(registry: &Arc<Mutex<Registry>>, slot: Slot) -> Option<Self> {
+    /// Returns `None` if the slot is being merged from another site, or if no permit is free.
+    pub(super) fn new(registry: &Arc<Mutex<Registry>>, permits: &Arc<Semaphore>, slot: Slot) -> Option<Self> {
+        let permit = Arc::clone(permits).try_acquire_owned().ok()?;
         let mut all = lock(registry);
         if all.running.contains(slot) {
             return None;
@@ -57,7 +60,7 @@ impl ChunkedMerge {
         all.running.insert(slot);
         all.contended.remove(slot);
         let id = fastrand::u64(..1 << 62);
-        Some(Self { slot, id, depth: 0, was_contended, registry: Arc::clone(registry) })
+        Some(Self { slot, id, depth: 0, was_contended, registry: Arc::clone(registry), _permit: permit })
     }
 
     /// Transfers a few chunks. Returns whether the slot now has all writes that the peer had before this call.
@@ -116,5 +119,20 @@ impl ChunkedMerge {
     pub(super) async fn end(self, (local, state): (&mut LocalMaster, &State), peer: &mut PeerMaster) {
         _ = local.offer(command(local, "CHUNK", state).arg(self.id).bytes(b""), 0, |_, _| Ok(())).await;
         _ = peer.chunks(&state.status.wish.site, self.id, &[Vec::new()]).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_merge_keeps_its_permit_until_it_ends() {
+        let (registry, permits) = (Arc::new(Mutex::new(Registry::default())), Arc::new(Semaphore::new(2)));
+        let begin = |slot| ChunkedMerge::new(&registry, &permits, slot);
+        let merges = [1, 1, 2, 3].map(begin);
+        assert_eq!(merges.each_ref().map(Option::is_some), [true, false, true, false]);
+        drop(merges);
+        assert!(begin(3).is_some());
     }
 }

@@ -38,7 +38,7 @@ impl Follower {
     ///
     /// After a failure, slots are requested one at a time. A slot that still fails is set aside for later.
     pub(super) async fn merge(&mut self, run: &mut Run) -> bool {
-        let (link, began) = (Arc::clone(&self.source.link), Instant::now());
+        let began = Instant::now();
         if self.chunked.is_none() && run.behind.iter().all(SlotSet::is_empty) {
             return false;
         }
@@ -49,7 +49,6 @@ impl Follower {
         {
             return false;
         }
-        let Ok(_turn) = link.copies.try_acquire() else { return false };
         let has_merged = self.merge_small(run).await | self.merge_large(run).await;
         if run.merged > 0 && run.behind.iter().all(SlotSet::is_empty) {
             let count = std::mem::take(&mut run.merged);
@@ -93,11 +92,14 @@ impl Follower {
         let free = large.clone().without(&registry.running);
         drop(registry);
         let due: Vec<_> = run.behind.iter().map(|slots| slots.clone().intersection(&free)).collect();
-        ChunkedMerge::new(&self.source.chunked, *self.backoff.choose(&due, 1, Instant::now())?.1.first()?)
+        let slot = *self.backoff.choose(&due, 1, Instant::now())?.1.first()?;
+        ChunkedMerge::new(&self.source.chunked, &self.source.link.chunked_merges, slot)
     }
 
     /// Merges a batch of the slots that are not known to be large. Returns whether there was progress.
     async fn merge_small(&mut self, run: &mut Run) -> bool {
+        let link = Arc::clone(&self.source.link);
+        let Ok(_turn) = link.copies.try_acquire() else { return false };
         let (began, large) = (Instant::now(), run.large.clone().unwrap_or_default());
         let due: Vec<_> = run.behind.iter().map(|slots| slots.clone().without(&large)).collect();
         let Some((index, slots)) = self.backoff.choose(&due, run.width * run.depth, began) else {
