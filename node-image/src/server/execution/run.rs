@@ -28,124 +28,155 @@ impl Server {
     pub(in crate::server) fn run_data(
         &mut self,
         origin: Origin,
-        (spec, handler): (&'static CommandSpec, DataHandler),
+        command: (&'static CommandSpec, DataHandler),
         args: Args<'_>,
     ) -> Result<Option<Box<Wait>>, CommandError> {
-        let mut retries = 0;
-        loop {
-            let is_tiered = self.storage.is_tiered();
-            if is_tiered {
-                let db = match origin {
-                    Origin::Client(key) => match self.clients.get(key) {
-                        Some(client) => client.db,
-                        None => return Ok(None),
-                    },
-                    Origin::Stream { db, .. } => db,
-                };
-                let loading = match origin {
-                    Origin::Client(key) if self.clients.is_executing(key) => Loading::Checked(budget::check),
-                    Origin::Client(_) => Loading::Streamed,
-                    Origin::Stream { is_forced: false, .. } => Loading::Checked(budget::check_incoming),
-                    Origin::Stream { .. } => Loading::Forced,
-                };
-                self.load_values(db, spec, args, loading)?;
-            }
-            self.keyspace.note_touched(self.tells_events());
-            let mut settings = self.settings_for(origin);
-            let is_merged = matches!(origin, Origin::Client(_)) && self.keyspace.is_active();
-            let void = &mut self.execution.void;
-            let (db, start, reply) = match origin {
-                Origin::Client(key) => {
-                    let Some(client) = self.clients.get_mut(key) else { return Ok(None) };
-                    settings.is_part = client.session.as_ref().is_some_and(|session| session.executing);
-                    let needs_lease =
-                        spec.flags.contains(Flags::WRITE) || !client.takes_stale_reads(&self.tunables);
-                    client.note_read(self.log.data_offset(), needs_lease);
-                    let (db, start, is_muted) = (client.db, client.output.len(), client.replies.are_muted());
-                    let reply =
-                        if is_muted { unheard(void, client.protocol) } else { client.reply(&self.tunables) };
-                    (db, start, reply.budgeted(budget::check, !spec.flags.contains(Flags::WRITE)))
-                }
-                Origin::Stream { db, is_forced } => {
-                    let reply = unheard(void, Protocol::Resp2);
-                    (db, 0, if is_forced { reply } else { reply.budgeted(budget::check_incoming, false) })
-                }
-            };
-            let ctx = &mut Ctx {
-                keyspace: &mut self.keyspace,
-                db,
-                now: self.clock.unix_ms,
-                reply,
-                effects: &mut self.execution.effects,
-                random: &mut self.random,
-                settings: &settings,
-            };
-            let mut result = if is_merged && spec.flags.contains(Flags::WRITE) {
-                self.replication.active.write(ctx, spec, handler, args)
-            } else {
-                handler(ctx, args)
-            };
-            if let Err(shortfall) = ctx.reply.status() {
-                result = Err(shortfall.into());
-            }
-            if is_tiered {
-                result = self.end_reads(db, spec, args).and(result);
-            }
-            if let Some(rest) = self.execution.effects.take_rest()
-                && let (Origin::Client(key), Ok(())) = (origin, &result)
-            {
-                let begun = self.connections.streaming.begin(
-                    &mut self.clients,
-                    &self.keyspace,
-                    &self.tunables,
-                    (key, start),
-                    *rest,
-                );
-                result = begun.inspect_err(|error| self.storage.note_interruption(error)).map_err(Into::into);
-            }
-            let wait = self.execution.effects.take_wait().filter(|_| !settings.is_part);
-            let (before, mut by) = (self.log.offset(), None);
-            if let Origin::Client(key) = origin {
-                if (result.is_err() || wait.is_some())
-                    && let Some(client) = self.clients.get_mut(key)
-                {
-                    discard_reply(client, start);
-                }
-                self.clients.queue_write(key);
-                by = settings.is_part.then_some(key);
-                self.replicate_expired(by);
-            }
-            if self.keyspace.notes_touched() {
-                self.tell_events(db, spec, args, by);
-            }
-            let dirty = self.execution.effects.dirty();
-            self.keyspace.settle_touched(dirty > 0);
-            self.stats.dirty += dirty;
-            if let Origin::Client(key) = origin {
-                if is_merged {
-                    self.replicate_written(Cause::Client);
-                } else if dirty > 0 {
-                    self.replicate_effects(db, args.all());
-                }
-                self.clients.note_written(&self.log, key, before);
-            }
-            self.execution.effects.clear();
-            if is_tiered {
-                self.storage.spill_if_all_cold(&mut self.keyspace, db, spec, args);
-                if let (Origin::Client(key), Err(error), 0) = (origin, &result, dirty)
-                    && is_refusal(error)
-                    && retries < MAX_RETRIES
-                    && self.clients.get(key).is_some_and(|client| !client.doomed)
-                    && let Some(refused) = budget::take_shortfall()
-                    && self.with_tiering(|tiering, node| tiering.spill_for_retry(node, refused)) == Some(true)
-                {
-                    retries += 1;
-                    continue;
-                }
-            }
-            self.watch_memory();
-            return result.map(|()| wait);
+        self.attempt_data(origin, command, args, MAX_RETRIES)
+    }
+
+    #[inline(always)]
+    fn attempt_data(
+        &mut self,
+        origin: Origin,
+        (spec, handler): (&'static CommandSpec, DataHandler),
+        args: Args<'_>,
+        retries: u8,
+    ) -> Result<Option<Box<Wait>>, CommandError> {
+        let is_tiered = self.storage.is_tiered();
+        if is_tiered {
+            let Some((db, loading)) = self.loading_for(origin) else { return Ok(None) };
+            self.load_values(db, spec, args, loading)?;
         }
+        self.keyspace.note_touched(self.tells_events());
+        let mut settings = self.settings_for(origin);
+        let is_merged = matches!(origin, Origin::Client(_)) && self.keyspace.is_active();
+        let void = &mut self.execution.void;
+        let (db, start, reply) = match origin {
+            Origin::Client(key) => {
+                let Some(client) = self.clients.get_mut(key) else { return Ok(None) };
+                settings.is_part = client.session.as_ref().is_some_and(|session| session.executing);
+                let needs_lease =
+                    spec.flags.contains(Flags::WRITE) || !client.takes_stale_reads(&self.tunables);
+                client.note_read(self.log.data_offset(), needs_lease);
+                let (db, start, is_muted) = (client.db, client.output.len(), client.replies.are_muted());
+                let reply =
+                    if is_muted { unheard(void, client.protocol) } else { client.reply(&self.tunables) };
+                (db, start, reply.budgeted(budget::check, !spec.flags.contains(Flags::WRITE)))
+            }
+            Origin::Stream { db, is_forced } => {
+                let reply = unheard(void, Protocol::Resp2);
+                (db, 0, if is_forced { reply } else { reply.budgeted(budget::check_incoming, false) })
+            }
+        };
+        let ctx = &mut Ctx {
+            keyspace: &mut self.keyspace,
+            db,
+            now: self.clock.unix_ms,
+            reply,
+            effects: &mut self.execution.effects,
+            random: &mut self.random,
+            settings: &settings,
+        };
+        let mut result = if is_merged && spec.flags.contains(Flags::WRITE) {
+            self.replication.active.write(ctx, spec, handler, args)
+        } else {
+            handler(ctx, args)
+        };
+        if let Err(shortfall) = ctx.reply.status() {
+            result = Err(shortfall.into());
+        }
+        if is_tiered {
+            result = self.end_reads(db, spec, args).and(result);
+        }
+        if let Some(rest) = self.execution.effects.take_rest()
+            && let (Origin::Client(key), Ok(())) = (origin, &result)
+        {
+            let begun = self.connections.streaming.begin(
+                &mut self.clients,
+                &self.keyspace,
+                &self.tunables,
+                (key, start),
+                *rest,
+            );
+            result = begun.inspect_err(|error| self.storage.note_interruption(error)).map_err(Into::into);
+        }
+        let wait = self.execution.effects.take_wait().filter(|_| !settings.is_part);
+        let (before, mut by) = (self.log.offset(), None);
+        if let Origin::Client(key) = origin {
+            if (result.is_err() || wait.is_some())
+                && let Some(client) = self.clients.get_mut(key)
+            {
+                discard_reply(client, start);
+            }
+            self.clients.queue_write(key);
+            by = settings.is_part.then_some(key);
+            self.replicate_expired(by);
+        }
+        if self.keyspace.notes_touched() {
+            self.tell_events(db, spec, args, by);
+        }
+        let dirty = self.execution.effects.dirty();
+        self.keyspace.settle_touched(dirty > 0);
+        self.stats.dirty += dirty;
+        if let Origin::Client(key) = origin {
+            if is_merged {
+                self.replicate_written(Cause::Client);
+            } else if dirty > 0 {
+                self.replicate_effects(db, args.all());
+            }
+            self.clients.note_written(&self.log, key, before);
+        }
+        self.execution.effects.clear();
+        if is_tiered {
+            self.storage.spill_if_all_cold(&mut self.keyspace, db, spec, args);
+            if let (Origin::Client(key), 0) = (origin, dirty)
+                && let Err(error) = result
+            {
+                return self.retry_data(key, (spec, handler), args, error, retries);
+            }
+        }
+        self.watch_memory();
+        result.map(|()| wait)
+    }
+
+    /// Spills values and runs a command again if it failed for lack of memory. Otherwise returns `error`. The command
+    /// must not have changed anything.
+    #[cold]
+    #[inline(never)]
+    fn retry_data(
+        &mut self,
+        key: ClientKey,
+        command: (&'static CommandSpec, DataHandler),
+        args: Args<'_>,
+        error: CommandError,
+        retries: u8,
+    ) -> Result<Option<Box<Wait>>, CommandError> {
+        if is_refusal(&error)
+            && retries > 0
+            && self.clients.get(key).is_some_and(|client| !client.doomed)
+            && let Some(refused) = budget::take_shortfall()
+            && self.with_tiering(|tiering, node| tiering.spill_for_retry(node, refused)) == Some(true)
+        {
+            return self.attempt_data(Origin::Client(key), command, args, retries - 1);
+        }
+        self.watch_memory();
+        Err(error)
+    }
+
+    /// A command's database, and how a tiered node loads its values. Returns `None` if the client has been closed.
+    #[inline(always)]
+    fn loading_for(&self, origin: Origin) -> Option<(usize, Loading)> {
+        let db = match origin {
+            Origin::Client(key) => self.clients.get(key)?.db,
+            Origin::Stream { db, .. } => db,
+        };
+        let loading = match origin {
+            Origin::Client(key) if self.clients.is_executing(key) => Loading::Checked(budget::check),
+            Origin::Client(_) => Loading::Streamed,
+            Origin::Stream { is_forced: false, .. } => Loading::Checked(budget::check_incoming),
+            Origin::Stream { .. } => Loading::Forced,
+        };
+        Some((db, loading))
     }
 
     #[inline(always)]
