@@ -54,6 +54,17 @@ fn values_in_memory_are_streamed() {
 }
 
 #[test]
+fn writes_behind_a_streamed_reply_run_after_the_client_disconnects() {
+    for threads in ["1", "2"] {
+        let node = Process::node(&["--io-threads", threads]);
+        let mut client = Wire::connect(&node);
+        assert_eq!(client.run("SETRANGE k 2000000 x"), ":2000001");
+        Wire::connect(&node).send_bytes(b"GET k\r\nSET a 1\r\nGET k\r\nSET b 1\r\n");
+        until("both writes have run", || client.run("EXISTS a b") == ":2");
+    }
+}
+
+#[test]
 fn values_on_disk_are_streamed() {
     check_types(&["--kv-tiering", "yes", "--maxmemory", "8mb"]);
 }

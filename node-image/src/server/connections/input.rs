@@ -489,8 +489,11 @@ impl Server {
     /// Called when a client has closed its connection. Its earlier requests still run.
     pub(super) fn end_input(&mut self, key: ClientKey) {
         self.clients.end_fetch_wait(key);
-        if self.clients.get(key).is_some_and(|client| client.blocked.is_none()) {
+        while self.clients.get(key).is_some_and(|client| client.blocked.is_none()) {
             self.execute_input(key);
+            if !self.clients.get_mut(key).is_some_and(Client::abandon_reply) {
+                break;
+            }
         }
         self.clients.doom(key);
     }

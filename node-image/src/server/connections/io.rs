@@ -128,6 +128,14 @@ impl Server {
         };
         let Some(client) = self.clients.get_mut(key) else { return };
         let over = client.exceeds_output(&self.tunables, self.clock.instant);
+        if sent.broken && !client.doomed && !client.input.is_empty() && client.abandon_reply() {
+            // The next tick runs the buffered requests. Its write then fails again, which closes the client.
+            if let Stream::Own(stream) = &client.stream {
+                let _ = stream.tcp.shutdown(std::net::Shutdown::Write);
+            }
+            self.clients.wake(key);
+            return self.clients.queue_write(key);
+        }
         if sent.broken || (client.closing && client.is_written()) {
             return self.close(key);
         }

@@ -12,7 +12,7 @@ use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::memory::budget;
 use crate::resp::Reply;
-use crate::server::{Client, ClientKey, Clients, Kind, Server};
+use crate::server::{Client, ClientKey, Clients, Kind, Replies, Server};
 
 /// Maximum number of bytes to buffer ahead for one client, and for all clients together.
 const AHEAD: usize = 256 << 10;
@@ -77,6 +77,16 @@ impl Client {
         if let Some(mut rest) = self.rest.take() {
             self.output.append(&mut rest.messages);
         }
+    }
+
+    /// Drops the unfinished reply of a disconnected client and mutes later replies, so that the rest of its pipeline can
+    /// run. Returns whether there was such a reply.
+    pub(super) fn abandon_reply(&mut self) -> bool {
+        let was_streaming = self.rest.take().is_some();
+        if was_streaming {
+            (self.replies, self.hung_up) = (Replies::Off, true);
+        }
+        was_streaming
     }
 
     /// Whether the client has an unfinished reply and buffer space for more of it.
