@@ -82,6 +82,7 @@ impl Proxy {
         let child = Command::new("sh")
             .args(["-c", r#"echo $$ >"$0" && exec "$@""#])
             .args([group.process_list(), binary])
+            .args(["--config", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/bounded/proxy.yaml")])
             .args(["--health-listen", "127.0.0.1:0", "--listen"])
             .args([port, master.port].map(|port| format!("127.0.0.1:{port}")))
             .stderr(Stdio::null())

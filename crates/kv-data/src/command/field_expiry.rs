@@ -163,7 +163,7 @@ fn retime_if(
     for field in fields {
         let present = match seen.contains(field) {
             true => Some(time).filter(|_| !removes),
-            false => hash.and_then(|hash| hash.get_expiring(field)).map(|(_, time)| time),
+            false => hash.and_then(|hash| hash.expiry(field)),
         };
         let outcome = present.map_or(MISSING, &judge);
         if outcome == CHANGED && (fields.len() == 1 || seen.insert(field)) {
@@ -203,10 +203,10 @@ fn reply_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, unit: Unit) -> CommandResult 
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     ctx.reply.array(fields.len());
     for field in fields {
-        ctx.reply.integer(match hash.and_then(|hash| hash.get_expiring(field)) {
+        ctx.reply.integer(match hash.and_then(|hash| hash.expiry(field)) {
             None => MISSING,
-            Some((_, 0)) => WITHOUT_TIME,
-            Some((_, time)) => ((time.saturating_sub(base) + unit / 2) / unit).cast_signed(),
+            Some(0) => WITHOUT_TIME,
+            Some(time) => ((time.saturating_sub(base) + unit / 2) / unit).cast_signed(),
         });
     }
     Ok(())
@@ -315,7 +315,7 @@ fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Ok(());
     }
     let time = options.time(args, ctx.now, Timing::Never)?;
-    let exists = |field| hash.and_then(|hash| hash.get(field)).is_some();
+    let exists = |field| hash.and_then(|hash| hash.expiry(field)).is_some();
     let sets = options.fields_exist.is_none_or(|wanted| fields.clone().all(|field| exists(field) == wanted));
     ctx.reply.one_or_zero(sets);
     if !sets {
@@ -334,7 +334,7 @@ fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     ctx.keyspace.upsert_value(ctx.at(), key, |hash: &mut Hash| {
         for (field, value) in fields.zip(words.iter().skip(1).step_by(2)) {
-            let time = time.unwrap_or_else(|| hash.get_expiring(field).map_or(0, |(_, time)| time));
+            let time = time.unwrap_or_else(|| hash.expiry(field).unwrap_or(0));
             hash.set_expiring(field, value, time);
         }
     })?;

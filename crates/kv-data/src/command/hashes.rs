@@ -174,7 +174,6 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(CommandError::Syntax);
     }
     let fields = counted_fields(args, 2, 1)?;
-    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), fields.iter().copied());
     let hash = ctx.keyspace.read_hash(ctx.at(), args.at(1))?;
     let values = fields.iter().filter_map(|field| hash?.get(field));
     ctx.reply.ensure(values.map(|value| value.len()).sum())?;
@@ -185,6 +184,8 @@ fn hgetdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.reply
             .bulk_or_nil(hash.and_then(|hash| hash.get(field)).filter(|_| seen.insert(field)).as_deref());
     }
+    // This must follow the reads, because the memory budget cannot refuse a read after a change.
+    ctx.keyspace.lapse_if_due(ctx.at(), args.at(1), fields.iter().copied());
     let removed = ctx.keyspace.modify_value(ctx.at(), args.at(1), |hash: &mut Hash| {
         fields.iter().filter(|field| hash.remove(field)).count()
     })?;

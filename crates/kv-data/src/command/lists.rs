@@ -143,11 +143,10 @@ fn ensure_pop(ctx: &Ctx<'_>, key: &[u8], end: End, count: usize) -> CommandResul
 fn pop_bytes(list: &List, end: End, count: usize) -> usize {
     let (len, count) = (list.len(), count.min(list.len()));
     let bytes = match list.chunked() {
-        // Measuring the elements would load them from disk.
-        Some(chunked) => count * (chunked.bytes() / len.max(1) + element_bytes(&[])),
-        None => list.chunk_bytes(end, count) + count * element_bytes(&[]),
+        Some(chunked) => chunked.range_bytes(if end == End::Left { 0..count } else { len - count..len }),
+        None => list.chunk_bytes(end, count),
     };
-    2 * bytes
+    2 * (bytes + count * element_bytes(&[]))
 }
 
 /// Removes up to `count` elements. Returns `None` if there is no list.

@@ -107,7 +107,7 @@ impl Keyspace {
         let Some(hash) = hash.filter(|hash| Unexpired::new(hash, at.now).hides_any()) else {
             return Vec::new();
         };
-        let is_due = |field: &&[u8]| hash.get_expiring(field).is_some_and(|it| (1..at.now).contains(&it.1));
+        let is_due = |field: &&[u8]| hash.expiry(field).is_some_and(|time| (1..at.now).contains(&time));
         let mut due: Vec<Box<[u8]>> = fields.filter(is_due).map(Box::from).collect();
         due.sort_unstable();
         due.dedup();

@@ -133,6 +133,14 @@ impl Hash {
         }
     }
 
+    /// Returns a field's expiry time (0 if it has no TTL), without pinning its value in memory.
+    pub(crate) fn expiry(&self, field: &[u8]) -> Option<u64> {
+        match self.chunked() {
+            Some(chunked) => chunked.mark(field),
+            None => self.get_expiring(field).map(|(_, time)| time),
+        }
+    }
+
     /// Iterates over the fields with their values and expiry times (0 for no TTL), in no particular order.
     pub fn entries(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>, u64)> {
         match &self.0 {

@@ -60,6 +60,11 @@ impl<'a> Unexpired<'a> {
         self.hash.get_expiring(field).filter(|(_, time)| self.shows(*time))
     }
 
+    /// Returns a field's expiry time (0 if it has no TTL), without pinning its value in memory.
+    pub(crate) fn expiry(self, field: &[u8]) -> Option<u64> {
+        self.hash.expiry(field).filter(|time| self.shows(*time))
+    }
+
     /// The fields and their values in no particular order.
     pub fn iter(self) -> impl Iterator<Item = (Text<'a>, Text<'a>)> {
         if !self.hides_any() {
@@ -103,7 +108,7 @@ impl<'a> Unexpired<'a> {
     /// Checks about `count` fields and visits the visible ones. Returns the next cursor, or 0 at the end.
     pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&[u8], &[u8])) -> u64 {
         self.hash.scan(cursor, count, |field, value| {
-            if !self.hides_any() || self.get(field).is_some() {
+            if !self.hides_any() || self.expiry(field).is_some() {
                 visit(field, value);
             }
         })

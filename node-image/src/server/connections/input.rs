@@ -433,7 +433,7 @@ impl Server {
             && let Err(shortfall) = budget::check_input(&client.input, LARGE_CHUNK + client.request.memory())
         {
             if !client.is_budgeted() {
-                return self.reclaim_memory();
+                return self.reclaim_memory_for(shortfall.needed);
             }
             // An error would be mistaken for the reply to an earlier request.
             crate::warning!("Closing client {}: {shortfall}", client.peer);

@@ -117,6 +117,13 @@ impl Server {
         }
     }
 
+    /// Like [`Self::reclaim_memory`]. A tiered node then also spills values until `bytes` are available.
+    #[cold]
+    pub(in crate::server) fn reclaim_memory_for(&mut self, bytes: usize) {
+        self.reclaim_memory();
+        self.with_tiering(|tiering, node| tiering.spill_until_available(node, bytes));
+    }
+
     /// Frees memory for work that cannot be refused, such as a replicated write. The master had enough memory for the
     /// write, so this frees what the master may not have held, including the clients with large buffers.
     #[cold]

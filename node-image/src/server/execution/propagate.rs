@@ -3,7 +3,7 @@
 use kv_data::command::replicated::{Beside, beside_data};
 use smallvec::SmallVec;
 
-use super::cost::{command_bytes, write_copies};
+use super::cost::{check_arguments, command_bytes, write_copies};
 use super::run::Origin;
 use super::shortfall::is_refusal;
 use crate::command::events::Events;
@@ -171,9 +171,11 @@ impl Server {
     /// Applies a command from the upstream, and relays its exact bytes.
     pub(in crate::server) fn apply(&mut self, key: ClientKey, args: &[&[u8]], bytes: &[u8]) -> bool {
         let args = Args::new(args);
-        let is_too_large =
-            || budget::check_incoming(command_bytes(args) * write_copies(&self.log), 0).is_err();
-        if self.storage.compaction.needs_reclaim || (bytes.len() > LARGE_REQUEST && is_too_large()) {
+        if bytes.len() > LARGE_REQUEST
+            && let Err(shortfall) = budget::check_incoming(command_bytes(args) * write_copies(&self.log), 0)
+        {
+            self.reclaim_memory_for(shortfall.needed);
+        } else if self.storage.compaction.needs_reclaim {
             self.reclaim_memory();
         }
         if self.apply_transaction(key, args, bytes) {
@@ -255,6 +257,13 @@ impl Server {
         let counts = self.storage.loading().is_none();
         let began = if counts { self.tally.begin_timing(&self.tunables, spec) } else { None };
         self.keyspace.set_expiry_mode(ExpiryMode::Ignore);
+        // A tiered replica may have more values in memory than its master had when it made the same check.
+        if self.storage.is_tiered()
+            && command_bytes(args) > LARGE_REQUEST
+            && let Err(shortfall) = check_arguments(&self.log, spec, args)
+        {
+            self.reclaim_memory_for(shortfall.needed);
+        }
         let mut is_forced = false;
         let result = loop {
             if is_forced || self.storage.compaction.needs_reclaim {

@@ -262,7 +262,7 @@ fn read_chunks(ctx: &mut Ctx<'_>, key: &[u8], ids: &[StreamId]) -> CommandResult
     let stream =
         ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_value::<Stream>(ctx.at(), key).ok().flatten());
     if let Some(stream) = stream.filter(|stream| stream.chunked().is_some()) {
-        ids.iter().for_each(|id| _ = stream.get(*id));
+        ids.iter().for_each(|id| _ = stream.contains(*id));
     }
     Ok(ctx.keyspace.check_reads()?)
 }
@@ -301,7 +301,7 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if let Some((stream, group)) = stream_and_group(ctx.keyspace, ctx.at(), taker.key, taker.group)? {
         for id in ids {
             let pending = group.pending().get(&id).map(|pending| (pending.delivered_at, pending.deliveries));
-            if stream.get(id).is_none() {
+            if !stream.contains(id) {
                 gone.extend(pending.map(|_| id));
                 continue;
             }
@@ -375,7 +375,7 @@ pub(super) fn xautoclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
                 break;
             }
             let Some((id, pending)) = pending.next() else { break };
-            if stream.get(*id).is_none() {
+            if !stream.contains(*id) {
                 meter.add(taker.claim_bytes())?;
                 gone.push(*id);
             } else if least <= 0 || since(now, pending.delivered_at) >= least {

@@ -81,10 +81,12 @@ struct Undo {
     /// The value of [`ChunkTable::failures`] when the change started.
     failures: u64,
     first_expiry: u64,
-    /// Either a copy of the original trees or an undo log. For a single field or member, copying the tree path would
-    /// cost more than the change itself.
-    trees: Option<(Tree, Tree)>,
+    /// The undo log of the first changes. For a few fields or members, it is cheaper than copying tree paths.
     steps: Vec<named::Step>,
+    /// The size of the names and values in `steps`.
+    logged_bytes: usize,
+    /// A copy of the trees as they were after `steps`. Unlike the undo log, its chunks can be spilled.
+    trees: Option<(Tree, Tree)>,
 }
 
 impl Clone for Chunked {
@@ -239,7 +241,8 @@ impl Chunked {
         let trees =
             matches!(self.of, Type::List | Type::Stream).then(|| (self.main.clone(), self.marked.clone()));
         let (failures, first_expiry) = (self.chunks().failures(), self.first_expiry);
-        self.undo = Some(Box::new(Undo { failures, first_expiry, trees, steps: Vec::new() }));
+        self.undo =
+            Some(Box::new(Undo { failures, first_expiry, trees, steps: Vec::new(), logged_bytes: 0 }));
     }
 
     /// Ends the change, rolling it back if a read has failed. Returns whether the change was kept.
@@ -247,10 +250,10 @@ impl Chunked {
         self.release();
         let has_failed = self.has_failed();
         if let Some(undo) = self.undo.take().filter(|_| has_failed) {
-            undo.steps.into_iter().rev().for_each(|step| self.take_back(&step));
             if let Some(trees) = undo.trees {
                 (self.main, self.marked) = trees;
             }
+            undo.steps.into_iter().rev().for_each(|step| self.take_back(&step));
             self.first_expiry = undo.first_expiry;
         }
         !has_failed

@@ -11,6 +11,8 @@ use super::{Chunked, Type};
 const ORDER_BITS: u32 = 48;
 /// Distinguishes chunked scan cursors from cursors issued before the collection was split into chunks.
 const OWN_CURSOR: u64 = 1 << ORDER_BITS;
+/// An undo log or a batch of removals is full once its names and values exceed this size.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// Hashes a name to its sort key. The hash is the same on all nodes, so elements sent by one node arrive
 /// sorted at another. Colliding names simply end up adjacent.
@@ -133,8 +135,13 @@ impl Chunked {
         }
         let measure = |entry: Entry<'_>| (entry.mark, entry.size());
         if let Some(undo) = self.undo.as_mut().filter(|undo| undo.trees.is_none()) {
-            let old = old.map(|old| (old.mark, old.value.into()));
-            undo.steps.push(Step { name: name.into(), old, new: new.map(measure) });
+            if undo.logged_bytes > BUFFER_BYTES {
+                undo.trees = Some((self.main.clone(), self.marked.clone()));
+            } else {
+                undo.logged_bytes += name.len() + old.map_or(0, |old| old.value.len());
+                let old = old.map(|old| (old.mark, old.value.into()));
+                undo.steps.push(Step { name: name.into(), old, new: new.map(measure) });
+            }
         }
         self.write(key, old.map(measure), new);
         if self.of == Type::Hash {
@@ -238,13 +245,18 @@ impl Chunked {
     /// Removes the members in a rank range, in small batches to bound memory usage.
     pub(in crate::value) fn remove_scored(&mut self, mut range: Range<usize>) {
         const FEW: usize = 64;
-        if let Some(undo) = self.undo.as_mut().filter(|undo| range.len() > FEW && undo.steps.is_empty()) {
+        if let Some(undo) = self.undo.as_mut().filter(|_| range.len() > FEW) {
             undo.trees.get_or_insert_with(|| (self.main.clone(), self.marked.clone()));
         }
         while !range.is_empty() {
-            let (mut some, len) = (Vec::<Box<[u8]>>::new(), range.len().min(FEW));
-            self.each_scored(range.start..range.start + len, false, |_, name| some.push(name.into()));
-            if some.iter().filter(|name| self.set(name, None).is_some()).count() < len {
+            let (mut some, mut bytes) = (Vec::<Box<[u8]>>::new(), 0);
+            self.marked.each(&self.reads, range.start..range.end.min(range.start + FEW), false, |entry| {
+                some.push(entry.name.into());
+                bytes += entry.name.len();
+                bytes <= BUFFER_BYTES
+            });
+            let len = some.len();
+            if len == 0 || some.iter().filter(|name| self.set(name, None).is_some()).count() < len {
                 return; // a chunk is unreadable
             }
             range.end -= len;

@@ -26,6 +26,18 @@ impl Chunked {
         self.main.bytes().saturating_sub((HEAD - 1) * self.len())
     }
 
+    /// The size of the chunks that hold the elements in an index range. Reads nothing from disk.
+    pub(crate) fn range_bytes(&self, mut range: Range<usize>) -> usize {
+        let mut bytes = 0;
+        while range.start < range.end.min(self.len())
+            && let Some(spot) = self.main.spot(To::Position(range.start))
+        {
+            bytes += spot.leaf.bytes;
+            range.start = spot.end();
+        }
+        bytes
+    }
+
     /// Iterates over the elements in an index range.
     pub(in crate::value) fn items(&self, range: Range<usize>) -> impl DoubleEndedIterator<Item = &[u8]> {
         self.main.range(&self.reads, range).map(|entry| entry.value)

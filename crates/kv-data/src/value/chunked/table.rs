@@ -187,7 +187,9 @@ impl ChunkTable {
 
     /// Allocates a slot for a new chunk. The caller must already have taken a reference to its record.
     pub(super) fn add(&self, slot: Slot) -> u32 {
-        self.grown.fetch_add(slot.totals().changes, Relaxed);
+        // A cached record that two slots share is only freed once both have been spilled.
+        let Totals { cached, changes, .. } = slot.totals();
+        self.grown.fetch_add(cached + changes + IN_TREE, Relaxed);
         self.with(|slots| {
             let index = slots.vacant.pop().unwrap_or_else(|| {
                 slots.all.push(Slot::default());

@@ -318,6 +318,25 @@ fn one_command_keeps_to_the_memory_whatever_it_reads_or_changes() {
 }
 
 #[test]
+fn a_large_change_uses_bounded_memory_and_can_be_rolled_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, tier) = tiered(dir.path());
+    tier.parts.set_all_cold(false);
+    tier.parts.set_budget(Some(4 << 20));
+    let (mut hash, value) = (Chunked::new(Type::Hash, &tier.parts), [7_u8; 1000]);
+    let names = || (0..6000_u32).map(u32::to_be_bytes);
+    names().for_each(|name| _ = hash.set(&name, Some((5, &value[..]))));
+    hash.begin_change();
+    names().step_by(2).for_each(|name| assert_eq!(hash.set(&name, None), Some(5)));
+    let memory = hash.undo.as_ref().unwrap().steps.len() * value.len() + tier.parts.memory();
+    assert!(memory < 2 << 20, "{memory}");
+    tier.parts.note_refusal();
+    assert!(!hash.end_change());
+    assert_eq!((hash.len(), hash.expiring().count()), (6000, 6000));
+    assert!(names().all(|name| hash.get(&name) == Some((&value[..], 5))));
+}
+
+#[test]
 fn random_fields_leave_out_those_that_have_expired() {
     let dir = tempfile::tempdir().unwrap();
     let ((_, tier), mut hash) = (tiered(dir.path()), Hash::default());

@@ -174,6 +174,12 @@ impl Stream {
         entries.skip_while(move |entry| entry.id > to).take_while(move |entry| entry.id >= from)
     }
 
+    /// Whether an entry exists. Unlike [`Stream::get`], this pins no block in memory.
+    pub(crate) fn contains(&self, id: StreamId) -> bool {
+        let Some((own, node)) = self.0.node_with(id) else { return false };
+        node.entries_from(own, id).next().is_some_and(|entry| entry.id == id)
+    }
+
     /// The entry with this ID.
     #[must_use]
     pub fn get(&self, id: StreamId) -> Option<Entry<'_>> {

@@ -42,14 +42,21 @@ impl Tiering {
         if !self.is_on || refused.needed > refused.available.saturating_add(node.keyspace.used_memory()) {
             return false;
         }
-        while let Err(Shortfall { needed, available }) = memory::budget::check(refused.needed, 0) {
+        self.spill_until_available(node, refused.needed);
+        true
+    }
+
+    /// Spills values until `bytes` fit in the memory budget, or until nothing more can be spilled.
+    pub(in crate::server) fn spill_until_available(&mut self, node: &mut Node<'_>, bytes: usize) {
+        while self.is_on
+            && let Err(Shortfall { needed, available }) = memory::budget::check(bytes, 0)
+        {
             let before = node.keyspace.used_memory();
             self.free_memory(node, needed.saturating_sub(available) as u64);
             if node.keyspace.used_memory() >= before {
                 break;
             }
         }
-        true
     }
 
     /// Spills about `bytes` of values, and returns their memory to the kernel.
