@@ -48,7 +48,8 @@ pub fn draw(random: &mut fastrand::Rng, name: &str, number: u64, now: u64) -> St
 /// Whether a step modifies the data regardless of the state in which it runs.
 pub fn always_changes_data(step: &Step) -> bool {
     const NAMES: [&str; 6] = ["APPEND", "INCRBY", "RPUSH", "LPUSH", "HSET", "ZINCRBY"];
-    step.iter().any(|command| NAMES.contains(&command[0].as_str()))
+    let is_lasting_set = |command: &Command| command[0] == "SET" && !is_short_lived(&command[1]);
+    step.iter().any(|command| NAMES.contains(&command[0].as_str()) || is_lasting_set(command))
 }
 
 fn draw_command(random: &mut fastrand::Rng, name: &str, number: u64, now: u64) -> Command {
