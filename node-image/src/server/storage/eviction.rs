@@ -125,13 +125,13 @@ impl Server {
             return;
         }
         let began = self.tunables.slow.held_up.map(|_| Instant::now());
-        self.evict_some(policy, limit);
+        self.evict_some(policy);
         if let Some(began) = began {
             self.counters.note_delay(&self.tunables, "eviction-cycle", began.elapsed(), self.clock);
         }
     }
 
-    fn evict_some(&mut self, policy: Policy, limit: u64) {
+    fn evict_some(&mut self, policy: Policy) {
         let mut began = None;
         for count in 1.. {
             self.watch_memory();
@@ -160,6 +160,8 @@ impl Server {
                 self.spill_if_behind();
                 self.storage.can_spill()
             };
+            // The memory check in this loop may have changed the limit.
+            let limit = self.storage.memory_limit(&self.tunables).unwrap_or(u64::MAX);
             let (counted, eviction) = (self.footprint().counted(), &mut self.storage.eviction);
             if counted <= limit || can_spill {
                 eviction.reached = counted;
