@@ -5,7 +5,7 @@ use crate::command::{Args, CommandError, CommandSpec, Ctx, DataHandler, Flags, S
 use crate::memory::budget;
 use crate::resp::{Protocol, Reply};
 use crate::server::storage::tiering::Loading;
-use crate::server::{Cause, Client, ClientKey, Replies, Server};
+use crate::server::{Cause, Client, ClientKey, Clients, Replies, Server};
 
 /// How often a tiered node spills values and runs a client's command again after the memory budget has refused it. A
 /// refusal only gives a lower bound, so a retry can reveal that more memory is needed.
@@ -19,6 +19,24 @@ pub(in crate::server) enum Origin {
     /// Previously accepted writes from the upstream, the AOF or a slot migration. There is no reply, and the
     /// caller propagates the command. A forced command ignores the memory budget.
     Stream { db: usize, is_forced: bool },
+}
+
+impl Origin {
+    /// A command's database, and how a tiered node loads its values. Returns `None` if the client has been closed.
+    #[inline(always)]
+    fn loading(self, clients: &Clients) -> Option<(usize, Loading)> {
+        let db = match self {
+            Self::Client(key) => clients.get(key)?.db,
+            Self::Stream { db, .. } => db,
+        };
+        let loading = match self {
+            Self::Client(key) if clients.is_executing(key) => Loading::Checked(budget::check),
+            Self::Client(_) => Loading::Streamed,
+            Self::Stream { is_forced: false, .. } => Loading::Checked(budget::check_incoming),
+            Self::Stream { .. } => Loading::Forced,
+        };
+        Some((db, loading))
+    }
 }
 
 impl Server {
@@ -44,7 +62,7 @@ impl Server {
     ) -> Result<Option<Box<Wait>>, CommandError> {
         let is_tiered = self.storage.is_tiered();
         if is_tiered {
-            let Some((db, loading)) = self.loading_for(origin) else { return Ok(None) };
+            let Some((db, loading)) = origin.loading(&self.clients) else { return Ok(None) };
             self.load_values(db, spec, args, loading)?;
         }
         self.keyspace.note_touched(self.tells_events());
@@ -161,22 +179,6 @@ impl Server {
         }
         self.watch_memory();
         Err(error)
-    }
-
-    /// A command's database, and how a tiered node loads its values. Returns `None` if the client has been closed.
-    #[inline(always)]
-    fn loading_for(&self, origin: Origin) -> Option<(usize, Loading)> {
-        let db = match origin {
-            Origin::Client(key) => self.clients.get(key)?.db,
-            Origin::Stream { db, .. } => db,
-        };
-        let loading = match origin {
-            Origin::Client(key) if self.clients.is_executing(key) => Loading::Checked(budget::check),
-            Origin::Client(_) => Loading::Streamed,
-            Origin::Stream { is_forced: false, .. } => Loading::Checked(budget::check_incoming),
-            Origin::Stream { .. } => Loading::Forced,
-        };
-        Some((db, loading))
     }
 
     #[inline(always)]
