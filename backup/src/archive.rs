@@ -17,8 +17,8 @@ use std::io;
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
+use kv_archive::Drill;
 use kv_core::backup::catalog::{Index, Manifest, Snapshot, VERSION};
-use kv_core::backup::orders::Drill;
 use object_store::{PutMode, PutPayload};
 use serde_json::Value;
 use tokio::task::spawn_blocking;

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use jiff::Timestamp;
-use kv_core::backup::orders::{Progress, StoreSettings};
+use kv_archive::{Progress, StoreSettings};
 use kv_core::slot::even_share;
 use kv_data::rdb::Dialect;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -186,13 +186,7 @@ async fn list(store: StoreOptions, cluster: Option<String>) -> Result<String> {
     let store = store.open()?;
     let names = match cluster {
         Some(name) => vec![name],
-        None => store
-            .list("")
-            .await?
-            .0
-            .into_iter()
-            .filter(|name| kv_core::backup::orders::is_name(name))
-            .collect(),
+        None => store.list("").await?.0.into_iter().filter(|name| kv_archive::is_name(name)).collect(),
     };
     let mut lines = Vec::new();
     for name in names {

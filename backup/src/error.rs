@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kv_core::backup::orders::Problem;
+use kv_archive::Problem;
 
 /// Maximum number of characters of a store response to include in a message.
 const MOST_SHOWN: usize = 500;

@@ -9,7 +9,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use kv_core::backup::orders::StoreSettings;
+use kv_archive::StoreSettings;
 use kv_core::slot::SlotSet;
 use tokio::runtime::Runtime;
 

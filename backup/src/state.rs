@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::{Orders, Problem, Progress, Report, Settings};
+use kv_archive::{Orders, Problem, Progress, Report, Settings};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};

@@ -1,7 +1,7 @@
 //! The persistent record of a restore, stored in an annotation on the KvCluster. It survives operator
 //! restarts, so that all shards use the same recovery point and a finished restore never runs again.
 
-use kv_core::backup::orders::Origin;
+use kv_archive::Origin;
 use kv_core::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 

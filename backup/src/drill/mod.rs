@@ -8,7 +8,7 @@ mod verify;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::backup::orders::{BackupSettings, Drill, Problem};
+use kv_archive::{BackupSettings, Drill, Problem};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 

@@ -7,8 +7,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_archive::{Settings, restore_user};
 use kv_client::TIMEOUT;
-use kv_core::backup::orders::{Settings, restore_user};
 use kv_data::command::digest::of_entry;
 use kv_data::keyspace::ResidentEntry;
 use kv_wire::client::{Client, Options};

@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use kv_archive::{Problem, Settings};
 use kv_cgroup::Memory;
-use kv_core::backup::orders::{Problem, Settings};
 
 use crate::error::{Error, Result};
 

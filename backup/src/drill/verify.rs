@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::Path;
 
+use kv_archive::Settings;
 use kv_core::backup::catalog::Moment;
-use kv_core::backup::orders::Settings;
 use kv_core::slot::SlotSet;
 use kv_data::command::row;
 use kv_data::rdb::RdbErrorKind;

@@ -9,9 +9,9 @@ mod streams;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use kv_archive::{BackupSettings, Contents, Progress, Settings, is_name};
 use kv_client::Nodes;
 use kv_core::backup::catalog::{Index, Latest, Manifest};
-use kv_core::backup::orders::{BackupSettings, Contents, Progress, Settings, is_name};
 use kv_core::backup::recorder::Recorder;
 use tokio::sync::Semaphore;
 use tokio::time::sleep;

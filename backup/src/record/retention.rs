@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use kv_archive::Contents;
 use kv_core::backup::catalog::{Manifest, expired, first_needed};
-use kv_core::backup::orders::Contents;
 use tokio::time::sleep;
 
 use super::Recording;

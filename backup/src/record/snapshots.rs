@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_archive::Progress;
 use kv_client::{Connection, TIMEOUT};
-use kv_core::backup::orders::Progress;
 use kv_core::backup::recorder::Begun;
 use kv_core::backup::stream::SnapshotStart;
 use tokio::sync::Semaphore;

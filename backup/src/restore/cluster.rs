@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_archive::{Origin, RestoreOrder, RestoreReport, RestoreSettings};
 use kv_client::{Master, Nodes};
-use kv_core::backup::orders::{Origin, RestoreOrder, RestoreReport, RestoreSettings};
 use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_core::users::{DEFAULT, Table};
 use kv_wire::Command;

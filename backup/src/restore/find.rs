@@ -1,7 +1,7 @@
 //! Resolves a recovery target to a recovery point.
 
+use kv_archive::{Contents, Origin, is_name};
 use kv_core::backup::catalog::{GAP_MS, Manifest, Moment};
-use kv_core::backup::orders::{Contents, Origin, is_name};
 use std::sync::Arc;
 
 use crate::archive::Archive;

@@ -26,8 +26,8 @@ use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
+use kv_archive::Progress;
 use kv_core::backup::catalog::{Cut, Snapshot};
-use kv_core::backup::orders::Progress;
 use kv_core::slot::SlotSet;
 use kv_core::users::Table;
 use tokio::sync::mpsc;

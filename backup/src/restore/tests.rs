@@ -7,7 +7,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kv_core::backup::orders::StoreSettings;
+use kv_archive::StoreSettings;
 use kv_core::slot::SlotSet;
 use kv_data::rdb::{self, SnapshotValue};
 use tempfile::TempDir;

@@ -8,7 +8,7 @@ use std::path::Path as FilePath;
 use std::sync::{Arc, Mutex};
 
 use futures::{StreamExt, TryStreamExt};
-use kv_core::backup::orders::StoreSettings;
+use kv_archive::StoreSettings;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 

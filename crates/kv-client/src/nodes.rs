@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use kv_core::backup::orders::Settings;
+use kv_archive::Settings;
 use kv_core::id::NodeId;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_wire::{Command, Reply};

@@ -208,7 +208,7 @@ impl Findings {
             )
         });
         for (field, name) in ["secretRef", "caSecretRef"].into_iter().zip(peer.secrets()) {
-            self.require(kv_core::backup::orders::is_name(name), &format!("{path}.{field}.name"), || {
+            self.require(kv_archive::is_name(name), &format!("{path}.{field}.name"), || {
                 format!("must be the name of a Secret, not {name:?}")
             });
         }

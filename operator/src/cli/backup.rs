@@ -4,8 +4,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use kv_archive::{Contents, Report, is_name};
 use kv_core::backup::catalog::Manifest;
-use kv_core::backup::orders::{Contents, Report, is_name};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -250,7 +250,7 @@ fn table(contents: &Contents, report: &Report) -> Vec<String> {
 mod tests {
     use std::sync::Mutex;
 
-    use kv_core::backup::orders::Problem;
+    use kv_archive::Problem;
 
     use super::*;
 

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kv_core::backup::orders::Report;
+use kv_archive::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Template, Vote, Workload};
 use kv_core::source::Source;
 
 use super::provider::Provider;
 use crate::api::IssuerRef;
+use crate::compat::convert::same_json;
 use crate::provider::tenure::Tenure;
 use crate::provider::{
     AnnotationStore, Annotations, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl,
@@ -154,7 +155,10 @@ impl<P: Provider> BackupHost for Adapter<P> {
     }
 
     fn note_backups(&self, report: Result<&Report, &str>) {
-        self.0.note_backups(report)
+        match report.map(same_json) {
+            Ok(released) => self.0.note_backups(Ok(&released)),
+            Err(why) => self.0.note_backups(Err(why)),
+        }
     }
 }
 

@@ -79,3 +79,8 @@ pub(super) fn optional<A, B: From<A>>(value: Option<A>) -> Option<B> {
 pub(super) fn boxed<A, B: From<A>>(value: Option<Box<A>>) -> Option<Box<B>> {
     value.map(|value| Box::new(B::from(*value)))
 }
+
+/// Converts between two versions of a message. Fields that the target lacks are dropped.
+pub(super) fn same_json<T: serde::de::DeserializeOwned + Default>(message: &impl serde::Serialize) -> T {
+    serde_json::to_value(message).and_then(serde_json::from_value).unwrap_or_default()
+}

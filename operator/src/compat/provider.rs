@@ -8,6 +8,7 @@ use kv_core::id::Epoch;
 use kv_core::plan::{Template, Vote, Workload};
 use kv_core::source::Source;
 
+use crate::compat::convert::same_json;
 use crate::compat::sighting::Sighting;
 use crate::consent;
 use crate::provider::tenure::Tenure;
@@ -319,7 +320,10 @@ macro_rules! impl_provider {
             }
 
             fn note_backups(&self, report: Result<&Report, &str>) {
-                BackupHost::note_backups(self, report)
+                match report.map(same_json) {
+                    Ok(current) => BackupHost::note_backups(self, Ok(&current)),
+                    Err(why) => BackupHost::note_backups(self, Err(why)),
+                }
             }
         }
     };

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::backup::orders::{is_restore, restore_user};
+use kv_archive::{is_restore, restore_user};
 use kv_core::control::{Consent, NodeReport};
 use kv_core::heartbeat::BUSY_AFTER;
 use kv_core::id::NodeId;

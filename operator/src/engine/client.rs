@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::backup::orders::{self, Orders};
+use kv_archive::Orders;
 use kv_core::control::{Consent, STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
 use kv_core::directive::SharedDirectives;
 use kv_core::heartbeat::Heartbeat;
@@ -446,7 +446,10 @@ impl NodeClient {
     }
 
     /// Sends any pending instructions to `kv-backup` and returns its report.
-    pub(crate) async fn order_backups(&self, orders: Option<&Orders>) -> Result<orders::Report, ClientError> {
+    pub(crate) async fn order_backups(
+        &self,
+        orders: Option<&Orders>,
+    ) -> Result<kv_archive::Report, ClientError> {
         const NAME: &str = "KV BACKUP";
         let mut command = Command::new(NAME);
         if let Some(orders) = orders {

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use kv_core::backup::orders::{BackupSettings, RestoreSettings, Settings, StoreSettings};
+use kv_archive::{BackupSettings, RestoreSettings, Settings, StoreSettings};
 use kv_core::id::ClusterUid;
 use kv_core::sites::{LinkSettings, Mode, PeerSettings};
 use serde::{Deserialize, Serialize};

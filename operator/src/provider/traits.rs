@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kv_core::backup::orders::Report;
+use kv_archive::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Template, Vote, Workload};
 use kv_core::source::Source;

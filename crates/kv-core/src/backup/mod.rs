@@ -11,7 +11,7 @@
 //! | [`stream`] | the protocol for reading a shard's stream from a node |
 //! | [`catalog`] | archive metadata and retention |
 //! | [`recorder`] | building segments from streams, marks and snapshots |
-//! | [`orders`] | the protocol between the operator and `kv-backup` |
+//! | [`orders`] | names and reports that the operator, `kv-backup` and the nodes share |
 
 pub mod catalog;
 pub mod orders;

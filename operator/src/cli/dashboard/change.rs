@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use kv_core::backup::orders::is_name;
+use kv_archive::is_name;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{Api, DeleteParams, PostParams};
-use kv_core::backup::orders::Report;
+use kv_archive::Report;
 use kv_core::plan::Presence;
 use tokio::sync::Mutex;
 use tokio::time::timeout;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kv_core::backup::orders::Report;
+use kv_archive::Report;
 use tokio::time::{sleep, timeout};
 
 use super::Failure;

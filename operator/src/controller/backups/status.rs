@@ -7,8 +7,8 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
+use kv_archive::Report;
 use kv_core::backup::catalog::Manifest;
-use kv_core::backup::orders::Report;
 
 use crate::api::kv_backup::{COMPLETE, FAILED, KvBackup, KvBackupStatus, Phase};
 use crate::engine::{hindrance, percent};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::backup::orders::{Contents, Orders, Problem, Progress, Report, RestoreOrder};
+use kv_archive::{Contents, Orders, Problem, Progress, Report, RestoreOrder};
 use kv_core::id::ClusterUid;
 use kv_core::shard::NodeAddress;
 use tokio::sync::{Notify, watch};

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kv_core::backup::orders::Progress;
+use kv_archive::Progress;
 use kv_core::condition::Condition;
 use kv_core::plan::{Observed, Plan, Problem};
 use tokio::time::Instant;

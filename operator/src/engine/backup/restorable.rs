@@ -1,6 +1,6 @@
 //! Computes the Restorable condition and the events for backups and restore tests, without I/O.
 
-use kv_core::backup::orders::{Problem, Report};
+use kv_archive::{Problem, Report};
 use kv_core::condition::{Condition, ConditionType};
 
 use super::attendant::PollResult;

@@ -4,7 +4,7 @@
 //! have their data. Each step is first written to the [`Record`] and runs only after the record has been read
 //! back, so any operator can resume at any point.
 
-use kv_core::backup::orders::{RESTORE_SECRET, RestoreOrder, RestoreReport, is_restore};
+use kv_archive::{RESTORE_SECRET, RestoreOrder, RestoreReport, is_restore};
 use kv_core::control::{DataState, LinkState, NodeReport, digest};
 use kv_core::id::Epoch;
 use kv_core::key_groups::KeyGroups;

@@ -256,7 +256,7 @@ fn judge_active(report: &SiteReport, sites: &Sites) -> Condition {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::backup::orders::{Problem, Report};
+    use kv_archive::{Problem, Report};
 
     use super::*;
     use crate::testing;

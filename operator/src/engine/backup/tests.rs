@@ -1,7 +1,7 @@
 //! Tests of backup schedules, conditions and the restore state machine.
 
+use kv_archive::{Contents, Drill, Origin, Report, RestoreReport};
 use kv_core::backup::catalog::Manifest;
-use kv_core::backup::orders::{self, Contents, Drill, Origin, Report, RestoreReport};
 use kv_core::control::{DataState, Link, NodeReport};
 use kv_core::id::Epoch;
 use kv_core::key_groups::{KeyGroups, protocol};
@@ -29,7 +29,7 @@ fn with_backups(times: &[u64]) -> Report {
 fn failing(mut report: Report, part: &str) -> Report {
     report
         .problems
-        .insert(part.to_owned(), orders::Problem { reason: "StoreRefuses".into(), message: "no".into() });
+        .insert(part.to_owned(), kv_archive::Problem { reason: "StoreRefuses".into(), message: "no".into() });
     report
 }
 
@@ -62,7 +62,7 @@ fn the_passing_of_time_is_no_news() {
 #[test]
 fn restorable_tells_of_each_fault_once() {
     let heard = |report: Report| PollResult::Report(Box::new(gist(&report)));
-    let why = Some(orders::Problem { reason: "Damaged".into(), message: "no".into() });
+    let why = Some(kv_archive::Problem { reason: "Damaged".into(), message: "no".into() });
     let drilled = |problem, passed_ms| Report {
         drill: Some(Drill { problem, passed_ms, ..Drill::default() }),
         ..with_backups(&[1])

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use kv_core::backup::orders::Report;
+use kv_archive::Report;
 use kv_core::plan::Presence;
 use kv_core::sites::SiteReport;
 

@@ -34,7 +34,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::Client;
-use kv_core::backup::orders::Report;
+use kv_archive::Report;
 use kv_core::id::{ClusterUid, Epoch};
 use kv_core::plan::{Template, Vote, Workload};
 use kv_core::source::Source;

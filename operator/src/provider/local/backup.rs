@@ -3,7 +3,7 @@
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
-use kv_core::backup::orders::{Report, Settings, is_name};
+use kv_archive::{Report, Settings, is_name};
 use kv_core::control::digest;
 use kv_core::id::ClusterUid;
 use kv_core::plan::Presence;

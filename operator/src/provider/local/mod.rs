@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::Report;
+use kv_archive::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
 use kv_core::shard::NodeAddress;

@@ -135,12 +135,7 @@ fn sites_add_only_the_link_and_a_switchover_changes_no_pod() {
     assert!(with == of("us, forceEpoch: 2"));
     let pod = &with.last().unwrap().object["spec"]["template"];
     let config = pod["metadata"]["annotations"][names::BACKUP_CONFIG].as_str().unwrap();
-    let peer = serde_json::from_str::<kv_core::backup::orders::Settings>(config)
-        .unwrap()
-        .sites
-        .unwrap()
-        .peers
-        .remove(0);
+    let peer = serde_json::from_str::<kv_archive::Settings>(config).unwrap().sites.unwrap().peers.remove(0);
     assert_eq!((peer.host.as_str(), peer.port), ("us.example", 6380));
     let mounts = pod["spec"]["containers"][0]["volumeMounts"].as_array().unwrap();
     for folder in [peer.secret_dir.as_path(), peer.ca_file.as_ref().unwrap().parent().unwrap()] {

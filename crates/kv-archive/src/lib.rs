@@ -1,0 +1,23 @@
+//! The protocol between the operator and `kv-backup`, and decisions about archives. This crate performs no I/O.
+//!
+//! `kv-backup` reads its [`Settings`] from a file and archives the cluster whether or not an operator is
+//! running. The control user sends `KV BACKUP orders` ([`Orders`]) to its port, or just `KV BACKUP` to poll.
+//! The reply is a [`Report`]. Orders describe the desired state, so they are idempotent. All three types are
+//! encoded as JSON. The operator and `kv-backup` can be of different releases, so every new field needs a default.
+//!
+//! This crate is internal, and has no stable API.
+
+#![doc(hidden)]
+
+mod contents;
+mod messages;
+mod restore;
+mod settings;
+mod store;
+
+pub use contents::*;
+pub use kv_core::backup::orders::{Problem, Progress, RESTORE_SECRET, is_name, is_restore, restore_user};
+pub use messages::*;
+pub use restore::*;
+pub use settings::*;
+pub use store::*;

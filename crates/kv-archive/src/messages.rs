@@ -1,0 +1,44 @@
+//! The operator's request to `kv-backup`, and the reply.
+
+use std::collections::BTreeMap;
+
+use kv_core::backup::orders::{Problem, Progress};
+use kv_core::sites::SiteReport;
+use serde::{Deserialize, Serialize};
+
+use crate::{Contents, Drill, RestoreOrder, RestoreReport};
+
+/// The desired state, as sent by the operator.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Orders {
+    /// Backups to create if they do not exist. A failed backup is retried for as long as it is listed.
+    pub backups: Vec<String>,
+    /// When the next backup is due. Ignored if a backup from this time or later exists.
+    pub backup_due_ms: Option<u64>,
+    /// When the next restore test is due. Ignored if a test has run since that time.
+    pub drill_due_ms: Option<u64>,
+    /// The restore that is under way.
+    pub restore: Option<RestoreOrder>,
+}
+
+/// The status of `kv-backup`. Never contains keys, values or passwords.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Report {
+    /// The archive's contents, or `None` until the store has been read.
+    pub archive: Option<Contents>,
+    /// How many milliseconds of writes would be lost if the cluster were lost now. `None` if nothing can be
+    /// restored yet.
+    pub lag_ms: Option<u64>,
+    /// Name and progress of the running backup.
+    pub running: Option<(String, Progress)>,
+    /// Problems that keep the archive from being up to date, keyed by the failing component.
+    pub problems: BTreeMap<String, Problem>,
+    /// The last finished restore test.
+    pub drill: Option<Drill>,
+    /// The restore that is under way.
+    pub restore: Option<RestoreReport>,
+    /// Cross-site replication status. `None` if not configured, or until the local masters have replied.
+    pub sites: Option<SiteReport>,
+}
