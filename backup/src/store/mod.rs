@@ -2,6 +2,8 @@
 
 mod clouds;
 mod guard;
+#[allow(dead_code)]
+mod probe;
 
 use std::collections::BTreeMap;
 use std::path::Path as FilePath;
@@ -24,6 +26,19 @@ type Files = BTreeMap<String, Vec<u8>>;
 struct Secrets {
     credentials: Files,
     authorities: Option<String>,
+}
+
+/// An object in a listing.
+#[allow(dead_code)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Listed {
+    /// Relative to the listed directory.
+    pub name: String,
+    pub bytes: u64,
+    /// By the store's clock.
+    pub written_ms: u64,
+    /// The ETag, which changes when the object is replaced.
+    pub tag: Option<String>,
 }
 
 pub(crate) struct Store {
@@ -51,6 +66,13 @@ impl Store {
             *lock(&self.client) = (secrets, client);
         }
         Ok(read_keys(&self.settings)? == *self.keys)
+    }
+
+    /// The current error of a request that has been failing for about 10 seconds and is still being retried.
+    #[allow(dead_code, clippy::unused_self)]
+    pub(crate) fn trouble(&self) -> Option<Error> {
+        // Requests are not retried for that long.
+        None
     }
 
     /// The URL of an object, for messages.
@@ -118,6 +140,29 @@ impl Store {
         folders.sort();
         objects.sort();
         Ok((folders, objects))
+    }
+
+    /// Returns the objects in a directory and all its subdirectories, sorted by name. With `after`, which is
+    /// relative to the directory, returns only the objects whose names sort after it.
+    #[allow(dead_code)]
+    pub(crate) async fn list_all(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>> {
+        let (client, prefix) = (self.client(), self.path(folder));
+        let found = match after {
+            Some(after) => client.list_with_offset(Some(&prefix), &self.path(&format!("{folder}/{after}"))),
+            None => client.list(Some(&prefix)),
+        };
+        let listed = found.map_ok(|object| {
+            let parts = object.location.parts().skip(prefix.parts().count());
+            Listed {
+                name: parts.collect::<Path>().to_string(),
+                bytes: object.size,
+                written_ms: u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0),
+                tag: object.e_tag.clone(),
+            }
+        });
+        let mut all: Vec<Listed> = listed.try_collect().await.map_err(self.failed("list", folder))?;
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
     }
 
     /// Deletes objects from a directory, ignoring those that do not exist.
