@@ -16,6 +16,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use crate::budget::{self, Budget};
 use crate::drill;
 use crate::error::{Error, Result};
+use crate::restore::choose;
 use crate::restore::files::{Layout, Share};
 use crate::restore::find::{self, Target};
 use crate::restore::scratch::Scratch;
@@ -190,7 +191,7 @@ async fn list(store: StoreOptions, cluster: Option<String>) -> Result<String> {
     };
     let mut lines = Vec::new();
     for name in names {
-        for (archive, backups) in find::archives(&store, &name).await? {
+        for (archive, backups) in choose::archives(&store, &name).await? {
             let contents = find::contents(&archive, backups).await?;
             let (from, until) = contents.span.unwrap_or_default();
             lines.push(format!(
@@ -229,7 +230,7 @@ async fn export(options: Export) -> Result<String> {
         )));
     }
     let target = Target::new(backup, time.map(|time| u64::try_from(time.as_millisecond()).unwrap_or(0)));
-    let found = find::find(&store.open()?, &cluster, &target).await?;
+    let found = choose::find(&store.open()?, &cluster, &target).await?;
     let folder =
         std::fs::create_dir_all(&dir).and_then(|()| tempfile::tempdir_in(&dir)).map_err(Error::file(&dir))?;
     let layout = Layout {

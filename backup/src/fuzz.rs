@@ -17,8 +17,9 @@ use crate::archive::{CHECKSUM, manifest_checksum};
 use crate::budget::Budget;
 use crate::envelope::{Keys, checksum};
 use crate::error::{Error, Result};
+use crate::restore::choose::find;
 use crate::restore::files::Layout;
-use crate::restore::find::{Target, find};
+use crate::restore::find::Target;
 use crate::restore::scratch::Scratch;
 use crate::store::Store;
 

@@ -11,8 +11,9 @@ use kv_wire::Command;
 use ring::digest::{SHA256, digest};
 use tokio::time::sleep;
 
+use super::choose::find;
 use super::files::Layout;
-use super::find::{Found, Target, find};
+use super::find::{Found, Target};
 use super::scratch::Scratch;
 use super::source::{Content, Source};
 use super::staging::Staging;

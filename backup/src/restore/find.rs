@@ -2,11 +2,9 @@
 
 use kv_archive::{Contents, Origin, is_name};
 use kv_core::backup::catalog::{GAP_MS, Manifest, Moment};
-use std::sync::Arc;
 
 use crate::archive::Archive;
 use crate::error::{Error, Result};
-use crate::store::Store;
 use crate::time::shown;
 
 /// The recovery target.
@@ -28,6 +26,9 @@ pub(crate) struct Found {
     pub archive: Archive,
     pub segment: u64,
     pub moment: Moment,
+    /// What the user should know about this choice, such as damage that forced an earlier recovery point.
+    #[allow(dead_code)]
+    pub warnings: Vec<String>,
 }
 
 impl Found {
@@ -47,31 +48,8 @@ impl Found {
             )
         };
         let moment = moment.ok_or_else(lacks)?;
-        Ok(Self { archive, segment, moment })
+        Ok(Self { archive, segment, moment, warnings: Vec::new() })
     }
-}
-
-/// Returns each archive under `NAME` or `NAME/UID` that has backups, along with its manifests.
-pub(crate) async fn archives(store: &Arc<Store>, cluster: &str) -> Result<Vec<(Archive, Vec<Manifest>)>> {
-    if cluster.split('/').count() > 2 || !cluster.split('/').all(is_name) {
-        return Err(Error::Settings(format!(
-            "{cluster:?} is not a valid cluster name; expected NAME or NAME/UID"
-        )));
-    }
-    let names = match cluster.contains('/') {
-        true => vec![cluster.to_owned()],
-        false => store.list(cluster).await?.0.iter().map(|uid| format!("{cluster}/{uid}")).collect(),
-    };
-    let mut all = Vec::new();
-    for cluster in names {
-        let archive = Archive { store: Arc::clone(store), cluster };
-        match archive.manifests().await? {
-            (backups, Some(error)) if backups.is_empty() => return Err(error),
-            (backups, _) if backups.is_empty() => {}
-            (backups, _) => all.push((archive, backups)),
-        }
-    }
-    Ok(all)
 }
 
 /// Returns what can be restored from an archive. If the newest segment is unreadable, the recovery window
@@ -92,24 +70,8 @@ pub(crate) async fn contents(archive: &Archive, backups: Vec<Manifest>) -> Resul
     Ok(Contents { backups, span: from.zip(until), gaps })
 }
 
-/// Finds the recovery point for `target` in the archive of cluster `NAME` or `NAME/UID`.
-pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> Result<Found> {
-    let mut all = archives(store, cluster).await?;
-    if all.len() > 1 {
-        all = choose(all, target).await?;
-    }
-    let Some((archive, backups)) = all.pop() else {
-        let (others, _) = store.list("").await?;
-        let others = if others.is_empty() {
-            "the store is empty".to_owned()
-        } else {
-            format!("the store contains {}", some(&others))
-        };
-        return Err(Error::NotRestorable(format!(
-            "{} has no backup of the cluster {cluster}; {others}",
-            store.url("")
-        )));
-    };
+/// Finds the recovery point for `target` in an archive with these backups.
+pub(crate) async fn in_archive(archive: Archive, backups: Vec<Manifest>, target: &Target) -> Result<Found> {
     match target {
         Target::Backup(name) if !is_name(name) => {
             Err(Error::Settings(format!("{name:?} is not a valid backup name")))
@@ -131,42 +93,12 @@ pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> 
     }
 }
 
-fn some(names: &[String]) -> String {
+/// Lists the first few names.
+pub(super) fn some(names: &[String]) -> String {
     const SHOWN: usize = 5;
     let more =
         if names.len() > SHOWN { format!(", and {} more", names.len() - SHOWN) } else { String::new() };
     names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ") + &more
-}
-
-/// Picks the one archive that matches `target` among clusters with the same name. Ambiguity is an error,
-/// because a guess could restore data from another namespace or from an empty, recreated cluster.
-async fn choose(
-    all: Vec<(Archive, Vec<Manifest>)>,
-    target: &Target,
-) -> Result<Vec<(Archive, Vec<Manifest>)>> {
-    let mut spans = Vec::new();
-    for (archive, backups) in all {
-        let Contents { backups, span, .. } = contents(&archive, backups).await?;
-        spans.push((span.unwrap_or_default(), archive, backups));
-    }
-    let line = |((from, until), archive, _): &((u64, u64), Archive, _)| {
-        format!("{} ({} to {})", archive.cluster, shown(*from), shown(*until))
-    };
-    let listed = some(&spans.iter().map(line).collect::<Vec<_>>());
-    spans.retain(|((from, until), _, backups)| match target {
-        Target::Latest => true,
-        Target::Backup(name) => backups.iter().any(|backup| backup.name == *name),
-        Target::Time(time) => (from..=until).contains(&time),
-    });
-    match spans.len() {
-        1 => Ok(spans.into_iter().map(|(_, archive, backups)| (archive, backups)).collect()),
-        0 => Err(Error::NotRestorable(format!(
-            "none of these clusters has that backup or recovery point: {listed}"
-        ))),
-        _ => Err(Error::NotRestorable(format!(
-            "several clusters have this name; specify one as NAME/UID: {listed}"
-        ))),
-    }
 }
 
 async fn last_segment(archive: &Archive) -> Result<u64> {

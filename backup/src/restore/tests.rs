@@ -12,8 +12,9 @@ use kv_core::slot::SlotSet;
 use kv_data::rdb::{self, SnapshotValue};
 use tempfile::TempDir;
 
+use super::choose::find;
 use super::files::Layout;
-use super::find::{Target, find};
+use super::find::Target;
 use super::scratch::Scratch;
 use crate::budget::Budget;
 use crate::error::Result;
