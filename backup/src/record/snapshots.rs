@@ -1,6 +1,8 @@
 //! Uploads a snapshot of a shard whenever one is needed. The data is streamed from a node's memory to the
 //! store without a temporary file.
 
+mod reader;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -12,6 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use self::reader::Reader;
 use super::Recording;
 use crate::error::{Error, Result};
 
@@ -20,9 +23,6 @@ const UPLOADS: usize = 3;
 
 /// How long to try replicas before falling back to the master.
 const REPLICAS_FIRST: Duration = Duration::from_secs(5);
-
-/// How long to wait for a busy node in the middle of a snapshot.
-const BUSY: Duration = Duration::from_secs(30);
 
 const POLL: Duration = Duration::from_millis(100);
 
@@ -105,24 +105,12 @@ async fn transfer(
     let snapshot = &mut begun.snapshot;
     let mut next = recording.nodes.command("NEXT", shard);
     next.arg(&snapshot.id);
+    let mut reader = Reader::new(connection, next);
     let (mut uploads, mut is_last) = (JoinSet::<Result<()>>::new(), false);
     while !is_last {
-        let permit = Arc::clone(&recording.parts).acquire_owned().await;
-        let mut bytes = Vec::new();
-        while bytes.len() < recording.budget.part() && !is_last {
-            let reply = connection.call(&next, BUSY).await?;
-            let before = bytes.len();
-            {
-                let value = reply.value();
-                is_last =
-                    value.at(0).integer().ok_or_else(|| connection.failed("cannot parse its reply"))? == 1;
-                bytes.extend_from_slice(value.at(1).bytes());
-            }
-            // Polling too fast yields small pieces, each of which costs the node an event loop iteration.
-            if bytes.len() - before < 128 * 1024 {
-                sleep(Duration::from_millis(1)).await;
-            }
-        }
+        let permit = reader.wait_for(Arc::clone(&recording.parts).acquire_owned()).await?;
+        let bytes;
+        (bytes, is_last) = reader.part(recording.budget.part()).await?;
         snapshot.bytes += bytes.len() as u64;
         let (archive, of, part) = (recording.archive.clone(), snapshot.clone(), snapshot.parts);
         snapshot.parts += 1;
@@ -131,7 +119,7 @@ async fn transfer(
             archive.put_part(&of, part, bytes).await
         });
         while uploads.len() >= UPLOADS || (is_last && !uploads.is_empty()) {
-            uploads.join_next().await.transpose().map_err(Error::from)?.transpose()?;
+            reader.wait_for(uploads.join_next()).await?.transpose().map_err(Error::from)?.transpose()?;
         }
         if let Some(progress) = recording.state.facts().snapshots.get_mut(&shard) {
             progress.done_bytes = snapshot.bytes;
