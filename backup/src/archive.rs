@@ -108,7 +108,8 @@ impl Archive {
     async fn seal(&self, object: String, pieces: Vec<Vec<u8>>) -> Result<PutPayload> {
         let (keys, url) = (Arc::clone(&self.store.keys), self.store.url(&self.name(&object)));
         let is_part = object.starts_with("snapshots/");
-        let seal = move || keys.seal(&object, &pieces);
+        let cluster = self.cluster.clone();
+        let seal = move || keys.seal(&cluster, &object, &pieces);
         let sealed = spawn_blocking(move || if is_part { with_low_priority(seal) } else { seal() }).await?;
         sealed.map(Into::into).map_err(|error| Error::Store {
             action: "write",
@@ -124,7 +125,8 @@ impl Archive {
 
     async fn open(&self, object: String, bytes: Vec<u8>) -> Result<Vec<u8>> {
         let (keys, url) = (Arc::clone(&self.store.keys), self.store.url(&self.name(&object)));
-        spawn_blocking(move || keys.open(&object, &url, bytes)).await?
+        let cluster = self.cluster.clone();
+        spawn_blocking(move || keys.open(&cluster, &object, &url, bytes)).await?
     }
 
     async fn overwrite(&self, object: String, content: Vec<u8>) -> Result<()> {

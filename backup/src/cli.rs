@@ -68,6 +68,9 @@ struct StoreOptions {
     /// The region of an S3 bucket.
     #[arg(long)]
     region: Option<String>,
+    /// Put the name of an S3 bucket in the host name instead of the path.
+    #[arg(long)]
+    virtual_hosted_style: bool,
     /// CA bundle for verifying the endpoint's certificate.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
@@ -81,6 +84,9 @@ struct StoreOptions {
     /// backups.
     #[arg(long, value_name = "FOLDER")]
     keys_dir: Option<PathBuf>,
+    /// Accept objects that were written without encryption, even though --keys-dir is given.
+    #[arg(long)]
+    allow_unencrypted: bool,
 }
 
 #[derive(Args)]
@@ -119,7 +125,7 @@ enum Server {
 
 impl StoreOptions {
     fn open(self) -> Result<std::sync::Arc<Store>> {
-        let Self { url, endpoint, region, ca_file, credentials_dir, workload_identity, keys_dir } = self;
+        let Self { url, endpoint, region, ca_file, credentials_dir, workload_identity, keys_dir, .. } = self;
         // Opening the store would create a missing directory, but these commands are read-only.
         if let Some(folder) = url::Url::parse(&url).ok().filter(|url| url.scheme() == "file")
             && let Ok(folder) = folder.to_file_path()
@@ -134,6 +140,9 @@ impl StoreOptions {
             credentials_dir,
             workload_identity,
             keys_dir,
+            allow_unencrypted: self.allow_unencrypted,
+            virtual_hosted_style: self.virtual_hosted_style,
+            ..StoreSettings::default()
         })
     }
 }
@@ -160,8 +169,11 @@ fn run(command: Command) -> Result<String> {
         return Err(Error::file(Path::new(program))(error));
     }
     budget::configure_allocator();
+    let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false);
     if matches!(command, Command::Run { .. } | Command::Drill { .. }) {
-        tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).with_target(false).init();
+        log.init();
+    } else {
+        log.without_time().with_max_level(tracing::Level::WARN).init();
     }
     // Fails only if a provider is already installed.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();

@@ -5,11 +5,13 @@
 //! | 4 | `KVB1` |
 //! | 1 | 0 for plaintext, 1 for AES-256-GCM |
 //! | 8, 32 | only if encrypted: the ID of the user's key, and the salt from which HKDF-SHA256 derives the per-object key |
-//! | any | one zstd frame, followed by the authentication tag if encrypted |
+//! | any | one zstd frame |
+//! | any | only if encrypted: a skippable zstd frame with the archive's `NAME/UID`, then the authentication tag |
 //! | 8 | CRC-64/XZ of the object's name and all preceding bytes, little-endian |
 //!
 //! The checksum and the tag cover the name, so one object cannot be substituted for another. The checksum
-//! distinguishes corruption from a wrong key.
+//! distinguishes corruption from a wrong key. The skippable frame prevents substitution from another archive with the
+//! same key. Earlier releases ignore that frame and do not write it, and it cannot be removed without the key.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -39,11 +41,18 @@ const SHORTEST_KEY: usize = 32;
 /// decompression.
 const MOST_AT_ONCE: usize = 64 << 20;
 
+/// Begins a skippable zstd frame, and is followed by the frame's length (4 bytes, little-endian).
+const SKIPPABLE: [u8; 4] = 0x184D_2A50_u32.to_le_bytes();
+
 pub(crate) const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Xz;
 
 /// The user's encryption keys. If there are none, objects are stored unencrypted.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub(crate) struct Keys(BTreeMap<String, Vec<u8>>);
+pub(crate) struct Keys {
+    by_name: BTreeMap<String, Vec<u8>>,
+    /// Whether unencrypted objects are refused. Anyone with write access to the store can forge those.
+    pub requires_encryption: bool,
+}
 
 impl Keys {
     /// Reads the keys from the files of a Secret, ignoring trailing newlines.
@@ -51,7 +60,7 @@ impl Keys {
         let keys: BTreeMap<_, _> =
             files.into_iter().map(|(name, file)| (name, kv_tls::binary_password(&file))).collect();
         match keys.get(CURRENT) {
-            Some(key) if key.len() >= SHORTEST_KEY => Ok(Self(keys)),
+            Some(key) if key.len() >= SHORTEST_KEY => Ok(Self { by_name: keys, requires_encryption: true }),
             _ => Err(Error::Credentials(format!(
                 "the Secret in encryption.secretRef needs the entry {CURRENT} with at least \
                  {SHORTEST_KEY} random characters; generate them with `openssl rand -base64 32`"
@@ -59,11 +68,11 @@ impl Keys {
         }
     }
 
-    /// Encodes the concatenation of `pieces` for storage under `name`.
-    pub(crate) fn seal(&self, name: &str, pieces: &[Vec<u8>]) -> std::io::Result<Vec<u8>> {
+    /// Encodes the concatenation of `pieces` for storage under `name` in the archive `cluster`.
+    pub(crate) fn seal(&self, cluster: &str, name: &str, pieces: &[Vec<u8>]) -> std::io::Result<Vec<u8>> {
         let mut object = [&MAGIC[..], &[VERSION]].concat();
         let mut cipher = None;
-        if let Some(key) = self.0.get(CURRENT) {
+        if let Some(key) = self.by_name.get(CURRENT) {
             let mut salt = [0; 32];
             SystemRandom::new()
                 .fill(&mut salt)
@@ -82,6 +91,7 @@ impl Keys {
         pieces.iter().try_for_each(|piece| encoder.write_all(piece))?;
         encoder.finish()?;
         if let Some(cipher) = cipher {
+            object.extend(label(cluster));
             let body = object.split_at_mut(head).1;
             let tag = cipher.seal_in_place_separate_tag(nonce(), Aad::from(name), body);
             object.extend_from_slice(
@@ -93,8 +103,14 @@ impl Keys {
         Ok(object)
     }
 
-    /// Decodes the object stored under `name`. Error messages refer to it as `shown`.
-    pub(crate) fn open(&self, name: &str, shown: &str, mut object: Vec<u8>) -> Result<Vec<u8>> {
+    /// Decodes the object stored under `name` in the archive `cluster`. Error messages refer to it as `shown`.
+    pub(crate) fn open(
+        &self,
+        cluster: &str,
+        name: &str,
+        shown: &str,
+        mut object: Vec<u8>,
+    ) -> Result<Vec<u8>> {
         let short = || Error::damaged(shown, "the object is truncated");
         let (rest, sum) = object.split_last_chunk_mut::<8>().ok_or_else(short)?;
         if *sum != checksum(name, rest) {
@@ -102,20 +118,46 @@ impl Keys {
         }
         let (head, rest) = rest.split_first_chunk_mut::<5>().ok_or_else(short)?;
         let frame = match head.strip_prefix(MAGIC) {
-            Some([VERSION, PLAIN]) => rest,
-            Some([VERSION, ENCRYPTED]) if self.0.is_empty() => return Err(Error::NoKey(shown.to_owned())),
+            Some([VERSION, PLAIN]) if self.requires_encryption => {
+                return Err(Error::Unencrypted(shown.to_owned()));
+            }
+            Some([VERSION, PLAIN]) => &*rest,
+            Some([VERSION, ENCRYPTED]) if self.by_name.is_empty() => {
+                return Err(Error::NoKey(shown.to_owned()));
+            }
             Some([VERSION, ENCRYPTED]) => {
                 let (wanted, rest) = rest.split_first_chunk_mut::<8>().ok_or_else(short)?;
                 let (salt, body) = rest.split_first_chunk_mut::<32>().ok_or_else(short)?;
-                let cipher = self.0.values().find(|key| id(key) == *wanted).and_then(|key| derive(key, salt));
+                let cipher =
+                    self.by_name.values().find(|key| id(key) == *wanted).and_then(|key| derive(key, salt));
                 let cipher = cipher.ok_or_else(|| Error::WrongKey(shown.to_owned()))?;
                 let opened = cipher.open_in_place(nonce(), Aad::from(name), body);
-                opened.map_err(|_| Error::damaged(shown, "the object was modified after encryption"))?
+                let opened =
+                    opened.map_err(|_| Error::damaged(shown, "the object was modified after encryption"))?;
+                without_label(opened, cluster, shown)?
             }
             _ => return Err(Error::Later(shown.to_owned())),
         };
         unpack(frame).map_err(|error| Error::damaged(shown, error))
     }
+}
+
+/// The skippable frame that binds an encrypted object to its archive.
+fn label(cluster: &str) -> Vec<u8> {
+    let length = u32::try_from(cluster.len()).unwrap_or(u32::MAX).to_le_bytes();
+    [&SKIPPABLE[..], &length, cluster.as_bytes()].concat()
+}
+
+/// Returns the data frame of a decrypted object, unless the object was written for another archive.
+fn without_label<'a>(frames: &'a [u8], cluster: &str, shown: &str) -> Result<&'a [u8]> {
+    let length = zstd::zstd_safe::find_frame_compressed_size(frames).ok();
+    let split = length.and_then(|length| frames.split_at_checked(length));
+    let (frame, found) = split.ok_or_else(|| Error::damaged(shown, "its content is not a zstd frame"))?;
+    if found.is_empty() || found == label(cluster) {
+        return Ok(frame);
+    }
+    let owner = String::from_utf8_lossy(found.get(label("").len()..).unwrap_or_default());
+    Err(Error::damaged(shown, format!("the object was copied or moved from the archive {owner}")))
 }
 
 /// Decompresses a frame, without extra copies if it declares its content size.
@@ -153,6 +195,8 @@ fn nonce() -> Nonce {
 mod tests {
     use super::*;
 
+    const SHOP: &str = "shop/1";
+
     fn keys(all: &[(&str, char)]) -> Keys {
         let file = |letter: char| format!("{}\n", letter.to_string().repeat(32)).into_bytes();
         Keys::new(all.iter().map(|(name, letter)| ((*name).to_owned(), file(*letter))).collect()).unwrap()
@@ -161,14 +205,14 @@ mod tests {
     #[test]
     fn any_changed_byte_and_any_other_name_is_noticed() {
         for keys in [Keys::default(), keys(&[("key", 'a')])] {
-            let object = keys.seal("one", &[b"some ".to_vec(), b"data".to_vec()]).unwrap();
-            assert_eq!(keys.open("one", "", object.clone()).unwrap(), b"some data");
-            assert!(matches!(keys.open("two", "", object.clone()), Err(Error::Damaged { .. })));
+            let object = keys.seal(SHOP, "one", &[b"some ".to_vec(), b"data".to_vec()]).unwrap();
+            assert_eq!(keys.open(SHOP, "one", "", object.clone()).unwrap(), b"some data");
+            assert!(matches!(keys.open(SHOP, "two", "", object.clone()), Err(Error::Damaged { .. })));
             for at in 0..object.len() {
                 let mut changed = object.clone();
                 changed[at] ^= 1;
                 for wrong in [changed, object[..at].to_vec()] {
-                    assert!(matches!(keys.open("one", "", wrong), Err(Error::Damaged { .. })), "{at}");
+                    assert!(matches!(keys.open(SHOP, "one", "", wrong), Err(Error::Damaged { .. })), "{at}");
                 }
             }
         }
@@ -176,11 +220,44 @@ mod tests {
 
     #[test]
     fn an_object_opens_with_its_key_under_any_name_and_with_no_other() {
-        let object = keys(&[("key", 'a')]).seal("one", &[b"secret".to_vec()]).unwrap();
+        let object = keys(&[("key", 'a')]).seal(SHOP, "one", &[b"secret".to_vec()]).unwrap();
         assert!(!object.windows(6).any(|part| part == b"secret"));
-        assert_eq!(keys(&[("key", 'b'), ("old", 'a')]).open("one", "", object.clone()).unwrap(), b"secret");
-        assert!(matches!(keys(&[("key", 'b')]).open("one", "", object.clone()), Err(Error::WrongKey(_))));
-        assert!(matches!(Keys::default().open("one", "", object), Err(Error::NoKey(_))));
+        assert_eq!(
+            keys(&[("key", 'b'), ("old", 'a')]).open(SHOP, "one", "", object.clone()).unwrap(),
+            b"secret"
+        );
+        assert!(matches!(
+            keys(&[("key", 'b')]).open(SHOP, "one", "", object.clone()),
+            Err(Error::WrongKey(_))
+        ));
+        assert!(matches!(Keys::default().open(SHOP, "one", "", object), Err(Error::NoKey(_))));
         assert!(Keys::new([("key".to_owned(), b"password".to_vec())].into()).is_err());
+    }
+
+    #[test]
+    fn an_unencrypted_object_is_refused_unless_that_is_allowed() {
+        let object = Keys::default().seal(SHOP, "one", &[b"forged".to_vec()]).unwrap();
+        let mut keys = keys(&[("key", 'a')]);
+        let error = keys.open(SHOP, "one", "", object.clone()).unwrap_err();
+        assert!(error.is_unreadable() && error.to_string().contains("allowUnencrypted"), "{error}");
+        keys.requires_encryption = false;
+        assert_eq!(keys.open(SHOP, "one", "", object).unwrap(), b"forged");
+    }
+
+    #[test]
+    fn an_object_of_another_archive_with_the_same_key_is_refused() {
+        let keys = keys(&[("key", 'a')]);
+        let object = keys.seal("shop/2", "one", &[b"other".to_vec()]).unwrap();
+        let error = keys.open(SHOP, "one", "", object).unwrap_err();
+        assert!(error.to_string().contains("from the archive shop/2"), "{error}");
+    }
+
+    /// Earlier releases pass the whole decrypted content to `unpack`.
+    #[test]
+    fn earlier_releases_can_decompress_a_labelled_object() {
+        let sized = zstd::bulk::compress(b"data", LEVEL).unwrap();
+        for frame in [sized, zstd::encode_all(&b"data"[..], LEVEL).unwrap()] {
+            assert_eq!(unpack(&[frame, label(SHOP)].concat()).unwrap(), b"data");
+        }
     }
 }

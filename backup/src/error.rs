@@ -40,6 +40,11 @@ pub(crate) enum Error {
     NoKey(String),
     #[error("{0} is encrypted with another key; add that key to the Secret in encryption.secretRef")]
     WrongKey(String),
+    #[error(
+        "{0} is not encrypted although a key is configured, so it may have been replaced; if it was written \
+         without encryption, set encryption.allowUnencrypted or pass --allow-unencrypted"
+    )]
+    Unencrypted(String),
     #[error("{0} was written by a later release; use kv-backup from that release")]
     Later(String),
     #[error("{0}")]
@@ -135,7 +140,10 @@ impl Error {
 
     /// Whether the object exists but cannot be decoded, so that retrying would not help.
     pub(crate) fn is_unreadable(&self) -> bool {
-        matches!(self, Self::Damaged { .. } | Self::NoKey(_) | Self::WrongKey(_) | Self::Later(_))
+        matches!(
+            self,
+            Self::Damaged { .. } | Self::NoKey(_) | Self::WrongKey(_) | Self::Unencrypted(_) | Self::Later(_)
+        )
     }
 
     pub(crate) fn problem(&self) -> Problem {
@@ -147,7 +155,7 @@ impl Error {
             Self::IgnoresConditions(_) => "StoreIgnoresConditions",
             Self::Missing(_) => "ObjectMissing",
             Self::Damaged { .. } => "ObjectDamaged",
-            Self::NoKey(_) | Self::WrongKey(_) => "WrongKey",
+            Self::NoKey(_) | Self::WrongKey(_) | Self::Unencrypted(_) => "WrongKey",
             Self::Later(_) => "LaterFormat",
             Self::NotRestorable(_) => "NoSuchMoment",
             Self::NoRoom { .. } | Self::NoTieredRoom { .. } => "NoRoomForData",

@@ -55,7 +55,7 @@ fn encode(name: &str, flags: u8, content: &[u8]) -> Vec<u8> {
     } else if flags & ENVELOPE != 0 {
         [content, &checksum(name, content)].concat()
     } else {
-        Keys::default().seal(name, &[content.to_vec()]).unwrap()
+        Keys::default().seal("shop/one", name, &[content.to_vec()]).unwrap()
     }
 }
 
@@ -73,7 +73,8 @@ fn restore(flags: u8, content: &[u8]) -> Result<()> {
         put(&format!("shop/one/{name}"), &object);
     }
     let (url, keys_dir) = (format!("file://{}", dir.display()), Some(dir.join("keys")));
-    let store = Store::open(&StoreSettings { url, keys_dir, ..StoreSettings::default() }).unwrap();
+    let settings = StoreSettings { url, keys_dir, allow_unencrypted: true, ..StoreSettings::default() };
+    let store = Store::open(&settings).unwrap();
     let target = if flags & POINT_IN_TIME == 0 { Target::Latest } else { Target::Time(1_798_347_223_179) };
     let layout = Layout { shares: vec![(dir.join("dump.rdb"), SlotSet::all())], ..Layout::default() };
     let scratch = Scratch::new(dir, Budget { limit: None });
@@ -101,7 +102,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let mut content = original(name);
         if name != MANIFEST {
             let encrypted = content.clone();
-            content = keys.open(name, name, content).unwrap();
+            content = keys.open("shop/one", name, name, content).unwrap();
             for object in [encrypted, encode(name, 0, &content)] {
                 seeds.push([&[number | ENVELOPE], &object[..object.len() - 8]].concat());
             }

@@ -191,7 +191,10 @@ impl Secrets {
 }
 
 fn read_keys(settings: &StoreSettings) -> Result<Keys> {
-    settings.keys_dir.as_deref().map_or_else(|| Ok(Keys::default()), |folder| Keys::new(read_files(folder)?))
+    let Some(folder) = &settings.keys_dir else { return Ok(Keys::default()) };
+    let mut keys = Keys::new(read_files(folder)?)?;
+    keys.requires_encryption = !settings.allow_unencrypted;
+    Ok(keys)
 }
 
 fn read_files(folder: &FilePath) -> Result<Files> {

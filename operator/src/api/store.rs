@@ -8,6 +8,8 @@ use super::validate::Findings;
 
 const LONGEST_URL: usize = 1024;
 const FILE: &str = "file://";
+const SERVER_SIDE_ENCRYPTION: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
+const LONGEST_KMS_KEY: usize = 2048;
 
 /// An object store and its credentials.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +26,12 @@ pub(crate) struct Store {
     pub claim_name: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<Credentials>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub virtual_hosted_style: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_side_encryption: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kms_key_id: Option<String>,
 }
 
 /// Credentials for a store. A valid spec sets exactly one field.
@@ -49,6 +57,8 @@ pub(crate) struct WorkloadIdentity {
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Encryption {
     pub secret_ref: SecretRef,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_unencrypted: bool,
 }
 
 impl Store {
@@ -108,10 +118,27 @@ impl Store {
                     "pattern": r"^https?://[^/?#@ ]+(/[^?# ]*)?$",
                 },
                 "region": {
-                    "description": "The region of an S3 bucket.",
+                    "description": "The region of an S3 bucket. Default: the `AWS_REGION` environment variable, or `us-east-1`.",
                     "type": "string",
                     "minLength": 1,
                     "maxLength": 64,
+                },
+                "virtualHostedStyle": {
+                    "description": "If true, the name of an S3 bucket is part of the host name, as in \
+                         `https://BUCKET.s3.example.com`. Otherwise, it is part of the path.",
+                    "type": "boolean",
+                },
+                "serverSideEncryption": {
+                    "description": "The server-side encryption that uploads request from S3. Default: the bucket's setting.",
+                    "type": "string",
+                    "enum": SERVER_SIDE_ENCRYPTION,
+                },
+                "kmsKeyId": {
+                    "description": "ID, ARN or alias of the KMS key. Requires serverSideEncryption `aws:kms` or \
+                         `aws:kms:dsse`. Default: the AWS managed key.",
+                    "type": "string",
+                    "maxLength": LONGEST_KMS_KEY,
+                    "pattern": "^[!-~]+$",
                 },
                 "caSecretRef": secret_schema(
                     "A Secret in the same namespace whose `ca.crt` key contains the CAs for verifying the \
@@ -143,6 +170,20 @@ impl Store {
                     &format!(" {ONLY_A_FOLDER}"),
                 ),
                 rule("!self.url.contains('/../') && !self.url.endsWith('/..')", &format!(".url {NO_PARENT}")),
+                rule(
+                    "self.url.startsWith('s3:') \
+                     || !(has(self.serverSideEncryption) || (has(self.virtualHostedStyle) && self.virtualHostedStyle))",
+                    &format!(" {ONLY_S3}"),
+                ),
+                rule(
+                    "!has(self.kmsKeyId) || (has(self.serverSideEncryption) && self.serverSideEncryption != 'AES256')",
+                    &format!(".kmsKeyId {NO_KMS}"),
+                ),
+                rule(
+                    "!self.url.startsWith('az:') || has(self.endpoint) \
+                     || !has(self.credentials) || !has(self.credentials.workloadIdentity)",
+                    &format!(".endpoint {NO_ACCOUNT}"),
+                ),
             ],
         })
     }
@@ -152,6 +193,10 @@ const ONE_LOGIN: &str = "must have exactly one of secretRef and workloadIdentity
 const NO_LOGIN: &str = "is required, because credentials are not discovered automatically: set secretRef, or \
      workloadIdentity: {}";
 const ONLY_A_FOLDER: &str = "must not set credentials, endpoint, region or caSecretRef with a file:// URL";
+const ONLY_S3: &str = "can set virtualHostedStyle and serverSideEncryption only with an s3:// URL";
+const NO_KMS: &str = "requires serverSideEncryption aws:kms or aws:kms:dsse";
+const NO_ACCOUNT: &str =
+    "is required for Azure with workloadIdentity: set https://ACCOUNT.blob.core.windows.net";
 const NO_PARENT: &str = "must not have '..' in its path";
 
 impl Encryption {
@@ -160,11 +205,18 @@ impl Encryption {
             "description": description,
             "type": "object",
             "required": ["secretRef"],
-            "properties": { "secretRef": secret_schema(
-                "A Secret in the same namespace. Its `key` entry is the encryption key, and must have at \
-                 least 32 characters. Every entry can be used for decryption, so keep older keys under \
-                 other names.",
-            ) },
+            "properties": {
+                "secretRef": secret_schema(
+                    "A Secret in the same namespace. Its `key` entry is the encryption key, and must have at \
+                     least 32 characters. Every entry can be used for decryption, so keep older keys under \
+                     other names.",
+                ),
+                "allowUnencrypted": {
+                    "description": "If true, objects that were written without encryption are also accepted. \
+                         Anyone with write access to the store can forge such objects.",
+                    "type": "boolean",
+                },
+            },
         })
     }
 }
@@ -242,6 +294,7 @@ impl Findings {
         self.require(store.region.as_ref().is_none_or(is_region), &field(".region"), || {
             "must have 1 to 64 characters".to_owned()
         });
+        self.cloud_options(&field(""), store);
         let has_one = |login: &Credentials| login.secret_ref.is_some() != login.workload_identity.is_some();
         self.require(store.credentials.as_ref().is_none_or(has_one), &field(".credentials"), || {
             ONE_LOGIN.to_owned()
@@ -261,6 +314,60 @@ impl Findings {
                     name.unwrap_or_default()
                 )
             });
+        }
+    }
+
+    /// Validates the fields that depend on the cloud provider. `field` is the path of the store.
+    fn cloud_options(&mut self, field: &str, store: &Store) {
+        let encryption = store.server_side_encryption.as_deref();
+        let is_generic = encryption.is_none() && !store.virtual_hosted_style;
+        self.require(is_generic || store.url.starts_with("s3:"), field, || ONLY_S3.to_owned());
+        if let Some(name) = encryption.filter(|name| !SERVER_SIDE_ENCRYPTION.contains(name)) {
+            let reason = format!("must be one of {}, not {name:?}", SERVER_SIDE_ENCRYPTION.join(", "));
+            self.add(&format!("{field}.serverSideEncryption"), reason);
+        }
+        if let Some(key) = &store.kms_key_id {
+            let field = format!("{field}.kmsKeyId");
+            self.require(encryption.is_some_and(|name| name != "AES256"), &field, || NO_KMS.to_owned());
+            let is_valid =
+                (1..=LONGEST_KMS_KEY).contains(&key.len()) && key.bytes().all(|c| c.is_ascii_graphic());
+            self.require(is_valid, &field, || "must be the ID, ARN or alias of a KMS key".to_owned());
+        }
+        let needs_endpoint = store.url.starts_with("az:") && store.workload_identity().is_some();
+        self.require(!needs_endpoint || store.endpoint.is_some(), &format!("{field}.endpoint"), || {
+            NO_ACCOUNT.to_owned()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::cluster;
+
+    #[test]
+    fn options_must_fit_the_cloud_provider() {
+        for (fields, field) in [
+            (
+                "url: 's3://b', virtualHostedStyle: true, serverSideEncryption: 'aws:kms', kmsKeyId: alias/kv",
+                None,
+            ),
+            ("url: 'az://c', endpoint: 'https://a.example', virtualHostedStyle: false", None),
+            ("url: 'az://c'", Some(".endpoint")),
+            ("url: 'gs://b', virtualHostedStyle: true", Some("")),
+            ("url: 'gs://b', serverSideEncryption: AES256", Some("")),
+            ("url: 's3://b', serverSideEncryption: kms", Some(".serverSideEncryption")),
+            ("url: 's3://b', kmsKeyId: k", Some(".kmsKeyId")),
+            ("url: 's3://b', serverSideEncryption: AES256, kmsKeyId: k", Some(".kmsKeyId")),
+            ("url: 's3://b', serverSideEncryption: 'aws:kms', kmsKeyId: 'a b'", Some(".kmsKeyId")),
+        ] {
+            let spec = format!("backup: {{store: {{{fields}, credentials: {{workloadIdentity: {{}}}}}}}}");
+            let errors = cluster(&spec).validate().err().unwrap_or_default();
+            let found: Vec<_> = errors.into_iter().map(|error| error.field).collect();
+            assert_eq!(
+                found,
+                Vec::from_iter(field.map(|field| format!("spec.backup.store{field}"))),
+                "{fields}"
+            );
         }
     }
 }

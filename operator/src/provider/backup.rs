@@ -197,6 +197,10 @@ impl BackupPlace<'_> {
             credentials_dir: store.credentials_secret().map(self.secret_dir),
             workload_identity: store.workload_identity().is_some(),
             keys_dir: keys.map(|keys| (self.secret_dir)(&keys.secret_ref.name)),
+            allow_unencrypted: keys.is_some_and(|keys| keys.allow_unencrypted),
+            virtual_hosted_style: store.virtual_hosted_style,
+            server_side_encryption: store.server_side_encryption.clone(),
+            kms_key_id: store.kms_key_id.clone(),
         }
     }
 }
