@@ -10,6 +10,7 @@ use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::env::EnvVar;
 use super::schedule::{self, Schedule, ScheduleError};
 use super::store::{Encryption, Store};
 use super::validate::Findings;
@@ -57,6 +58,8 @@ pub(crate) struct Backup {
     pub resources: Option<BackupResources>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scratch: Option<Scratch>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub env: Vec<EnvVar>,
 }
 
 /// Compute resources for the `kv-backup` container.
@@ -170,6 +173,8 @@ pub(crate) struct Restore {
     pub resources: Option<BackupResources>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scratch: Option<Scratch>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub env: Vec<EnvVar>,
 }
 
 impl Backup {
@@ -260,6 +265,7 @@ impl Backup {
                      key."),
                 "resources": BackupResources::schema(),
                 "scratch": Scratch::schema(Self::FIELD),
+                "env": EnvVar::schema(Self::FIELD),
             },
         })
     }
@@ -307,6 +313,7 @@ impl Restore {
                 "encryption": Encryption::schema("Keys for decrypting the backups."),
                 "resources": BackupResources::schema(),
                 "scratch": Scratch::schema(Self::FIELD),
+                "env": EnvVar::schema(Self::FIELD),
             },
             "x-kubernetes-validations": [{
                 "rule": "!(has(self.backup) && has(self.time))",
@@ -350,6 +357,7 @@ impl Findings {
     pub(super) fn backup(&mut self, backup: &Backup) {
         self.store(Backup::FIELD, &backup.store, backup.encryption.as_ref());
         self.scratch(Backup::FIELD, backup.scratch.as_ref());
+        self.env(Backup::FIELD, &backup.env);
         self.times("spec.backup.schedule", &backup.schedule);
         self.duration("spec.backup.retention", &backup.retention, SHORTEST..=LONGEST, "from 1m to 87600h");
         if let Some(drill) = &backup.drill {
@@ -378,7 +386,8 @@ impl Findings {
     }
 
     pub(super) fn restore(&mut self, restore: &Restore, spec: &KvClusterSpec) {
-        let Restore { store, cluster, backup, time, keys, encryption, resources, scratch } = restore;
+        let Restore { store, cluster, backup, time, keys, encryption, resources, scratch, env } = restore;
+        self.env(Restore::FIELD, env);
         self.scratch(Restore::FIELD, scratch.as_ref());
         if let Some(BackupResources { limits, requests }) = resources {
             self.resources("spec.restore.resources", limits, requests);

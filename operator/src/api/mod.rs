@@ -20,6 +20,7 @@ mod busy_after;
 mod document;
 mod duration;
 mod encoding;
+mod env;
 mod external;
 #[cfg(feature = "kubernetes")]
 mod external_ips;
@@ -74,6 +75,7 @@ pub(crate) use document::read;
 pub use document::{ReadError, is_cluster, objects, secrets};
 pub use duration::duration;
 pub(crate) use encoding::{NEWER_FIELDS, newer_fields};
+pub(crate) use env::EnvVar;
 pub(crate) use external::External;
 pub use external::{ExternalStatus, ExternalType, MachineAddress, Placeholders};
 pub(crate) use failover::Failover;

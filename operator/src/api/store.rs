@@ -221,7 +221,7 @@ impl Encryption {
     }
 }
 
-fn name_schema(description: &str) -> Value {
+pub(super) fn name_schema(description: &str) -> Value {
     json!({
         "description": description,
         "type": "string",
@@ -240,7 +240,7 @@ fn secret_schema(description: &str) -> Value {
 }
 
 /// Whether this is a valid name for a Secret, PVC or service account.
-fn is_object_name(name: &str) -> bool {
+pub(super) fn is_object_name(name: &str) -> bool {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     name.len() <= 253
         && name.starts_with(is_plain)

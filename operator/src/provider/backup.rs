@@ -9,7 +9,8 @@ use kv_core::sites::{LinkSettings, Mode, PeerSettings};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
-    Backup, Encryption, KvCluster, KvClusterSpec, Restore, SitePeer, Sites, Store, Stream, WantedState,
+    Backup, Encryption, EnvVar, KvCluster, KvClusterSpec, Restore, SitePeer, Sites, Store, Stream,
+    WantedState,
 };
 use crate::restore::{self, Record};
 
@@ -112,6 +113,12 @@ impl BackupWork {
     pub(crate) fn scratch(&self) -> Option<&crate::api::Scratch> {
         let of_restore = self.restore.as_ref().and_then(|restore| restore.scratch.as_ref());
         of_restore.or(self.backup.as_ref().and_then(|backup| backup.scratch.as_ref()))
+    }
+
+    /// The environment variables from the spec. A restore has its own.
+    pub(crate) fn env(&self) -> &[EnvVar] {
+        let of_restore = self.restore.as_ref().map(|restore| restore.env.as_slice());
+        of_restore.or(self.backup.as_ref().map(|backup| backup.env.as_slice())).unwrap_or_default()
     }
 
     /// Returns the names of the Secrets that `kv-backup` reads. May contain duplicates.

@@ -14,6 +14,7 @@ use super::launch::LaunchConfig;
 use super::layout::{Layout, LayoutError};
 use super::ports::{BACKUP_OFFSET, check_free};
 use super::process::Record;
+use crate::api::EnvVar;
 use crate::provider::SightedBackup;
 use crate::provider::backup::{BackupPlace, BackupWork, PROGRAM};
 
@@ -139,7 +140,9 @@ impl Program for BackupProgram {
     fn template(&self, launch: &LaunchConfig) -> Option<String> {
         let work = launch.archiving.work.as_ref()?;
         let parts = (self.settings(work, launch, Vec::new()), &launch.restarted);
-        let digest = digest(&serde_json::to_vec(&parts).unwrap_or_default());
+        let mut json = serde_json::to_vec(&parts).unwrap_or_default();
+        json.extend(work.env().iter().flat_map(|variable| serde_json::to_vec(variable).unwrap_or_default()));
+        let digest = digest(&json);
         Some(work.restore_id().map_or_else(|| digest.clone(), |id| format!("{digest} {id}")))
     }
 
@@ -155,6 +158,20 @@ impl Program for BackupProgram {
         Ok(Some(
             text.map_err(|error| LayoutError::Damaged { path: self.files().config, why: error.to_string() })?,
         ))
+    }
+
+    fn env(&self, launch: &LaunchConfig) -> Result<Vec<(String, String)>, StartError> {
+        let resolve = |EnvVar { name, value, value_from }: &EnvVar| {
+            let Some(entry) = value_from.as_ref().map(|source| &source.secret_key_ref) else {
+                return Ok((name.clone(), value.clone().unwrap_or_default()));
+            };
+            let path = self.layout.secret(&entry.name, &entry.key);
+            match std::fs::read_to_string(&path) {
+                Ok(text) => Ok((name.clone(), text)),
+                Err(source) => Err(StartError::NoVariable { name: name.clone(), path, source }),
+            }
+        };
+        launch.archiving.work.iter().flat_map(BackupWork::env).map(resolve).collect()
     }
 
     fn may_replace(&self, _: &LaunchConfig) -> bool {

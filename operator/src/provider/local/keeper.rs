@@ -32,6 +32,8 @@ pub(super) enum StartError {
     NoProgram { program: &'static str, remedy: &'static str },
     #[error("there is no Secret {name}; add it to the KvCluster's manifest, or create one file per key in {}", folder.display())]
     NoSecret { name: String, folder: PathBuf },
+    #[error("cannot read the Secret entry {} for the environment variable {name}: {source}", path.display())]
+    NoVariable { name: String, path: PathBuf, source: std::io::Error },
     #[error(transparent)]
     Port(#[from] PortError),
     #[error(transparent)]
@@ -62,6 +64,11 @@ pub(super) trait Program: Send + Sync + 'static {
 
     /// Prepares for startup and returns the configuration, or `None` if the program should not run.
     fn prepare(&self, launch: &LaunchConfig) -> Result<Option<String>, StartError>;
+
+    /// Returns the variables to add to the inherited environment.
+    fn env(&self, _: &LaunchConfig) -> Result<Vec<(String, String)>, StartError> {
+        Ok(Vec::new())
+    }
 
     /// Whether an outdated process may be stopped now.
     fn may_replace(&self, launch: &LaunchConfig) -> bool;
@@ -214,7 +221,8 @@ impl<P: Program> Work<P> {
         let file = files.config.to_string_lossy().into_owned();
         let arguments: Vec<_> =
             files.arguments.iter().map(ToString::to_string).chain([file.clone()]).collect();
-        let mut process = Process::start(&program, &arguments, &files.log, &file)
+        let env = self.program.env(&launch)?;
+        let mut process = Process::start_with_env(&program, &arguments, &env, &files.log, &file)
             .map_err(|source| StartError::Spawn { program, source })?;
         process.record.template = Some(template);
         if let Err(error) = write_json(&files.process, &process.record) {

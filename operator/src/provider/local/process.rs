@@ -111,10 +111,22 @@ impl Process {
     /// # Errors
     /// Fails if the program cannot be started.
     pub fn start(program: &Path, args: &[String], log: &Path, mark: &str) -> io::Result<Self> {
+        Self::start_with_env(program, args, &[], log, mark)
+    }
+
+    /// Like [`Self::start`], but adds `env` to the inherited environment.
+    pub(super) fn start_with_env(
+        program: &Path,
+        args: &[String],
+        env: &[(String, String)],
+        log: &Path,
+        mark: &str,
+    ) -> io::Result<Self> {
         let out = OpenOptions::new().create(true).append(true).open(log)?;
         let err = out.try_clone()?;
         let child = Command::new(program)
             .args(args)
+            .envs(env.iter().cloned())
             .stdin(Stdio::null())
             .stdout(out)
             .stderr(err)

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use super::pod::{MAY_GO, TLS_FILE, container_security, pod_security};
 use super::proxy::shared;
 use super::{Built, DesiredCluster, Kind, merge, service_port};
+use crate::api::EnvVar;
 use crate::provider::backup::{BackupPlace, BackupWork};
 use crate::provider::kubernetes::names;
 use crate::provider::kubernetes::secrets::CONTROL_KEY;
@@ -142,14 +143,15 @@ impl DesiredCluster {
         if let Some(resources) = given.or_else(default) {
             names::merge(&mut container, json!({ "resources": resources }));
         }
+        let mut env: Vec<_> = work.env().iter().map(env_var).collect();
         // An emptyDir reports the host's free space, even though the pod is evicted at its own limit.
         if work.scratch().is_none() && work.stores().next().is_some() && (limits_disk || self.is_limited) {
             let limit =
                 json!({ "resourceFieldRef": { "resource": "limits.ephemeral-storage", "divisor": "1" } });
-            names::merge(
-                &mut container,
-                json!({ "env": [{ "name": "KV_SCRATCH_LIMIT", "valueFrom": limit }] }),
-            );
+            env.push(json!({ "name": "KV_SCRATCH_LIMIT", "valueFrom": limit }));
+        }
+        if !env.is_empty() {
+            names::merge(&mut container, json!({ "env": env }));
         }
         container
     }
@@ -192,6 +194,13 @@ impl DesiredCluster {
         }
         volumes
     }
+}
+
+/// Escapes `$`, which Kubernetes would otherwise interpret. An empty value is omitted, as the API server does.
+fn env_var(variable: &EnvVar) -> Value {
+    let value =
+        variable.value.as_ref().filter(|value| !value.is_empty()).map(|value| value.replace('$', "$$"));
+    json!(EnvVar { value, ..variable.clone() })
 }
 
 fn scratch_volume(work: &BackupWork) -> Value {

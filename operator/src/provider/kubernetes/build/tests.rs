@@ -82,7 +82,8 @@ const BACKUP: (&str, &str) = (
 fn backups_change_nothing_about_nodes_and_proxies_and_their_pod_is_taken_for_neither() {
     let without = objects("{shards: 1, proxy: {}}");
     let with = objects(
-        "{shards: 1, proxy: {}, backup: {store: {url: 'az://c', credentials: {workloadIdentity: {serviceAccountName: a}}}}}",
+        "{shards: 1, proxy: {}, backup: {store: {url: 'az://c', endpoint: 'https://a.example', \
+         credentials: {workloadIdentity: {serviceAccountName: a}}}}}",
     );
     let pod = &with.last().unwrap().object["spec"]["template"];
     assert_eq!(with.len(), without.len() + 2);
@@ -116,6 +117,11 @@ fn the_backup_pod_gets_a_scratch_volume_or_learns_its_disk_limit() {
     assert_eq!(with_volume["containers"][0]["resources"]["requests"]["memory"], "128Mi");
     let limited = pod("resources: {limits: {ephemeral-storage: 5Gi}}");
     assert_eq!(limited["containers"][0]["env"][0]["name"], "KV_SCRATCH_LIMIT");
+    let with_env =
+        pod("env: [{name: A, value: 'a$$b'}, {name: B, valueFrom: {secretKeyRef: {name: s, key: k}}}]");
+    let env = &with_env["containers"][0]["env"];
+    assert_eq!(env[0]["value"], "a$$$$b");
+    assert_eq!(env[1]["valueFrom"]["secretKeyRef"]["key"], "k");
 }
 
 #[test]
