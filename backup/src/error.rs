@@ -5,9 +5,6 @@ use std::path::{Path, PathBuf};
 
 use kv_archive::Problem;
 
-/// Maximum number of characters of a store response to include in a message.
-const MOST_SHOWN: usize = 500;
-
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Debug, thiserror::Error)]
@@ -117,25 +114,6 @@ impl Error {
 
     pub(crate) fn damaged(object: &str, why: impl ToString) -> Self {
         Self::Damaged { object: object.to_owned(), why: why.to_string() }
-    }
-
-    pub(crate) fn of_store(action: &'static str, object: String, error: &object_store::Error) -> Self {
-        use object_store::Error::{AlreadyExists, NotFound, PermissionDenied, Precondition, Unauthenticated};
-        let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-        let (all, root) = (error.to_string(), causes.last().map(ToString::to_string).unwrap_or_default());
-        let why = if all.contains(&root) { all } else { format!("{all}: {root}") };
-        let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
-        let is_denied = ["401 Unauthorized", "403 Forbidden"].iter().any(|status| why.contains(status));
-        // Drop everything after the message, where an S3 response may echo the request and its token.
-        let why = why.split("</Message>").next().unwrap_or_default().chars().take(MOST_SHOWN).collect();
-        match error {
-            NotFound { .. } if action == "read" => Self::Missing(object),
-            AlreadyExists { .. } | Precondition { .. } => Self::Taken(object),
-            PermissionDenied { .. } | Unauthenticated { .. } => Self::Denied { action, object, why },
-            // Errors from listings are untyped.
-            _ if is_denied => Self::Denied { action, object, why },
-            _ => Self::Store { action, object, why },
-        }
     }
 
     /// Whether the object exists but cannot be decoded, so that retrying would not help.

@@ -4,26 +4,21 @@
 //! starts empty, and a client is built only if one authentication method is fully configured.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kv_archive::StoreSettings;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{BackoffConfig, Certificate, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{ClientOptions, ObjectStore, RetryConfig};
+use reqwest::Certificate;
 use url::Url;
 
 use super::Secrets;
 use super::guard::Guard;
+use super::transport::Connector;
 use crate::error::{Error, Result};
-
-/// Request timeout. The largest objects are a few tens of megabytes.
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// Read timeout.
-const SILENCE: Duration = Duration::from_secs(30);
 
 /// The hosts from which a GKE pod obtains its tokens.
 const GOOGLE_METADATA: [&str; 2] = ["metadata.google.internal", "169.254.169.254"];
@@ -43,8 +38,13 @@ pub(super) fn connect(settings: &StoreSettings, secrets: &Secrets) -> Result<(Ar
     let bucket =
         url.host_str().filter(|host| !host.is_empty()).ok_or_else(|| invalid(&"no bucket is specified"))?;
     let endpoint = settings.endpoint.as_deref().map(|endpoint| endpoint.trim_end_matches('/'));
-    let options = options(endpoint, secrets.authorities.as_deref())?;
-    let cloud = Cloud { settings, secrets, bucket, endpoint, options };
+    let hosted = endpoint.filter(|_| settings.virtual_hosted_style && url.scheme() == "s3");
+    let hosted = hosted.map(|endpoint| virtual_host(endpoint, bucket)).transpose()?;
+    let endpoint = hosted.as_deref().or(endpoint);
+    let options = ClientOptions::new()
+        .with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")));
+    let authorities = secrets.authorities.as_deref().map(certificates).transpose()?.unwrap_or_default();
+    let cloud = Cloud { settings, secrets, bucket, endpoint, options, authorities };
     let built = match url.scheme() {
         "s3" => cloud.s3()?.build().map(|store| Arc::new(store) as Arc<dyn ObjectStore>),
         "gs" => cloud.gcs()?.build().map(|store| Arc::new(store) as _),
@@ -54,21 +54,29 @@ pub(super) fn connect(settings: &StoreSettings, secrets: &Secrets) -> Result<(Ar
     Ok((built.map_err(|error| invalid(&error))?, prefix))
 }
 
-fn options(endpoint: Option<&str>, authorities: Option<&str>) -> Result<ClientOptions> {
-    let options = ClientOptions::new().with_timeout(TIMEOUT).with_read_timeout(SILENCE);
-    let options = options.with_allow_http(endpoint.is_some_and(|endpoint| endpoint.starts_with("http://")));
-    let Some(authorities) = authorities else { return Ok(options) };
+fn certificates(authorities: &str) -> Result<Vec<Certificate>> {
     let invalid = |why: &dyn std::fmt::Display| Error::Settings(format!("the store's ca.crt: {why}"));
     let certificates = kv_tls::certificates(authorities).map_err(|error| invalid(&error))?;
-    certificates.iter().try_fold(options, |options, certificate| {
-        Ok(options
-            .with_root_certificate(Certificate::from_der(certificate).map_err(|error| invalid(&error))?))
+    certificates.iter().map(|der| Certificate::from_der(der).map_err(|error| invalid(&error))).collect()
+}
+
+/// Returns `endpoint` with the bucket as a subdomain of its host.
+fn virtual_host(endpoint: &str, bucket: &str) -> Result<String> {
+    let renamed = Url::parse(endpoint).ok().and_then(|mut url| {
+        let host = format!("{bucket}.{}", url.domain()?);
+        url.set_host(Some(&host)).ok()?;
+        Some(url.as_str().trim_end_matches('/').to_owned())
+    });
+    renamed.ok_or_else(|| {
+        Error::Settings(format!(
+            "virtual-hosted addressing needs an endpoint with a DNS name, not {endpoint}"
+        ))
     })
 }
 
-/// Retries only a few times, so that failures appear in the status quickly. Callers retry on their own.
-fn retry() -> RetryConfig {
-    RetryConfig { backoff: BackoffConfig::default(), max_retries: 4, retry_timeout: Duration::from_secs(15) }
+/// Disables the library's retries, which [`super::retry`] replaces.
+fn no_retries() -> RetryConfig {
+    RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }
 
 fn variable(name: &str) -> Option<String> {
@@ -81,9 +89,15 @@ struct Cloud<'a> {
     bucket: &'a str,
     endpoint: Option<&'a str>,
     options: ClientOptions,
+    authorities: Vec<Certificate>,
 }
 
 impl Cloud<'_> {
+    /// Returns a connector for the store's endpoint and the URLs of its identity service.
+    fn connector(&self, identity: &[&str]) -> Result<Connector> {
+        Ok(Connector { guard: Guard::new(self.endpoint, identity)?, authorities: self.authorities.clone() })
+    }
+
     /// Returns the value of the first of `names` that exists in the Secret.
     fn entry(&self, names: &[&str]) -> Option<String> {
         let file = names.iter().find_map(|name| self.secrets.credentials.get(*name))?;
@@ -101,14 +115,37 @@ impl Cloud<'_> {
         })
     }
 
-    fn s3(&self) -> Result<AmazonS3Builder> {
-        use AmazonS3ConfigKey as Key;
-        let region = self.settings.region.as_deref().unwrap_or("us-east-1");
+    /// Returns a builder with everything except credentials.
+    fn s3_bucket(&self, region: &str) -> Result<AmazonS3Builder> {
         let mut builder = AmazonS3Builder::new().with_bucket_name(self.bucket).with_region(region);
-        builder = builder.with_client_options(self.options.clone()).with_retry(retry());
+        builder = builder.with_client_options(self.options.clone()).with_retry(no_retries());
         if let Some(endpoint) = self.endpoint {
             builder = builder.with_endpoint(endpoint);
         }
+        // Object Lock requires a checksum. The signature needs SHA-256 anyway, so this one is free.
+        let checksums = variable("AWS_REQUEST_CHECKSUM_CALCULATION");
+        if !checksums.is_some_and(|when| when.eq_ignore_ascii_case("when_required")) {
+            builder = builder.with_checksum_algorithm(Checksum::SHA256);
+        }
+        let StoreSettings { server_side_encryption, kms_key_id, .. } = self.settings;
+        for (name, value) in
+            [("server_side_encryption", server_side_encryption), ("sse_kms_key_id", kms_key_id)]
+        {
+            if let Some(value) = value {
+                // The library does not export the type of these keys.
+                let key =
+                    name.parse().map_err(|error: object_store::Error| Error::Settings(error.to_string()))?;
+                builder = builder.with_config(key, value);
+            }
+        }
+        Ok(builder.with_virtual_hosted_style_request(self.settings.virtual_hosted_style))
+    }
+
+    fn s3(&self) -> Result<AmazonS3Builder> {
+        use AmazonS3ConfigKey as Key;
+        let region = self.settings.region.clone().or_else(|| variable("AWS_REGION"));
+        let region = region.unwrap_or_else(|| "us-east-1".to_owned());
+        let mut builder = self.s3_bucket(&region)?;
         if !self.settings.workload_identity {
             let id = self.entry(&["AWS_ACCESS_KEY_ID", "ACCESS_KEY_ID"]);
             let pair = id.zip(self.entry(&["AWS_SECRET_ACCESS_KEY", "ACCESS_SECRET_KEY"]));
@@ -116,7 +153,7 @@ impl Cloud<'_> {
             builder = builder.with_access_key_id(id).with_secret_access_key(key);
             builder =
                 self.entry(&["AWS_SESSION_TOKEN"]).into_iter().fold(builder, AmazonS3Builder::with_token);
-            return Ok(builder.with_http_connector(Guard::new(self.endpoint, &[])?));
+            return Ok(builder.with_http_connector(self.connector(&[])?));
         }
         let agent = variable("AWS_CONTAINER_CREDENTIALS_FULL_URI")
             .zip(variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"));
@@ -124,11 +161,9 @@ impl Cloud<'_> {
             let sts = variable("AWS_ENDPOINT_URL_STS")
                 .unwrap_or_else(|| format!("https://sts.{region}.amazonaws.com"));
             builder = builder.with_config(Key::WebIdentityTokenFile, file).with_config(Key::RoleArn, role);
-            Ok(builder
-                .with_http_connector(Guard::new(self.endpoint, &[&sts])?)
-                .with_config(Key::StsEndpoint, sts))
+            Ok(builder.with_http_connector(self.connector(&[&sts])?).with_config(Key::StsEndpoint, sts))
         } else if let Some((agent, file)) = agent {
-            builder = builder.with_http_connector(Guard::new(self.endpoint, &[&agent])?);
+            builder = builder.with_http_connector(self.connector(&[&agent])?);
             Ok(builder
                 .with_config(Key::ContainerCredentialsFullUri, agent)
                 .with_config(Key::ContainerAuthorizationTokenFile, file))
@@ -139,24 +174,24 @@ impl Cloud<'_> {
 
     fn gcs(&self) -> Result<GoogleCloudStorageBuilder> {
         let mut builder = GoogleCloudStorageBuilder::new().with_bucket_name(self.bucket);
-        builder = builder.with_client_options(self.options.clone()).with_retry(retry());
+        builder = builder.with_client_options(self.options.clone()).with_retry(no_retries());
         if let Some(endpoint) = self.endpoint {
             builder = builder.with_base_url(endpoint);
         }
         if self.settings.workload_identity {
             let [name, address] = GOOGLE_METADATA.map(|host| format!("http://{host}"));
-            return Ok(builder.with_http_connector(Guard::new(self.endpoint, &[&name, &address])?));
+            return Ok(builder.with_http_connector(self.connector(&[&name, &address])?));
         }
         let name = self.secrets.credentials.keys().find(|name| name.ends_with(".json"));
         let key = name.and_then(|name| self.entry(&[name]));
         let key =
             key.ok_or_else(|| self.lacks("a service account key in an entry whose name ends in .json"))?;
-        Ok(builder.with_service_account_key(key).with_http_connector(Guard::new(self.endpoint, &[])?))
+        Ok(builder.with_service_account_key(key).with_http_connector(self.connector(&[])?))
     }
 
     fn azure(&self) -> Result<MicrosoftAzureBuilder> {
         let mut builder = MicrosoftAzureBuilder::new().with_container_name(self.bucket);
-        builder = builder.with_client_options(self.options.clone()).with_retry(retry());
+        builder = builder.with_client_options(self.options.clone()).with_retry(no_retries());
         if let Some(endpoint) = self.endpoint {
             builder = builder.with_endpoint(endpoint.to_owned());
         }
@@ -171,8 +206,7 @@ impl Cloud<'_> {
             let [Some(client), Some(tenant), Some(file), Some(authority)] = names.map(variable) else {
                 return Err(self.lacks("the environment variables injected by Microsoft Entra Workload ID"));
             };
-            builder =
-                builder.with_account(account).with_http_connector(Guard::new(self.endpoint, &[&authority])?);
+            builder = builder.with_account(account).with_http_connector(self.connector(&[&authority])?);
             builder = builder.with_client_id(client).with_tenant_id(tenant).with_federated_token_file(file);
             return Ok(builder
                 .with_authority_host(authority.trim_end_matches('/'))
@@ -180,7 +214,7 @@ impl Cloud<'_> {
         }
         let lacks = || self.lacks("AZURE_STORAGE_ACCOUNT, and AZURE_STORAGE_KEY or AZURE_STORAGE_SAS_TOKEN");
         builder = builder.with_account(self.entry(&["AZURE_STORAGE_ACCOUNT"]).ok_or_else(lacks)?);
-        builder = builder.with_http_connector(Guard::new(self.endpoint, &[])?);
+        builder = builder.with_http_connector(self.connector(&[])?);
         match (self.entry(&["AZURE_STORAGE_KEY"]), self.entry(&["AZURE_STORAGE_SAS_TOKEN"])) {
             (Some(key), _) => Ok(builder.with_access_key(key).with_credential_type("access_key")),
             (None, Some(token)) => {
@@ -194,6 +228,12 @@ impl Cloud<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_virtual_host_is_a_subdomain_of_the_endpoint() {
+        assert_eq!(virtual_host("https://s3.example:8333", "kv").unwrap(), "https://kv.s3.example:8333");
+        assert!(virtual_host("http://127.0.0.1:8333", "kv").is_err());
+    }
 
     #[test]
     fn no_client_is_made_without_whole_credentials() {

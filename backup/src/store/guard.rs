@@ -2,11 +2,6 @@
 
 use std::sync::Arc;
 
-use object_store::ClientOptions;
-use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
-    ReqwestConnector,
-};
 use url::Url;
 
 use crate::error::{Error, Result};
@@ -26,35 +21,8 @@ impl Guard {
         Ok(Self(Some([endpoint].iter().chain(others).map(host).collect::<Result<_>>()?)))
     }
 
-    fn admits(&self, host: &str) -> bool {
+    pub(super) fn admits(&self, host: &str) -> bool {
         self.0.as_ref().is_none_or(|hosts| hosts.iter().any(|known| known.eq_ignore_ascii_case(host)))
-    }
-}
-
-impl HttpConnector for Guard {
-    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        Ok(HttpClient::new(Guarded {
-            guard: self.clone(),
-            client: ReqwestConnector::default().connect(options)?,
-        }))
-    }
-}
-
-#[derive(Debug)]
-struct Guarded {
-    guard: Guard,
-    client: HttpClient,
-}
-
-#[async_trait::async_trait]
-impl HttpService for Guarded {
-    async fn call(&self, request: HttpRequest) -> std::result::Result<HttpResponse, HttpError> {
-        let host = request.uri().host().unwrap_or_default();
-        if !self.guard.admits(host) {
-            let why = std::io::Error::other(format!("{host} is not the endpoint of the store"));
-            return Err(HttpError::new(HttpErrorKind::Unknown, why));
-        }
-        self.client.execute(request).await
     }
 }
 

@@ -1,22 +1,40 @@
 //! Access to an object store. Object names are relative to the prefix in its URL.
+//!
+//! Every method retries temporary failures for minutes, and returns other errors immediately.
 
 mod clouds;
+mod download;
+mod failure;
 mod guard;
 #[allow(dead_code)]
 mod probe;
+mod retry;
+#[cfg(test)]
+mod tests;
+mod transport;
+mod watchdog;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path as FilePath;
 use std::sync::{Arc, Mutex};
 
 use futures::{StreamExt, TryStreamExt};
 use kv_archive::StoreSettings;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 
+use self::download::Download;
+use self::failure::{DELETE, LIST, READ, WRITE};
+use self::retry::Requests;
 use crate::envelope::Keys;
 use crate::error::{Error, Result};
 use crate::state::lock;
+
+/// The size from which an upload is too expensive to repeat without checking the store first.
+const LARGE: usize = 256 << 10;
+
+/// The number of objects that S3 deletes with one request.
+const DELETE_BATCH: usize = 1000;
 
 /// The files of a Secret, by name.
 type Files = BTreeMap<String, Vec<u8>>;
@@ -45,6 +63,7 @@ pub(crate) struct Store {
     settings: StoreSettings,
     prefix: Path,
     client: Mutex<(Secrets, Arc<dyn ObjectStore>)>,
+    requests: Requests,
     pub keys: Arc<Keys>,
 }
 
@@ -54,7 +73,7 @@ impl Store {
         let secrets = Secrets::read(settings)?;
         let (client, prefix) = clouds::connect(settings, &secrets)?;
         let (client, keys) = (Mutex::new((secrets, client)), Arc::new(read_keys(settings)?));
-        Ok(Arc::new(Self { settings: settings.clone(), prefix, client, keys }))
+        Ok(Arc::new(Self { settings: settings.clone(), prefix, client, requests: Requests::new(), keys }))
     }
 
     /// Reloads the credentials if they have changed. Returns false if the encryption keys have changed, which
@@ -69,10 +88,10 @@ impl Store {
     }
 
     /// The current error of a request that has been failing for about 10 seconds and is still being retried.
-    #[allow(dead_code, clippy::unused_self)]
+    /// Also returns an error if requests are pending and none has made progress for 20 seconds.
+    #[allow(dead_code)]
     pub(crate) fn trouble(&self) -> Option<Error> {
-        // Requests are not retried for that long.
-        None
+        self.requests.trouble()
     }
 
     /// The URL of an object, for messages.
@@ -88,52 +107,100 @@ impl Store {
         self.prefix.parts().chain(Path::from(name).parts()).collect()
     }
 
-    fn failed<'a>(
-        &'a self,
+    /// Repeats `attempt`, each time with the current credentials.
+    async fn retried<T, F: Future<Output = object_store::Result<T>>>(
+        &self,
         action: &'static str,
-        name: &'a str,
-    ) -> impl FnOnce(object_store::Error) -> Error + 'a {
-        move |error| Error::of_store(action, self.url(name), &error)
+        name: &str,
+        attempt: impl Fn(Arc<dyn ObjectStore>, Path) -> F,
+    ) -> Result<T> {
+        let mut request = self.requests.begin(action, self.url(name));
+        loop {
+            if let Some(value) = request.attempt(attempt(self.client(), self.path(name))).await? {
+                return Ok(value);
+            }
+        }
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Vec<u8>> {
-        let found = self.client().get(&self.path(name)).await.map_err(self.failed("read", name))?;
-        Ok(found.bytes().await.map_err(self.failed("read", name))?.into())
+        Ok(self.get_if_small(name, usize::MAX).await?.unwrap_or_default())
     }
 
     /// Like [`Store::get`], but returns `None` if the object is larger than `most` bytes.
     pub(crate) async fn get_if_small(&self, name: &str, most: usize) -> Result<Option<Vec<u8>>> {
-        let found = self.client().get(&self.path(name)).await.map_err(self.failed("read", name))?;
-        if found.meta.size > most as u64 {
-            return Ok(None);
+        let (mut request, path) = (self.requests.begin(READ, self.url(name)), self.path(name));
+        let (mut download, mut furthest) = (Download::default(), 0);
+        loop {
+            let client = self.client();
+            if let Some(is_small) = request.attempt(download.attempt(&*client, &path, most)).await? {
+                return Ok(is_small.then_some(download.bytes));
+            }
+            if download.bytes.len() > furthest {
+                furthest = download.bytes.len();
+                request.note_progress();
+            }
         }
-        Ok(Some(found.bytes().await.map_err(self.failed("read", name))?.into()))
     }
 
     /// When an object was written, by the store's clock.
     pub(crate) async fn written_ms(&self, name: &str) -> Result<u64> {
-        let found = self.client().head(&self.path(name)).await.map_err(self.failed("read", name))?;
+        let found = self.retried(READ, name, |client, path| async move { client.head(&path).await }).await?;
         Ok(u64::try_from(found.last_modified.timestamp_millis()).unwrap_or(0))
     }
 
     pub(crate) async fn put(&self, name: &str, bytes: PutPayload, mode: PutMode) -> Result<()> {
-        let written = self.client().put_opts(&self.path(name), bytes, mode.into()).await;
-        written.map(drop).map_err(self.failed("write", name))
+        let attempt = |client: Arc<dyn ObjectStore>, path: Path| {
+            let (bytes, options) = (bytes.clone(), mode.clone().into());
+            async move { client.put_opts(&path, bytes, options).await }
+        };
+        self.retried(WRITE, name, attempt).await.map(drop)
     }
 
     /// Creates an object without overwriting. Also succeeds if an identical object exists, because the
     /// response to an earlier attempt may have been lost.
     pub(crate) async fn create(&self, name: &str, bytes: PutPayload) -> Result<()> {
-        match self.put(name, bytes.clone(), PutMode::Create).await {
-            Err(Error::Taken(_)) if self.get(name).await?.iter().eq(bytes.iter().flatten()) => Ok(()),
-            outcome => outcome,
+        let (mut request, path) = (self.requests.begin(WRITE, self.url(name)), self.path(name));
+        request.is_large = bytes.content_length() >= LARGE;
+        let mut is_retry = false;
+        loop {
+            let client = self.client();
+            match request.attempt(client.put_opts(&path, bytes.clone(), PutMode::Create.into())).await {
+                Ok(Some(_)) => return Ok(()),
+                // Reading first waits for the end of an outage without using bandwidth.
+                Ok(None) if request.is_large && self.contains(name, &bytes).await? => return Ok(()),
+                Ok(None) => {}
+                Err(Error::Taken(_)) if self.contains(name, &bytes).await? => return Ok(()),
+                Err(Error::Taken(_)) => {
+                    request.back_off("the store reports a conflicting request".to_owned()).await?
+                }
+                // A write-once bucket may check its retention policy before the condition.
+                Err(Error::Denied { .. })
+                    if is_retry && self.contains(name, &bytes).await.unwrap_or(false) =>
+                {
+                    return Ok(());
+                }
+                Err(error) => return Err(error),
+            }
+            is_retry = true;
+        }
+    }
+
+    /// Whether the object exists. Fails with [`Error::Taken`] if its content differs from `bytes`.
+    async fn contains(&self, name: &str, bytes: &PutPayload) -> Result<bool> {
+        match self.get_if_small(name, bytes.content_length()).await {
+            Ok(Some(found)) if found.iter().eq(bytes.iter().flatten()) => Ok(true),
+            Ok(_) => Err(Error::Taken(self.url(name))),
+            Err(Error::Missing(_)) => Ok(false),
+            Err(error) => Err(error),
         }
     }
 
     /// Returns the sorted names of a directory's immediate subdirectories and objects.
     pub(crate) async fn list(&self, folder: &str) -> Result<(Vec<String>, Vec<String>)> {
-        let found = self.client().list_with_delimiter(Some(&self.path(folder))).await;
-        let found = found.map_err(self.failed("list", folder))?;
+        let found = self.retried(LIST, folder, |client, path| async move {
+            client.list_with_delimiter(Some(&path)).await
+        });
+        let found = found.await?;
         let name = |path: &Path| path.filename().map(str::to_owned);
         let mut folders: Vec<_> = found.common_prefixes.iter().filter_map(name).collect();
         let mut objects: Vec<_> = found.objects.iter().filter_map(|object| name(&object.location)).collect();
@@ -146,35 +213,70 @@ impl Store {
     /// relative to the directory, returns only the objects whose names sort after it.
     #[allow(dead_code)]
     pub(crate) async fn list_all(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>> {
-        let (client, prefix) = (self.client(), self.path(folder));
-        let found = match after {
-            Some(after) => client.list_with_offset(Some(&prefix), &self.path(&format!("{folder}/{after}"))),
-            None => client.list(Some(&prefix)),
-        };
-        let listed = found.map_ok(|object| {
-            let parts = object.location.parts().skip(prefix.parts().count());
-            Listed {
-                name: parts.collect::<Path>().to_string(),
-                bytes: object.size,
-                written_ms: u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0),
-                tag: object.e_tag.clone(),
+        let (mut request, prefix) = (self.requests.begin(LIST, self.url(folder)), self.path(folder));
+        let (mut offset, mut all) = (after.map(|after| self.path(&format!("{folder}/{after}"))), Vec::new());
+        loop {
+            let mut objects = match &offset {
+                Some(offset) => self.client().list_with_offset(Some(&prefix), offset),
+                None => self.client().list(Some(&prefix)),
+            };
+            let mut last = None;
+            let attempt = async {
+                while let Some(object) = objects.try_next().await? {
+                    // Some stores ignore the offset.
+                    if offset.as_ref().is_none_or(|offset| object.location > *offset) {
+                        all.push(Listed::new(&object, &prefix));
+                        last = Some(object.location);
+                    }
+                }
+                Ok(())
+            };
+            if request.attempt(attempt).await?.is_some() {
+                all.sort_by(|a: &Listed, b: &Listed| a.name.cmp(&b.name));
+                return Ok(all);
             }
-        });
-        let mut all: Vec<Listed> = listed.try_collect().await.map_err(self.failed("list", folder))?;
-        all.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(all)
+            // Only a directory is listed out of order, and its errors are not retried.
+            if last.is_some() {
+                offset = last;
+                request.note_progress();
+            }
+        }
     }
 
-    /// Deletes objects from a directory, ignoring those that do not exist.
+    /// Deletes objects from a directory, ignoring those that do not exist. Fails with [`Error::Denied`] if the store
+    /// refuses to delete an object, as a write-once bucket does. Some of the others may have been deleted by then.
     pub(crate) async fn delete(&self, folder: &str, objects: &[String]) -> Result<()> {
-        let paths: Vec<_> =
-            objects.iter().map(|object| Ok(self.path(&format!("{folder}/{object}")))).collect();
-        let outcomes = self.client().delete_stream(futures::stream::iter(paths).boxed());
-        let outcomes = outcomes.map(|outcome| match outcome {
-            Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error),
-        });
-        outcomes.try_collect::<()>().await.map_err(self.failed("delete from", folder))
+        for batch in objects.chunks(DELETE_BATCH) {
+            let mut request = self.requests.begin(DELETE, self.url(folder));
+            let mut left = batch.iter().map(|object| self.path(&format!("{folder}/{object}"))).collect();
+            while request.attempt(delete_all(self.client(), &mut left)).await?.is_none() {}
+        }
+        Ok(())
+    }
+}
+
+/// Deletes objects until one fails, and removes the deleted ones from `paths`.
+async fn delete_all(client: Arc<dyn ObjectStore>, paths: &mut BTreeSet<Path>) -> object_store::Result<()> {
+    let all: Vec<_> = paths.iter().cloned().map(Ok).collect();
+    let mut outcomes = client.delete_stream(futures::stream::iter(all).boxed());
+    while let Some(outcome) = outcomes.next().await {
+        match outcome {
+            Ok(path) => _ = paths.remove(&path),
+            Err(object_store::Error::NotFound { path, .. }) => paths.retain(|other| other.as_ref() != path),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+impl Listed {
+    fn new(object: &ObjectMeta, folder: &Path) -> Self {
+        Self {
+            name: object.location.parts().skip(folder.parts().count()).collect::<Path>().to_string(),
+            bytes: object.size,
+            written_ms: u64::try_from(object.last_modified.timestamp_millis()).unwrap_or(0),
+            tag: object.e_tag.clone(),
+        }
     }
 }
 
