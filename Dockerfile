@@ -7,7 +7,7 @@
 # as a named build context that overrides the `build` stage. It also uses a locally built base
 # image.
 ARG BUILD_IMAGE=rust:1.95-slim-bookworm
-ARG BASE_IMAGE=gcr.io/distroless/cc-debian12
+ARG BASE_IMAGE=gcr.io/distroless/cc-debian13
 
 FROM ${BUILD_IMAGE} AS build
 # dist: optimises the node and proxy with scripts/release/pgo. release: a plain, quicker build.

@@ -2,7 +2,7 @@
 # unreachable from outside. The image includes redis-server as a migration source. e2e/kind/images
 # builds it like the other images (../Dockerfile).
 ARG BUILD_IMAGE=rust:1.95-slim-bookworm
-ARG BASE_IMAGE=gcr.io/distroless/cc-debian12
+ARG BASE_IMAGE=gcr.io/distroless/cc-debian13
 
 FROM ${BUILD_IMAGE} AS build
 WORKDIR /src
