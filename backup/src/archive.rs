@@ -4,34 +4,37 @@
 //! |---|---|
 //! | `backups/NAME.json` | a [`Manifest`], with a checksum over its other fields |
 //! | `stream/THOUSANDS/NUMBER` | a segment: the length of its [`Index`] (8 bytes, little-endian), the index as JSON, then its chunks |
+//! | `packs/FIRST-LAST` | copies of consecutive segments, each preceded by its length |
 //! | `snapshots/SEGMENT-ID/PART` | one part of an RDB snapshot |
-//! | `drill` | the result of the last drill, as JSON |
-//! | `probe` | used to test whether the store supports conditional writes |
+//! | `kept/NAME` | exempts a backup from retention |
+//! | `drills/NUMBER` | the result of a drill, as JSON. Earlier releases wrote `drill` instead |
+//! | `probes/ID` | used to test whether the store supports conditional writes |
 //!
-//! Everything except manifests and the probe is wrapped in an [envelope](crate::envelope). Segments are
-//! written in order and never overwritten, so two archivers of the same cluster cannot interleave their
-//! streams.
+//! Everything except manifests, `kept` and probes is wrapped in an [envelope](crate::envelope). No object is ever
+//! overwritten, so write-once buckets work. Segments are written in order, so two archivers of the same cluster
+//! cannot interleave their streams.
+
+pub(crate) mod inspect;
+pub(crate) mod log;
+mod upkeep;
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
-use kv_archive::Drill;
-use kv_core::backup::catalog::{Index, Manifest, Snapshot, VERSION};
-use object_store::{PutMode, PutPayload};
+use kv_core::backup::catalog::{Index, Latest, Manifest, Moment, Snapshot, VERSION};
+use object_store::PutPayload;
 use serde_json::Value;
 use tokio::task::spawn_blocking;
 
 use crate::envelope::CRC;
 use crate::error::{Error, Result};
-use crate::store::Store;
-
-/// Number of segments per directory. Keeps listings short.
-const IN_FOLDER: u64 = 1000;
+use crate::store::{Listed, Store};
+use crate::time::shown;
 
 /// Number of small objects to read concurrently.
-pub(crate) const READERS: usize = 16;
+const READERS: usize = 16;
 
 /// The `nice` value of the threads that compress snapshots.
 const NICENESS: i32 = 10;
@@ -45,32 +48,12 @@ pub(crate) struct Archive {
     pub cluster: String,
 }
 
-/// A segment that is still compressed, or has yet to be downloaded.
-pub(crate) struct Prefetched {
-    number: u64,
-    object: Option<Vec<u8>>,
-}
-
-/// A segment downloaded from the store.
-pub(crate) struct Segment {
-    pub index: Index,
-    content: Vec<u8>,
-    start: usize,
-}
-
-impl Segment {
-    /// The bytes of all chunks.
-    pub(crate) fn bytes(&self) -> &[u8] {
-        self.content.get(self.start..).unwrap_or_default()
-    }
-}
-
-fn segment_name(number: u64) -> String {
-    format!("stream/{:09}/{number:012}", number / IN_FOLDER)
-}
-
 fn snapshot_folder(snapshot: &Snapshot) -> String {
     format!("snapshots/{:012}-{}", snapshot.segment, snapshot.id)
+}
+
+fn part_name(snapshot: &Snapshot, part: u64) -> String {
+    format!("{}/{part:06}", snapshot_folder(snapshot))
 }
 
 pub(crate) fn manifest_checksum(fields: &BTreeMap<String, Value>) -> Value {
@@ -102,11 +85,22 @@ impl Archive {
     }
 
     pub(crate) fn snapshot_url(&self, snapshot: &Snapshot) -> String {
-        self.store.url(&self.name(&snapshot_folder(snapshot)))
+        self.object_url(&snapshot_folder(snapshot))
+    }
+
+    fn object_url(&self, object: &str) -> String {
+        self.store.url(&self.name(object))
+    }
+
+    /// Lists a directory recursively, optionally only `after` a name in it. Returns names relative to the archive.
+    async fn list(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>> {
+        let mut objects = self.store.list_all(&self.name(folder), after).await?;
+        objects.iter_mut().for_each(|object| object.name = format!("{folder}/{}", object.name));
+        Ok(objects)
     }
 
     async fn seal(&self, object: String, pieces: Vec<Vec<u8>>) -> Result<PutPayload> {
-        let (keys, url) = (Arc::clone(&self.store.keys), self.store.url(&self.name(&object)));
+        let (keys, url) = (Arc::clone(&self.store.keys), self.object_url(&object));
         let is_part = object.starts_with("snapshots/");
         let cluster = self.cluster.clone();
         let seal = move || keys.seal(&cluster, &object, &pieces);
@@ -124,112 +118,40 @@ impl Archive {
     }
 
     async fn open(&self, object: String, bytes: Vec<u8>) -> Result<Vec<u8>> {
-        let (keys, url) = (Arc::clone(&self.store.keys), self.store.url(&self.name(&object)));
+        let (keys, url) = (Arc::clone(&self.store.keys), self.object_url(&object));
         let cluster = self.cluster.clone();
         spawn_blocking(move || keys.open(&cluster, &object, &url, bytes)).await?
     }
 
-    async fn overwrite(&self, object: String, content: Vec<u8>) -> Result<()> {
-        let name = self.name(&object);
-        self.store.put(&name, self.seal(object, vec![content]).await?, PutMode::Overwrite).await
+    async fn create(&self, object: String, pieces: Vec<Vec<u8>>) -> Result<()> {
+        self.store.create(&self.name(&object), self.seal(object, pieces).await?).await
     }
 
-    /// Checks that the store is writable and rejects the creation of an existing object. Returns the store's
-    /// current time.
-    pub(crate) async fn probe(&self) -> Result<u64> {
-        let (name, content) = (self.name("probe"), PutPayload::from_static(b"kv-backup\n"));
-        self.store.put(&name, content.clone(), PutMode::Overwrite).await?;
-        match self.store.put(&name, content, PutMode::Create).await {
-            Ok(()) => Err(Error::IgnoresConditions(self.url())),
-            Err(Error::Taken(_)) => self.store.written_ms(&name).await,
-            Err(error) => Err(error),
+    /// Like [`Self::index`], but returns `None` if the segment is missing or unreadable.
+    pub(crate) async fn index_if_readable(&self, number: u64) -> Result<Option<Index>> {
+        match self.index(number).await {
+            Err(error) if error.is_damage() => Ok(None),
+            outcome => outcome.map(Some),
         }
     }
 
-    /// Encodes a segment for storage. Every retry of the upload must use the same bytes.
-    pub(crate) async fn seal_segment(&self, index: &Index, chunks: Vec<Vec<u8>>) -> Result<PutPayload> {
-        let json = serde_json::to_vec(index).unwrap_or_default();
-        let head = [(json.len() as u64).to_le_bytes().to_vec(), json];
-        self.seal(segment_name(index.number), head.into_iter().chain(chunks).collect()).await
-    }
-
-    pub(crate) async fn put_segment(&self, number: u64, sealed: PutPayload) -> Result<()> {
-        self.store.create(&self.name(&segment_name(number)), sealed).await
-    }
-
-    pub(crate) async fn segment(&self, number: u64) -> Result<Segment> {
-        self.open_segment(Prefetched { number, object: None }).await
-    }
-
-    /// Downloads a segment ahead of its use, unless that would take more than `most` bytes of memory.
-    pub(crate) async fn prefetch_segment(&self, number: u64, most: usize) -> Result<Prefetched> {
-        Ok(Prefetched {
-            number,
-            object: self.store.get_if_small(&self.name(&segment_name(number)), most).await?,
+    /// Reads a recovery point.
+    pub(crate) async fn moment(&self, Latest { time_ms, segment }: Latest) -> Result<Moment> {
+        let moments = self.index(segment).await?.moments;
+        moments.into_iter().rfind(|moment| moment.time_ms == time_ms).ok_or_else(|| {
+            Error::damaged(
+                &self.segment_url(segment),
+                format!("it lacks the recovery point {}", shown(time_ms)),
+            )
         })
     }
 
-    pub(crate) async fn open_segment(&self, Prefetched { number, object }: Prefetched) -> Result<Segment> {
-        let content = match object {
-            Some(bytes) => self.open(segment_name(number), bytes).await?,
-            None => self.read(segment_name(number)).await?,
-        };
-        let damaged = |why: &dyn std::fmt::Display| {
-            Error::damaged(&self.store.url(&self.name(&segment_name(number))), why)
-        };
-        let json = content.split_first_chunk::<8>();
-        let json =
-            json.and_then(|(length, rest)| rest.get(..usize::try_from(u64::from_le_bytes(*length)).ok()?));
-        let json = json.ok_or_else(|| damaged(&"the index is missing"))?;
-        let (index, start) = (serde_json::from_slice(json).map_err(|error| damaged(&error))?, 8 + json.len());
-        Ok(Segment { index, content, start })
-    }
-
-    /// The number of the newest segment, if there is any.
-    pub(crate) async fn last_segment(&self) -> Result<Option<u64>> {
-        let (folders, _) = self.store.list(&self.name("stream")).await?;
-        for folder in folders.iter().rev() {
-            let (_, objects) = self.store.list(&self.name(&format!("stream/{folder}"))).await?;
-            if let Some(number) = objects.iter().filter_map(|name| name.parse().ok()).max() {
-                return Ok(Some(number));
-            }
-        }
-        Ok(None)
-    }
-
     pub(crate) async fn put_part(&self, snapshot: &Snapshot, part: u32, bytes: Vec<u8>) -> Result<()> {
-        self.overwrite(format!("{}/{part:06}", snapshot_folder(snapshot)), bytes).await
+        self.create(part_name(snapshot, part.into()), vec![bytes]).await
     }
 
     pub(crate) async fn part(&self, snapshot: &Snapshot, part: u32) -> Result<Vec<u8>> {
-        self.read(format!("{}/{part:06}", snapshot_folder(snapshot))).await
-    }
-
-    pub(crate) async fn delete_snapshot(&self, snapshot: &Snapshot) -> Result<()> {
-        self.delete_in(&snapshot_folder(snapshot), |_| true).await
-    }
-
-    async fn delete_in(&self, folder: &str, is_due: impl Fn(&String) -> bool) -> Result<()> {
-        let folder = self.name(folder);
-        let (_, mut objects) = self.store.list(&folder).await?;
-        objects.retain(is_due);
-        self.store.delete(&folder, &objects).await
-    }
-
-    /// Deletes all segments before `segment`, and the snapshots that depend on them.
-    pub(crate) async fn delete_before(&self, segment: u64) -> Result<()> {
-        let is_below = |number: &str, limit: u64| number.parse().is_ok_and(|number: u64| number < limit);
-        for folder in self.store.list(&self.name("snapshots")).await?.0 {
-            if folder.split_once('-').is_some_and(|(number, _)| is_below(number, segment)) {
-                self.delete_in(&format!("snapshots/{folder}"), |_| true).await?;
-            }
-        }
-        for folder in self.store.list(&self.name("stream")).await?.0 {
-            if is_below(&folder, segment.div_ceil(IN_FOLDER)) {
-                self.delete_in(&format!("stream/{folder}"), |name| is_below(name, segment)).await?;
-            }
-        }
-        Ok(())
+        self.read(part_name(snapshot, part.into())).await
     }
 
     pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<()> {
@@ -271,22 +193,5 @@ impl Archive {
         }
         all.sort_by_key(|manifest| (manifest.last_segment, manifest.time_ms));
         Ok((all, unreadable))
-    }
-
-    pub(crate) async fn delete_manifest(&self, backup: &str) -> Result<()> {
-        self.store.delete(&self.name("backups"), &[format!("{backup}.json")]).await
-    }
-
-    /// The result of the last drill (restore test); `None` if there was none, or its record cannot be read.
-    pub(crate) async fn drill(&self) -> Result<Option<Drill>> {
-        match self.read("drill".to_owned()).await {
-            Ok(json) => Ok(serde_json::from_slice(&json).ok()),
-            Err(error) if matches!(error, Error::Missing(_)) || error.is_unreadable() => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    pub(crate) async fn put_drill(&self, drill: &Drill) -> Result<()> {
-        self.overwrite("drill".to_owned(), serde_json::to_vec(drill).unwrap_or_default()).await
     }
 }

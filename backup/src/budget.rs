@@ -51,6 +51,16 @@ impl Budget {
         (self.total() / (128 * MB)).clamp(1, 4)
     }
 
+    /// How many segments are downloaded at a time, if they are small. Each request needs a connection with buffers.
+    pub(crate) fn log_requests(self) -> usize {
+        (self.batch() / (MB / 6)).max(1)
+    }
+
+    /// The maximum size of a pack of segments before compression.
+    pub(crate) fn pack(self) -> usize {
+        (self.total() / 64).min(4 * MB)
+    }
+
     /// How much of the replication streams may wait for upload. Beyond that, the masters retain the streams.
     pub(crate) fn stream_buffer(self) -> usize {
         (self.limit.unwrap_or(usize::MAX) / 16).min(48 * MB)

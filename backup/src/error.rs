@@ -27,9 +27,9 @@ pub(crate) enum Error {
     IgnoresConditions(String),
     #[error("{0} was written by another kv-backup process for this cluster")]
     Taken(String),
-    #[error("{0} is missing; choose a backup or a time that does not need it")]
+    #[error("{0} is missing")]
     Missing(String),
-    #[error("{object} is damaged: {why}; choose a backup or a time that does not need it")]
+    #[error("{object} is damaged: {why}")]
     Damaged { object: String, why: String },
     #[error(
         "{0} is encrypted, but no key is configured; set encryption.secretRef to the Secret with the key"
@@ -80,6 +80,16 @@ pub(crate) enum Error {
          spec.backup.resources"
     )]
     DrillExited(String),
+    #[error(
+        "a restore needs at least {} MB of scratch space, but kv-backup has {} MB; set spec.backup.scratch, or raise \
+         the ephemeral-storage limit in spec.backup.resources",
+        needed.div_ceil(1 << 20),
+        capacity >> 20
+    )]
+    ScratchTooSmall { needed: u64, capacity: u64 },
+    /// Another error with more context.
+    #[error("{}", .0.message)]
+    Described(Problem),
     #[error("{node}: {why}")]
     Node { node: String, why: String },
     #[error("cannot use {}: {source}{}", path.display(), advice(source))]
@@ -124,8 +134,15 @@ impl Error {
         )
     }
 
+    /// Whether an object is missing or unreadable, as opposed to a failure of the store or of this process.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self, Self::Missing(_)) || self.is_unreadable()
+    }
+
     pub(crate) fn problem(&self) -> Problem {
         let reason = match self {
+            Self::Described(problem) => &problem.reason,
+            Self::ScratchTooSmall { .. } => "ScratchTooSmall",
             Self::Settings(_) => "InvalidStore",
             Self::Credentials(_) => "NoCredentials",
             Self::Denied { .. } => "StoreRefuses",

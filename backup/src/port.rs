@@ -147,6 +147,12 @@ fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, 
                 Err(_) => reply.error("ERR invalid orders"),
             }
         }
+        User::Operator if is("kv") && args.is(1, "request") => {
+            match serde_json::from_slice(args.at(2)).map(|request| state.request(request)) {
+                Ok(true) => reply.bulk(&serde_json::to_vec(&state.report()).unwrap_or_default()),
+                _ => reply.error("ERR invalid request"),
+            }
+        }
         // This source has no writers to pause for a cutover.
         User::Shard(_) if is("client") || (is("replconf") && !args.is(1, "kv-lineage")) => reply.ok(),
         User::Shard(_) if is("info") || is("psync") => match replid {

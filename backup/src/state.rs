@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_archive::{Orders, Problem, Progress, Report, Settings};
+use kv_archive::{Orders, Problem, Progress, Report, Request, Settings, blocks_archiving, is_name};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
@@ -13,6 +13,9 @@ use crate::time::now_ms;
 
 /// How long node errors must persist before they are reported. Longer than a failover.
 pub(crate) const GRACE: Duration = Duration::from_secs(10);
+
+/// The maximum number of pending requests to keep or release a backup.
+const MAX_KEEP_REQUESTS: usize = 64;
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -24,6 +27,8 @@ pub(crate) struct State {
     /// The files of a restore, once they are ready.
     pub source: watch::Sender<Option<Arc<Source>>>,
     pub sites: kv_sites::Reports,
+    /// Set when the process is asked to exit.
+    stopping: watch::Sender<bool>,
     facts: Mutex<Facts>,
 }
 
@@ -38,6 +43,14 @@ pub(crate) struct Facts {
     pub snapshots: BTreeMap<u16, Progress>,
     /// Backups that cannot be created because an unreadable manifest with the same name exists.
     pub unreadable: BTreeMap<String, Problem>,
+    /// Backups that are not listed because they are damaged. Their names are still taken.
+    pub damaged: BTreeMap<String, Problem>,
+    /// Whether a drill has found damage that a new backup must repair.
+    pub needs_backup: bool,
+    /// See [`Request::Drill`].
+    pub drill_requested_ms: Option<u64>,
+    /// The backups that are to be kept (true) or released (false).
+    pub keep_requests: BTreeMap<String, bool>,
     /// Each component's current problem, and when to start reporting it.
     problems: BTreeMap<String, (Problem, Instant)>,
 }
@@ -49,12 +62,43 @@ impl State {
             orders: watch::Sender::default(),
             source: watch::Sender::default(),
             sites: watch::Sender::default(),
+            stopping: watch::Sender::default(),
             facts: Mutex::default(),
         }
     }
 
     pub(crate) fn facts(&self) -> MutexGuard<'_, Facts> {
         lock(&self.facts)
+    }
+
+    #[allow(dead_code)]
+    pub(crate) fn stop(&self) {
+        self.stopping.send_replace(true);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Returns when the process has been asked to exit.
+    pub(crate) async fn stopping(&self) {
+        let _ = self.stopping.subscribe().wait_for(|is_stopping| *is_stopping).await;
+    }
+
+    /// Queues a user's request. Returns false if it is invalid, or too many are pending.
+    pub(crate) fn request(&self, request: Request) -> bool {
+        let mut facts = self.facts();
+        let (name, is_kept) = match request {
+            Request::Drill(since_ms) => {
+                facts.drill_requested_ms = Some(since_ms);
+                return true;
+            }
+            Request::Keep(name) => (name, true),
+            Request::Release(name) => (name, false),
+        };
+        let is_valid = is_name(&name) && facts.keep_requests.len() < MAX_KEEP_REQUESTS;
+        facts.keep_requests.extend(is_valid.then_some((name, is_kept)));
+        is_valid
     }
 
     /// Records the outcome of the component `part` and returns its value. A problem keeps its original
@@ -97,11 +141,15 @@ impl State {
             let cause = report
                 .problems
                 .iter()
-                .find(|(part, _)| *part != "retention")
+                .find(|(part, _)| blocks_archiving(part))
                 .map(|(_, problem)| problem.clone());
             report.problems.extend(cause.map(|cause| ("backup".to_owned(), cause)));
         }
-        let refused = |name: &String| Some((format!("backup {name}"), facts.unreadable.get(name)?.clone()));
+        let refused = |name: &String| {
+            let Problem { reason, message } = facts.unreadable.get(name).or(facts.damaged.get(name))?.clone();
+            let message = format!("a damaged backup has this name, so choose another one: {message}");
+            Some((format!("backup {name}"), Problem { reason, message }))
+        };
         report.problems.extend(wanted.iter().filter_map(refused));
         report
     }

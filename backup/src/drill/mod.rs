@@ -8,58 +8,119 @@ mod verify;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_archive::{BackupSettings, Drill, Problem};
+use kv_archive::{BackupSettings, DRILL_INTERRUPTED, DRILL_INTERRUPTED_TWICE, Drill, Problem};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::error::Result;
+use crate::error::Error;
 use crate::record::own_archive;
 use crate::state::State;
 use crate::time::now_ms;
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(250);
 
-/// Failure reasons that are recorded up front in case the drill never finishes. An interrupted drill (for
-/// example, by a drain) is retried once.
-const INTERRUPTED: &str = "DrillInterrupted";
-const INTERRUPTED_TWICE: &str = "DrillInterruptedTwice";
+/// The delay before the record of the last drill is read again after a failure.
+const RETRY: Duration = Duration::from_secs(2);
 
-/// Runs drills as they become due. Never returns.
+/// How long a shutdown waits for the record of a cancelled drill.
+const CANCELLATION: Duration = Duration::from_secs(2);
+
+struct Drills {
+    state: Arc<State>,
+    settings: BackupSettings,
+    started_ms: u64,
+    last: Option<Drill>,
+    /// Whether a drill has requested a backup since the last one passed. More backups would fail in the same way.
+    has_requested_backup: bool,
+    /// Whether the store says that the running drill was interrupted.
+    is_running: bool,
+}
+
+/// Runs drills as they become due, until the process shuts down. A drill that is cancelled then does not count.
 pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
-    let mut last = loop {
-        // Store errors are already reported by the archiver.
-        if let Ok(last) = async { own_archive(&state.settings, &settings)?.drill().await }.await {
-            break last;
-        }
-        sleep(20 * POLL).await;
+    let mut drills = Drills {
+        state: Arc::clone(&state),
+        settings,
+        started_ms: now_ms(),
+        last: None,
+        has_requested_backup: false,
+        is_running: false,
     };
-    let mut is_repeated = false;
-    if let Some(first) =
-        last.take_if(|last| last.problem.as_ref().is_some_and(|one| one.reason == INTERRUPTED))
-    {
-        last = first.passed_ms.map(|time_ms| Drill { time_ms, problem: None, ..first });
-        is_repeated = true;
+    tokio::select! {
+        () = drills.follow_schedule() => {}
+        () = state.stopping() => {}
     }
-    loop {
-        state.facts().report.drill.clone_from(&last);
-        sleep(5 * POLL).await;
-        let (due, time_ms) = (state.orders.borrow().drill_due_ms, now_ms());
-        let has_backups = state.facts().report.archive.as_ref().is_some_and(|all| all.span.is_some());
-        if !has_backups
-            || !due.is_some_and(|due| due <= time_ms && last.as_ref().is_none_or(|last| last.time_ms < due))
-        {
-            continue;
+    if drills.is_running {
+        let _ = timeout(CANCELLATION, drills.record(drills.last.as_ref())).await;
+    }
+}
+
+impl Drills {
+    async fn follow_schedule(&mut self) {
+        self.last = loop {
+            // Store errors are already reported by the archiver.
+            if let Ok(last) = async { own_archive(&self.state.settings, &self.settings)?.drill().await }.await
+            {
+                break last;
+            }
+            sleep(RETRY).await;
+        };
+        loop {
+            // An interrupted drill is repeated before it counts as failed.
+            self.state.facts().report.drill = match &self.last {
+                Some(last) if self.was_interrupted() => {
+                    last.passed_ms.map(|time_ms| Drill { time_ms, problem: None, ..last.clone() })
+                }
+                last => last.clone(),
+            };
+            sleep(POLL).await;
+            if self.is_due() {
+                self.run().await;
+            }
         }
+    }
+
+    fn was_interrupted(&self) -> bool {
+        self.last.iter().flat_map(|last| &last.problem).any(|problem| problem.reason == DRILL_INTERRUPTED)
+    }
+
+    fn is_due(&self) -> bool {
+        let (scheduled_ms, facts, now) =
+            (self.state.orders.borrow().drill_due_ms, self.state.facts(), now_ms());
+        let Some(newest) = facts.report.archive.as_ref().and_then(|contents| contents.backups.last()) else {
+            return false;
+        };
+        let last = self.last.as_ref();
+        let is_open = |due: u64| due <= now && last.is_none_or(|last| last.time_ms < due);
+        // Without a schedule, only damage affects the Restorable condition.
+        let matters = |last: &&Drill| scheduled_ms.is_some() || last.found_damage();
+        [scheduled_ms, facts.drill_requested_ms].into_iter().flatten().any(is_open)
+            || last
+                .filter(matters)
+                .is_some_and(|last| last.is_worth_repeating(newest.time_ms, self.started_ms, now))
+    }
+
+    async fn run(&mut self) {
+        let (passed_ms, keys) =
+            self.last.as_ref().map(|last| (last.passed_ms, last.keys)).unwrap_or_default();
+        let time_ms = now_ms();
         // Record the attempt first, so that a drill that gets this process killed is not retried forever.
-        let (passed_ms, keys) = last.map(|last| (last.passed_ms, last.keys)).unwrap_or_default();
-        let reason = if std::mem::take(&mut is_repeated) { INTERRUPTED_TWICE } else { INTERRUPTED };
-        let message =
-            "kv-backup exited during the drill; if it ran out of memory, raise its memory limit".to_owned();
-        let problem = Some(Problem { reason: reason.to_owned(), message });
-        record(&state, &settings, &Drill { time_ms, problem, passed_ms, keys }).await;
-        let drill = match run(&state).await.unwrap_or_else(|error| Err(error.problem())) {
+        let reason = if self.was_interrupted() { DRILL_INTERRUPTED_TWICE } else { DRILL_INTERRUPTED };
+        let message = "kv-backup was killed during the drill; if it ran out of memory or disk space, raise \
+                       spec.backup.resources or set spec.backup.scratch";
+        let problem = Some(Problem { reason: reason.to_owned(), message: message.to_owned() });
+        self.is_running = true;
+        self.record(Some(&Drill { time_ms, problem, passed_ms, keys })).await;
+
+        let state = Arc::clone(&self.state);
+        let outcome =
+            spawn_blocking(move || process::supervise(&state.settings, || state.is_stopping())).await;
+        let drill = match outcome.map_err(Error::from).flatten().unwrap_or_else(|error| Err(error.problem()))
+        {
+            _ if self.state.is_stopping() => return std::future::pending().await,
             Ok(keys) => {
-                tracing::info!("the drill passed with {keys} keys");
+                tracing::info!("the drill has passed with {keys} keys");
+                self.has_requested_backup = false;
                 Drill { time_ms, problem: None, passed_ms: Some(time_ms), keys }
             }
             Err(problem) => {
@@ -67,18 +128,20 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
                 Drill { time_ms, problem: Some(problem), passed_ms, keys: 0 }
             }
         };
-        record(&state, &settings, &drill).await;
-        last = Some(drill);
+        if drill.found_damage() && !std::mem::replace(&mut self.has_requested_backup, true) {
+            self.state.facts().needs_backup = true;
+        }
+        self.last = Some(drill);
+        self.state.facts().report.drill.clone_from(&self.last);
+        self.record(self.last.as_ref()).await;
+        self.is_running = false;
     }
-}
 
-async fn record(state: &State, settings: &BackupSettings, drill: &Drill) {
-    if let Err(error) = async { own_archive(&state.settings, settings)?.put_drill(drill).await }.await {
-        tracing::warn!("cannot record the result of the drill: {error}");
+    async fn record(&self, drill: Option<&Drill>) {
+        if let Err(error) =
+            async { own_archive(&self.state.settings, &self.settings)?.put_drill(drill).await }.await
+        {
+            tracing::warn!("cannot record the result of the drill: {error}");
+        }
     }
-}
-
-async fn run(state: &State) -> Result<process::Outcome> {
-    let settings = state.settings.clone();
-    spawn_blocking(move || process::supervise(&settings)).await?
 }

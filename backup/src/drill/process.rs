@@ -1,5 +1,6 @@
 //! Runs a drill in a child process. The drill shares a container with the archiver, and Kubernetes kills all processes
-//! of a container that exceeds its memory limit. The child is therefore killed before that can happen.
+//! of a container that exceeds its memory limit, and evicts a pod that exceeds its disk limit. The child is therefore
+//! killed before either can happen.
 
 use std::fs::File;
 use std::io;
@@ -11,6 +12,7 @@ use kv_archive::{Problem, Settings};
 use kv_cgroup::Memory;
 
 use crate::error::{Error, Result};
+use crate::restore::scratch;
 
 /// The drill is stopped when less than 1/`RESERVE_DIVISOR` of the container's memory, or [`MAX_RESERVE`] bytes if that
 /// is less, remains free.
@@ -23,8 +25,8 @@ const POLL: Duration = Duration::from_millis(5);
 /// The number of verified keys, or the reason for the failure.
 pub(super) type Outcome = std::result::Result<u64, Problem>;
 
-/// Blocks until the drill has finished.
-pub(super) fn supervise(settings: &Settings) -> Result<Outcome> {
+/// Blocks until the drill has finished, or is cancelled.
+pub(super) fn supervise(settings: &Settings, is_cancelled: impl Fn() -> bool) -> Result<Outcome> {
     let dir = tempfile::tempdir_in(&settings.scratch).map_err(Error::file(&settings.scratch))?;
     let (config, result) = (dir.path().join("drill.json"), dir.path().join("result.json"));
     let start = || -> io::Result<Child> {
@@ -34,21 +36,45 @@ pub(super) fn supervise(settings: &Settings) -> Result<Outcome> {
         command.args(["child", "/proc/self/exe", "drill"]).arg(&config);
         command.stdin(Stdio::null()).stdout(File::create(&result)?).spawn()
     };
-    let status = wait(start().map_err(Error::file(dir.path()))?, || kv_cgroup::memory(Path::new("/")))?;
+    let usable = scratch::available(dir.path()) / 8 * 7;
+    let check = || {
+        check_memory(kv_cgroup::memory(Path::new("/")))?;
+        match bytes_in(dir.path()) {
+            needed if needed > usable => Err(Error::ScratchTooSmall { needed, capacity: usable }),
+            _ if is_cancelled() => Err(Error::DrillExited("cancelled".to_owned())),
+            _ => Ok(()),
+        }
+    };
+    let status = wait(start().map_err(Error::file(dir.path()))?, check)?;
     let json = std::fs::read(&result).map_err(Error::file(&result))?;
     serde_json::from_slice(&json).map_err(|_| Error::DrillExited(status.to_string()))
 }
 
-/// Waits for `child` to exit, or kills it if `memory` runs low.
-fn wait(mut child: Child, memory: impl Fn() -> Option<Memory>) -> Result<ExitStatus> {
+fn check_memory(memory: Option<Memory>) -> Result<()> {
+    match memory {
+        Some(Memory { limit, free }) if free < MAX_RESERVE.min(limit / RESERVE_DIVISOR) => {
+            Err(Error::DrillStopped { limit })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The size of the files in a directory and its subdirectories.
+fn bytes_in(dir: &Path) -> u64 {
+    let size = |entry: std::fs::DirEntry| {
+        let metadata = entry.metadata().ok()?;
+        Some(if metadata.is_dir() { bytes_in(&entry.path()) } else { metadata.len() })
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(size).sum()
+}
+
+/// Waits for `child` to exit, or kills it if `check` fails.
+fn wait(mut child: Child, check: impl Fn() -> Result<()>) -> Result<ExitStatus> {
     let failed = |error: io::Error| Error::DrillExited(error.to_string());
-    let is_limited = memory().is_some();
-    while is_limited && child.try_wait().map_err(failed)?.is_none() {
-        if let Some(Memory { limit, free }) = memory()
-            && free < MAX_RESERVE.min(limit / RESERVE_DIVISOR)
-        {
+    while child.try_wait().map_err(failed)?.is_none() {
+        if let Err(error) = check() {
             child.kill().and_then(|()| child.wait()).map_err(failed)?;
-            return Err(Error::DrillStopped { limit });
+            return Err(error);
         }
         std::thread::sleep(POLL);
     }
@@ -71,7 +97,7 @@ mod tests {
     #[test]
     fn the_child_is_killed_only_if_memory_runs_low() {
         let sleeper = |seconds| Command::new("sleep").arg(seconds).spawn().unwrap();
-        let memory = |free: u64| move || Some(Memory { limit: 256 << 20, free: free << 20 });
+        let memory = |free: u64| move || check_memory(Some(Memory { limit: 256 << 20, free: free << 20 }));
         assert!(wait(sleeper("0.05"), memory(40)).unwrap().success());
         let child = sleeper("60");
         let process = format!("/proc/{}", child.id());

@@ -20,12 +20,13 @@ use super::node::{self, Tally};
 use crate::budget::Budget;
 use crate::error::{Error, Result};
 use crate::record::own_archive;
+use crate::restore::Shards;
 use crate::restore::commands::{self, Write};
 use crate::restore::dataset::Dataset;
 use crate::restore::files::{Files, Layout};
+use crate::restore::find::Found;
 use crate::restore::libraries::Libraries;
 use crate::restore::scratch::Scratch;
-use crate::restore::{Shards, find};
 use crate::time::shown;
 
 /// The commands that can continue a value in a new batch, because they create the key if it is missing.
@@ -35,7 +36,14 @@ const CONTINUATIONS: [&str; 6] = ["append", "hset", "rpush", "sadd", "zadd", "xa
 pub(super) async fn run(settings: &Settings) -> Result<u64> {
     let backup =
         settings.backup.as_ref().ok_or_else(|| Error::Settings("backups are not configured".to_owned()))?;
-    let found = find::latest(own_archive(settings, backup)?).await?;
+    let archive = own_archive(settings, backup)?;
+    // Unlike a restore, a drill does not work around damage, so that a new backup repairs the damage.
+    let last =
+        archive.last_segment().await?.ok_or_else(|| Error::Missing(format!("{}/stream", archive.url())))?;
+    let latest = archive.index(last).await?.latest;
+    let latest =
+        latest.ok_or_else(|| Error::NotRestorable(format!("{} has no recovery point", archive.url())))?;
+    let found = Found::at(archive, latest.segment, latest.time_ms).await?;
     let (moment, scratch) = (&found.moment, &Scratch::new(&settings.scratch, Budget::of_container()));
     tracing::info!("starting a drill from the recovery point {}", shown(moment.time_ms));
     let (mut shards, mut keys) = (Shards::new(&found, &moment.cuts, scratch), 0);

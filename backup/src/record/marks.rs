@@ -173,6 +173,7 @@ impl Marker<'_> {
                 tracing::warn!("the clock was set back; starting a new backup");
                 shared.recorder.set_clock_back();
                 shared.needs_backup = true;
+                shared.gap_ms = shared.gap_ms.map(|_| time_ms);
             }
             shared
                 .running
@@ -184,6 +185,7 @@ impl Marker<'_> {
                 (shared.changed_ms, self.data) = (time_ms, data);
             }
         }
+        self.recording.shared().marked_at = Instant::now();
         self.recording.publish(|_| {});
         Ok(())
     }

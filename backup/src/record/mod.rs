@@ -1,26 +1,34 @@
 //! The archiver. Separate tasks read the replication streams, record marks and fetch snapshots, all feeding
 //! one [`Recorder`]. This module uploads the recorder's segments and the backup manifests.
 
+mod backoff;
+pub(crate) mod compaction;
 mod marks;
 mod retention;
 mod snapshots;
 mod streams;
+mod verification;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use kv_archive::{BackupSettings, Contents, Progress, Settings, is_name};
+use kv_archive::{
+    BackupSettings, Contents, Damage, Problem, Progress, Settings, is_name, log_outgrows_snapshots,
+};
 use kv_client::Nodes;
 use kv_core::backup::catalog::{Index, Latest, Manifest};
 use kv_core::backup::recorder::Recorder;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::sleep;
 
+use self::backoff::Backoff;
 use crate::archive::Archive;
 use crate::budget::Budget;
 use crate::error::{Error, Result};
+use crate::restore::find::last_segment;
 use crate::state::{State, lock};
-use crate::store::Store;
+use crate::store::{Listed, Store};
 use crate::time::{self, now_ms};
 
 /// How often to check whether a segment is due.
@@ -35,6 +43,15 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How often the Secrets are read.
 const SECRETS: Duration = Duration::from_secs(2);
 
+/// The shortest and longest interval between backups that repair the archive, and between those that shorten the log.
+const UNSCHEDULED: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3600));
+
+/// How often a new process tries to take the archive over from its predecessor.
+const TAKEOVER_ATTEMPTS: usize = 20;
+
+/// A process that is shutting down stops waiting for its successor if the nodes have been unreachable for this long.
+const NODES_GONE: Duration = Duration::from_secs(5);
+
 /// State shared by the tasks of one archiver run.
 struct Recording {
     state: Arc<State>,
@@ -45,12 +62,36 @@ struct Recording {
     /// One permit for each snapshot part that may be in memory.
     parts: Arc<Semaphore>,
     shared: Mutex<Shared>,
+    limits: Arc<Mutex<Limits>>,
+    verify_now: Notify,
+}
+
+/// Rate limits for unscheduled backups, which outlast a run.
+struct Limits {
+    repair: Backoff,
+    long_log: Backoff,
+}
+
+/// What the store contains.
+#[derive(Default)]
+struct Catalog {
+    /// The backups, oldest first, including damaged ones.
+    backups: Vec<Manifest>,
+    kept: BTreeSet<String>,
+    latest: Option<Latest>,
+    gaps: Vec<(u64, u64)>,
+    damage: Damage,
 }
 
 struct Shared {
     recorder: Recorder,
-    /// The latest recovery point in the store.
-    stored: Option<Latest>,
+    catalog: Catalog,
+    /// Unreadable segments that the next verification must take into account.
+    damaged_segments: Vec<(Listed, Problem)>,
+    /// When a stream lost its continuity, until the store has a later recovery point.
+    gap_ms: Option<u64>,
+    /// When the masters last answered a mark.
+    marked_at: Instant,
     /// Time of the last mark at which the data had changed since the previous mark.
     changed_ms: u64,
     /// The backup in progress.
@@ -72,53 +113,128 @@ pub(crate) fn own_archive(own: &Settings, settings: &BackupSettings) -> Result<A
     Ok(Archive { store: Store::open(&settings.store)?, cluster })
 }
 
-/// Archives the cluster forever. Each run resumes from the contents of the store.
+/// Archives the cluster. Each run resumes from the contents of the store. Returns only during a shutdown, as soon as
+/// a successor has taken over or there is nothing left to archive.
 pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: BackupSettings) {
-    let clock = retention::Clock::new();
-    loop {
-        let opened = Recording::open(&state, &nodes, &settings).await;
-        let Some(recording) = state.note("store", opened).map(Arc::new) else {
-            sleep(2 * RETRY).await;
-            continue;
+    let (clock, mut takes_over) = (retention::Clock::new(), true);
+    let limit = || Backoff::new(UNSCHEDULED.0, UNSCHEDULED.1);
+    let limits = Arc::new(Mutex::new(Limits { repair: limit(), long_log: limit() }));
+    while !state.is_stopping() {
+        let archive = match own_archive(&state.settings, &settings) {
+            Ok(archive) => archive,
+            Err(error) => {
+                state.note::<()>("store", Err(error));
+                sleep(2 * RETRY).await;
+                continue;
+            }
+        };
+        let run = async {
+            let opened =
+                Recording::open(&state, &nodes, &settings, archive.clone(), &limits, takes_over).await;
+            let Some(recording) = state.note("store", opened).map(Arc::new) else {
+                sleep(2 * RETRY).await;
+                return Ok(());
+            };
+            takes_over = false;
+            tokio::select! {
+                outcome = recording.record() => outcome,
+                () = recording.follow_secrets() => Ok(()),
+                () = recording.until_needless() => Ok(()),
+                () = retention::keep(&recording, &clock) => Ok(()),
+                () = verification::keep(&recording) => Ok(()),
+                () = compaction::keep(&recording) => Ok(()),
+            }
         };
         let outcome = tokio::select! {
-            outcome = recording.record() => outcome,
-            () = recording.follow_secrets() => Ok(()),
-            () = retention::keep(&recording, &clock) => Ok(()),
+            outcome = run => outcome,
+            () = report_retries(&state, &archive.store) => Ok(()),
         };
         state.facts().report.running = None;
-        state.forget(|part| part.contains("shard") || part == "marks");
-        if let Err(error) = outcome {
+        state.forget(|part| part.contains("shard") || ["marks", RETRIES].contains(&part));
+        if let Err(error) = outcome
+            && !state.is_stopping()
+        {
             tracing::warn!("{error}; resuming from the contents of the store");
             sleep(RETRY + Duration::from_millis(fastrand::u64(..2000))).await;
         }
     }
 }
 
-impl Recording {
-    async fn open(state: &Arc<State>, nodes: &Arc<Nodes>, settings: &BackupSettings) -> Result<Self> {
-        let archive = own_archive(&state.settings, settings)?;
-        archive.probe().await?;
-        let (backups, _) = archive.manifests().await?;
-        let number = archive.last_segment().await?;
-        let mut last = None;
-        if let Some(number) = number {
-            last = Some(match archive.segment(number).await {
-                Ok(segment) => segment.index,
-                Err(error) if error.is_unreadable() => {
-                    tracing::warn!("starting a new backup because {error}");
-                    Index { number, ..Index::default() }
-                }
-                Err(error) => return Err(error),
-            });
+/// The problem key for requests that the store keeps failing.
+const RETRIES: &str = "store requests";
+
+async fn report_retries(state: &State, store: &Store) {
+    loop {
+        state.note(RETRIES, store.trouble().map_or(Ok(()), Err));
+        sleep(RETRY).await;
+    }
+}
+
+/// Returns the index of the last segment, or an empty one with its number if the segment is unreadable.
+async fn last_index(archive: &Archive, number: u64) -> Result<Index> {
+    match archive.index(number).await {
+        Err(error) if error.is_damage() => {
+            tracing::warn!("starting a new backup because {error}");
+            Ok(Index { number, ..Index::default() })
         }
-        let (stored, gaps) = last.as_ref().map(|last| (last.latest, last.gaps.clone())).unwrap_or_default();
+        outcome => outcome,
+    }
+}
+
+/// Appends an empty segment to `last`, which makes a previous process that is still archiving stop. Without it, the
+/// previous process would always be the first to write the next segment. Returns the new last index.
+async fn take_over(archive: &Archive, mut last: Index) -> Result<Index> {
+    for _ in 0..TAKEOVER_ATTEMPTS {
+        let (index, _) = Recorder::after(last).seal();
+        match archive.put_segment(index.number, archive.seal_segment(&index, Vec::new()).await?).await {
+            Err(Error::Taken(_)) => last = last_index(archive, index.number).await?,
+            outcome => return outcome.map(|()| index),
+        }
+    }
+    Ok(last)
+}
+
+impl Recording {
+    async fn open(
+        state: &Arc<State>,
+        nodes: &Arc<Nodes>,
+        settings: &BackupSettings,
+        archive: Archive,
+        limits: &Arc<Mutex<Limits>>,
+        takes_over: bool,
+    ) -> Result<Self> {
+        archive.store.probe(&archive.cluster).await?;
+        let (mut backups, _) = archive.manifests().await?;
+        let mut last = None;
+        if let Some(number) = last_segment(&archive, &backups).await? {
+            let mut index = last_index(&archive, number).await?;
+            if takes_over && settings.has_stream && !index.positions.is_empty() {
+                index = take_over(&archive, index).await?;
+                // The previous process may have completed a backup in the meantime.
+                (backups, _) = archive.manifests().await?;
+            }
+            last = Some(index);
+        }
+        let (latest, gaps) = last.as_ref().map(|last| (last.latest, last.gaps.clone())).unwrap_or_default();
         let newest = backups.last().map(|backup| backup.time_ms);
-        let needs_backup = stored.zip(newest).is_none_or(|(stored, newest)| stored.time_ms < newest);
+        let needs_backup = latest.zip(newest).is_none_or(|(latest, newest)| latest.time_ms < newest);
         last.iter_mut().filter(|_| !settings.has_stream).for_each(|last| last.positions.clear());
-        let recorder = last.map(Recorder::after).unwrap_or_default();
-        let shared =
-            Mutex::new(Shared { recorder, stored, changed_ms: u64::MAX, running: None, needs_backup });
+        let shared = Shared {
+            recorder: last.map(Recorder::after).unwrap_or_default(),
+            catalog: Catalog {
+                backups,
+                kept: archive.kept().await?,
+                latest,
+                gaps,
+                damage: Damage::default(),
+            },
+            damaged_segments: Vec::new(),
+            gap_ms: None,
+            marked_at: Instant::now(),
+            changed_ms: u64::MAX,
+            running: None,
+            needs_backup,
+        };
         let budget = Budget::of_container();
         let recording = Self {
             state: Arc::clone(state),
@@ -127,9 +243,11 @@ impl Recording {
             settings: settings.clone(),
             budget,
             parts: Arc::new(Semaphore::new(budget.uploads())),
-            shared,
+            shared: Mutex::new(shared),
+            limits: Arc::clone(limits),
+            verify_now: Notify::new(),
         };
-        recording.publish(|contents| *contents = Contents { backups, span: None, gaps });
+        recording.publish(|_| {});
         Ok(recording)
     }
 
@@ -137,26 +255,41 @@ impl Recording {
         lock(&self.shared)
     }
 
-    /// Applies `change` to the archive contents in the report, and updates the derived fields.
-    fn publish(&self, change: impl FnOnce(&mut Contents)) {
-        let (stored, safe_ms) = {
-            let Shared { recorder, stored, changed_ms, .. } = &*self.shared();
-            let stored = stored.map(|stored| stored.time_ms);
-            (
-                stored,
-                stored.map(|time| if *changed_ms <= time { recorder.marked_ms().max(time) } else { time }),
-            )
-        };
+    /// Applies `change` to the catalog, and updates the report.
+    fn publish(&self, change: impl FnOnce(&mut Catalog)) {
+        let Shared { recorder, catalog, changed_ms, gap_ms, .. } = &mut *self.shared();
+        change(catalog);
+        let has_stream = self.settings.has_stream;
+        let stored_ms = catalog.latest.filter(|_| has_stream).map(|latest| latest.time_ms);
+        let gaps = if has_stream { catalog.gaps.as_slice() } else { &[] };
+        let mut contents = Contents::new(&catalog.backups, stored_ms, gaps, &catalog.damage);
+        contents.gaps.retain(|_| has_stream);
+        contents.kept.clone_from(&catalog.kept);
+        // Later marks found the same data as the latest recovery point.
+        let is_current = |until: u64| Some(until) == stored_ms && *changed_ms <= until;
+        let safe_ms = contents
+            .span
+            .map(|(_, until)| if is_current(until) { recorder.marked_ms().max(until) } else { until });
         let mut facts = self.state.facts();
-        let contents = facts.report.archive.get_or_insert_default();
-        change(contents);
-        let time = |backup: &Manifest| backup.time_ms;
-        let (from, newest) = (contents.backups.iter().map(time).min(), contents.backups.last().map(time));
-        let (until, safe_ms) =
-            if self.settings.has_stream { (stored.or(newest), safe_ms) } else { (newest, newest) };
-        contents.span = from.zip(until);
-        contents.gaps.retain(|(_, end)| self.settings.has_stream && from.is_some_and(|from| *end > from));
-        facts.safe_ms = safe_ms.filter(|_| from.is_some());
+        (facts.safe_ms, facts.report.archive) = (safe_ms, Some(contents));
+        facts.damaged.clone_from(&catalog.damage.backups);
+        facts.report.has_gap = gap_ms.is_some();
+    }
+
+    /// Starts a backup that does not depend on the damaged objects, unless one is running or was started recently.
+    fn request_repair(&self) {
+        let mut shared = self.shared();
+        if shared.running.is_none() && !shared.needs_backup && lock(&self.limits).repair.allows() {
+            shared.needs_backup = true;
+        }
+    }
+
+    /// Returns during a shutdown, once no more recovery points can be recorded.
+    async fn until_needless(&self) {
+        self.state.stopping().await;
+        while self.settings.has_stream && self.shared().marked_at.elapsed() < NODES_GONE {
+            sleep(TICK).await;
+        }
     }
 
     /// Reloads the credentials periodically. Returns when the encryption keys change.
@@ -184,8 +317,14 @@ impl Recording {
         if self.shared().running.is_some() {
             return true;
         }
-        let (shards, is_needed) = (self.nodes.shards(), self.shared().needs_backup);
-        let Some(name) = self.wanted_backup(is_needed).filter(|_| !shards.is_empty()) else { return false };
+        if std::mem::take(&mut self.state.facts().needs_backup) {
+            self.shared().needs_backup = true;
+        }
+        let shards = self.nodes.shards();
+        let Some(name) = self.wanted_backup().filter(|_| !shards.is_empty() && !self.state.is_stopping())
+        else {
+            return false;
+        };
         tracing::info!("starting backup {name}");
         {
             let mut shared = self.shared();
@@ -199,9 +338,10 @@ impl Recording {
         true
     }
 
-    fn wanted_backup(&self, is_needed: bool) -> Option<String> {
-        let (orders, facts, now) = (self.state.orders.borrow().clone(), self.state.facts(), now_ms());
-        let backups = &facts.report.archive.as_ref()?.backups;
+    fn wanted_backup(&self) -> Option<String> {
+        let (orders, now) = (self.state.orders.borrow().clone(), now_ms());
+        let (shared, facts) = (self.shared(), self.state.facts());
+        let (backups, is_needed) = (&shared.catalog.backups, shared.needs_backup);
         let is_new = |name: &String| {
             is_name(name)
                 && !facts.unreadable.contains_key(name)
@@ -221,13 +361,7 @@ impl Recording {
             last = Instant::now();
             let sealed = self.archive.seal_segment(&index, chunks).await?;
             self.insist(|| self.archive.put_segment(index.number, sealed.clone())).await?;
-            let running = {
-                let mut shared = self.shared();
-                shared.recorder.stored(&index);
-                shared.stored = index.latest;
-                shared.running.clone()
-            };
-            self.publish(|contents| contents.gaps.clone_from(&index.gaps));
+            let running = self.note_stored(&index);
             if let Some(manifest) = running.and_then(|running| running.manifest(&index)) {
                 self.end_backup(manifest).await?;
                 if !self.settings.has_stream {
@@ -237,9 +371,35 @@ impl Recording {
         }
     }
 
+    /// Records that a segment is in the store. Returns the backup in progress.
+    fn note_stored(&self, index: &Index) -> Option<Running> {
+        let running = {
+            let mut shared = self.shared();
+            shared.recorder.stored(index);
+            shared
+                .gap_ms
+                .take_if(|gap_ms| index.moments.last().is_some_and(|moment| moment.time_ms >= *gap_ms));
+            let is_long = index.moments.last().is_some_and(log_outgrows_snapshots);
+            if is_long
+                && shared.running.is_none()
+                && !shared.needs_backup
+                && lock(&self.limits).long_log.allows()
+            {
+                tracing::info!("the log has outgrown the snapshots");
+                shared.needs_backup = true;
+            }
+            shared.running.clone()
+        };
+        self.publish(|catalog| (catalog.latest, catalog.gaps) = (index.latest, index.gaps.clone()));
+        if let Some(moment) = index.moments.last() {
+            verification::check_resources(self, moment);
+        }
+        running
+    }
+
     fn seal_if_due(&self, is_late: bool) -> Option<(Index, Vec<Vec<u8>>)> {
-        let Shared { recorder, stored, changed_ms, running, .. } = &mut *self.shared();
-        let has_news = running.is_some() || stored.is_none_or(|stored| stored.time_ms < *changed_ms);
+        let Shared { recorder, catalog, changed_ms, running, .. } = &mut *self.shared();
+        let has_news = running.is_some() || catalog.latest.is_none_or(|stored| stored.time_ms < *changed_ms);
         let (has_moments, bytes) = (!recorder.moments().is_empty(), recorder.unsealed_bytes());
         let is_due = (has_moments && (has_news || is_late))
             || bytes >= self.budget.segment()
@@ -277,8 +437,15 @@ impl Recording {
             "backup {name} is complete: {keys} keys, {bytes} bytes, as of {}",
             time::shown(*time_ms)
         );
+        self.publish(|catalog| {
+            // The window resumes with this backup.
+            let Catalog { damage, backups, .. } = catalog;
+            damage.gaps.extend(damage.until_ms.take().map(|until| (until, manifest.time_ms)));
+            damage.backups.remove(&manifest.name);
+            backups.push(manifest);
+        });
         self.shared().running = None;
-        self.publish(|contents| contents.backups.push(manifest));
+        self.verify_now.notify_one();
         self.state.facts().report.running = None;
         Ok(())
     }

@@ -1,18 +1,22 @@
 //! Deletes objects that the retention period no longer requires. Manifests are deleted first, so every listed
 //! backup remains complete.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use kv_archive::Contents;
-use kv_core::backup::catalog::{Manifest, expired, first_needed};
+use kv_archive::{RETENTION, Retention};
+use kv_core::backup::catalog::Manifest;
 use tokio::time::sleep;
 
 use super::Recording;
+use super::backoff::Backoff;
 use crate::error::Result;
 use crate::time::now_ms;
 
-/// Retry delay after a failure.
-const RETRY: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(250);
+
+/// The shortest and longest retry delay. A bucket with Object Lock can refuse deletions for weeks.
+const RETRY: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 
 /// A wall clock that ignores forward jumps since the process started.
 pub(super) struct Clock(u64, Instant);
@@ -27,42 +31,75 @@ impl Clock {
     }
 }
 
-/// Deletes backups as they expire. Never returns.
+/// Deletes backups as they expire, and carries out requests to keep or release them. One task does both, so that a
+/// backup cannot be deleted after it was reported as kept. Never returns.
 pub(super) async fn keep(recording: &Recording, clock: &Clock) {
     // A previous process may have exited after deleting only the manifests.
-    let mut is_due = true;
+    let (mut is_unfinished, mut retries) = (true, Backoff::new(RETRY.0, RETRY.1));
     loop {
-        if is_due && recording.state.note("retention", delete(recording, clock).await) != Some(true) {
-            sleep(RETRY).await;
-            continue;
+        let request = recording.state.facts().keep_requests.pop_first();
+        if let Some((name, is_kept)) = request {
+            set_kept(recording, name, is_kept).await;
         }
-        sleep(Duration::from_secs(1)).await;
-        let count = |all: &Contents| count_expired(recording, &all.backups, clock.now_ms());
-        is_due = recording.state.facts().report.archive.as_ref().map_or(0, count) > 0;
+        let has_expired = {
+            let catalog = &recording.shared().catalog;
+            !plan(recording, &catalog.backups, &catalog.kept, clock.now_ms()).expired.is_empty()
+        };
+        if (is_unfinished || has_expired) && retries.allows() {
+            is_unfinished = recording.state.note(RETENTION, delete(recording, clock).await) != Some(true);
+            if !is_unfinished {
+                retries.reset();
+            }
+        }
+        sleep(POLL).await;
     }
 }
 
-fn count_expired(Recording { settings, .. }: &Recording, backups: &[Manifest], now_ms: u64) -> usize {
-    expired(backups, now_ms, settings.retention_ms, settings.has_stream)
+async fn set_kept(recording: &Recording, name: String, is_kept: bool) {
+    let outcome = recording.archive.set_kept(&name, is_kept).await;
+    if recording.state.note(RETENTION, outcome).is_some() {
+        recording.publish(|catalog| {
+            _ = if is_kept { catalog.kept.insert(name) } else { catalog.kept.remove(&name) }
+        });
+    }
+}
+
+fn plan(
+    Recording { settings, .. }: &Recording,
+    backups: &[Manifest],
+    kept: &BTreeSet<String>,
+    now_ms: u64,
+) -> Retention {
+    Retention::new(backups, kept, now_ms, settings.retention_ms, settings.has_stream)
 }
 
 /// Returns false if some backups remain because they have expired by the local clock but not by the store's
 /// clock.
 async fn delete(recording: &Recording, clock: &Clock) -> Result<bool> {
     let archive = &recording.archive;
+    let known = recording.shared().catalog.backups.clone();
     let (backups, unreadable) = archive.manifests().await?;
     // Delete nothing if a manifest is unreadable, since its backup's dependencies are unknown.
     unreadable.map_or(Ok(()), Err)?;
-    let count = |now_ms| count_expired(recording, &backups, now_ms);
-    let own = count(clock.now_ms());
-    // Store timestamps have a resolution of one second.
-    let agreed = if own > 0 { own.min(count(archive.probe().await? + 1000)) } else { 0 };
-    let (old, kept) = backups.split_at(agreed);
-    for backup in old {
-        archive.delete_manifest(&backup.name).await?;
-        recording.publish(|contents| contents.backups.retain(|other| other.name != backup.name));
-        tracing::info!("deleted expired backup {}", backup.name);
+    let kept = archive.kept().await?;
+    recording.publish(|catalog| {
+        catalog.backups.retain(|backup| backups.contains(backup) || !known.contains(backup));
+        catalog.kept.clone_from(&kept);
+    });
+    let own = plan(recording, &backups, &kept, clock.now_ms());
+    let mut agreed = own.clone();
+    if !own.expired.is_empty() {
+        // Store timestamps have a resolution of one second.
+        let by_store = plan(recording, &backups, &kept, archive.store.probe(&archive.cluster).await? + 1000);
+        if by_store.expired.len() < own.expired.len() {
+            agreed = by_store;
+        }
     }
-    archive.delete_before(first_needed(kept)).await?;
+    for name in &agreed.expired {
+        archive.delete_manifest(name).await?;
+        recording.publish(|catalog| catalog.backups.retain(|other| other.name != *name));
+        tracing::info!("deleted expired backup {name}");
+    }
+    archive.delete_obsolete(&agreed).await?;
     Ok(agreed == own)
 }

@@ -31,23 +31,30 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// Uploads snapshots of a shard as needed. `turns` limits the number of concurrent snapshots. Never returns.
 pub(super) async fn keep(recording: Arc<Recording>, shard: u16, turns: Arc<Semaphore>) {
-    let (part, mut pause) = (format!("snapshot of shard {shard}"), POLL);
+    let (start, upload) = (format!("snapshot start of shard {shard}"), format!("snapshot of shard {shard}"));
+    let mut pause = POLL;
     loop {
         sleep(pause).await;
-        if !recording.shared().recorder.needs_snapshot(shard) {
+        // A node serves one snapshot at a time, so a process that is shutting down would abort its successor's.
+        if !recording.shared().recorder.needs_snapshot(shard) || recording.state.is_stopping() {
             pause = POLL;
             continue;
         }
         let _turn = turns.acquire().await;
-        pause = match recording.state.note(&part, take(&recording, shard).await) {
+        let taken = match recording.state.note(&start, begin(&recording, shard).await) {
+            Some((connection, begun)) => {
+                recording.state.note(&upload, take(&recording, shard, connection, begun).await)
+            }
+            None => None,
+        };
+        pause = match taken {
             Some(()) => POLL,
             None => (pause * 2).clamp(Duration::from_secs(1), LONGEST_PAUSE),
         };
     }
 }
 
-async fn take(recording: &Recording, shard: u16) -> Result<()> {
-    let (connection, mut begun) = begin(recording, shard).await?;
+async fn take(recording: &Recording, shard: u16, connection: Connection, mut begun: Begun) -> Result<()> {
     if let Err(error) = transfer(recording, shard, &connection, &mut begun).await {
         cancel(recording, shard, &connection, &begun.snapshot.id).await;
         // If this fails, retention eventually deletes the leftovers.

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 
 use super::{Recording, snapshots};
 use crate::error::Result;
+use crate::time::now_ms;
 
 /// Poll interval when a master has no more confirmed data.
 const POLL: Duration = Duration::from_millis(100);
@@ -91,10 +92,13 @@ async fn read(recording: &Recording, master: &mut Master, has_room: bool) -> Res
         let value = reply.value();
         let (head, bytes): (Head, _) = (connection.parse(value.at(0).bytes())?, value.at(1).bytes());
         let has_more = !bytes.is_empty() && offset + (bytes.len() as u64) < head.confirmed;
-        if recording.shared().recorder.read(shard, head, bytes) {
+        let has_gap = recording.shared().recorder.read(shard, head, bytes);
+        if has_gap {
             tracing::warn!(
                 "the stream of shard {shard} has a gap; recovery points resume after its next snapshot"
             );
+            recording.shared().gap_ms = Some(now_ms());
+            recording.publish(|_| {});
         }
         Ok(has_more)
     };

@@ -1,11 +1,17 @@
 //! Resolves a recovery target to a recovery point.
 
-use kv_archive::{Contents, Origin, is_name};
-use kv_core::backup::catalog::{GAP_MS, Manifest, Moment};
+use kv_archive::{Contents, Damage, Origin, is_name};
+use kv_core::backup::catalog::{GAP_MS, Index, Latest, Manifest, Moment};
 
+use super::salvage::{MAX_SKIPPED, Salvage};
+use super::spool::Hole;
 use crate::archive::Archive;
+use crate::archive::inspect::Inspector;
 use crate::error::{Error, Result};
 use crate::time::shown;
+
+/// The usual interval between recovery points.
+const INTERVAL_MS: u64 = 1000;
 
 /// The recovery target.
 #[derive(Clone, Debug)]
@@ -22,12 +28,12 @@ impl Target {
     }
 }
 
+#[derive(Clone)]
 pub(crate) struct Found {
     pub archive: Archive,
     pub segment: u64,
     pub moment: Moment,
     /// What the user should know about this choice, such as damage that forced an earlier recovery point.
-    #[allow(dead_code)]
     pub warnings: Vec<String>,
 }
 
@@ -39,35 +45,40 @@ impl Found {
 
     /// Loads the recovery point at `time_ms` from the given segment.
     pub(crate) async fn at(archive: Archive, segment: u64, time_ms: u64) -> Result<Self> {
-        let moments = archive.segment(segment).await?.index.moments;
-        let moment = moments.into_iter().rfind(|moment| moment.time_ms == time_ms);
-        let lacks = || {
-            Error::damaged(
-                &archive.url(),
-                format!("segment {segment} does not contain the recovery point {}", shown(time_ms)),
-            )
-        };
-        let moment = moment.ok_or_else(lacks)?;
+        let moment = archive.moment(Latest { time_ms, segment }).await?;
         Ok(Self { archive, segment, moment, warnings: Vec::new() })
     }
 }
 
-/// Returns what can be restored from an archive. If the newest segment is unreadable, the recovery window
-/// ends at the newest backup.
+/// Returns what the manifests and the end of the log list, without checking for damage. If the end of the log is
+/// unreadable, the recovery window ends at the newest backup.
 pub(crate) async fn contents(archive: &Archive, backups: Vec<Manifest>) -> Result<Contents> {
-    let (mut until, mut gaps) = (backups.last().map(|backup| backup.time_ms), Vec::new());
-    let from = backups.iter().map(|backup| backup.time_ms).min();
-    if let Some(number) = archive.last_segment().await? {
-        match archive.segment(number).await {
-            Ok(last) => {
-                (until, gaps) = (last.index.latest.map(|latest| latest.time_ms).or(until), last.index.gaps)
-            }
-            Err(error) if error.is_unreadable() => {}
-            Err(error) => return Err(error),
+    let Index { latest, gaps, .. } = last_index(archive).await?;
+    Ok(Contents::new(&backups, latest.map(|latest| latest.time_ms), &gaps, &Damage::default()))
+}
+
+/// Like [`contents`], but leaves out what depends on missing objects, and describes that damage.
+#[allow(dead_code)]
+pub(crate) async fn inspected_contents(
+    archive: &Archive,
+    backups: Vec<Manifest>,
+) -> Result<(Contents, Damage)> {
+    let Index { latest, gaps, .. } = last_index(archive).await?;
+    let damage = Inspector::default().inspect(archive, &backups, latest).await?.damage;
+    let contents = Contents::new(&backups, latest.map(|latest| latest.time_ms), &gaps, &damage);
+    Ok((Contents { kept: archive.kept().await?, ..contents }, damage))
+}
+
+/// The index of the newest readable segment, or an empty one.
+pub(crate) async fn last_index(archive: &Archive) -> Result<Index> {
+    for number in
+        archive.last_segment().await?.into_iter().flat_map(|last| (0..=last).rev()).take(MAX_SKIPPED)
+    {
+        if let Some(index) = archive.index_if_readable(number).await? {
+            return Ok(index);
         }
     }
-    gaps.retain(|(_, end)| from.is_some_and(|from| *end > from));
-    Ok(Contents { backups, span: from.zip(until), gaps })
+    Ok(Index::default())
 }
 
 /// Finds the recovery point for `target` in an archive with these backups.
@@ -86,10 +97,12 @@ pub(crate) async fn in_archive(archive: Archive, backups: Vec<Manifest>, target:
                 )))
             }
             Err(error) => Err(error),
-            Ok(backup) => Found::at(archive, backup.last_segment, backup.time_ms).await,
+            Ok(backup) => {
+                load(archive, Latest { time_ms: backup.time_ms, segment: backup.last_segment }).await
+            }
         },
         Target::Time(time_ms) => at_time(archive, &backups, *time_ms).await,
-        Target::Latest => latest(archive).await,
+        Target::Latest => latest(archive, &backups).await,
     }
 }
 
@@ -101,58 +114,126 @@ pub(super) fn some(names: &[String]) -> String {
     names.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ") + &more
 }
 
-async fn last_segment(archive: &Archive) -> Result<u64> {
-    archive.last_segment().await?.ok_or_else(|| Error::Missing(format!("{}/stream", archive.url())))
+/// The newest segment that exists, or that a backup shows to have existed.
+pub(crate) async fn last_segment(archive: &Archive, backups: &[Manifest]) -> Result<Option<u64>> {
+    Ok(archive.last_segment().await?.max(backups.last().map(|backup| backup.last_segment)))
 }
 
-pub(crate) async fn latest(archive: Archive) -> Result<Found> {
-    let latest = archive.segment(last_segment(&archive).await?).await?.index.latest;
+/// Turns the damage of `segment` into an error that names the recovery points nearest to `time_ms`.
+async fn explain(archive: &Archive, segment: u64, time_ms: u64, error: Error) -> Error {
+    match error.is_damage() {
+        true => Salvage::new(archive).refuse(Hole { segment, error }, time_ms).await,
+        false => error,
+    }
+}
+
+async fn load(archive: Archive, Latest { time_ms, segment }: Latest) -> Result<Found> {
+    match Found::at(archive.clone(), segment, time_ms).await {
+        Err(error) => Err(explain(&archive, segment, time_ms, error).await),
+        found => found,
+    }
+}
+
+async fn latest(archive: Archive, backups: &[Manifest]) -> Result<Found> {
+    let last = last_segment(&archive, backups).await?;
+    let last = last.ok_or_else(|| Error::Missing(format!("{}/stream", archive.url())))?;
+    let latest = match archive.index(last).await {
+        Ok(index) => index.latest,
+        Err(error) => return Err(explain(&archive, last, u64::MAX, error).await),
+    };
     let latest = latest.ok_or_else(|| {
         Error::NotRestorable(format!(
             "{} has no recovery point since archiving was restarted; specify a backup or a time",
             archive.url()
         ))
     })?;
-    Found::at(archive, latest.segment, latest.time_ms).await
+    load(archive, latest).await
 }
 
 /// Finds the last recovery point at or before `time_ms`. Timestamps increase between two backups even if a
-/// clock was set back, which allows a binary search over those segments.
+/// clock was set back, which allows a binary search over the readable segments between them.
 async fn at_time(archive: Archive, backups: &[Manifest], time_ms: u64) -> Result<Found> {
     let refuse = |why: String| {
         Error::NotRestorable(format!("{} cannot restore {}: {why}", archive.url(), shown(time_ms)))
     };
     let at = backups.iter().rposition(|backup| backup.time_ms <= time_ms);
-    let Some((backup, next)) = at.and_then(|at| Some((backups.get(at)?, backups.get(at + 1)))) else {
-        let first = backups.iter().map(|backup| backup.time_ms).min().unwrap_or(0);
-        return Err(refuse(format!("its first recovery point is {}", shown(first))));
-    };
-    let end = match next {
+    let backup = at.and_then(|at| backups.get(at));
+    let end = match backups.get(at.map_or(0, |at| at + 1)) {
         Some(next) => next.last_segment,
-        None => last_segment(&archive).await?,
+        None => last_segment(&archive, backups).await?.unwrap_or(0),
     };
-    let (mut low, mut high) = (backup.last_segment, end);
-    let mut before = (backup.last_segment, backup.time_ms);
-    while low < high {
-        let middle = low + (high - low) / 2;
-        match archive.segment(middle).await?.index.latest {
-            Some(latest) if latest.time_ms > time_ms => high = middle,
-            latest => {
-                low = middle + 1;
-                before = latest.map_or(before, |latest| (latest.segment, latest.time_ms));
+    let start = backup.map_or(0, |backup| backup.last_segment);
+    let Bracket { lower, upper } = bisect(&archive, start, end, time_ms).await?;
+
+    let times = || upper.iter().flat_map(|index| &index.moments).map(|moment| moment.time_ms);
+    let in_upper = times().rfind(|time| *time <= time_ms).zip(upper.as_ref());
+    let in_upper = in_upper.map(|(time_ms, index)| Latest { time_ms, segment: index.number });
+    let of_backup = backup.map(|backup| Latest { time_ms: backup.time_ms, segment: backup.last_segment });
+    let Some(found) = in_upper.or(lower.as_ref().and_then(|index| index.latest)).or(of_backup) else {
+        let first = backups.iter().map(|backup| backup.time_ms).min().or(times().next());
+        return Err(refuse(first.map_or_else(
+            || "it has no recovery point".to_owned(),
+            |first| format!("its first recovery point is {}", shown(first)),
+        )));
+    };
+    // An unreadable segment between the two may have a later recovery point.
+    let next = lower.as_ref().map_or(start, |index| index.number.saturating_add(1));
+    let is_followed_by_hole =
+        in_upper.is_none() && upper.as_ref().map_or(next <= end, |index| next < index.number);
+    if is_followed_by_hole {
+        return match archive.index(next).await {
+            Err(error) if time_ms - found.time_ms >= INTERVAL_MS => {
+                Err(explain(&archive, next, time_ms, error).await)
             }
-        }
+            _ => load(archive, found).await,
+        };
     }
-    let moments = archive.segment(low).await?.index.moments;
-    let times = || moments.iter().map(|moment| moment.time_ms);
-    let (segment, found_ms) = times().rfind(|time| *time <= time_ms).map_or(before, |time| (low, time));
     match times().find(|time| *time > time_ms) {
-        None if found_ms < time_ms => Err(refuse(format!("its last recovery point is {}", shown(found_ms)))),
-        Some(after) if time_ms - found_ms > GAP_MS => Err(refuse(format!(
+        None if found.time_ms < time_ms => {
+            Err(refuse(format!("its last recovery point is {}", shown(found.time_ms))))
+        }
+        Some(after) if time_ms - found.time_ms > GAP_MS => Err(refuse(format!(
             "there is no recovery point between {} and {}; choose one of these times",
-            shown(found_ms),
+            shown(found.time_ms),
             shown(after)
         ))),
-        _ => Found::at(archive, segment, found_ms).await,
+        _ => load(archive, found).await,
     }
+}
+
+/// The readable segments on either side of a time.
+#[derive(Default)]
+struct Bracket {
+    /// The last one without a later recovery point.
+    lower: Option<Index>,
+    /// The first one with a later recovery point.
+    upper: Option<Index>,
+}
+
+async fn bisect(archive: &Archive, start: u64, end: u64, time_ms: u64) -> Result<Bracket> {
+    let objects = archive.log_objects(start..=end).await?;
+    let mut numbers: Vec<u64> = objects.iter().flat_map(|object| object.numbers()).collect();
+    numbers.retain(|number| (start..=end).contains(number));
+    numbers.sort_unstable();
+    numbers.dedup();
+    let (mut bracket, mut skipped) = (Bracket::default(), 0);
+    while let Some(&number) = numbers.get(numbers.len() / 2) {
+        let middle = numbers.len() / 2;
+        match archive.index(number).await {
+            Ok(index) if index.latest.is_some_and(|latest| latest.time_ms > time_ms) => {
+                numbers.truncate(middle);
+                bracket.upper = Some(Index { number, ..index });
+            }
+            Ok(index) => {
+                numbers.drain(..=middle);
+                bracket.lower = Some(Index { number, ..index });
+            }
+            Err(error) if error.is_damage() && skipped < MAX_SKIPPED => {
+                numbers.remove(middle);
+                skipped += 1;
+            }
+            Err(error) => return Err(explain(archive, number, time_ms, error).await),
+        }
+    }
+    Ok(bracket)
 }

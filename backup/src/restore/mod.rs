@@ -3,6 +3,8 @@
 pub(crate) mod choose;
 pub(crate) mod cluster;
 pub(crate) mod commands;
+#[cfg(test)]
+mod damage_tests;
 pub(crate) mod dataset;
 pub(crate) mod files;
 pub(crate) mod find;
@@ -14,6 +16,7 @@ mod replay;
 #[cfg(test)]
 mod replay_tests;
 mod room;
+mod salvage;
 pub(crate) mod scratch;
 pub(crate) mod source;
 mod spool;
@@ -26,7 +29,7 @@ use std::collections::VecDeque;
 use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use kv_archive::Progress;
 use kv_core::backup::catalog::{Cut, Snapshot};
 use kv_core::slot::SlotSet;
@@ -39,9 +42,11 @@ use self::files::{Files, Layout, Share};
 use self::find::Found;
 use self::libraries::Libraries;
 use self::replay::Shard;
+use self::salvage::Salvage;
 use self::scratch::Scratch;
+use self::spool::Summary;
 use crate::archive::Archive;
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 /// The maximum number of streams that one pass over the segments downloads. Each stream needs a write buffer.
 const MAX_STREAMS: usize = 32;
@@ -50,6 +55,9 @@ const MAX_STREAMS: usize = 32;
 pub(crate) struct Written {
     pub shares: Vec<Share>,
     pub users: Table,
+    /// Damage that the restore worked around, in addition to [`Found::warnings`].
+    #[allow(dead_code)]
+    pub warnings: Vec<String>,
     libraries: Libraries,
 }
 
@@ -60,16 +68,46 @@ impl Written {
     }
 }
 
-/// Writes the files described by `layout`. On failure, the caller must delete the files.
+/// Writes the files described by `layout`, from older snapshots if necessary. On failure, the caller must delete the
+/// files.
 pub(crate) async fn write(
     found: &Found,
     layout: Layout,
     scratch: &Scratch,
     tell: impl Fn(Progress),
 ) -> Result<Written> {
+    let error = match write_once(found, layout.clone(), scratch, &tell).await {
+        Err(error) if error.is_damage() => error,
+        outcome => return outcome,
+    };
+    for (path, _) in layout.shares.iter().filter(|(path, _)| path.exists()) {
+        std::fs::remove_file(path).map_err(Error::file(path))?;
+    }
+    let mut needed = Found { warnings: Vec::new(), ..found.clone() };
+    needed.moment.cuts = needed_cuts(found, &layout);
+    let repaired = Salvage::new(&found.archive).repair(&needed).await?;
+    if repaired.moment == needed.moment {
+        return Err(error);
+    }
+    let mut written = write_once(&repaired, layout, scratch, tell).await?;
+    written.warnings.extend(repaired.warnings);
+    Ok(written)
+}
+
+/// The archived shards that can have keys for `layout`.
+fn needed_cuts(found: &Found, layout: &Layout) -> Vec<Cut> {
     let wanted = layout.shares.iter().map(|(_, slots)| slots).fold(SlotSet::default(), SlotSet::union);
-    let mut cuts = found.moment.cuts.clone();
-    cuts.retain(|cut| layout.groups != found.moment.groups || !cut.slots.is_disjoint(&wanted));
+    let is_needed = |cut: &&Cut| layout.groups != found.moment.groups || !cut.slots.is_disjoint(&wanted);
+    found.moment.cuts.iter().filter(is_needed).cloned().collect()
+}
+
+async fn write_once(
+    found: &Found,
+    layout: Layout,
+    scratch: &Scratch,
+    tell: impl Fn(Progress),
+) -> Result<Written> {
+    let cuts = needed_cuts(found, &layout);
     let sizes = cuts.iter().flat_map(|cut| [cut.snapshot.bytes, stream_bytes(cut)]);
     let mut progress = Progress { done_bytes: 0, total_bytes: sizes.fold(0, u64::saturating_add) };
     tell(progress);
@@ -82,7 +120,9 @@ pub(crate) async fn write(
         files = shards.write_next(files, count).await?;
     }
     let libraries = files.libraries.clone();
-    Ok(Written { shares: spawn_blocking(move || files.finish()).await??, users: shards.users, libraries })
+    let Summary { users, warning } = shards.summary;
+    let shares = spawn_blocking(move || files.finish()).await??;
+    Ok(Written { shares, users, warnings: Vec::from_iter(warning), libraries })
 }
 
 fn stream_bytes(cut: &Cut) -> u64 {
@@ -95,7 +135,7 @@ pub(crate) struct Shards<'a> {
     /// The remaining shards, and the streams that have been downloaded for the first of them.
     cuts: &'a [Cut],
     streams: VecDeque<Commands>,
-    users: Table,
+    summary: Summary,
     scratch: Scratch,
     _owner: Arc<()>,
 }
@@ -104,13 +144,13 @@ impl<'a> Shards<'a> {
     pub(crate) fn new(found: &'a Found, cuts: &'a [Cut], scratch: &Scratch) -> Self {
         let owner = Arc::new(());
         let scratch = scratch.owned_by(&owner);
-        Self { found, cuts, streams: VecDeque::new(), users: Table::default(), scratch, _owner: owner }
+        Self { found, cuts, streams: VecDeque::new(), summary: Summary::default(), scratch, _owner: owner }
     }
 
     /// Adds the next shard to `files`, and reports the processed bytes to `count`.
     pub(crate) async fn write_next(&mut self, mut files: Files, mut count: impl FnMut(u64)) -> Result<Files> {
         if self.streams.is_empty() {
-            self.fetch_streams().await?;
+            self.fetch_streams(&mut count).await?;
         }
         let Some((cut, commands)) = self.cuts.split_off_first().zip(self.streams.pop_front()) else {
             return Ok(files);
@@ -123,45 +163,48 @@ impl<'a> Shards<'a> {
         let snapshot = SnapshotReader { parts, part: io::Cursor::default() };
         let work = spawn_blocking(move || shard.write(snapshot, commands, &mut files).map(|()| files));
         let fetched =
-            fetch_parts(archive, &cut.snapshot, self.scratch.budget.downloads(), sender, &mut count).await;
-        let files = fetched.and(work.await?)?;
-        count(stream_bytes(cut));
-        Ok(files)
+            fetch_parts(archive, &cut.snapshot, self.scratch.budget.downloads(), Some(sender), count).await;
+        fetched.and(work.await?)
     }
 
     /// Downloads the streams of as many shards as fit, since every segment contains parts of all streams.
-    async fn fetch_streams(&mut self) -> Result<()> {
+    async fn fetch_streams(&mut self, progress: impl FnMut(u64)) -> Result<()> {
         let mut bytes = 0;
         let fits = |cut: &&Cut| {
             bytes = stream_bytes(cut).saturating_add(bytes);
             bytes <= self.scratch.staging_bytes
         };
         let count = self.cuts.iter().take_while(fits).count().clamp(1, MAX_STREAMS);
-        let (streams, users) =
-            spool::fetch(self.found, self.cuts.get(..count).unwrap_or_default(), &self.scratch).await?;
-        (self.streams, self.users) = (streams.into(), users);
+        let (streams, summary) =
+            spool::fetch(self.found, self.cuts.get(..count).unwrap_or_default(), &self.scratch, progress)
+                .await?;
+        (self.streams, self.summary) = (streams.into(), summary);
         Ok(())
     }
 }
 
-/// Downloads the parts of a snapshot and sends them in order. Stops if the receiver is dropped.
+/// Downloads the parts of a snapshot and sends them in order, if there is a `sender`. Stops if the receiver is dropped.
 async fn fetch_parts(
     archive: &Archive,
     snapshot: &Snapshot,
     downloads: usize,
-    sender: mpsc::Sender<Vec<u8>>,
+    sender: Option<mpsc::Sender<Vec<u8>>>,
     mut count: impl FnMut(u64),
 ) -> Result<()> {
     // Spawn each request so that it makes progress while the receiver is busy, which can last longer than the
     // request timeout.
     let fetch = |part| {
         let (archive, snapshot) = (archive.clone(), snapshot.clone());
-        tokio::spawn(async move { archive.part(&snapshot, part).await })
+        let (task, download) = async move { archive.part(&snapshot, part).await }.remote_handle();
+        tokio::spawn(task);
+        download
     };
     let mut parts = stream::iter(0..snapshot.parts).map(fetch).buffered(downloads);
-    while let Some(part) = parts.next().await.transpose()?.transpose()? {
+    while let Some(part) = parts.try_next().await? {
         count(part.len() as u64);
-        if sender.send(part).await.is_err() {
+        if let Some(sender) = &sender
+            && sender.send(part).await.is_err()
+        {
             break;
         }
     }

@@ -26,11 +26,25 @@ pub(crate) struct Scratch {
     owner: Option<Weak<()>>,
 }
 
+fn limit() -> u64 {
+    std::env::var(LIMIT_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX)
+}
+
+/// How many bytes can be added to `dir`.
+pub(crate) fn available(dir: &Path) -> u64 {
+    rustix::fs::statvfs(dir).map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize)).min(limit())
+}
+
+/// How many bytes `dir` could hold if its file system were empty.
+pub(crate) fn capacity(dir: &Path) -> u64 {
+    rustix::fs::statvfs(dir)
+        .map_or(u64::MAX, |found| found.f_blocks.saturating_mul(found.f_frsize))
+        .min(limit())
+}
+
 impl Scratch {
     pub(crate) fn new(dir: &Path, budget: Budget) -> Self {
-        let free = rustix::fs::statvfs(dir).map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize));
-        let limit = std::env::var(LIMIT_VARIABLE).ok().and_then(|text| text.parse().ok());
-        Self { dir: dir.to_owned(), budget, staging_bytes: free.min(limit.unwrap_or(free)) / 4, owner: None }
+        Self { dir: dir.to_owned(), budget, staging_bytes: available(dir) / 4, owner: None }
     }
 
     /// Returns a copy for work on another thread, which is cancelled when `owner` is dropped.

@@ -6,7 +6,6 @@ mod clouds;
 mod download;
 mod failure;
 mod guard;
-#[allow(dead_code)]
 mod probe;
 mod retry;
 #[cfg(test)]
@@ -47,7 +46,6 @@ struct Secrets {
 }
 
 /// An object in a listing.
-#[allow(dead_code)]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Listed {
     /// Relative to the listed directory.
@@ -89,7 +87,6 @@ impl Store {
 
     /// The current error of a request that has been failing for about 10 seconds and is still being retried.
     /// Also returns an error if requests are pending and none has made progress for 20 seconds.
-    #[allow(dead_code)]
     pub(crate) fn trouble(&self) -> Option<Error> {
         self.requests.trouble()
     }
@@ -211,7 +208,6 @@ impl Store {
 
     /// Returns the objects in a directory and all its subdirectories, sorted by name. With `after`, which is
     /// relative to the directory, returns only the objects whose names sort after it.
-    #[allow(dead_code)]
     pub(crate) async fn list_all(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>> {
         let (mut request, prefix) = (self.requests.begin(LIST, self.url(folder)), self.path(folder));
         let (mut offset, mut all) = (after.map(|after| self.path(&format!("{folder}/{after}"))), Vec::new());

@@ -10,14 +10,18 @@
 #![doc(hidden)]
 
 mod contents;
+mod inventory;
 mod messages;
 mod restore;
 mod settings;
 mod store;
+mod upkeep;
 
 pub use contents::*;
+pub use inventory::*;
 pub use kv_core::backup::orders::{Problem, Progress, RESTORE_SECRET, is_name, is_restore, restore_user};
 pub use messages::*;
 pub use restore::*;
 pub use settings::*;
 pub use store::*;
+pub use upkeep::*;

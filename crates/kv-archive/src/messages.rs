@@ -31,6 +31,8 @@ pub struct Report {
     /// How many milliseconds of writes would be lost if the cluster were lost now. `None` if nothing can be
     /// restored yet.
     pub lag_ms: Option<u64>,
+    /// Whether a shard's stream has a gap, so that no recovery point is recorded until its next snapshot.
+    pub has_gap: bool,
     /// Name and progress of the running backup.
     pub running: Option<(String, Progress)>,
     /// Problems that keep the archive from being up to date, keyed by the failing component.

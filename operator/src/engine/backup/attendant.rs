@@ -27,7 +27,7 @@ const SOON: (Duration, Duration) = (Duration::from_millis(10), Duration::from_mi
 
 /// How long `kv-backup` may be unresponsive before that is reported as a failure. Allows for pod scheduling
 /// and the image pull.
-const PATIENCE: Duration = Duration::from_secs(60);
+const PATIENCE: Duration = Duration::from_secs(45);
 
 /// The address and password that a client was created with.
 type Place = ((String, u16), String);
@@ -177,11 +177,13 @@ pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) 
     orders
 }
 
-/// Drops the last restore test result if restore tests are disabled, because the result would never be updated.
+/// Drops a failed drill if none is scheduled, because the result would never be updated. A drill that found damage is
+/// repeated regardless of the schedule.
 /// Attaches the provider's `problem` to a restore that has not read its data yet, to explain why an earlier
 /// process exited.
 fn in_context(mut report: Report, wish: &DesiredWork, problem: Option<String>) -> Report {
-    report.drill.take_if(|_| wish.backup.as_ref().is_none_or(|backup| backup.drill.is_none()));
+    let is_scheduled = wish.backup.as_ref().is_some_and(|backup| backup.drill.is_some());
+    report.drill.take_if(|drill| !is_scheduled && drill.problem.is_some() && !drill.found_damage());
     if let Some((restore, message)) =
         report.restore.as_mut().filter(|restore| restore.keys.is_none()).zip(problem)
     {
@@ -201,6 +203,7 @@ pub(super) fn gist(report: &Report) -> Report {
     let mut gist = Report {
         archive: report.archive.as_ref().map(newest),
         lag_ms: report.lag_ms.map(|lag| if lag < MOST_LAG_MS { 0 } else { MOST_LAG_MS }),
+        has_gap: report.has_gap,
         running: report.running.clone(),
         problems: report.problems.clone(),
         drill: report.drill.clone(),

@@ -1,0 +1,254 @@
+//! Finds out which backups and recovery points of an archive can be restored, with a few requests.
+//!
+//! A listing shows which objects are missing. Objects are never rewritten, so one that the store dates after its
+//! successors has been modified; such objects are read and checked. Corruption that leaves the store's metadata
+//! unchanged is found by drills.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::RangeInclusive;
+
+use kv_archive::{Damage, Defect, Inventory, Point, Problem, Ranges};
+use kv_core::backup::catalog::{Latest, Manifest, Snapshot};
+
+use super::log::{LogObject, segment_name};
+use super::{Archive, part_name};
+use crate::error::{Error, Result};
+use crate::store::Listed;
+
+/// Limits the modified objects that one inspection reads. In a copied bucket, most objects look modified.
+const MAX_READ_BYTES: u64 = 32 << 20;
+const MAX_READS: usize = 64;
+
+/// The result of an inspection.
+#[derive(Default)]
+pub(crate) struct Findings {
+    pub damage: Damage,
+    /// The backups whose manifests no longer exist.
+    pub deleted: Vec<String>,
+    /// Why the latest recovery point or the newest backup cannot be restored.
+    pub problem: Option<Problem>,
+    /// The number of objects that were listed.
+    pub objects: usize,
+}
+
+/// Remembers what earlier inspections have read. Use a new inspector when the encryption keys change.
+#[derive(Default)]
+pub(crate) struct Inspector {
+    /// The objects that were read, by name, as they were listed then, and what was wrong with them.
+    checked: HashMap<String, (Listed, Option<Problem>)>,
+    /// The snapshots of the recovery points at these segments and times.
+    snapshots: BTreeMap<(u64, u64), Vec<Snapshot>>,
+    /// What the current inspection has read so far.
+    read_bytes: u64,
+    reads: usize,
+}
+
+impl Inspector {
+    /// Records that a segment is unreadable.
+    pub(crate) fn note_damage(&mut self, segment: Listed, problem: Problem) {
+        self.checked.insert(segment.name.clone(), (segment, Some(problem)));
+    }
+
+    /// Drops what is remembered about objects before this segment.
+    pub(crate) fn forget_before(&mut self, segment: u64) {
+        let number = |name: &str| name.split(['/', '-']).find(|part| part.len() == 12)?.parse::<u64>().ok();
+        self.checked.retain(|name, _| number(name).is_none_or(|number| number >= segment));
+        self.snapshots.retain(|(number, _), _| *number >= segment);
+    }
+
+    /// Inspects `backups`, which must be in order, and the log from the first of them to `latest`.
+    pub(crate) async fn inspect(
+        &mut self,
+        archive: &Archive,
+        backups: &[Manifest],
+        latest: Option<Latest>,
+    ) -> Result<Findings> {
+        (self.read_bytes, self.reads) = (0, 0);
+        let (mut points, mut causes) = (Vec::new(), BTreeMap::new());
+        let ends =
+            backups.iter().map(|backup| Latest { time_ms: backup.time_ms, segment: backup.last_segment });
+        let latest =
+            latest.filter(|latest| backups.last().is_none_or(|last| last.last_segment <= latest.segment));
+        for (index, end) in ends.chain(latest).enumerate() {
+            let snapshots = match self.snapshots_at(archive, end, index < backups.len()).await {
+                Ok(snapshots) => Some(snapshots),
+                Err(error) if error.is_damage() => {
+                    causes.insert(end.segment, error.problem());
+                    None
+                }
+                Err(error) => return Err(error),
+            };
+            let first =
+                snapshots.iter().flatten().map(|snapshot| snapshot.segment).min().unwrap_or(end.segment);
+            points.push(Point { time_ms: end.time_ms, segments: first..=end.segment, snapshots });
+        }
+        let start = points.iter().map(|point| *point.segments.start()).min();
+        let Some((start, end)) = start.zip(points.iter().map(|point| *point.segments.end()).max()) else {
+            return Ok(Findings::default());
+        };
+
+        let mut findings = Findings::default();
+        let manifests: HashMap<_, _> =
+            archive.list("backups", None).await?.into_iter().map(|one| (one.name.clone(), one)).collect();
+        let manifest = |backup: &Manifest| manifests.get(&format!("backups/{}.json", backup.name));
+        let finished: Vec<_> = backups
+            .iter()
+            .filter_map(|backup| Some((backup.last_segment, manifest(backup)?.written_ms)))
+            .collect();
+        let inventory = Inventory {
+            parts: self.parts(archive, start, &finished, &mut findings.objects).await?,
+            segments: self.segments(archive, start..=end, &mut findings.objects).await?,
+        };
+
+        for (index, point) in points.iter().enumerate() {
+            let mut problem = inventory.defect(point).map(|defect| self.explain(archive, &defect, &causes));
+            if let Some(backup) = backups.get(index) {
+                let of_manifest = match manifest(backup) {
+                    Some(listed) => self.check_manifest(archive, backup, listed).await?,
+                    None => {
+                        findings.deleted.push(backup.name.clone());
+                        let url = archive.object_url(&format!("backups/{}.json", backup.name));
+                        Some(Error::Missing(url).problem())
+                    }
+                };
+                problem = problem.or(of_manifest);
+                findings.damage.backups.extend(problem.clone().map(|problem| (backup.name.clone(), problem)));
+            }
+            if index + 1 >= backups.len() {
+                findings.problem = findings.problem.or(problem);
+            }
+        }
+        for interruption in inventory.breaks(&points) {
+            let last = archive.index_if_readable(interruption.segment.saturating_sub(1)).await?;
+            let last_ms = last.and_then(|index| index.latest).map_or(0, |latest| latest.time_ms);
+            let from = last_ms.max(interruption.after_ms);
+            match interruption.resumes_ms {
+                Some(until) => findings.damage.gaps.push((from, until)),
+                None => findings.damage.until_ms = Some(from),
+            }
+        }
+        Ok(findings)
+    }
+
+    async fn snapshots_at(
+        &mut self,
+        archive: &Archive,
+        point: Latest,
+        is_backup: bool,
+    ) -> Result<Vec<Snapshot>> {
+        let key = (point.segment, point.time_ms);
+        if let Some(snapshots) = self.snapshots.get(&key) {
+            return Ok(snapshots.clone());
+        }
+        let cuts = archive.moment(point).await?.cuts;
+        let snapshots: Vec<_> = cuts.into_iter().map(|cut| cut.snapshot).collect();
+        self.snapshots.extend(is_backup.then(|| (key, snapshots.clone())));
+        Ok(snapshots)
+    }
+
+    /// The intact parts of the snapshots from segment `start` onwards. `finished` has the last segment of each
+    /// backup, and when its manifest was written.
+    async fn parts(
+        &mut self,
+        archive: &Archive,
+        start: u64,
+        finished: &[(u64, u64)],
+        objects: &mut usize,
+    ) -> Result<BTreeMap<String, Ranges>> {
+        let listing = archive.list("snapshots", Some(&format!("{start:012}"))).await?;
+        *objects += listing.len();
+        let mut parts = BTreeMap::<String, Vec<RangeInclusive<u64>>>::new();
+        for listed in listing.iter().rev() {
+            let parse = || {
+                let (folder, part) = listed.name.strip_prefix("snapshots/")?.split_once('/')?;
+                let (segment, id) = folder.split_once('-')?;
+                Some((segment.parse::<u64>().ok()?, id, part.parse::<u64>().ok()?))
+            };
+            let Some((segment, id, part)) = parse() else { continue };
+            let manifest = finished.get(finished.partition_point(|(last, _)| *last < segment));
+            let is_modified = manifest.is_some_and(|(_, written_ms)| listed.written_ms > *written_ms);
+            if self.is_intact(archive, listed, is_modified).await? {
+                parts.entry(id.to_owned()).or_default().push(part..=part);
+            }
+        }
+        Ok(parts.into_iter().map(|(id, parts)| (id, parts.into_iter().collect())).collect())
+    }
+
+    /// The segments of `range` that have an intact copy.
+    async fn segments(
+        &mut self,
+        archive: &Archive,
+        range: RangeInclusive<u64>,
+        objects: &mut usize,
+    ) -> Result<Ranges> {
+        let packs = self.intact(archive, archive.packs(range.clone()).await?).await?;
+        let all = archive.with_segments(range, packs).await?;
+        *objects += all.len();
+        let (packs, segments): (Vec<_>, Vec<_>) = all.into_iter().partition(LogObject::is_pack);
+        let segments = self.intact(archive, segments).await?;
+        Ok(packs.iter().chain(&segments).map(LogObject::numbers).collect())
+    }
+
+    /// Filters objects that were written in the given order.
+    async fn intact(&mut self, archive: &Archive, objects: Vec<LogObject>) -> Result<Vec<LogObject>> {
+        let (mut intact, mut successor_ms) = (Vec::new(), u64::MAX);
+        for object in objects.into_iter().rev() {
+            let is_newest_pack = successor_ms == u64::MAX && object.is_pack();
+            let needs_reading = object.listed.written_ms > successor_ms || is_newest_pack;
+            successor_ms = successor_ms.min(object.listed.written_ms);
+            if self.is_intact(archive, &object.listed, needs_reading).await? {
+                intact.push(object);
+            }
+        }
+        Ok(intact)
+    }
+
+    fn known(&self, listed: &Listed) -> Option<&Option<Problem>> {
+        self.checked.get(&listed.name).filter(|(before, _)| before == listed).map(|(_, problem)| problem)
+    }
+
+    fn remember(&mut self, listed: &Listed, outcome: Result<()>) -> Result<Option<Problem>> {
+        let problem = match outcome {
+            Ok(()) => None,
+            Err(error) if error.is_damage() => Some(error.problem()),
+            Err(error) => return Err(error),
+        };
+        self.checked.insert(listed.name.clone(), (listed.clone(), problem.clone()));
+        Ok(problem)
+    }
+
+    async fn is_intact(&mut self, archive: &Archive, listed: &Listed, needs_reading: bool) -> Result<bool> {
+        if let Some(problem) = self.known(listed) {
+            return Ok(problem.is_none());
+        }
+        if !needs_reading || self.reads >= MAX_READS || self.read_bytes >= MAX_READ_BYTES {
+            return Ok(true);
+        }
+        (self.reads, self.read_bytes) = (self.reads + 1, self.read_bytes + listed.bytes);
+        let outcome = archive.read(listed.name.clone()).await.map(drop);
+        Ok(self.remember(listed, outcome)?.is_none())
+    }
+
+    async fn check_manifest(
+        &mut self,
+        archive: &Archive,
+        backup: &Manifest,
+        listed: &Listed,
+    ) -> Result<Option<Problem>> {
+        if let Some(problem) = self.known(listed) {
+            return Ok(problem.clone());
+        }
+        let outcome = archive.manifest(&backup.name).await.map(drop);
+        self.remember(listed, outcome)
+    }
+
+    /// `causes` has the problems of the segments that contain the inspected recovery points.
+    fn explain(&self, archive: &Archive, defect: &Defect, causes: &BTreeMap<u64, Problem>) -> Problem {
+        let (name, cause) = match defect {
+            Defect::Segment(number) => (segment_name(*number), causes.get(number)),
+            Defect::Part(snapshot, part) => (part_name(snapshot, *part), None),
+        };
+        let cause = cause.or_else(|| self.checked.get(&name)?.1.as_ref());
+        cause.cloned().unwrap_or_else(|| Error::Missing(archive.object_url(&name)).problem())
+    }
+}
