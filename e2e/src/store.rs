@@ -30,7 +30,8 @@ pub struct Store {
     server: Option<Process>,
     folder: TempDir,
     url: String,
-    endpoint: Option<String>,
+    /// The server's URL, or that of a proxy in front of it.
+    pub endpoint: Option<String>,
     /// The entries of the credentials Secret.
     pub credentials: Vec<(&'static str, &'static str)>,
     /// The encryption key.
@@ -71,7 +72,7 @@ impl Store {
         std::fs::write(store.folder.path().join("users.json"), users.to_string())?;
         command.args(["server", "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]);
         command.args(["-master.peers=none", "-master.volumeSizeLimitMB=2048", "-volume.max=100"]);
-        command.args(["-s3", "-s3.config=users.json", "-s3.port.iceberg=0"]);
+        command.args(["-s3", "-s3.config=users.json", "-s3.port.iceberg=0", "-s3.domainName=localhost"]);
         command.args(["-filer.localSocket=filer.socket", "-s3.localSocket=s3.socket"]);
         let parts = ["master", "volume", "filer", "s3"];
         let flags = parts.iter().flat_map(|part| [format!("-{part}.port"), format!("-{part}.port.grpc")]);
