@@ -173,6 +173,9 @@ impl Archive {
         if fields.remove(CHECKSUM) != Some(manifest_checksum(&fields)) {
             return Err(Error::damaged(&url, "its checksum does not match"));
         }
+        if fields.get("name").and_then(Value::as_str) != Some(backup) {
+            return Err(Error::damaged(&url, "it is the manifest of another backup"));
+        }
         serde_json::from_slice(&json).map_err(|error| Error::damaged(&url, error))
     }
 
