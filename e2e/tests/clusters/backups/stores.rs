@@ -1,5 +1,8 @@
 //! Backups to real object store servers, and object store failures.
 
+mod proxy;
+mod unreliable;
+
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
@@ -14,9 +17,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::json;
 
+use self::proxy::{Faults, Proxy};
 use super::ledger::Writers;
 use super::restored::{self, export, shown};
-use super::{PAUSE, SMALL, archiving, check, fails, finish, under_writes};
+use super::{PAUSE, SMALL, archiving, check, fails, finish, kill_backup, under_writes, until};
 
 const KEY: &str = "a key of thirty-two characters or more";
 
@@ -77,6 +81,82 @@ async fn a_store_that_ignores_conditions_gets_no_backup() -> Result<()> {
     let local = Local::up(&archiving(&store, SMALL, json!({}))).await?;
     fails(&local, "Restorable", "StoreIgnoresConditions").await?;
     assert!(store.kv_backup(&["list"]).unwrap_err().to_string().contains("has no backups"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_with_object_lock_is_archived_across_a_restart() -> Result<()> {
+    let Some(store) = Store::seaweedfs()? else { return Ok(()) };
+    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let lock = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled><Rule><DefaultRetention>\
+                <Mode>COMPLIANCE</Mode><Days>1</Days></DefaultRetention></Rule></ObjectLockConfiguration>";
+    for (query, xml) in [("?versioning=", versioning), ("?object-lock=", lock)] {
+        output(store.curl(query).args([
+            "-X",
+            "PUT",
+            "-H",
+            "content-type:application/xml",
+            "--data-binary",
+            xml,
+        ]))?;
+    }
+    let (local, writers) = under_writes(&store, json!({})).await?;
+    kill_backup(&local).await;
+    writers.write(200).await;
+    check(&finish(&local, writers).await?, &export(&store, &[])?);
+    let listing = output(&mut store.curl("?list-type=2&prefix=prefix%2F"))?;
+    let mut names = listing.split("<Key>").filter_map(|rest| Some(rest.split_once("</Key>")?.0));
+    let part = names.find(|name| name.contains("/snapshots/")).unwrap();
+    assert!(output(store.curl(&format!("/{part}")).arg("-I"))?.contains("COMPLIANCE"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_virtual_host_is_reached_through_the_proxy_in_env() -> Result<()> {
+    let Some(store) = Store::seaweedfs()? else { return Ok(()) };
+    let endpoint = store.endpoint.clone().unwrap();
+    let proxy = Proxy::start(&endpoint)?;
+    let env = json!([
+        {"name": "HTTP_PROXY", "valueFrom": {"secretKeyRef": {"name": "proxy", "key": "url"}}},
+        {"name": "NO_PROXY", "value": "example.invalid"},
+    ]);
+    let mut manifest = archiving(&store, SMALL, json!({"env": env}));
+    let items = manifest["items"].as_array_mut().unwrap();
+    let settings = &mut items.last_mut().unwrap()["spec"]["backup"]["store"];
+    settings["endpoint"] = endpoint.replace("127.0.0.1", "localhost").into();
+    settings["virtualHostedStyle"] = true.into();
+    settings["serverSideEncryption"] = "AES256".into();
+    let entries = json!({"url": proxy.url});
+    items.insert(
+        0,
+        json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "proxy"}, "stringData": entries}),
+    );
+    let local = Local::up(&manifest).await?;
+    settled(&local, SMALL).await?;
+    let writers = Writers::start(&local, PAUSE).await?;
+    writers.write(100).await;
+    check(&finish(&local, writers).await?, &export(&store, &[])?);
+    let last = proxy.reset(Faults::default()).last;
+    assert!(last.contains(" http://backups.localhost:"), "{last}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_encryption_is_enabled_only_earlier_recovery_points_need_the_opt_in() -> Result<()> {
+    let mut store = Store::folder()?;
+    let (mut local, writers) = under_writes(&store, json!({})).await?;
+    let before = shown(local.archived().await?);
+    store.key = Some(KEY);
+    local.apply(&archiving(&store, SMALL, json!({}))).await?;
+    until("an encrypted backup", || {
+        store.kv_backup(&["list"]).ok().filter(|list| list.matches(" shards, ").count() > 1)
+    })
+    .await;
+    let ledger = finish(&local, writers).await?;
+    check(&ledger, &export(&store, &[])?);
+    let error = export(&store, &["--time", &before]).err().expect("an error").to_string();
+    assert!(error.contains("--allow-unencrypted"), "{error}");
+    check(&ledger, &export(&store, &["--time", &before, "--allow-unencrypted"])?);
     Ok(())
 }
 
