@@ -18,7 +18,7 @@ use crate::resp::Reply;
 use crate::server::connections::combined::Combined;
 use crate::server::storage::Storage;
 use crate::server::{
-    Accounts, ClientKey, Clock, Ending, PauseReason, PauseScope, Refusal, Server, ServerHandler,
+    Accounts, ClientKey, Clock, Ending, KeyRestore, PauseReason, PauseScope, Refusal, Server, ServerHandler,
 };
 
 kv_data::commands! { ServerHandler, Cluster;
@@ -52,6 +52,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"export" if matches!(args.len(), 6 | 7) => return export(server, key, args),
         b"stream" => return super::stream::stream(server, key, args),
         b"site" if args.len() >= 5 => return super::sites::site(server, key, args),
+        b"restore" if args.len() >= 6 => return KeyRestore::new(server, args)?.run(key, args),
         b"map" if args.len() == 3 => map(server, args),
         b"learn" if args.len() == 3 => learn(server, args),
         b"config" if args.len() == 3 => config(server, args),
@@ -82,7 +83,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
                  config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
-                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | COMBINED | DAMAGE | TIERING | USERS [[CHECK] table]",
+                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED | DAMAGE | TIERING | USERS [[CHECK] table]",
             ));
         }
     };

@@ -40,6 +40,7 @@ pub use counters::stats::Stats;
 pub use counters::tally::Tally;
 pub use counters::watching::Excess;
 pub use execution::handler::{ServerCommand, ServerHandler};
+pub(crate) use execution::key_restore::KeyRestore;
 pub use execution::pubsub::PubSub;
 pub use execution::subscriptions::Scope;
 pub use execution::transactions::{Session, Transaction};

@@ -11,9 +11,12 @@
 //! | [`stream`] | the protocol for reading a shard's stream from a node |
 //! | [`catalog`] | archive metadata and retention |
 //! | [`recorder`] | building segments from streams, marks and snapshots |
+//! | `keys` | the protocol for restoring keys into a running cluster |
 //! | [`orders`] | names and reports that the operator, `kv-backup` and the nodes share |
 
 pub mod catalog;
+#[doc(hidden)]
+pub mod keys;
 pub mod orders;
 pub mod recorder;
 pub mod stream;

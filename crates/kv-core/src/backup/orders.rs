@@ -19,6 +19,17 @@ pub fn is_restore(source: &Source) -> bool {
     source.secret.as_ref().is_some_and(|name| name.starts_with(RESTORE_SECRET))
 }
 
+/// Secret name prefix that marks a source as the restore of one shard of a running cluster.
+#[doc(hidden)]
+pub const SHARD_RESTORE_SECRET: &str = "restore:shard:";
+
+/// Whether `source` restores one shard, which is cut over regardless of the other shards.
+#[doc(hidden)]
+#[must_use]
+pub fn is_shard_restore(source: &Source) -> bool {
+    source.secret.as_ref().is_some_and(|name| name.starts_with(SHARD_RESTORE_SECRET))
+}
+
 /// The user name with which a shard's nodes authenticate to the restore source.
 #[must_use]
 pub fn restore_user(shard: u16) -> String {

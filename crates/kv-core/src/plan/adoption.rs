@@ -5,6 +5,7 @@
 //! take over as master. After the cutover, the master writes its first barrier, so a node with a non-zero
 //! `write_epoch` has data of its own.
 
+use crate::backup::orders::is_shard_restore;
 use crate::control::{LinkState, NodeReport};
 use crate::id::Epoch;
 use crate::plan::reason::{Change, Reason};
@@ -32,11 +33,18 @@ pub(super) fn would_lose(founders: &[(&Seen<'_>, &NodeReport)], source: &Source)
 /// over together, so that clients find all slots on the same side.
 pub(super) fn source(view: &View<'_>, all: &[View<'_>], config: &ShardConfig) -> Option<Source> {
     let present = config.source.as_ref()?;
+    let all = cut_over_together(view, all, present);
     match view.spec.source_of(view.index) {
         Some(wanted) => Some(wanted.clone()),
         None if view.spec.source.is_none() && every_follower(all, |_, link| link.complete) => None,
         None => Some(present.clone()),
     }
+}
+
+/// The shards that must be ready before this one cuts over. A restored shard waits for no other, since the others
+/// may have lost their data too.
+fn cut_over_together<'a, 'b>(view: &'a View<'b>, all: &'a [View<'b>], source: &Source) -> &'a [View<'b>] {
+    if is_shard_restore(source) { std::slice::from_ref(view) } else { all }
 }
 
 /// Whether every master that replicates from an external source is responsive and meets `condition`.
@@ -66,7 +74,7 @@ pub(super) fn next(
     master: &NodeReport,
 ) -> Option<Step> {
     let source = config.source.as_ref()?;
-    let name = source.to_string();
+    let (name, all) = (source.to_string(), cut_over_together(view, all, source));
     let link = master.source.clone().unwrap_or_default();
     if !is_following(master) {
         let copying = master.link.as_ref().is_some_and(|link| link.state == LinkState::Syncing);

@@ -7,6 +7,7 @@ mod cost;
 mod dispatch;
 pub(super) mod handler;
 mod incoming;
+pub(super) mod key_restore;
 mod libraries;
 mod notifications;
 pub(super) mod propagate;

@@ -1,7 +1,7 @@
 //! Decides whether a command may run now: whether the client may run it, whether this node serves its keys, and whether
 //! the node's state allows it.
 
-use kv_core::backup::orders::is_restore;
+use kv_core::backup::orders::{is_restore, is_shard_restore};
 use kv_core::control::DataState;
 
 use super::durability::Prospect;
@@ -247,16 +247,10 @@ impl Server {
         };
         match route {
             Route::Here if self.replication.awaits_source(&self.keyspace, &self.routing) => {
-                let text = match self
-                    .routing
-                    .config()
-                    .and_then(|config| config.source.as_ref())
-                    .is_some_and(is_restore)
-                {
-                    true => "LOADING This cluster is being restored",
-                    false => {
-                        "LOADING This node has not received data from its source server (spec.source) yet"
-                    }
+                let text = match self.replication.source(&self.routing) {
+                    Some(source) if is_shard_restore(source) => "LOADING This shard is being restored",
+                    Some(source) if is_restore(source) => "LOADING This cluster is being restored",
+                    _ => "LOADING This node has not received data from its source server (spec.source) yet",
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
@@ -352,6 +346,9 @@ impl Server {
             return Verdict::Hold;
         }
         if let Some(source) = self.replication.source(&self.routing) {
+            if is_shard_restore(source) {
+                return refuse("LOADING This shard is being restored");
+            }
             if is_restore(source) {
                 return refuse(
                     "READONLY This cluster is being restored, and will accept writes once all shards have \

@@ -15,7 +15,7 @@ pub(crate) mod reader;
 mod reader_snapshot;
 mod requests;
 pub(crate) mod site_batches;
-mod sites;
+pub(super) mod sites;
 mod staleness;
 mod uses;
 

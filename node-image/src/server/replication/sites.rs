@@ -24,7 +24,7 @@ use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
 use crate::server::gate::verdict::out_of_memory;
 use crate::server::write_log::Log;
-use crate::server::{Cause, PauseReason, Refusal, Routing, Server, Side};
+use crate::server::{Cause, Clients, Clock, PauseReason, Refusal, Routing, Server, Side};
 use crate::{notice, warning};
 
 /// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
@@ -297,7 +297,7 @@ fn error(why: impl std::fmt::Display) -> CommandError {
 /// A command's arguments and its raw bytes.
 type Command<'a> = (Vec<&'a [u8]>, &'a [u8]);
 
-fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
+pub(in crate::server) fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
     let (mut parser, mut request) = (RequestParser::default(), Request::default());
     let (limits, mut start, mut all) = (Limits::trusted(u32::MAX as usize), 0, Vec::new());
     while start < bytes.len() {
@@ -310,6 +310,13 @@ fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
         start = request.end;
     }
     Ok(all)
+}
+
+/// Whether bulk writes should wait for a replica.
+pub(in crate::server) fn has_lagging_replica(clients: &Clients, log: &Log, clock: Clock) -> bool {
+    let feeds = clients.feeds().map(|(_, feed)| feed);
+    let responsive = feeds.filter(|feed| feed.online() && clock.millis_since(feed.acked_at) < RESPONSIVE_MS);
+    responsive.map(|feed| log.offset().saturating_sub(feed.acked)).max() > Some(MAX_REPLICA_LAG)
 }
 
 fn may_grow((words, _): &Command<'_>) -> bool {
@@ -514,10 +521,7 @@ impl Server {
         {
             return Err(CommandError::text("TRYAGAIN these slots are being migrated"));
         }
-        let feeds = self.clients.feeds().map(|(_, feed)| feed);
-        let responsive =
-            feeds.filter(|feed| feed.online() && self.clock.millis_since(feed.acked_at) < RESPONSIVE_MS);
-        if responsive.map(|feed| self.log.offset().saturating_sub(feed.acked)).max() > Some(MAX_REPLICA_LAG) {
+        if has_lagging_replica(&self.clients, &self.log, self.clock) {
             return Err(CommandError::text("TRYAGAIN a replica is catching up"));
         }
         let commands = commands(bytes)?;
