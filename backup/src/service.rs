@@ -37,9 +37,9 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     let state = Arc::new(State::new(settings.clone()));
     let nodes = Arc::new(Nodes::new(settings.clone()));
     let mut tasks = JoinSet::new();
-    tasks.spawn(port::serve(listener, Arc::clone(&state)));
     if let Some(backup) = settings.backup {
         tasks.spawn(record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
+        tasks.spawn(restore::partial::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
         tasks.spawn(drill::keep(Arc::clone(&state), backup));
     }
     if let Some(link) = settings.sites {
@@ -48,6 +48,7 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     if let Some(restore) = settings.restore {
         tasks.spawn(restore::cluster::keep(Arc::clone(&state), Arc::clone(&nodes), restore));
     }
+    tasks.spawn(port::serve(listener, Arc::clone(&state)));
     tasks.spawn(async move {
         nodes.follow_map(|outcome| _ = state.note("nodes", outcome.map_err(Error::from))).await
     });

@@ -14,7 +14,7 @@ const REMEDIES = [
     "NoQuorum NoCandidate",
     "Bring the listed nodes back. If they are permanently lost, force a recovery (docs/operating/recovery.md).",
   ],
-  ["VolumesLost", "Restore the volumes, or let the shard start empty with `start-empty`."],
+  ["VolumesLost", "Reattach a volume, run `restore --shard`, or let the shard start empty with `start-empty`."],
   ["NotDurable NoSuccessor", "Check the state and the lag of the replicas."],
   ["InvalidSpec", "Correct the named field. The last valid spec remains in effect."],
   ["Unschedulable", "Change spec.resources.requests or spec.scheduling, or add Kubernetes nodes."],

@@ -21,6 +21,7 @@ mod founded;
 pub mod gameday;
 mod lifecycle;
 pub mod object;
+mod partial_restore;
 pub mod provider;
 pub mod quote;
 mod rebuild;

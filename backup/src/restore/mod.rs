@@ -11,6 +11,7 @@ pub(crate) mod find;
 mod footprint;
 pub(crate) mod libraries;
 mod links;
+pub(crate) mod partial;
 mod partition;
 mod replay;
 #[cfg(test)]

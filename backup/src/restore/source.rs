@@ -29,13 +29,13 @@ const SILENCE: Duration = Duration::from_secs(300);
 pub(crate) struct Source {
     /// The password of each shard's user.
     pub password: String,
-    /// For each shard, a replication ID that is unique to its data.
+    /// For each shard, a replication ID that is unique to its data. Empty if the shard is not restored.
     pub replids: Vec<String>,
     pub content: Content,
 }
 
 pub(crate) enum Content {
-    /// The RDB file of the only shard.
+    /// The RDB file of the only shard that is restored.
     File(PathBuf),
     Staged(Box<Staging>),
 }
@@ -45,7 +45,7 @@ impl Source {
     pub(crate) fn of(&self, user: &[u8]) -> Option<(usize, String)> {
         let (shard, replid) =
             (0..).zip(&self.replids).find(|(shard, _)| restore_user(*shard).as_bytes() == user)?;
-        Some((shard.into(), replid.clone()))
+        (!replid.is_empty()).then(|| (shard.into(), replid.clone()))
     }
 }
 

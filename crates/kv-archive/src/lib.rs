@@ -12,6 +12,7 @@
 mod contents;
 mod inventory;
 mod messages;
+mod partial;
 mod restore;
 mod settings;
 mod store;
@@ -21,6 +22,7 @@ pub use contents::*;
 pub use inventory::*;
 pub use kv_core::backup::orders::{Problem, Progress, RESTORE_SECRET, is_name, is_restore, restore_user};
 pub use messages::*;
+pub use partial::*;
 pub use restore::*;
 pub use settings::*;
 pub use store::*;

@@ -23,6 +23,7 @@ use super::rebuild::Rebuild;
 use super::receipts::{self, Form};
 use super::report::Report;
 use super::restart::Restart;
+use super::restore::Restore;
 use super::start_empty::StartEmpty;
 use super::status::Status;
 use super::switchover::{Place, Switchover};
@@ -149,6 +150,14 @@ enum Command {
         #[command(flatten)]
         backups: Backups,
     },
+    /// Restore the keys that match a pattern, or a shard that has lost its data, from the cluster's backups while the
+    /// cluster keeps serving. Shows a preview, asks for confirmation and waits for completion.
+    Restore {
+        /// Name of the KvCluster.
+        name: String,
+        #[command(flatten)]
+        restore: Restore,
+    },
     /// Show keys with recent write conflicts between the sites of an active-active cluster. Requires the same
     /// permissions as `cli`.
     Conflicts {
@@ -202,6 +211,7 @@ impl Command {
             | Self::Gameday { name, .. }
             | Self::StartEmpty { name, .. }
             | Self::Restart { name, .. }
+            | Self::Restore { name, .. }
             | Self::Receipts { name, .. } => Some(name),
             Self::Rebuild { name, rebuild } => name.as_deref().or_else(|| cluster_of(&rebuild.node)),
             _ => None,
@@ -265,6 +275,7 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
         }
         Command::Backup { name, backup } => backup.run(&Forwarded::of(reach(name)).await?).await,
         Command::Backups { name, backups } => backups.run(&Forwarded::of(reach(name)).await?).await,
+        Command::Restore { name, restore } => restore.run(&of(name)).await,
         Command::Conflicts { name, conflicts } => conflicts.run(&reach(name)).await,
         Command::Slots { name } => slots::print_slots(&of(name).get().await?),
         Command::Plan { name, shards } => {

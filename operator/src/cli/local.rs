@@ -16,6 +16,7 @@ use super::rebuild::Rebuild;
 use super::receipts::Form;
 use super::report::Report;
 use super::restart::Restart;
+use super::restore::Restore;
 use super::show::Format;
 use super::start_empty::StartEmpty;
 use super::switchover::Switchover;
@@ -94,6 +95,9 @@ enum Command {
     Backup(Backup),
     /// Show the backups and the recovery window.
     Backups(Backups),
+    /// Restore the keys that match a pattern, or a shard that has lost its data, from the cluster's backups while the
+    /// cluster keeps serving. Shows a preview, asks for confirmation and waits for completion.
+    Restore(Restore),
     /// Show keys with recent write conflicts between the sites of an active-active cluster.
     Conflicts(Conflicts),
     /// Open a web dashboard for this cluster and the other clusters running on this host.
@@ -265,6 +269,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Restart { restart, wait } => restart.run(&layout, wait).await,
         Command::Backup(backup) => backup.run(&LocalArchive::of(&layout)?).await,
         Command::Backups(backups) => backups.run(&LocalArchive::of(&layout)?).await,
+        Command::Restore(restore) => restore.run(&layout).await,
         Command::Dashboard(dashboard) => {
             let (machine, first) = dashboard::Machine::of(layout)?;
             dashboard.run(machine, first).await

@@ -34,6 +34,7 @@ mod report;
 mod restart;
 #[cfg(feature = "kubernetes")]
 mod restart_pods;
+mod restore;
 #[cfg(feature = "kubernetes")]
 pub mod run;
 mod screen;

@@ -4,12 +4,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use kv_archive::PartialTime;
 use tokio::time::{Instant, sleep};
 
-use super::Failure;
 use super::annotated::{Annotated, shards, why};
+use super::{Failure, restore};
 use crate::api::{NodeHealth, ShardStatus};
 use crate::consent::{self, EmptyNodes};
+use crate::partial_restore::{Action, Phase, Request, Subject};
+use crate::provider::backup::PROGRAM;
 
 /// The arguments of `start-empty`, with which a user confirms the data loss.
 #[derive(Debug, Parser)]
@@ -35,6 +38,9 @@ impl StartEmpty {
     pub(super) async fn run(&self, place: &impl Annotated) -> Result<ExitCode, Failure> {
         let index = self.shard;
         let deadline = Instant::now() + Duration::from_secs(self.timeout.into());
+        if let Some(outcome) = self.after_restore(place).await? {
+            return Ok(outcome);
+        }
         let nodes = self.empty_nodes(place).await?;
         place.annotate(&consent::annotation(index), Some(&nodes.consent())).await?;
         loop {
@@ -53,6 +59,30 @@ impl StartEmpty {
             }
             sleep(PERIOD).await;
         }
+    }
+
+    /// Handles a shard that still replicates from `kv-backup` because its restore did not finish. Such a shard starts
+    /// empty by loading an empty snapshot. Returns `None` for other shards.
+    async fn after_restore(&self, place: &impl Annotated) -> Result<Option<ExitCode>, Failure> {
+        let (index, cluster) = (self.shard, place.read().await?);
+        let running = cluster.metadata.annotations.as_ref().and_then(Request::under_way);
+        if running.is_some_and(|request| request.subject == Subject::Shard(index)) {
+            return Err(format!("shard {index} is being restored; run `restore --cancel` first").into());
+        }
+        let is_abandoned = |shard: &ShardStatus| {
+            shard.index == index && shard.source.as_ref().is_some_and(|source| source.address == PROGRAM)
+        };
+        if !shards(&cluster).any(is_abandoned) {
+            return Ok(None);
+        }
+        let request =
+            restore::submit(place, Subject::EmptyShard(index), PartialTime::Latest, Action::Confirm).await?;
+        let status = restore::outcome(place, &request).await?;
+        if status.phase != Phase::Finished {
+            return Err(status.message.into());
+        }
+        super::print(&format!("shard {index} has started empty"))?;
+        Ok(Some(ExitCode::SUCCESS))
     }
 
     /// Returns the nodes that are waiting for confirmation. Retries briefly while the shard has no master,

@@ -96,6 +96,10 @@ impl<P: Provider> AnnotationStore for Adapter<P> {
         self.0.keep_force(text, before).await
     }
 
+    fn restore_command(&self, shard: u16) -> String {
+        format!("restore --shard {shard}")
+    }
+
     fn start_empty_command(&self, shard: u16, value: &str) -> String {
         self.0.consent_command(shard, value)
     }

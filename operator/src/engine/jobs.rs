@@ -50,6 +50,8 @@ pub enum Job {
     Restarts,
     /// Record the progress of a restore.
     Restore,
+    /// Record the progress of a restore into the running cluster.
+    PartialRestore,
     /// Remove a shard's start-empty confirmation once it is no longer needed.
     Consent(u16),
     /// Carry out or reject a request to rebuild one of this shard's nodes from an empty volume.
@@ -77,6 +79,7 @@ impl Job {
             | Self::Record
             | Self::Restarts
             | Self::Restore
+            | Self::PartialRestore
             | Self::Damage(_)
             | Self::Hibernate
             | Self::Force => None,
@@ -98,7 +101,7 @@ impl Job {
             Self::Force => "ForceNotKept",
             Self::Record => "ShardsNotRecorded",
             Self::Restarts => "RestartsNotRecorded",
-            Self::Restore => "RestoreNotRecorded",
+            Self::Restore | Self::PartialRestore => "RestoreNotRecorded",
             Self::Consent(_) => "ConsentNotRemoved",
             Self::Rebuild(_) => "RebuildFailed",
             Self::Damage(_) => "DamageUnknown",
@@ -121,6 +124,7 @@ impl Job {
             | Self::Record
             | Self::Restarts
             | Self::Restore
+            | Self::PartialRestore
             | Self::Consent(_)
             | Self::Rebuild(_)
             | Self::Damage(_)
@@ -141,7 +145,9 @@ impl Job {
             | Self::Consent(_)
             | Self::Rebuild(_) => Some(Duration::from_secs(1)),
             Self::Map(_) | Self::Config(_) | Self::Groups(_) | Self::Users => Some(Duration::from_millis(50)),
-            Self::Tls | Self::Hibernate | Self::Restore => Some(Duration::from_millis(200)),
+            Self::Tls | Self::Hibernate | Self::Restore | Self::PartialRestore => {
+                Some(Duration::from_millis(200))
+            }
             // These Secrets are not watched, so the credentials are reread periodically.
             Self::Login => Some(Duration::from_secs(10)),
             Self::Shard(_) | Self::Apply | Self::Damage(_) => None,

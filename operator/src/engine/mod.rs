@@ -327,7 +327,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.proxies.note(&observed, &plan, &self.sight.prober.busy(), Instant::now());
         self.reporter.keep_receipts(&observed, &plan, &self.sight.prober);
         self.store_checked_restarts();
-        let mut faults = self.losses.problems(|shard, value| self.provider.start_empty_command(shard, value));
+        let restore = |shard| self.can_restore_in_place().then(|| self.provider.restore_command(shard));
+        let mut faults =
+            self.losses.problems(restore, |shard, value| self.provider.start_empty_command(shard, value));
         faults.extend(self.reporter.backups.problem());
         let of_fields = |problem: &&Problem| [FIELDS_LOST, UNKNOWN_FIELDS].contains(&problem.reason.as_str());
         let warnings = wanted.problems.iter().filter(of_fields).cloned().chain(self.tls.removal(wanted));

@@ -208,6 +208,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("LoadFails", "A master cannot load its data from `kv-backup`."),
             ("Finishing", "All shards have their data and are about to accept writes."),
             ("RestoreFinished", "The restore is complete, and the message gives the recovery point."),
+            ("RestoringShard", "One shard is being restored into the running cluster."),
             ("ClusterHasData", "Nothing was restored because the nodes already have data."),
         ],
     },

@@ -139,8 +139,8 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[
             (
                 "VolumesLost",
-                "A shard has lost its data, and is waiting for its volumes or for confirmation to start \
-                empty.",
+                "A shard has lost its data, and is waiting for its volumes, for a restore or for confirmation \
+                to start empty.",
             ),
             (
                 "VolumeBeingDeleted",

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_archive::{Contents, Orders, Problem, Progress, Report, RestoreOrder};
+use kv_archive::{Contents, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder};
 use kv_core::id::ClusterUid;
 use kv_core::shard::NodeAddress;
 use tokio::sync::{Notify, watch};
@@ -38,6 +38,7 @@ pub(super) struct DesiredWork {
     pub backup: Option<Backup>,
     /// The ID of the restore in progress, and the restore request for `kv-backup`.
     pub restore: Option<(String, RestoreOrder)>,
+    pub partial: Option<PartialOrder>,
     pub control_password: String,
 }
 
@@ -148,7 +149,8 @@ async fn attend<P: Platform + 'static>(
         let lag = last.lag_ms.filter(|_| has_stream).map(Duration::from_millis);
         archived.send_replace(lag.and_then(|lag| asked.checked_sub(lag)));
         let pause =
-            if wish.restore.is_some() { (ordered.elapsed() / 4).clamp(SOON.0, SOON.1) } else { PERIOD };
+            (ordered.elapsed() / 4).clamp(SOON.0, if wish.restore.is_some() { SOON.1 } else { PERIOD });
+        let pause = if wish.restore.is_some() || wish.partial.is_some() { pause } else { PERIOD };
         let now = Some((wish, now));
         if *heard.borrow() != now {
             heard.send_replace(now);
@@ -171,6 +173,7 @@ pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) 
         let times = || last.archive.iter().flat_map(|contents| &contents.backups).map(|made| made.time_ms);
         let drilled = last.drill.as_ref().map(|drill| drill.time_ms).or(times().next());
         orders.backups = requested;
+        orders.partial.clone_from(&wish.partial);
         orders.backup_due_ms = times().next_back().and_then(|newest| backup.schedule.after(newest));
         orders.drill_due_ms = backup.drill.as_ref().zip(drilled).and_then(|(drill, last)| drill.after(last));
     }
@@ -208,6 +211,7 @@ pub(super) fn gist(report: &Report) -> Report {
         problems: report.problems.clone(),
         drill: report.drill.clone(),
         restore: report.restore.clone(),
+        partial: report.partial.clone(),
         sites: report.sites.as_ref().map(super::sites::gist),
     };
     gist.running.iter_mut().for_each(|(_, progress)| coarse(progress));

@@ -3,10 +3,12 @@
 //! - `attendant` talks to `kv-backup` in the background, so that a hung process cannot delay a reconciliation
 //!   pass.
 //! - `restore` is the restore state machine.
+//! - `partial` restores keys or one shard into the running cluster.
 //! - `restorable` and `restored` build the conditions of those names.
 //! - `sites` builds the condition for `spec.sites`, whose cross-site replicator also runs in `kv-backup`.
 
 mod attendant;
+mod partial;
 mod restorable;
 mod restore;
 mod restored;
@@ -84,6 +86,7 @@ impl Findings {
 pub(super) struct Backups {
     asked: Archiving,
     restoring: Option<Restoring>,
+    partial: partial::Partial,
     attendant: Option<BackupTask>,
     restorable: Restorable,
     in_sync: InSync,
@@ -138,6 +141,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         observed: &Observed,
     ) -> Option<DesiredState> {
         self.backups.asked.clone_from(&wanted.archiving);
+        self.look_at_partial_restore();
         let (asked, before) = (&self.backups.asked, self.backups.restoring.take());
         if asked.uid.is_empty() {
             return None;
@@ -171,9 +175,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// The masters' credentials for `kv-backup` during a restore, without the user name.
     pub(super) fn restore_login(&self) -> Option<Login> {
-        let restoring = self.backups.restoring.as_ref().filter(|_| self.is_restoring())?;
-        let password = Some(restoring.password(&self.identity.control_password));
-        Some(Login { password, authorities: self.tls.certificates(), ..Login::default() })
+        let password = match self.backups.restoring.as_ref().filter(|_| self.is_restoring()) {
+            Some(restoring) => restoring.password(&self.identity.control_password),
+            None => self.shard_restore_password()?,
+        };
+        Some(Login { password: Some(password), authorities: self.tls.certificates(), ..Login::default() })
     }
 
     /// Adjusts the plan for a restore, sends requests to `kv-backup`, persists the next restore step and builds
@@ -228,6 +234,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 .or_else(|| restoring.record.clone());
         }
         self.store_restore(due);
+        findings.restored = self.tend_partial_restore(wanted, &heard, observed, plan).or(findings.restored);
         self.reporter.backups = findings;
     }
 
@@ -242,7 +249,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.backups.attendant = None;
             return PollResult::Nothing;
         }
-        let wish = DesiredWork { backup, restore, control_password };
+        let wish = DesiredWork { backup, restore, partial: self.partial_order(), control_password };
         let start = || {
             let (dialer, wake) = (self.sight.prober.dialer.clone(), Arc::clone(&self.wake));
             BackupTask::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)

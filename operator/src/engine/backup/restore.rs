@@ -297,7 +297,7 @@ fn loads() -> Reason {
 
 /// Replication failures are expected while `kv-backup` is reading the store. The Restored condition reports
 /// those that persist.
-fn reword(reason: &mut Reason) {
+pub(super) fn reword(reason: &mut Reason) {
     match reason {
         Reason::SourceRefused { .. }
         | Reason::ConnectsSource { .. }

@@ -86,7 +86,11 @@ impl Preview {
             }
         }
         let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
-        let lost = losses.problems(|shard, _| {
+        let restore = |shard| {
+            let command = format!("kubectl kv restore -n {namespace} {} --shard {shard}", observed.name);
+            object.spec.backup.is_some().then_some(command)
+        };
+        let lost = losses.problems(restore, |shard, _| {
             format!("kubectl kv start-empty -n {namespace} {} --shard {shard}", observed.name)
         });
         let waits = lost.into_iter().map(|problem| problem.message).chain(facts.waits()).collect();

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_core::backup::orders::is_shard_restore;
 use kv_core::control::{DataState, NodeReport};
 use kv_core::id::{Epoch, NodeId};
 use kv_core::plan::{Action, Loss, Observed, Plan, Presence, Reason, ShardObserved, ShardPlan, Step, Vote};
@@ -46,6 +47,9 @@ pub(super) struct Losses {
     /// Whether the nodes saved their data for hibernation, which they do regardless of persistence settings.
     /// Stays true until all shards are serving again.
     pub has_hibernated: bool,
+    /// The shard that a user has confirmed to restore. Its bootstrap is not blocked here, and the caller must give it
+    /// its source.
+    pub restored_shard: Option<u16>,
 }
 
 /// The last observed state of a shard while it still had its data.
@@ -61,6 +65,8 @@ struct Founded {
 struct Lost {
     nodes: EmptyNodes,
     names: Vec<String>,
+    /// The slots that the shard will have when it starts again, if they are known.
+    slots: Option<SlotSet>,
     state: State,
 }
 
@@ -124,7 +130,7 @@ impl Losses {
             if heard < usize::from(spec.nodes_per_shard()) || all.any(|report| report.config.is_some()) {
                 continue;
             }
-            let lost = Lost::of(shard.index, Epoch(0), &reports, annotations);
+            let lost = Lost::of(shard.index, Epoch(0), &reports, annotations, self.restored_shard);
             // Among unconfigured shards, the planner first bootstraps a shard that has an operator vote, using
             // an epoch higher than the epoch of that vote.
             shard.witness = match shard.witness {
@@ -171,13 +177,19 @@ impl Losses {
                     *reason = Reason::Promoting { loss: Loss::Restarted { master: old }, master };
                 }
             } else if self.founded.contains_key(&shard.index) {
-                self.lost.insert(shard.index, Lost::of(shard.index, config.epoch, &reports, annotations));
+                let lost = Lost::of(shard.index, config.epoch, &reports, annotations, self.restored_shard);
+                self.lost.insert(shard.index, lost);
             }
         }
         self.hold(plan, &free);
         let starts = self.lost.iter().filter(|(_, lost)| lost.state == State::Starts);
         self.starting.extend(starts.map(|(index, lost)| (*index, lost.nodes.clone())));
         started
+    }
+
+    /// `None` unless the shard has lost its data. Otherwise contains its slots, if they are known.
+    pub fn lost_slots(&self, index: u16) -> Option<Option<&SlotSet>> {
+        self.lost.get(&index).map(|lost| lost.slots.as_ref())
     }
 
     fn take_started(&mut self, plan: &Plan) -> Vec<Started> {
@@ -188,7 +200,9 @@ impl Losses {
             };
             if config.epoch > nodes.epoch && nodes.ids.contains(&config.master) {
                 self.used.insert(shard.index, nodes.consent());
-                started.push(Started { config: config.clone(), message: self.told_start(config) });
+                if config.source.is_none() {
+                    started.push(Started { config: config.clone(), message: self.told_start(config) });
+                }
             } else if !shard.serving {
                 continue;
             }
@@ -202,8 +216,10 @@ impl Losses {
     fn learn(&mut self, observed: &Observed, plan: &Plan, free: &SlotSet) {
         for shard in &plan.shards {
             let Some(config) = shard.config.as_ref() else { continue };
-            // A shard that replicates from a source can recover its data from there.
-            let has_data = config.source.is_none() && !(config.slots.is_empty() && config.given.is_empty());
+            // A shard that replicates from a source can recover its data from there. A restore of one shard can be
+            // cancelled, so that shard must not start empty either.
+            let has_data = config.source.as_ref().is_none_or(is_shard_restore)
+                && !(config.slots.is_empty() && config.given.is_empty());
             let leads = shard.serving || shard.follows;
             if has_data && (leads || !self.founded.contains_key(&shard.index)) {
                 let seen = observed.shards.iter().filter(|seen| leads && seen.index == shard.index);
@@ -266,12 +282,20 @@ impl Losses {
         // If the recorded slots match the unassigned slots, each shard gets its previous slots back. Otherwise
         // the planner redistributes the slots.
         let is_exact = absent().next().is_some() && recorded.as_ref() == Some(free);
+        let is_alone = absent().count() == 1;
         let starts = |index: &u16| self.lost.get(index).is_some_and(|lost| lost.state == State::Starts);
         let awaited: Vec<u16> =
             absent().map(|(index, _)| *index).filter(|index| !is_exact && !starts(index)).collect();
         for shard in &mut plan.shards {
             let known = self.founded.get(&shard.index);
             let mut lost = self.lost.get_mut(&shard.index);
+            if let Some(lost) = &mut lost {
+                lost.slots = match (&shard.config, &shard.step) {
+                    (Some(_), Step::Do(Action::Accept { config, .. }, _)) => Some(config.slots.clone()),
+                    _ if is_exact => known.and_then(|known| known.slots.clone()),
+                    _ => is_alone.then(|| free.clone()),
+                };
+            }
             if let Some(lost) = lost.as_mut().filter(|lost| lost.state == State::Starts)
                 && shard.config.is_none()
                 && !awaited.is_empty()
@@ -324,11 +348,17 @@ impl Losses {
 }
 
 impl Lost {
-    fn of(index: u16, epoch: Epoch, reports: &[&NodeReport], annotations: &Annotations) -> Self {
+    fn of(
+        index: u16,
+        epoch: Epoch,
+        reports: &[&NodeReport],
+        annotations: &Annotations,
+        restored: Option<u16>,
+    ) -> Self {
         let nodes = EmptyNodes { epoch, ids: reports.iter().map(|report| report.id).collect() };
-        let state =
-            if is_consented(annotations, index, &nodes) { State::Starts } else { State::AwaitsConsent };
-        Self { nodes, names: reports.iter().map(|report| report.name.clone()).collect(), state }
+        let starts = restored == Some(index) || is_consented(annotations, index, &nodes);
+        let state = if starts { State::Starts } else { State::AwaitsConsent };
+        Self { nodes, names: reports.iter().map(|report| report.name.clone()).collect(), slots: None, state }
     }
 }
 

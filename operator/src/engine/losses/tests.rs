@@ -91,7 +91,7 @@ impl Scene {
         self.started.extend(started.into_iter().map(|started| started.message));
         let record = self.losses.due_record(&self.annotations, &plan, &observed.uid.0);
         self.annotations.extend(record.map(|text| (founded::ANNOTATION.to_owned(), text)));
-        let problems = self.losses.problems(|shard, _| format!("consent {shard}"));
+        let problems = self.losses.problems(|_| None, |shard, _| format!("consent {shard}"));
         let diagnostics =
             Diagnostics { problems, lost_shards: self.losses.reported_shards(), ..Diagnostics::default() };
         let nodes = assess(&self.spec, &observed, &plan, &Memory::default(), &diagnostics);

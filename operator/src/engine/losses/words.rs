@@ -15,13 +15,23 @@ const SHOWN: usize = 3;
 impl Losses {
     /// Describes each shard's loss and the remedy. `command` formats the command that confirms an empty
     /// start, given the shard and the annotation value.
-    pub fn problems(&self, command: impl Fn(u16, &str) -> String) -> Vec<Problem> {
+    /// `restore` formats the command that restores a shard, if the cluster has backups.
+    pub fn problems(
+        &self,
+        restore: impl Fn(u16) -> Option<String>,
+        command: impl Fn(u16, &str) -> String,
+    ) -> Vec<Problem> {
         let mut lost: Vec<_> = self.lost.iter().filter(|(_, lost)| lost.state != State::Starts).collect();
         lost.sort_by_key(|(_, lost)| lost.state != State::AwaitsConsent);
         let told = |&(&index, lost): &(&u16, &Lost)| {
             let slots = self.founded.get(&index).and_then(|known| known.slots.as_ref());
-            let next = match lost.state {
-                State::AwaitsConsent => format!(
+            let next = match (lost.state, restore(index).filter(|_| lost.slots.is_some())) {
+                (State::AwaitsConsent, Some(restore)) => format!(
+                    "The shard is unavailable until its volumes return, you restore it from its last recovery point \
+                     with `{restore}`, or you let it start empty: `{}`",
+                    command(index, &lost.nodes.consent())
+                ),
+                (State::AwaitsConsent, None) => format!(
                     "The shard is unavailable until its volumes are restored, or you let it start empty: \
                      `{}`",
                     command(index, &lost.nodes.consent())

@@ -422,6 +422,11 @@ impl AnnotationStore for KubernetesProvider {
         self.annotate(force::ANNOTATION, text, due).await
     }
 
+    fn restore_command(&self, shard: u16) -> String {
+        let DesiredCluster { namespace, name, .. } = &*self.desired();
+        format!("kubectl kv restore -n {namespace} {name} --shard {shard}")
+    }
+
     fn start_empty_command(&self, shard: u16, value: &str) -> String {
         let DesiredCluster { namespace, name, .. } = &*self.desired();
         format!(

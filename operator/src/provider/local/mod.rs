@@ -462,6 +462,10 @@ impl AnnotationStore for LocalProvider {
         })?)
     }
 
+    fn restore_command(&self, shard: u16) -> String {
+        format!("kv-operator local restore --shard {shard} --dir {}", quoted_path(self.layout.dir()))
+    }
+
     fn start_empty_command(&self, shard: u16, _: &str) -> String {
         format!("kv-operator local start-empty --shard {shard} --dir {}", quoted_path(self.layout.dir()))
     }
