@@ -12,6 +12,7 @@ pub mod kind;
 mod ledger;
 pub mod local;
 mod programs;
+pub mod restore;
 pub mod service;
 pub mod truth;
 pub mod view;

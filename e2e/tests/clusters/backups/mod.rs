@@ -6,6 +6,7 @@ mod disaster;
 mod ledger;
 mod model;
 mod moments;
+mod partial;
 mod restored;
 mod stores;
 
