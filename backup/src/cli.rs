@@ -16,6 +16,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use crate::budget::{self, Budget};
 use crate::drill;
 use crate::error::{Error, Result};
+use crate::restore::catalog::{Catalog, describe_identity};
 use crate::restore::choose;
 use crate::restore::files::{Layout, Share};
 use crate::restore::find::{self, Target};
@@ -203,19 +204,25 @@ async fn list(store: StoreOptions, cluster: Option<String>) -> Result<String> {
     };
     let mut lines = Vec::new();
     for name in names {
-        for (archive, backups) in choose::archives(&store, &name).await? {
-            let contents = find::contents(&archive, backups).await?;
-            let (from, until) = contents.span.unwrap_or_default();
-            lines.push(format!(
-                "{}: restorable from {} until {}",
-                archive.cluster,
-                shown(from),
-                shown(until)
-            ));
+        let catalog = Catalog::read(&store, &name).await?;
+        for summary in catalog.summaries.iter().filter(|summary| !summary.is_incomplete) {
+            let (archive, backups) = catalog.open(summary).await?;
+            let (contents, damage) = find::inspected_contents(&archive, backups).await?;
+            lines.push(match contents.span {
+                Some((from, until)) => {
+                    format!("{}: restorable from {} until {}", archive.cluster, shown(from), shown(until))
+                }
+                None => format!("{}: no intact backup", archive.cluster),
+            });
+            lines
+                .extend(summary.identity.iter().map(|identity| format!("  {}", describe_identity(identity))));
             lines.extend(
                 contents.gaps.iter().map(|(from, to)| {
                     format!("  not restorable between {} and {}", shown(*from), shown(*to))
                 }),
+            );
+            lines.extend(
+                damage.backups.iter().map(|(name, why)| format!("  {name}  damaged: {}", why.message)),
             );
             for backup in contents.backups {
                 let (time, keys, bytes) = (shown(backup.time_ms), backup.keys, backup.bytes);
@@ -263,11 +270,18 @@ async fn export(options: Export) -> Result<String> {
         eprint!("\r\x1b[K");
     }
     let mut text = format!("{} as of {}\n", found.archive.cluster, shown(found.moment.time_ms));
-    for (index, Share { keys, .. }) in (0..shards).zip(written?.shares) {
+    let shares = written?.shares;
+    let counts = Share::counts(&shares);
+    for (index, Share { keys, .. }) in (0..shards).zip(shares) {
         let (from, to) = (folder.path().join(name(index)), dir.join(name(index)));
         let synced = std::fs::File::open(&from).and_then(|file| file.sync_all());
         synced.and_then(|()| std::fs::rename(&from, &to)).map_err(Error::file(&to))?;
         text += &format!("{}: slots {}, {keys} keys\n", to.display(), even_share(index, shards));
+    }
+    // Scripts read the list of files from stdout.
+    eprintln!("{counts}");
+    for warning in found.warnings.into_iter().chain(counts.warning()) {
+        eprintln!("kv-backup: warning: {warning}");
     }
     Ok(text)
 }

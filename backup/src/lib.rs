@@ -6,6 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `store`, `envelope`, `archive` | the object store; compression, checksums and encryption; the layout of a cluster's objects |
+//! | `identity` | the record of an archive's namespace, site and predecessor |
 //! | `record` | turning streams, marks and snapshots into segments and backups |
 //! | `restore`, `drill` | turning a recovery point into RDB files for nodes to load |
 //! | `budget` | buffer sizes, derived from the container's memory limit |
@@ -26,6 +27,7 @@ mod error;
 #[cfg(any(test, fuzzing))]
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // a fuzzer reports by panicking
 pub mod fuzz;
+mod identity;
 mod port;
 mod record;
 mod restore;

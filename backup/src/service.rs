@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 
 use crate::error::{Error, Result};
 use crate::state::State;
-use crate::{drill, port, record, restore};
+use crate::{drill, identity, port, record, restore};
 
 /// Runs until SIGTERM or SIGINT. No graceful shutdown is needed, because the next process resumes from the
 /// contents of the store.
@@ -38,7 +38,9 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     let nodes = Arc::new(Nodes::new(settings.clone()));
     let mut tasks = JoinSet::new();
     if let Some(backup) = settings.backup {
-        tasks.spawn(record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
+        let archiver = record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone());
+        tasks.spawn(restore::cluster::when_decided(Arc::clone(&state), Arc::clone(&nodes), archiver));
+        tasks.spawn(identity::keep(Arc::clone(&state), backup.clone()));
         tasks.spawn(restore::partial::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
         tasks.spawn(drill::keep(Arc::clone(&state), backup));
     }

@@ -1,7 +1,7 @@
 //! The persistent record of a restore, stored in an annotation on the KvCluster. It survives operator
 //! restarts, so that all shards use the same recovery point and a finished restore never runs again.
 
-use kv_archive::Origin;
+use kv_archive::{KeyCounts, Origin};
 use kv_core::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ pub(crate) const ANNOTATION: &str = "kvcluster.io/restore";
 /// The progress of a restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Stage {
-    /// The nodes already contain data, so nothing is restored.
+    /// The nodes already contain data, or will get it from another site, so nothing is restored.
     Refused,
     /// The recovery point has been chosen. Changing `spec.restore` restarts the restore.
     Loading,
@@ -32,7 +32,7 @@ pub(crate) struct Record {
     pub stage: Stage,
     /// `spec.restore` as it was when the record was written.
     pub restore: Restore,
-    /// The recovery point, or `None` if the restore was rejected.
+    /// The recovery point, or `None` if the restore was rejected or there was no archive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
     /// The number of shards among which the data is divided.
@@ -40,6 +40,16 @@ pub(crate) struct Record {
     /// The key groups used to divide the data.
     #[serde(default, skip_serializing_if = "KeyGroups::is_empty")]
     pub groups: KeyGroups,
+    /// Whether the cutover waits for the cluster's own first backup, so that no write is acknowledged before it can
+    /// be archived. Only set in [`Stage::Loaded`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_backup: bool,
+    /// What became of the archived keys, once they are loaded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub counts: Option<KeyCounts>,
+    /// What the user should know about the restored data.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl Record {

@@ -1,87 +1,97 @@
-//! Chooses among the archives of clusters that had the same name.
+//! Finds the archive that a restore names. [`kv_archive::resolve`] and [`kv_archive::own_newest`] make the choice.
 
 use std::sync::Arc;
 
-use kv_archive::{Contents, is_name};
-use kv_core::backup::catalog::Manifest;
+use kv_archive::{Choice, Owner, Summary, own_newest, resolve, successor};
 
-use super::find::{Found, Target, contents, in_archive, some};
-use crate::archive::Archive;
+use super::catalog::{Catalog, ambiguous, listed, warning};
+use super::find::{Found, Target, some};
 use crate::error::{Error, Result};
 use crate::store::Store;
-use crate::time::shown;
-
-/// Returns each archive under `NAME` or `NAME/UID` that has backups, along with its manifests.
-pub(crate) async fn archives(store: &Arc<Store>, cluster: &str) -> Result<Vec<(Archive, Vec<Manifest>)>> {
-    if cluster.split('/').count() > 2 || !cluster.split('/').all(is_name) {
-        return Err(Error::Settings(format!(
-            "{cluster:?} is not a valid cluster name; expected NAME or NAME/UID"
-        )));
-    }
-    let names = match cluster.contains('/') {
-        true => vec![cluster.to_owned()],
-        false => store.list(cluster).await?.0.iter().map(|uid| format!("{cluster}/{uid}")).collect(),
-    };
-    let mut all = Vec::new();
-    for cluster in names {
-        let archive = Archive { store: Arc::clone(store), cluster };
-        match archive.manifests().await? {
-            (backups, Some(error)) if backups.is_empty() => return Err(error),
-            (backups, _) if backups.is_empty() => {}
-            (backups, _) => all.push((archive, backups)),
-        }
-    }
-    Ok(all)
-}
 
 /// Finds the recovery point for `target` in the archive of cluster `NAME` or `NAME/UID`.
 pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> Result<Found> {
-    let mut all = archives(store, cluster).await?;
-    if all.len() > 1 {
-        all = choose(all, target).await?;
+    if let Some(found) = find_if_exists(store, cluster, target).await? {
+        return Ok(found);
     }
-    let Some((archive, backups)) = all.pop() else {
-        let (others, _) = store.list("").await?;
-        let others = if others.is_empty() {
-            "the store is empty".to_owned()
-        } else {
-            format!("the store contains {}", some(&others))
-        };
-        return Err(Error::NotRestorable(format!(
-            "{} has no backup of the cluster {cluster}; {others}",
-            store.url("")
-        )));
+    let (others, _) = store.list("").await?;
+    let others = match others.is_empty() {
+        true => "the store is empty".to_owned(),
+        false => format!("the store contains {}", some(&others)),
     };
-    in_archive(archive, backups, target).await
+    Err(Error::NotRestorable(format!("{} has no backup of the cluster {cluster}; {others}", store.url(""))))
 }
 
-/// Picks the one archive that matches `target` among clusters with the same name. Ambiguity is an error,
-/// because a guess could restore data from another namespace or from an empty, recreated cluster.
-async fn choose(
-    all: Vec<(Archive, Vec<Manifest>)>,
-    target: &Target,
-) -> Result<Vec<(Archive, Vec<Manifest>)>> {
-    let mut spans = Vec::new();
-    for (archive, backups) in all {
-        let Contents { backups, span, .. } = contents(&archive, backups).await?;
-        spans.push((span.unwrap_or_default(), archive, backups));
-    }
-    let line = |((from, until), archive, _): &((u64, u64), Archive, _)| {
-        format!("{} ({} to {})", archive.cluster, shown(*from), shown(*until))
+async fn find_if_exists(store: &Arc<Store>, cluster: &str, target: &Target) -> Result<Option<Found>> {
+    // The other archives of a `NAME/UID` are only needed for a warning.
+    let siblings = match cluster.split_once('/') {
+        Some((name, _)) => Catalog::read(store, name).await.ok().filter(|all| all.get(cluster).is_some()),
+        None => None,
     };
-    let listed = some(&spans.iter().map(line).collect::<Vec<_>>());
-    spans.retain(|((from, until), _, backups)| match target {
+    let catalog = match siblings {
+        Some(catalog) => catalog,
+        None => Catalog::read(store, cluster).await?,
+    };
+    let is_named = |one: &Summary| !one.is_incomplete && (!cluster.contains('/') || one.name == cluster);
+    let named: Vec<_> = catalog.summaries.iter().filter(|one| is_named(one)).collect();
+    let has_target = |one: &Summary| match target {
         Target::Latest => true,
-        Target::Backup(name) => backups.iter().any(|backup| backup.name == *name),
-        Target::Time(time) => (from..=until).contains(&time),
-    });
-    match spans.len() {
-        1 => Ok(spans.into_iter().map(|(_, archive, backups)| (archive, backups)).collect()),
-        0 => Err(Error::NotRestorable(format!(
-            "none of these clusters has that backup or recovery point: {listed}"
-        ))),
-        _ => Err(Error::NotRestorable(format!(
-            "several clusters have this name; specify one as NAME/UID: {listed}"
-        ))),
+        Target::Backup(name) => catalog.backups(one).iter().any(|backup| backup.name == *name),
+        Target::Time(time) => (one.began_ms..=one.ended_ms).contains(time),
+    };
+    let archive = match named.as_slice() {
+        [] => return Ok(None),
+        [only] => *only,
+        _ => resolve(&catalog.summaries, has_target).map_err(ambiguous)?.ok_or_else(|| {
+            let all = listed(named.iter().copied());
+            Error::NotRestorable(format!("none of these clusters has that backup or recovery point: {all}"))
+        })?,
+    };
+    catalog.find(archive, target, Vec::from_iter(successor(&catalog.summaries, archive))).await.map(Some)
+}
+
+/// A restore with the policy `IfArchiveExists`.
+pub(crate) struct Optional<'a> {
+    /// The store that the cluster writes its own archives to, and the cluster's name.
+    pub own: (&'a Arc<Store>, &'a str),
+    pub owner: &'a Owner,
+    /// The store and the cluster in `spec.restore`.
+    pub named: (&'a Arc<Store>, &'a str),
+}
+
+/// The result of an [`Optional`] lookup.
+pub(crate) enum Outcome {
+    Found(Box<Found>),
+    /// The stores have answered that there is no archive. Contains warnings.
+    NoArchive(Vec<String>),
+}
+
+impl Optional<'_> {
+    /// Finds the latest recovery point of the cluster. Its own archives come first, because they continue whatever
+    /// `spec.restore` names.
+    pub(crate) async fn find(&self) -> Result<Outcome> {
+        let Self { own: (own_store, name), owner, named: (store, cluster) } = *self;
+        let root = Some(cluster).filter(|cluster| cluster.contains('/'));
+        let mut stores = vec![own_store];
+        stores.extend(Some(store).filter(|store| cluster == name && !Arc::ptr_eq(store, own_store)));
+        let mut warnings = Vec::new();
+        for store in stores {
+            let catalog = Catalog::read(store, name).await?;
+            match own_newest(&catalog.summaries, owner, root).map_err(ambiguous)? {
+                Choice { archive: Some(archive), caveats } => {
+                    return Ok(Outcome::Found(Box::new(
+                        catalog.find(archive, &Target::Latest, caveats).await?,
+                    )));
+                }
+                Choice { archive: None, caveats } => warnings.extend(caveats.into_iter().map(warning)),
+            }
+        }
+        let found = match root {
+            // A mistyped UID must not result in an empty cluster.
+            Some(root) => Some(find(store, root, &Target::Latest).await?),
+            None if cluster == name => None,
+            None => find_if_exists(store, cluster, &Target::Latest).await?,
+        };
+        Ok(found.map_or(Outcome::NoArchive(warnings), |found| Outcome::Found(Box::new(found))))
     }
 }

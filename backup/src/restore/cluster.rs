@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_archive::{Origin, RestoreOrder, RestoreReport, RestoreSettings};
+use kv_archive::{Origin, Owner, RestoreOrder, RestoreReport, RestoreSettings, StoreSettings};
 use kv_client::{Master, Nodes};
 use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_core::users::{DEFAULT, Table};
@@ -11,8 +11,8 @@ use kv_wire::Command;
 use ring::digest::{SHA256, digest};
 use tokio::time::sleep;
 
-use super::choose::find;
-use super::files::Layout;
+use super::choose::{Optional, Outcome, find};
+use super::files::{Layout, Share};
 use super::find::{Found, Target};
 use super::scratch::Scratch;
 use super::source::{Content, Source};
@@ -35,7 +35,7 @@ const POLL: Duration = Duration::from_millis(50);
 #[derive(Clone, PartialEq, Eq)]
 enum Step {
     Nothing,
-    Find,
+    Find(Owner),
     Write(Origin, RestoreOrder),
 }
 
@@ -44,7 +44,7 @@ impl Step {
     /// have just started and not know all shards yet.
     fn after(&self, order: Option<&RestoreOrder>) -> Self {
         let Some(order) = order else { return Self::Nothing };
-        let Some(origin) = &order.origin else { return Self::Find };
+        let Some(origin) = &order.origin else { return Self::Find(order.owner.clone()) };
         let all = order.shards.iter().fold(SlotSet::default(), SlotSet::union);
         let count: usize = order.shards.iter().map(SlotSet::len).sum();
         match all.len() == count && count == usize::from(SLOT_COUNT) {
@@ -74,19 +74,46 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: Restore
     }
 }
 
+/// Runs `archiver` once a restore can no longer change the cluster's data. Archiving must not start earlier: it could record
+/// the wrong data, or create a missing bucket and so make it look empty.
+pub(crate) async fn when_decided(state: Arc<State>, nodes: Arc<Nodes>, archiver: impl Future<Output = ()>) {
+    // Archiving also resumes while no operator is running.
+    let serves = || nodes.map().is_some_and(|map| map.shards.iter().any(|config| config.source.is_none()));
+    while state.settings.restore.is_some() && state.orders.borrow().identity.is_none() && !serves() {
+        sleep(POLL).await;
+    }
+    archiver.await;
+}
+
 pub(super) fn tell(state: &State, change: impl FnOnce(&mut RestoreReport)) {
     change(state.facts().report.restore.get_or_insert_default());
 }
 
 async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: &Step) {
     state.facts().report.restore = None;
+    if *step == Step::Nothing {
+        return;
+    }
     let mut pause = PAUSES.0;
     loop {
-        let outcome = match step {
-            Step::Nothing => return,
-            Step::Find => look_up(state, settings).await,
-            Step::Write(origin, order) => write(state, nodes, settings, origin, order).await,
+        let attempt = async {
+            let stores = Stores::open(state, settings)?;
+            let work = async {
+                match step {
+                    Step::Nothing => Ok(()),
+                    Step::Find(owner) => look_up(state, &stores, settings, owner).await,
+                    Step::Write(origin, order) => {
+                        let archive = stores.archive(&origin.cluster).await?;
+                        write(state, nodes, settings, archive, origin, order).await
+                    }
+                }
+            };
+            tokio::select! {
+                outcome = work => outcome,
+                () = stores.report_trouble(state) => Ok(()),
+            }
         };
+        let outcome = attempt.await;
         let Err(error) = outcome else { return tell(state, |report| report.problem = None) };
         tracing::warn!("the restore failed and will be retried: {error}");
         let problem = error.problem();
@@ -99,14 +126,67 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
         });
         sleep(pause).await;
         // Do not back off for lookups: they are cheap, and their failures are the kind that users fix.
-        pause = if *step == Step::Find { 2 * PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
+        pause = if matches!(step, Step::Find(_)) { 2 * PAUSES.0 } else { (pause * 2).min(PAUSES.1) };
     }
 }
 
-async fn look_up(state: &State, settings: &RestoreSettings) -> Result<()> {
-    let target = Target::new(settings.backup.clone(), settings.time_ms);
-    let origin = find(&Store::open(&settings.store)?, &settings.cluster, &target).await?.origin();
-    tell(state, |report| report.origin = Some(origin));
+/// The stores that a restore reads.
+struct Stores {
+    /// The store in `spec.restore`.
+    named: Arc<Store>,
+    /// The store with the cluster's own archives. It differs from `named` only for an optional restore.
+    own: Arc<Store>,
+}
+
+impl Stores {
+    fn open(state: &State, settings: &RestoreSettings) -> Result<Self> {
+        let named = Store::open(&settings.store)?;
+        let own = match &state.settings.backup {
+            Some(backup) if settings.is_optional && !is_same_place(&backup.store, &settings.store) => {
+                Store::open(&backup.store)?
+            }
+            _ => Arc::clone(&named),
+        };
+        Ok(Self { named, own })
+    }
+
+    /// Returns the archive `NAME/UID` in the store that has it.
+    async fn archive(&self, cluster: &str) -> Result<Archive> {
+        let is_own = !Arc::ptr_eq(&self.own, &self.named) && !self.own.list(cluster).await?.0.is_empty();
+        let store = Arc::clone(if is_own { &self.own } else { &self.named });
+        Ok(Archive { store, cluster: cluster.to_owned() })
+    }
+
+    /// Reports requests that keep failing while the stores are still retrying them. Never returns.
+    async fn report_trouble(&self, state: &State) {
+        let mut is_reported = false;
+        loop {
+            sleep(PAUSES.0).await;
+            let trouble = self.named.trouble().or_else(|| self.own.trouble());
+            if trouble.is_some() != is_reported {
+                is_reported = !is_reported;
+                tell(state, |report| report.problem = trouble.map(|error| error.problem()));
+            }
+        }
+    }
+}
+
+fn is_same_place(one: &StoreSettings, other: &StoreSettings) -> bool {
+    (&one.url, &one.endpoint) == (&other.url, &other.endpoint)
+}
+
+async fn look_up(state: &State, stores: &Stores, settings: &RestoreSettings, owner: &Owner) -> Result<()> {
+    let outcome = if settings.is_optional {
+        let (own, named) = ((&stores.own, &*state.settings.cluster), (&stores.named, &*settings.cluster));
+        Optional { own, owner, named }.find().await?
+    } else {
+        let target = Target::new(settings.backup.clone(), settings.time_ms);
+        Outcome::Found(Box::new(find(&stores.named, &settings.cluster, &target).await?))
+    };
+    tell(state, |report| match outcome {
+        Outcome::Found(found) => (report.origin, report.warnings) = (Some(found.origin()), found.warnings),
+        Outcome::NoArchive(warnings) => (report.has_no_archive, report.warnings) = (true, warnings),
+    });
     Ok(())
 }
 
@@ -114,6 +194,7 @@ async fn write(
     state: &State,
     nodes: &Nodes,
     settings: &RestoreSettings,
+    archive: Archive,
     origin: &Origin,
     order: &RestoreOrder,
 ) -> Result<()> {
@@ -124,7 +205,6 @@ async fn write(
         shown(origin.time_ms),
         order.shards.len()
     );
-    let archive = Archive { store: Store::open(&settings.store)?, cluster: origin.cluster.clone() };
     let found = Found::at(archive, origin.segment, origin.time_ms).await?;
     let folder =
         tempfile::tempdir_in(&state.settings.scratch).map_err(Error::file(&state.settings.scratch))?;
@@ -154,11 +234,13 @@ async fn write(
         super::write(&found, layout.clone(), &scratch, |now| tell(state, |report| report.progress = now))
             .await?;
     prepare_masters(state, nodes, &written).await;
-    let keys = written.keys();
+    let (keys, counts, warnings) = (written.keys(), Share::counts(&written.shares), found.warnings.clone());
     tracing::info!("{keys} keys are ready to be loaded by the masters");
     let content = Content::Staged(Box::new(Staging::new(found, layout, written, scratch, folder)));
     state.source.send_replace(Some(Arc::new(Source { password: order.password.clone(), replids, content })));
-    tell(state, |report| report.keys = Some(keys));
+    tell(state, |report| {
+        (report.keys, report.counts, report.warnings) = (Some(keys), Some(counts), warnings)
+    });
     Ok(())
 }
 

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
+use kv_archive::KeyCounts;
 use kv_core::backup::catalog::Moment;
 use kv_core::key_groups::KeyGroups;
 use kv_core::slot::{SLOT_COUNT, SlotSet};
@@ -17,6 +18,7 @@ use kv_data::value::ValueRef;
 use super::footprint::Footprint;
 use super::libraries::Libraries;
 use crate::error::{Error, Result};
+use crate::time::now_ms;
 
 /// The maximum size of one file's write buffer, and of all write buffers together.
 const PIECE: usize = 128 * 1024;
@@ -43,11 +45,33 @@ pub(crate) struct Layout {
 /// Summary of one file's contents.
 #[derive(Default)]
 pub(crate) struct Share {
+    /// The number of keys in the file, including expired keys.
     pub keys: u64,
+    /// How many of those keys had expired when the file was created.
+    pub expired: u64,
+    /// The number of keys in the file's slots that matched none of the patterns.
+    pub filtered: u64,
     pub footprint: Footprint,
     pub file_bytes: u64,
     /// Whether the file was deleted because of [`Layout::max_bytes`].
     pub is_deleted: bool,
+}
+
+impl Share {
+    fn count(&mut self, expire_at: u64, now_ms: u64) {
+        self.keys += 1;
+        self.expired += u64::from((1..=now_ms).contains(&expire_at));
+    }
+
+    /// Adds up the keys of all files.
+    pub(crate) fn counts(shares: &[Self]) -> KeyCounts {
+        let sum = |count: fn(&Self) -> u64| shares.iter().map(count).sum();
+        KeyCounts {
+            restored: sum(|share| share.keys - share.expired),
+            filtered: sum(|share| share.filtered),
+            expired: sum(|share| share.expired),
+        }
+    }
 }
 
 struct Output {
@@ -73,6 +97,7 @@ pub(crate) struct Files {
     /// The index of each slot's file.
     by_slot: Vec<Option<usize>>,
     has_expiring_fields: bool,
+    created_ms: u64,
     /// The estimated memory so far of the value that [`Files::add_raw`] is writing.
     raw_bytes: usize,
     /// Function libraries, which are written to every file.
@@ -100,15 +125,27 @@ impl Files {
             });
         }
         let libraries = std::mem::take(&mut layout.libraries);
-        Ok(Self { layout, outputs, by_slot, has_expiring_fields, raw_bytes: 0, libraries })
+        Ok(Self {
+            layout,
+            outputs,
+            by_slot,
+            has_expiring_fields,
+            created_ms: now_ms(),
+            raw_bytes: 0,
+            libraries,
+        })
     }
 
-    /// The index of the key's file, or `None` if the key is omitted.
-    fn index_of(&self, key: &[u8]) -> Option<usize> {
+    /// The index of the key's file, or `None` if the key is omitted. A key that is filtered out is counted with
+    /// the last chunk of its value.
+    fn admit(&mut self, key: &[u8], is_last: bool) -> Option<usize> {
         let Layout { patterns, groups, .. } = &self.layout;
-        let matches =
-            patterns.is_empty() || patterns.iter().any(|pattern| glob_match(pattern.as_bytes(), key));
-        self.by_slot.get(usize::from(groups.slot(key)))?.filter(|_| matches)
+        let index = (*self.by_slot.get(usize::from(groups.slot(key)))?)?;
+        if patterns.is_empty() || patterns.iter().any(|pattern| glob_match(pattern.as_bytes(), key)) {
+            return Some(index);
+        }
+        self.outputs.get_mut(index)?.share.filtered += u64::from(is_last);
+        None
     }
 
     /// Lets `fill` add to a file's buffer, and writes the buffer if it is full.
@@ -137,12 +174,13 @@ impl Files {
     }
 
     pub(crate) fn add(&mut self, db: usize, entry: &ResidentEntry<'_>) -> Result<()> {
-        let Some(index) = self.index_of(entry.key) else { return Ok(()) };
+        let Some(index) = self.admit(entry.key, true) else { return Ok(()) };
+        let now_ms = self.created_ms;
         let long_string = entry.value.string().filter(|bytes| bytes.len() > PIECE);
         let mut chunked = self.write(index, |Output { writer, share, .. }| {
             let is_collection = !matches!(entry.value, ValueRef::Str { .. } | ValueRef::Module(_));
             share.footprint.add(entry.key, entry.expire_at != 0, entry.value.memory(), is_collection);
-            share.keys += 1;
+            share.count(entry.expire_at, now_ms);
             if long_string.is_some() {
                 writer.append(&writer.header_for(db, entry));
             } else if !entry.value.is_chunked() {
@@ -171,14 +209,14 @@ impl Files {
 
     /// Copies the next chunk of a large value.
     pub(super) fn add_raw(&mut self, chunk: &RawChunk<'_>) -> Result<()> {
-        let Some(index) = self.index_of(chunk.key) else { return Ok(()) };
+        let Some(index) = self.admit(chunk.key, chunk.is_last) else { return Ok(()) };
         self.raw_bytes = chunk.memory() + if chunk.is_first { 0 } else { self.raw_bytes };
-        let bytes = self.raw_bytes;
+        let (bytes, now_ms) = (self.raw_bytes, self.created_ms);
         self.write(index, |Output { writer, share, .. }| {
             writer.write_raw(chunk);
             if chunk.is_last {
                 share.footprint.add(chunk.key, chunk.expire_at != 0, bytes, chunk.is_collection());
-                share.keys += 1;
+                share.count(chunk.expire_at, now_ms);
             }
         })
     }

@@ -1,5 +1,6 @@
 //! Turns a recovery point into RDB files. Used by cluster restores, drills and `kv-backup export`.
 
+pub(crate) mod catalog;
 pub(crate) mod choose;
 pub(crate) mod cluster;
 pub(crate) mod commands;

@@ -11,6 +11,7 @@
 
 mod contents;
 mod inventory;
+mod lineage;
 mod messages;
 mod partial;
 mod restore;
@@ -21,6 +22,7 @@ mod upkeep;
 pub use contents::*;
 pub use inventory::*;
 pub use kv_core::backup::orders::{Problem, Progress, RESTORE_SECRET, is_name, is_restore, restore_user};
+pub use lineage::*;
 pub use messages::*;
 pub use partial::*;
 pub use restore::*;

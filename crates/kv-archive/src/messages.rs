@@ -6,7 +6,7 @@ use kv_core::backup::orders::{Problem, Progress};
 use kv_core::sites::SiteReport;
 use serde::{Deserialize, Serialize};
 
-use crate::{Contents, Drill, PartialOrder, PartialReport, RestoreOrder, RestoreReport};
+use crate::{Contents, Drill, Identity, PartialOrder, PartialReport, RestoreOrder, RestoreReport};
 
 /// The desired state, as sent by the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,8 @@ pub struct Orders {
     pub drill_due_ms: Option<u64>,
     /// The restore that is under way.
     pub restore: Option<RestoreOrder>,
+    /// What the cluster's archive should record about it. `None` while a restore may still change the data.
+    pub identity: Option<Identity>,
     /// The restore into the running cluster that is under way.
     pub partial: Option<PartialOrder>,
 }
@@ -43,6 +45,8 @@ pub struct Report {
     pub drill: Option<Drill>,
     /// The restore that is under way.
     pub restore: Option<RestoreReport>,
+    /// A warning that the cluster has recently started without the data of an earlier archive with its name.
+    pub earlier_archive: Option<String>,
     /// The restore into the running cluster. `None` without `spec.backup`, or if this release cannot do that.
     pub partial: Option<PartialReport>,
     /// Cross-site replication status. `None` if not configured, or until the local masters have replied.

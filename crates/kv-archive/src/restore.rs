@@ -5,7 +5,7 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::slot::SlotSet;
 use serde::{Deserialize, Serialize};
 
-use crate::StoreSettings;
+use crate::{Owner, StoreSettings};
 
 /// What to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +22,10 @@ pub struct RestoreSettings {
     pub time_ms: Option<u64>,
     /// Patterns of the keys to restore. Empty means all keys.
     pub keys: Vec<String>,
+    /// Whether the policy is `IfArchiveExists`: the cluster's own archives take precedence, and it is not an error
+    /// if there is no archive.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_optional: bool,
 }
 
 /// The operator's instructions for a restore.
@@ -37,6 +41,8 @@ pub struct RestoreOrder {
     pub groups: KeyGroups,
     /// The password of each [`restore_user`](kv_core::backup::orders::restore_user).
     pub password: String,
+    /// Identifies the cluster's own archives.
+    pub owner: Owner,
 }
 
 /// Identifies a recovery point in an archive.
@@ -66,4 +72,44 @@ pub struct RestoreReport {
     pub keys: Option<u64>,
     /// Why the last attempt failed. The restore will be retried.
     pub problem: Option<Problem>,
+    /// Whether an optional restore has nothing to restore, because the store has answered that there is no archive.
+    pub has_no_archive: bool,
+    /// What the user should know about the choice of the recovery point.
+    pub warnings: Vec<String>,
+    /// What became of the archived keys. Set together with `keys`, except by earlier releases.
+    pub counts: Option<KeyCounts>,
+}
+
+/// What became of the keys of a recovery point.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct KeyCounts {
+    /// Keys that were restored and had not expired.
+    pub restored: u64,
+    /// Keys that matched none of the patterns.
+    pub filtered: u64,
+    /// Keys that matched, but had already expired.
+    pub expired: u64,
+}
+
+impl KeyCounts {
+    /// Explains why no key was restored. Returns `None` if any key was.
+    #[must_use]
+    pub fn warning(&self) -> Option<String> {
+        let why = match *self {
+            Self { restored: 1.., .. } => return None,
+            Self { filtered: 0, expired: 0, .. } => "the recovery point has no keys".to_owned(),
+            Self { filtered: 0, expired, .. } => format!("all {expired} keys have expired"),
+            Self { filtered, expired: 0, .. } => format!("none of the {filtered} keys matches the patterns"),
+            Self { expired, .. } => format!("all {expired} keys that match the patterns have expired"),
+        };
+        Some(format!("no keys were restored because {why}"))
+    }
+}
+
+impl std::fmt::Display for KeyCounts {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { restored, filtered, expired } = self;
+        write!(f, "{restored} keys restored, {filtered} filtered out, {expired} already expired")
+    }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kv_archive::Settings;
+use kv_core::backup::orders::{is_restore, is_shard_restore};
 use kv_core::id::NodeId;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_wire::{Command, Reply};
@@ -42,11 +43,15 @@ impl Nodes {
         lock(&self.map).clone()
     }
 
-    /// The shards that own their data, as opposed to replicating from an external source.
+    /// The shards that own their data, as opposed to replicating from an external source. The shards of a new
+    /// cluster that is being restored are included, because its first backup may precede the cutover.
     pub fn shards(&self) -> BTreeSet<u16> {
         let map = self.map();
         let shards = map.iter().flat_map(|map| &map.shards);
-        shards.filter(|config| config.source.is_none()).map(|config| config.shard).collect()
+        let is_own = |config: &&ShardConfig| {
+            config.source.as_ref().is_none_or(|source| is_restore(source) && !is_shard_restore(source))
+        };
+        shards.filter(is_own).map(|config| config.shard).collect()
     }
 
     pub fn config(&self, shard: u16) -> Result<ShardConfig> {

@@ -20,7 +20,7 @@ pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
         (b"map", 4) => json(&map_for_reader(&server.routing, &server.shard.lease)?)?,
         (b"read", 8) => {
             let (from, kept) = ((args.text(5)?, unsigned(args, 6)?), unsigned(args, 7)?);
-            let head = server.stream_head()?;
+            let head = server.stream_head(Purpose::Backup)?;
             let bytes = server.replication.reader.read(
                 Purpose::Backup,
                 (server.log.history(), &head),

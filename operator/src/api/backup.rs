@@ -14,7 +14,7 @@ use super::env::EnvVar;
 use super::schedule::{self, Schedule, ScheduleError};
 use super::store::{Encryption, Store};
 use super::validate::Findings;
-use super::{KvClusterSpec, duration, quantity};
+use super::{KvCluster, KvClusterSpec, duration, quantity};
 use crate::object::Quantity;
 
 /// Condition type that reports whether the cluster can be restored from its backups.
@@ -26,8 +26,8 @@ pub(crate) const RESTORED: &str = "Restored";
 /// Reason of [`RESTORED`] if the nodes already contain data.
 pub(crate) const HAS_DATA: &str = "ClusterHasData";
 
-pub(crate) const NOT_ADDED: &str =
-    "cannot be added to an existing KvCluster, whose data it would replace: restore into a new one";
+pub(crate) const NOT_ADDED: &str = "cannot be added to an existing KvCluster, whose data it would replace: restore into a new one, or use the \
+     policy IfArchiveExists to prepare for a loss";
 pub(crate) const NOT_CHANGED: &str =
     "cannot be changed once its data is loaded: remove it, or restore into a new KvCluster";
 pub(crate) const NOT_REMOVED: &str =
@@ -156,9 +156,53 @@ fn retention() -> String {
     RETENTION.to_owned()
 }
 
-/// The value of `spec.restore`.
+/// What a restore does if there is no archive, or if the cluster already has data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Policy {
+    /// Both are errors.
+    #[default]
+    Required,
+    /// The cluster starts empty, or keeps its data.
+    IfArchiveExists,
+}
+
+impl Policy {
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    fn is_required(&self) -> bool {
+        *self == Self::Required
+    }
+}
+
+/// The value of `spec.restore`. See [`Restore`] for the form with defaults applied.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RestoreSpec {
+    #[serde(default, skip_serializing_if = "Policy::is_required")]
+    policy: Policy,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    store: Option<Store>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cluster: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    backup: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    time: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    encryption: Option<Encryption>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    resources: Option<BackupResources>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    scratch: Option<Scratch>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    env: Vec<EnvVar>,
+}
+
+/// `spec.restore` with its defaults applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Restore {
+    #[serde(default, skip_serializing_if = "Policy::is_required")]
+    pub policy: Policy,
     pub store: Store,
     pub cluster: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -205,10 +249,38 @@ impl Times {
     }
 }
 
+fn parse_time_ms(time: &str) -> Option<u64> {
+    time.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
+}
+
 impl Restore {
+    /// Returns `None` if the KvCluster has no valid `spec.restore`.
+    pub(crate) fn of(object: &KvCluster) -> Option<Self> {
+        let RestoreSpec { policy, store, cluster, backup, time, keys, encryption, resources, scratch, env } =
+            object.spec.restore.clone()?;
+        let own = object.spec.backup.as_ref().filter(|_| policy == Policy::IfArchiveExists);
+        Some(Self {
+            policy,
+            store: store.or_else(|| Some(own?.store.clone()))?,
+            cluster: cluster.or_else(|| object.metadata.name.clone())?,
+            backup,
+            time,
+            keys,
+            encryption: encryption.or_else(|| own?.encryption.clone()),
+            resources,
+            scratch,
+            env: own.filter(|_| env.is_empty()).map_or(env, |own| own.env.clone()),
+        })
+    }
+
+    /// Whether the policy is `IfArchiveExists`.
+    pub(crate) fn is_optional(&self) -> bool {
+        self.policy == Policy::IfArchiveExists
+    }
+
     /// `time` as Unix time in milliseconds.
     pub(crate) fn time_ms(&self) -> Option<u64> {
-        self.time.as_ref()?.parse::<Timestamp>().ok()?.as_millisecond().try_into().ok()
+        parse_time_ms(self.time.as_ref()?)
     }
 
     /// A digest of the fields that determine the restored data. Credentials and encryption keys are excluded.
@@ -216,6 +288,7 @@ impl Restore {
         let Self { store, cluster, backup, keys, .. } = self;
         let asked =
             json!([store.url, store.endpoint, store.claim_name, cluster, backup, self.time_ms(), keys]);
+        let asked = if self.is_optional() { json!([self.policy, asked]) } else { asked };
         digest(asked.to_string().as_bytes())
     }
 }
@@ -271,22 +344,30 @@ impl Backup {
     }
 }
 
-impl Restore {
+impl RestoreSpec {
     pub(super) const FIELD: &str = "spec.restore";
 
     pub(super) fn schema(_: &mut SchemaGenerator) -> Schema {
         json_schema!({
-            "description": "Initializes a new KvCluster from the backups of another cluster. The number of shards \
-                 may differ. The cluster becomes Ready once all data is loaded, and the Restored condition \
-                 reports progress. This field can be corrected until the data is loaded, and removed \
-                 afterwards.",
+            "description": "Initializes a new KvCluster from backups. The number of shards may differ. The cluster \
+                 becomes Ready once all data is loaded, and the Restored condition reports progress. This \
+                 field can be corrected until the data is loaded, and removed afterwards.",
             "type": "object",
-            "required": ["cluster", "store"],
             "properties": {
-                "store": Store::schema("spec.restore.store", "Location of the backups, as in spec.backup.store of the original cluster."),
+                "policy": {
+                    "description": "Required (the default): restores the named cluster once, and can only be set \
+                         when the KvCluster is created. IfArchiveExists: a new KvCluster without data restores \
+                         its own newest archive, and starts empty only if the store answers that there is \
+                         none. It can be added at any time and stay in the manifest.",
+                    "type": "string",
+                    "enum": ["Required", "IfArchiveExists"],
+                },
+                "store": Store::schema("spec.restore.store", "Location of the backups, as in spec.backup.store of the \
+                     original cluster. Default with IfArchiveExists: spec.backup.store."),
                 "cluster": {
-                    "description": "Name of the KvCluster whose backups to restore. Use `NAME/UID` if several \
-                         clusters have had that name.",
+                    "description": "Name of the KvCluster whose backups to restore. If it has been restored under \
+                         the same name before, its newest archive is used. Use `NAME/UID` to choose an \
+                         archive. Default with IfArchiveExists: the name of this KvCluster.",
                     "type": "string",
                     "maxLength": 128,
                     "pattern": "^[a-z][-a-z0-9]*(/[-A-Za-z0-9]+)?$",
@@ -310,19 +391,42 @@ impl Restore {
                     "maxItems": MOST_PATTERNS,
                     "items": { "type": "string", "minLength": 1, "maxLength": LONGEST_PATTERN },
                 },
-                "encryption": Encryption::schema("Keys for decrypting the backups."),
+                "encryption": Encryption::schema("Keys for decrypting the backups. Default with IfArchiveExists: \
+                     spec.backup.encryption."),
                 "resources": BackupResources::schema(),
                 "scratch": Scratch::schema(Self::FIELD),
                 "env": EnvVar::schema(Self::FIELD),
             },
-            "x-kubernetes-validations": [{
-                "rule": "!(has(self.backup) && has(self.time))",
-                "message": format!("spec.restore {ONE_MOMENT}"),
-            }],
+            "x-kubernetes-validations": [
+                {
+                    "rule": "!(has(self.backup) && has(self.time))",
+                    "message": format!("spec.restore {ONE_MOMENT}"),
+                },
+                {
+                    "rule": format!("{} || (has(self.store) && has(self.cluster))", is_optional("self")),
+                    "message": format!("spec.restore {NEEDS_ORIGIN}"),
+                },
+                {
+                    "rule": format!(
+                        "!{} || !(has(self.backup) || has(self.time) || (has(self.keys) && size(self.keys) > 0))",
+                        is_optional("self")
+                    ),
+                    "message": format!("spec.restore {ONLY_LATEST}"),
+                },
+            ],
         })
     }
 }
 
+/// A CEL expression for whether the `spec.restore` at `path` has the policy `IfArchiveExists`.
+fn is_optional(path: &str) -> String {
+    format!("(has({path}.policy) && {path}.policy == 'IfArchiveExists')")
+}
+
+const NEEDS_ORIGIN: &str = "must have store and cluster, unless its policy is IfArchiveExists";
+const NEEDS_STORE: &str = "must have a store if spec.backup is not set";
+const ONLY_LATEST: &str = "cannot have backup, time or keys with the policy IfArchiveExists, because every loss \
+     would then discard data: restore with the policy Required, and change the policy afterwards";
 const ONE_MOMENT: &str = "must have backup or time, not both";
 const NO_SOURCE: &str =
     "cannot be combined with spec.source: a new cluster can get its data from only one of them";
@@ -330,7 +434,7 @@ const NO_SOURCE: &str =
 /// CEL rules for `spec.restore` that depend on other fields. They belong at the schema root, where both spec
 /// and status are visible.
 #[cfg(feature = "kubernetes")]
-pub(super) fn root_rules() -> [Value; 4] {
+pub(super) fn root_rules() -> [Value; 5] {
     let restored = |test: &str| {
         format!(
             "(has(self.status) && has(self.status.conditions) \
@@ -340,12 +444,16 @@ pub(super) fn root_rules() -> [Value; 4] {
     let (is, was) = ("has(self.spec.restore)", "has(oldSelf.spec.restore)");
     let is_finished = restored("c.status == 'True'");
     let has_ended = restored(&format!("c.status == 'True' || c.reason == '{HAS_DATA}'"));
+    let optional = format!("({is} && {})", is_optional("self.spec.restore"));
     let rules = [
         (format!("!({is} && has(self.spec.source))"), NO_SOURCE),
+        (format!("!{is} || has(self.spec.restore.store) || has(self.spec.backup)"), NEEDS_STORE),
         // A field pruned by an older CRD is still in effect, so it may be reapplied.
-        (format!("!{is} || {was} || {is_finished}"), NOT_ADDED),
+        (format!("!{is} || {was} || {is_finished} || {optional}"), NOT_ADDED),
         (
-            format!("!({is} && {was}) || self.spec.restore == oldSelf.spec.restore || !{is_finished}"),
+            format!(
+                "!({is} && {was}) || self.spec.restore == oldSelf.spec.restore || !{is_finished} || {optional}"
+            ),
             NOT_CHANGED,
         ),
         (format!("{is} || !{was} || {has_ended}"), NOT_REMOVED),
@@ -385,23 +493,40 @@ impl Findings {
         }
     }
 
-    pub(super) fn restore(&mut self, restore: &Restore, spec: &KvClusterSpec) {
-        let Restore { store, cluster, backup, time, keys, encryption, resources, scratch, env } = restore;
-        self.env(Restore::FIELD, env);
-        self.scratch(Restore::FIELD, scratch.as_ref());
+    pub(super) fn restore(&mut self, restore: &RestoreSpec, spec: &KvClusterSpec) {
+        let RestoreSpec { policy, store, cluster, backup, time, keys, encryption, resources, scratch, env } =
+            restore;
+        self.env(RestoreSpec::FIELD, env);
+        self.scratch(RestoreSpec::FIELD, scratch.as_ref());
         if let Some(BackupResources { limits, requests }) = resources {
             self.resources("spec.restore.resources", limits, requests);
         }
-        self.require(spec.source.is_none(), Restore::FIELD, || NO_SOURCE.to_owned());
-        self.require(backup.is_none() || time.is_none(), Restore::FIELD, || ONE_MOMENT.to_owned());
-        self.store(Restore::FIELD, store, encryption.as_ref());
-        self.require(is_archive(cluster), "spec.restore.cluster", || {
-            format!("must be the name of a KvCluster, or NAME/UID, not {cluster:?}")
-        });
+        self.require(spec.source.is_none(), RestoreSpec::FIELD, || NO_SOURCE.to_owned());
+        self.require(backup.is_none() || time.is_none(), RestoreSpec::FIELD, || ONE_MOMENT.to_owned());
+        let store = store.as_ref();
+        if *policy == Policy::Required {
+            self.require(store.is_some() && cluster.is_some(), RestoreSpec::FIELD, || {
+                NEEDS_ORIGIN.to_owned()
+            });
+        } else {
+            self.require(store.is_some() || spec.backup.is_some(), RestoreSpec::FIELD, || {
+                NEEDS_STORE.to_owned()
+            });
+            let is_latest = backup.is_none() && time.is_none() && keys.is_empty();
+            self.require(is_latest, RestoreSpec::FIELD, || ONLY_LATEST.to_owned());
+        }
+        let inherited = spec.backup.as_ref().map(|backup| &backup.store).filter(|_| encryption.is_some());
+        if let Some(store) = store.or(inherited) {
+            self.store(RestoreSpec::FIELD, store, encryption.as_ref());
+        }
+        if let Some(cluster) = cluster.as_ref().filter(|cluster| !is_archive(cluster)) {
+            let reason = format!("must be the name of a KvCluster, or NAME/UID, not {cluster:?}");
+            self.add("spec.restore.cluster", reason);
+        }
         if let Some(name) = backup.as_ref().filter(|name| !is_name(name)) {
             self.add("spec.restore.backup", format!("must be the name of a backup, not {name:?}"));
         }
-        if let Some(time) = time.as_ref().filter(|_| restore.time_ms().is_none()) {
+        if let Some(time) = time.as_ref().filter(|time| parse_time_ms(time).is_none()) {
             let reason =
                 format!("must be a timestamp with a time zone, such as 2026-12-26T09:00:00Z, not {time:?}");
             self.add("spec.restore.time", reason);
@@ -479,6 +604,9 @@ mod tests {
             ("restore", "cluster: a, time: '2026-12-26T09:00:00'", "spec.restore.time"),
             ("restore", "cluster: a, time: '1969-12-26T09:00:00Z'", "spec.restore.time"),
             ("restore", "cluster: a, keys: ['']", "spec.restore.keys"),
+            ("restore", "policy: Required", "spec.restore"),
+            ("restore", "policy: IfArchiveExists, backup: b", "spec.restore"),
+            ("restore", "policy: IfArchiveExists, keys: ['a*']", "spec.restore"),
             ("source: {host: old}, restore", "cluster: a", "spec.restore"),
         ] {
             assert_eq!(
@@ -487,6 +615,21 @@ mod tests {
                 "{fields}"
             );
         }
+    }
+
+    #[test]
+    fn only_an_optional_restore_inherits_from_the_backup_settings() {
+        let backup = "backup: {store: {url: 'file:///b'}, encryption: {secretRef: {name: k}}}";
+        let object = cluster(&format!("{backup}, restore: {{policy: IfArchiveExists}}"));
+        let (own, restore) = (object.spec.backup.clone().unwrap(), Restore::of(&object).unwrap());
+        assert_eq!((restore.store, restore.encryption), (own.store, own.encryption));
+        assert_eq!(Some(restore.cluster), object.metadata.name);
+        assert!(object.validate().is_ok());
+
+        let object = cluster(&format!("{backup}, restore: {{store: {{url: 'file:///b'}}, cluster: a}}"));
+        assert_eq!(Restore::of(&object).unwrap().encryption, None);
+        assert_eq!(wrong(&format!("{backup}, restore: {{cluster: a}}")), ["spec.restore"]);
+        assert_eq!(wrong("restore: {policy: IfArchiveExists}"), ["spec.restore"]);
     }
 
     #[test]

@@ -66,7 +66,7 @@ pub use kv_core::plan::{MoveState, NodeHealth, NodeStatus, ShardStatus, ShardUsa
 
 pub(crate) use active_active::active_active_refusals;
 pub(crate) use backup::{
-    Backup, HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORABLE, RESTORED, Restore, Stream,
+    Backup, HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORABLE, RESTORED, Restore, RestoreSpec, Stream,
 };
 #[cfg(feature = "kubernetes")]
 pub(crate) use backup::{BackupResources, Scratch};
@@ -356,8 +356,8 @@ pub(crate) struct KvClusterSpec {
     pub backup: Option<Backup>,
 
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schemars(schema_with = "Restore::schema")]
-    pub restore: Option<Restore>,
+    #[schemars(schema_with = "RestoreSpec::schema")]
+    pub restore: Option<RestoreSpec>,
 
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "Sites::schema")]

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use kv_archive::{BackupSettings, RestoreSettings, Settings, StoreSettings};
+use kv_archive::{BackupSettings, Owner, RestoreSettings, Settings, StoreSettings};
 use kv_core::id::ClusterUid;
 use kv_core::sites::{LinkSettings, Mode, PeerSettings};
 use serde::{Deserialize, Serialize};
@@ -17,11 +17,16 @@ use crate::restore::{self, Record};
 /// Name of the binary.
 pub(crate) const PROGRAM: &str = "kv-backup";
 
+/// The namespace of a local cluster whose manifest has none.
+const DEFAULT_NAMESPACE: &str = "default";
+
 /// A KvCluster's backup, restore and site settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Archiving {
     /// UID of the KvCluster. Nodes that reuse a previous KvCluster's volumes keep that cluster's UID instead.
     pub uid: String,
+    #[serde(default)]
+    pub namespace: String,
     pub backup: Option<Backup>,
     pub restore: Option<Restore>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -38,11 +43,17 @@ impl Archiving {
         }
         Self {
             uid: cluster.metadata.uid.clone().unwrap_or_default(),
+            namespace: cluster.metadata.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned()),
             backup: backup.clone(),
-            restore: restore.clone(),
+            restore: Restore::of(cluster),
             sites: sites.clone(),
             work: BackupWork::until_nodes_stop(cluster),
         }
+    }
+
+    /// What distinguishes this cluster's archives from those of other clusters with its name.
+    pub(crate) fn owner(&self) -> Owner {
+        Owner { namespace: self.namespace.clone(), site: self.sites.as_ref().map(|sites| sites.own.clone()) }
     }
 }
 
@@ -51,9 +62,10 @@ impl Archiving {
 pub(crate) struct BackupWork {
     /// The name of the cluster.
     cluster: String,
-    /// `spec.backup`, or `None` during a restore, because partially restored data must not be backed up.
+    /// `spec.backup`, or `None` during a restore with the policy `Required`.
     pub backup: Option<Backup>,
-    /// `spec.restore`, until the restore is finished.
+    /// `spec.restore`, until the restore is finished. With the policy `IfArchiveExists`, one process restores and
+    /// then archives the cluster. Its settings never change, because a restart would leave writes unarchived.
     pub restore: Option<Restore>,
     /// The mode and peers from `spec.sites`. The rest of that field is stored on the nodes, so a site
     /// switchover needs no restart.
@@ -87,9 +99,11 @@ impl BackupWork {
     /// Like [`Self::of`], but includes a cluster that is entering hibernation, which may accept writes until
     /// its nodes stop.
     pub(crate) fn until_nodes_stop(cluster: &KvCluster) -> Option<Self> {
-        let record = Record::of(cluster);
-        let restore = restore::under_way(cluster.spec.restore.as_ref(), record.as_ref()).cloned();
-        let backup = cluster.spec.backup.clone().filter(|_| restore.is_none());
+        let (record, asked) = (Record::of(cluster), Restore::of(cluster));
+        let standing = asked.as_ref().filter(|asked| asked.is_optional() && cluster.spec.backup.is_some());
+        let restore = restore::under_way(asked.as_ref(), record.as_ref()).or(standing).cloned();
+        let backup =
+            cluster.spec.backup.clone().filter(|_| restore.as_ref().is_none_or(Restore::is_optional));
         let link = cluster.spec.sites.clone().map(|sites| (sites.mode, sites.peers));
         let work = Self { cluster: cluster.metadata.name.clone().unwrap_or_default(), backup, restore, link };
         (work.backup.is_some() || work.restore.is_some() || work.link.is_some()).then_some(work)
@@ -152,6 +166,7 @@ impl BackupWork {
             backup: restore.backup.clone(),
             time_ms: restore.time_ms(),
             keys: restore.keys.clone(),
+            is_optional: restore.is_optional(),
         });
         let peer = |peer: &SitePeer| {
             let (host, port) = peer.host_and_port().unwrap_or_default();

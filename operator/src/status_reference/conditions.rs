@@ -206,8 +206,20 @@ pub(super) const SECTIONS: &[Section] = &[
             ("ReadingBackup", "The backup is being read from the store."),
             ("LoadingData", "The shards are loading the restored keys."),
             ("LoadFails", "A master cannot load its data from `kv-backup`."),
+            (
+                "TakingFirstBackup",
+                "All shards have their data, and will accept writes after the first backup.",
+            ),
             ("Finishing", "All shards have their data and are about to accept writes."),
-            ("RestoreFinished", "The restore is complete, and the message gives the recovery point."),
+            (
+                "RestoreFinished",
+                "The restore is complete, and the message gives the recovery point and the key counts.",
+            ),
+            (
+                "NoArchive",
+                "`IfArchiveExists`: the store has no archive of this cluster, which started empty.",
+            ),
+            ("NotNeeded", "`IfArchiveExists`: the cluster already had data, or is a standby site."),
             ("RestoringShard", "One shard is being restored into the running cluster."),
             ("ClusterHasData", "Nothing was restored because the nodes already have data."),
         ],

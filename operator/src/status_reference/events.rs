@@ -53,6 +53,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("PartialRestoreFailed", "A restore of keys or of one shard has failed, and is not retried."),
             ("Restoring", "A recovery point was chosen and is being restored."),
             ("RestoreFinished", "The restore is complete, and the cluster is accepting writes."),
+            ("NoArchive", "There was no archive to restore, so the cluster started empty."),
             ("SitesInSync", "Cross-site replication has caught up."),
             ("SiteRoleChanged", "This site's role or site epoch has changed."),
         ],
@@ -62,6 +63,8 @@ pub(super) const SECTIONS: &[Section] = &[
         text: "",
         reasons: &[
             ("Degraded", "The cluster became degraded."),
+            ("RestoreWarning", "The restored data may not be what you expect, or no keys were restored."),
+            ("EarlierArchiveExists", "The cluster started without the data of an archive that has its name."),
             ("FailedOver", "A failover has completed."),
             ("DataLost", "A shard lost data in a restart."),
             ("DataPossiblyLost", "A shard restarted from disk, and its last writes may be missing."),

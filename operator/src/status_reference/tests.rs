@@ -30,12 +30,13 @@ const OTHER_WORDS: &str = "
     ActiveActive Age Always Approved Async Bound Bytes Certificate CertificateRequest Cluster ClusterIP
     Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Delete
     DeletionByPodGC Deployment Do Empty ErrImageNeverPull ErrImagePull Error Evicted ExternalIP ExternalName
-    Failed FailedBinding FailedScheduling False FileSystemResizePending Give Image ImageInspectError
+    Failed FailedBinding FailedScheduling False FileSystemResizePending Give IfArchiveExists Image
+    ImageInspectError
     ImagePullBackOff Infeasible Insufficient InternalIP InvalidImageName Issued Issuing Keys KvBackupStatus
     KvCluster KvClusterSpec KvClusterStatus Lease List Live LoadBalancer Login Master Masters Message Moved
     NodeResizeError Normal Nothing Off Opaque Orphan Outcome PartialEq PascalCase PersistentVolumeClaim
     Phase Pod PodDisruptionBudget PodInitializing PodScheduled Progress Pulled Pulling Quorum Refuse
-    RegistryUnavailable Replica ReplicaFailure ReplicaSet Replicas Retain Running SchedulingGated Secret
+    RegistryUnavailable Replica ReplicaFailure ReplicaSet Replicas Required Retain Running SchedulingGated Secret
     Self SemiSync Service Shards SignatureValidationFailed Split Standby Star Started StatefulSet Status
     String Succeeded Syncing Time ToBeDeletedByClusterAutoscaler Topology True Unknown Wait Warning";
 

@@ -1,15 +1,17 @@
 //! Tests for restores and their failure modes.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use kv_core::slot::key_slot;
 use redis::cmd;
+use rustix::fs::{CWD, RenameFlags};
 use serde_json::Value;
 
 use crate::backup::{assert_filled, condition, destroy, fill, json, proxy, spec, start, store, wait_reason};
-use crate::harness::{Cluster, SOON, connect, eventually, runs, signal};
+use crate::harness::{Cluster, SOON, connect, eventually, node_program, runs, signal};
 
 /// Returns a backed-up cluster that contains `kept:` keys, and its `store` field.
 fn archived(shards: u16, fields: &str) -> (Cluster, String) {
@@ -241,4 +243,204 @@ fn a_failing_store_leaves_the_cluster_ready_and_drills_run_by_their_schedule() {
     assert_filled(&mut connect(cluster.base_port + 4500), &["kept:"]);
     assert!(cluster.run(&["down"]).status.success());
     assert!(!runs(pid));
+}
+
+/// Spec fields that back a cluster up to the test's store, and restore it from there after a loss.
+fn standing(cluster: &Cluster) -> String {
+    format!("backup: {{{}}}, restore: {{policy: IfArchiveExists}}", store(cluster))
+}
+
+/// The cluster's archive, as `NAME/UID`.
+fn archive_name(cluster: &Cluster) -> String {
+    format!("shop/{}", cluster.status().unwrap()["cluster"]["metadata"]["uid"].as_str().unwrap())
+}
+
+/// Runs `kv-backup` on the test's store. Returns its standard output and standard error.
+fn kv_backup(cluster: &Cluster, arguments: &[&str]) -> (String, String) {
+    let url = format!("file://{}", cluster.file().with_file_name("store").display());
+    let mut command = Command::new(node_program().with_file_name("kv-backup"));
+    let folder = tempfile::tempdir().unwrap();
+    let output = command.args(arguments).args(["--url", &url]).current_dir(&folder).output().unwrap();
+    (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+}
+
+fn wait_warning(cluster: &Cluster, reason: &str, text: &str) {
+    let is_it = |line: &str| line.contains(&format!("Warning {reason}")) && line.contains(text);
+    eventually(reason, || cluster.said().lines().any(is_it).then_some(()));
+}
+
+#[test]
+fn one_manifest_serves_from_the_first_day_whenever_processes_are_killed() {
+    let mut cluster = Cluster::new();
+    let manifest =
+        spec(2, 2, &format!("replication: {{acknowledge: {{mode: Quorum}}}}, {}", standing(&cluster)));
+    fill(&mut start(&mut cluster, &manifest), "first:");
+    wait_reason(&cluster, "Restored", "NoArchive");
+    wait_reason(&cluster, "Restorable", "BackedUp");
+    archived_time(&cluster);
+    let first = archive_name(&cluster);
+    destroy(&mut cluster);
+
+    // This cluster is lost before it has accepted a write.
+    cluster.up();
+    eventually("the restore", || cluster.said().contains("Restoring").then_some(()));
+    destroy(&mut cluster);
+
+    let mut seen = BTreeSet::new();
+    while !seen.contains("RestoreFinished") {
+        cluster.up();
+        let reason = || Some(condition(&cluster, "Restored")?["reason"].as_str()?.to_owned());
+        seen.insert(eventually("a further step", || reason().filter(|reason| !seen.contains(reason))));
+        cluster.kill_up();
+        program(&cluster).into_iter().for_each(|pid| signal(pid, "KILL"));
+    }
+    cluster.up();
+    assert_filled(&mut proxy(&cluster), &["first:"]);
+    fill(&mut proxy(&cluster), "second:");
+    archived_time(&cluster);
+    let second = archive_name(&cluster);
+    destroy(&mut cluster);
+
+    // No write is accepted before the first backup, and kv-backup is not restarted afterwards.
+    cluster.up();
+    let pid = eventually("kv-backup", || program(&cluster));
+    let mut client = proxy(&cluster);
+    eventually("a write", || cmd("DEL").arg("none").exec(&mut client).ok());
+    let (listed, _) = kv_backup(&cluster, &["list"]);
+    assert!(listed.contains(&format!("  namespace default, restored from {second}\n")), "{listed}");
+    let told = wait_reason(&cluster, "Restored", "RestoreFinished");
+    assert!(told.contains("200 keys restored") && !told.contains("warning"), "{told}");
+    assert_filled(&mut client, &["first:", "second:"]);
+    archived_time(&cluster);
+    assert_eq!(program(&cluster), Some(pid));
+
+    let (exported, _) = kv_backup(&cluster, &["export", "--cluster", "shop"]);
+    assert!(exported.starts_with(&archive_name(&cluster)), "{exported}");
+    let (_, warned) = kv_backup(&cluster, &["export", "--cluster", &first]);
+    assert!(warned.contains("has a successor") && warned.contains(&archive_name(&cluster)), "{warned}");
+}
+
+#[test]
+fn starting_empty_next_to_an_archive_warns_and_hides_nothing() {
+    let (mut cluster, store) = archived(1, "");
+    let full = archive_name(&cluster);
+    destroy(&mut cluster);
+    start(&mut cluster, &spec(1, 0, &format!("backup: {{{store}}}")));
+    wait_warning(&cluster, "EarlierArchiveExists", &format!("cluster: {full}"));
+    let is_named = |found: &Value| found["message"].as_str().unwrap().contains(&full);
+    eventually("the condition names it", || condition(&cluster, "Restorable").filter(is_named));
+
+    let manifest = spec(1, 0, &standing(&cluster));
+    assert!(cluster.apply(&manifest).status.success());
+    wait_reason(&cluster, "Restored", "NotNeeded");
+    archived_time(&cluster);
+    destroy(&mut cluster);
+    assert_filled(&mut start(&mut cluster, &manifest), &["kept:"]);
+    wait_warning(&cluster, "RestoreWarning", "was skipped because it is empty");
+}
+
+#[test]
+fn another_namespace_is_restored_only_on_request_and_then_only_once() {
+    let (mut cluster, store) = archived(1, "");
+    let foreign = archive_name(&cluster);
+    let start_in_staging = |cluster: &mut Cluster, fields: &str| {
+        destroy(cluster);
+        cluster.write(&spec(
+            1,
+            0,
+            &format!("backup: {{{store}}}, restore: {{policy: IfArchiveExists, {fields}}}"),
+        ));
+        let text = std::fs::read_to_string(cluster.file()).unwrap();
+        std::fs::write(cluster.file(), text.replace("name: shop", "name: shop, namespace: staging")).unwrap();
+        cluster.up();
+        proxy(cluster)
+    };
+    assert_filled(&mut start_in_staging(&mut cluster, ""), &[]);
+    wait_warning(&cluster, "RestoreWarning", &foreign);
+
+    let named = format!("cluster: {foreign}");
+    let mut client = start_in_staging(&mut cluster, &named);
+    wait_reason(&cluster, "Restored", "RestoreFinished");
+    fill(&mut client, "own:");
+    archived_time(&cluster);
+    assert_filled(&mut start_in_staging(&mut cluster, &named), &["kept:", "own:"]);
+}
+
+#[test]
+fn an_archive_that_cannot_be_read_is_not_an_absent_archive() {
+    const KEY: &str = "a key of at least thirty-two characters";
+    let mut cluster = Cluster::new();
+    let backup = format!("backup: {{{}, encryption: {{secretRef: {{name: keys}}}}}}", store(&cluster));
+    put_secret(&cluster, "keys", "key", KEY);
+    fill(
+        &mut start(&mut cluster, &spec(1, 0, &format!("{backup}, restore: {{policy: IfArchiveExists}}"))),
+        "kept:",
+    );
+    wait_reason(&cluster, "Restorable", "BackedUp");
+    archived_time(&cluster);
+    let (folder, archive) = (cluster.file().with_file_name("store"), archive_name(&cluster));
+    destroy(&mut cluster);
+
+    // Earlier releases wrote no identity.
+    std::fs::remove_file(folder.join(archive).join("identity")).unwrap();
+    let away = folder.with_file_name("away");
+    std::fs::rename(&folder, &away).unwrap();
+    std::fs::write(&folder, "no directory").unwrap();
+    put_secret(&cluster, "keys", "key", &KEY.to_uppercase());
+    cluster.up();
+    wait_reason(&cluster, "Degraded", "RestoreFails");
+    rustix::fs::renameat_with(CWD, &away, CWD, &folder, RenameFlags::EXCHANGE).unwrap();
+    wait_reason(&cluster, "Restored", "WrongKey");
+    put_secret(&cluster, "keys", "old", KEY);
+    assert_filled(&mut proxy(&cluster), &["kept:"]);
+    wait_warning(&cluster, "RestoreWarning", "does not record this cluster's namespace");
+}
+
+#[test]
+fn a_cluster_that_is_recreated_on_its_volumes_keeps_their_data() {
+    let mut cluster = Cluster::new();
+    let manifest = spec(2, 0, &format!("storage: {{volume: {{size: 1Gi}}}}, {}", standing(&cluster)));
+    let mut client = start(&mut cluster, &manifest);
+    fill(&mut client, "archived:");
+    archived_time(&cluster);
+    signal(program(&cluster).unwrap(), "STOP");
+    fill(&mut client, "later:");
+    cluster.kill_up();
+    signal(program(&cluster).unwrap(), "KILL");
+    assert!(cluster.run(&["down"]).status.success());
+    let volumes = cluster.file().with_file_name("volumes");
+    std::fs::rename(cluster.dir().join("nodes"), &volumes).unwrap();
+    std::fs::remove_dir_all(cluster.dir()).unwrap();
+
+    assert!(cluster.apply(&manifest).status.success());
+    for node in ["shop-0-0", "shop-1-0"] {
+        let folder = cluster.dir().join("nodes").join(node);
+        std::fs::create_dir_all(&folder).unwrap();
+        std::fs::rename(volumes.join(node).join("data"), folder.join("data")).unwrap();
+    }
+    cluster.up();
+    cluster.wait_ready();
+    wait_reason(&cluster, "Restored", "NotNeeded");
+    assert_filled(&mut proxy(&cluster), &["archived:", "later:"]);
+    archived_time(&cluster);
+    assert!(!cluster.said().contains("EarlierArchiveExists"));
+    destroy(&mut cluster);
+    assert_filled(&mut start(&mut cluster, &manifest), &["archived:", "later:"]);
+}
+
+#[test]
+fn a_restore_of_nothing_says_why() {
+    let (mut cluster, store) = archived(1, "config: {enable-debug-command: 'yes'}");
+    let mut node = cluster.connect("shop-0-0");
+    cmd("DEBUG").arg(&["SET-ACTIVE-EXPIRE", "0"]).exec(&mut node).unwrap();
+    cmd("SET").arg(&["session", "1", "PX", "1"]).exec(&mut node).unwrap();
+    archived_time(&cluster);
+    destroy(&mut cluster);
+
+    let counts = "0 keys restored, 100 filtered out, 1 already expired";
+    let (_, warned) = kv_backup(&cluster, &["export", "--cluster", "shop", "--keys", "s*"]);
+    assert!(warned.contains(counts) && warned.contains("warning: no keys were restored"), "{warned}");
+    start(&mut cluster, &spec(2, 0, &format!("restore: {{{store}, cluster: shop, keys: ['s*']}}")));
+    assert!(wait_reason(&cluster, "Restored", "RestoreFinished").contains(counts));
+    wait_warning(&cluster, "RestoreWarning", "no keys were restored");
 }

@@ -51,8 +51,15 @@ impl Kind {
     /// # Errors
     /// If Kubernetes is unreachable.
     pub async fn new(purpose: &str) -> Result<Self> {
+        Self::in_namespace(format!("{purpose}-{:06x}", fastrand::u32(..0x0100_0000))).await
+    }
+
+    /// Creates the namespace with this name.
+    ///
+    /// # Errors
+    /// If Kubernetes is unreachable, or the namespace exists.
+    pub async fn in_namespace(namespace: String) -> Result<Self> {
         let client = Client::try_default().await.map_err(|error| Error::Kubeconfig(error.to_string()))?;
-        let namespace = format!("{purpose}-{:06x}", fastrand::u32(..0x0100_0000));
         let object: Namespace = decode(json!({"metadata": {
             "name": namespace,
             "labels": {"pod-security.kubernetes.io/enforce": "restricted"},

@@ -1,6 +1,7 @@
 //! Backups to a real S3 server, and recovery from a deleted namespace.
 
 mod large_data;
+mod losses;
 mod lost_shard;
 mod s3;
 

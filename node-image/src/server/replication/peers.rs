@@ -11,6 +11,7 @@ use kv_crdt::{Admission, Context, Reader, SlotCopy, Update, Wire};
 use kv_data::active::{self, Receiver, Target};
 
 use super::merges::{MESSAGE_BYTES, needs_chunks};
+use super::reader::Purpose;
 use super::sites::PART_BEYOND;
 use crate::command::{Args, CommandError, CommandResult, change_libraries};
 use crate::keyspace::Keyspace;
@@ -158,7 +159,7 @@ impl Server {
     /// Fails unless this master may append to its stream now and is still in the term that the replicator
     /// expects.
     fn check_term(&mut self, term: &str) -> CommandResult {
-        self.stream_head()?;
+        self.stream_head(Purpose::Site)?;
         self.routing.check_groups_agreed(&self.keyspace)?;
         if self::term(&self.log, &self.routing)? != term {
             return Err(CommandError::text("STALE this shard's master or slots have changed"));

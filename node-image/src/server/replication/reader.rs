@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use kv_core::backup::orders::{is_restore, is_shard_restore};
 use kv_core::backup::stream::{ABSENT_MS, Head, Mark, confirmed};
-use kv_core::control::NodeState;
+use kv_core::control::{DataState, NodeState};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::sites::PIECE;
@@ -245,16 +246,24 @@ pub(crate) fn map_for_reader(routing: &Routing, lease: &Lease) -> Result<Cluster
 
 impl Server {
     /// Returns the shard configuration if this node is a master with a valid lease and is not replicating
-    /// from an external source.
-    fn config_for_reader(&mut self) -> Result<&ShardConfig, Refusal> {
+    /// from an external source. A cluster that has loaded a restore can be backed up before its cutover, so that it
+    /// never acknowledges writes without an archive.
+    fn config_for_reader(&mut self, purpose: Purpose) -> Result<&ShardConfig, Refusal> {
         self.watch_lease();
         let leads = self.routing.state() == NodeState::Master && self.shard.lease.lapsed_ms().is_none();
-        self.routing.config().filter(|config| leads && config.source.is_none()).ok_or(Refusal::NotMaster)
+        let is_loaded = purpose == Purpose::Backup && self.routing.data() == DataState::Live;
+        let has_data = |config: &&ShardConfig| {
+            config
+                .source
+                .as_ref()
+                .is_none_or(|source| is_loaded && is_restore(source) && !is_shard_restore(source))
+        };
+        self.routing.config().filter(|_| leads).filter(has_data).ok_or(Refusal::NotMaster)
     }
 
     /// Returns the stream's state, and asks replicas to acknowledge any unconfirmed part.
-    pub(crate) fn stream_head(&mut self) -> Result<Head, Refusal> {
-        let epoch = self.config_for_reader()?.epoch;
+    pub(crate) fn stream_head(&mut self, purpose: Purpose) -> Result<Head, Refusal> {
+        let epoch = self.config_for_reader(purpose)?.epoch;
         self.log.record();
         let confirmed = self.replication.reader.confirmed_offset(
             &self.clients,
@@ -310,7 +319,7 @@ impl Server {
     /// Takes a mark: a record of the shard's current state. Writes are paused for `hold` or until
     /// [`Server::release_mark`], so that there is an instant at which all shards are in their marked states.
     pub(crate) fn mark_stream(&mut self, id: u64, hold: Duration) -> Result<Mark, CommandError> {
-        let slots = self.config_for_reader()?.slots.clone();
+        let slots = self.config_for_reader(Purpose::Backup)?.slots.clone();
         self.routing.check_groups_agreed(&self.keyspace)?;
         self.replicate_expired(None);
         if !hold.is_zero() {
@@ -339,7 +348,8 @@ impl Server {
         let Some((_, data_offset)) = self.replication.reader.mark.take_if(|(last, _)| *last == id) else {
             return false;
         };
-        let is_unchanged = self.log.data_offset() == data_offset && self.config_for_reader().is_ok();
+        let is_unchanged =
+            self.log.data_offset() == data_offset && self.config_for_reader(Purpose::Backup).is_ok();
         if self.pauses.has(PauseReason::BackupMark) {
             self.resume(PauseReason::BackupMark);
         }

@@ -364,7 +364,7 @@ impl Server {
 
     /// `STATUS`, used by the replicators of both sites.
     pub(crate) fn site_status(&mut self) -> Result<Status, CommandError> {
-        let (wish, head) = (self.replication.site.configured()?.clone(), self.stream_head()?);
+        let (wish, head) = (self.replication.site.configured()?.clone(), self.stream_head(Purpose::Site)?);
         self.routing.check_groups_agreed(&self.keyspace)?;
         let config = self.routing.config().ok_or(Refusal::NotMaster)?;
         let mut libraries: Vec<_> = self.functions.texts().iter().map(|text| digest(text)).collect();

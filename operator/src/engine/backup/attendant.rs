@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_archive::{Contents, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder};
+use kv_archive::{Contents, Identity, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder};
 use kv_core::id::ClusterUid;
 use kv_core::shard::NodeAddress;
 use tokio::sync::{Notify, watch};
@@ -39,6 +39,7 @@ pub(super) struct DesiredWork {
     /// The ID of the restore in progress, and the restore request for `kv-backup`.
     pub restore: Option<(String, RestoreOrder)>,
     pub partial: Option<PartialOrder>,
+    pub identity: Option<Identity>,
     pub control_password: String,
 }
 
@@ -118,7 +119,7 @@ async fn attend<P: Platform + 'static>(
     loop {
         let (wish, seen) = (wishes.borrow_and_update().clone(), provider.observe_backup());
         let asked = Instant::now();
-        let is_current = seen.restore_id.as_ref() == wish.restore.as_ref().map(|(id, _)| id);
+        let is_current = wish.restore.as_ref().is_none_or(|(id, _)| seen.restore_id.as_ref() == Some(id));
         let answer = match seen.address.filter(|_| is_current) {
             Some(address) => {
                 let place = (address, wish.control_password.clone());
@@ -169,6 +170,7 @@ async fn attend<P: Platform + 'static>(
 /// wrong.
 pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) -> Orders {
     let mut orders = Orders { restore: wish.restore.clone().map(|(_, order)| order), ..Orders::default() };
+    orders.identity.clone_from(&wish.identity);
     if let Some(backup) = &wish.backup {
         let times = || last.archive.iter().flat_map(|contents| &contents.backups).map(|made| made.time_ms);
         let drilled = last.drill.as_ref().map(|drill| drill.time_ms).or(times().next());
@@ -211,6 +213,7 @@ pub(super) fn gist(report: &Report) -> Report {
         problems: report.problems.clone(),
         drill: report.drill.clone(),
         restore: report.restore.clone(),
+        earlier_archive: report.earlier_archive.clone(),
         partial: report.partial.clone(),
         sites: report.sites.as_ref().map(super::sites::gist),
     };

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kv_archive::Progress;
+use kv_archive::{Identity, Progress};
 use kv_core::condition::Condition;
 use kv_core::plan::{Observed, Plan, Problem};
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ pub(crate) use self::attendant::client as backup_client;
 use self::attendant::{BackupTask, DesiredWork, PollResult};
 use self::restorable::Restorable;
 pub(crate) use self::restorable::{BACKUP_NOT_RUNNING, hindrance};
-use self::restore::{Phase, Restoring};
+use self::restore::{Phase, Restoring, restore_report};
 pub(crate) use self::restored::RESTORE_FAILS;
 pub(super) use self::restored::Restored;
 use self::sites::InSync;
@@ -92,6 +92,8 @@ pub(super) struct Backups {
     in_sync: InSync,
     /// When the masters started failing to load data from `kv-backup`.
     failing_since: Option<Instant>,
+    /// The last reported warning that the cluster started without the data of an earlier archive.
+    earlier_archive: Option<String>,
 }
 
 impl Backups {
@@ -103,6 +105,26 @@ impl Backups {
     /// The time up to which all writes are archived, or `None` if the stream is not being archived.
     pub fn archived(&self) -> Option<Instant> {
         self.attendant.as_ref()?.archived()
+    }
+
+    /// What the cluster's archive should record, or `None` while that depends on a restore.
+    fn identity(&self) -> Option<Identity> {
+        if self.restoring.as_ref().is_some_and(Restoring::is_undecided) {
+            return None;
+        }
+        let origin = self.restoring.as_ref().and_then(|restoring| restoring.record.as_ref()?.origin.as_ref());
+        Some(Identity { owner: self.asked.owner(), predecessor: origin.map(|origin| origin.cluster.clone()) })
+    }
+
+    /// Adds the warning about an earlier archive to the Restorable condition. Returns an event if the warning is new.
+    fn note_earlier_archive(&mut self, heard: &PollResult, restorable: &mut Condition) -> Option<Transition> {
+        let PollResult::Report(report) = heard else { return None };
+        let message = report.earlier_archive.clone()?;
+        if !restorable.message.contains(&message) {
+            restorable.message = format!("{}; warning: {message}", restorable.message);
+        }
+        let is_new = self.earlier_archive.replace(message.clone()).is_none();
+        is_new.then(|| Transition { warning: true, reason: "EarlierArchiveExists".to_owned(), message })
     }
 }
 
@@ -126,8 +148,7 @@ pub(super) fn preview(
     annotations: &Annotations,
     observed: &Observed,
 ) -> impl Fn(&mut Plan) + use<> {
-    let restoring =
-        Restoring::of(&asked.uid, asked.restore.as_ref(), record(asked, annotations, None), spec, observed);
+    let restoring = Restoring::of(asked, annotations, record(asked, annotations, None), spec, observed);
     restoring.iter().for_each(|restoring| restoring.shape(spec));
     move |plan: &mut Plan| restoring.iter().for_each(|restoring| restoring.steer(plan))
 }
@@ -147,12 +168,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             return None;
         }
         let known = before.as_ref().and_then(|before| before.record.as_ref());
-        let record = record(asked, &self.provider.annotations().unwrap_or_default(), known);
+        let annotations = self.provider.annotations().unwrap_or_default();
+        let record = record(asked, &annotations, known);
         self.tell(
-            record.as_ref().filter(|_| before.is_some()).and_then(|record| restored::event(known, record)),
+            record.iter().filter(|_| before.is_some()).flat_map(|record| restored::events(known, record)),
         );
-        let mut restoring =
-            Restoring::of(&asked.uid, asked.restore.as_ref(), record, &wanted.spec, observed)?;
+        let mut restoring = Restoring::of(asked, &annotations, record, &wanted.spec, observed)?;
         if let Some(place) = restoring.under_way().and_then(|_| self.provider.observe_backup().source) {
             restoring.served_at(place, self.sight.prober.dialer.config().is_some());
         }
@@ -192,7 +213,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             None => self.backups.restorable = Restorable::default(),
             Some(_) if self.is_restoring() => findings.restorable = Some(Restorable::awaiting_restore()),
             Some(stream) => {
-                let (condition, events) = self.backups.restorable.look(&heard, stream);
+                let (mut condition, mut events) = self.backups.restorable.look(&heard, stream);
+                events.extend(self.backups.note_earlier_archive(&heard, &mut condition));
                 findings.restorable = Some(condition);
                 self.tell(events);
             }
@@ -211,7 +233,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             if restoring.phase == Phase::Finishing {
                 self.sight.prober.hurry();
             }
-            let report = if let PollResult::Report(report) = &heard { report.restore.as_ref() } else { None };
+            let report = restore_report(&heard);
             let fails = report.is_some_and(|report| report.keys.is_some())
                 && restored::of_masters(observed).is_some();
             let since = &mut self.backups.failing_since;
@@ -227,7 +249,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                     .push_str("; the restore can only finish while spec.state is Running");
             }
             due = restoring
-                .next_record(report, observed, plan, &self.groups.plan)
+                .next_record(&heard, observed, plan, &self.groups.plan)
                 // Defer the cutover unless the cluster is Running: during a pause, the provider would not start
                 // archiving new writes.
                 .filter(|next| next.stage != Stage::Loaded || state == WantedState::Running)
@@ -249,7 +271,13 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.backups.attendant = None;
             return PollResult::Nothing;
         }
-        let wish = DesiredWork { backup, restore, partial: self.partial_order(), control_password };
+        let wish = DesiredWork {
+            backup,
+            restore,
+            identity: self.backups.identity(),
+            partial: self.partial_order(),
+            control_password,
+        };
         let start = || {
             let (dialer, wake) = (self.sight.prober.dialer.clone(), Arc::clone(&self.wake));
             BackupTask::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)

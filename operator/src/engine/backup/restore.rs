@@ -3,8 +3,11 @@
 //! The masters replicate from `kv-backup` as they would from `spec.source`, and are cut over once all of them
 //! have their data. Each step is first written to the [`Record`] and runs only after the record has been read
 //! back, so any operator can resume at any point.
+//!
+//! With the policy `IfArchiveExists`, a restore can also end without loading anything: the cluster keeps the data
+//! that it has, or starts empty because there is no archive.
 
-use kv_archive::{RESTORE_SECRET, RestoreOrder, RestoreReport, is_restore};
+use kv_archive::{Owner, RESTORE_SECRET, Report, RestoreOrder, RestoreReport, is_restore};
 use kv_core::control::{DataState, LinkState, NodeReport, digest};
 use kv_core::id::Epoch;
 use kv_core::key_groups::KeyGroups;
@@ -15,8 +18,12 @@ use kv_core::source::{Source, Sources, Tls, Writers};
 use kv_core::spec::PlannerSpec;
 use sha2::{Digest, Sha256};
 
-use super::PROGRAM;
-use crate::api::Restore;
+use super::attendant::PollResult;
+use super::{PROGRAM, hindrance};
+use crate::api::{Restore, Stream};
+use crate::founded;
+use crate::provider::Annotations;
+use crate::provider::backup::Archiving;
 use crate::restore::{Record, Stage, under_way};
 
 /// Stop waiting for a node after it has been unresponsive for this many milliseconds. A node that is loading
@@ -30,6 +37,8 @@ pub(super) enum Phase {
     Choosing,
     /// The masters are loading their data.
     Loading,
+    /// The masters have their data, and the cluster's own first backup is being taken.
+    Archiving,
     /// The masters are being cut over.
     Finishing,
     Finished,
@@ -42,6 +51,9 @@ pub(super) enum Phase {
 pub(super) struct Restoring {
     /// The UID of the KvCluster.
     uid: String,
+    owner: Owner,
+    /// Whether `spec.backup` archives every write.
+    archives_writes: bool,
     /// `spec.restore`.
     pub asked: Option<Restore>,
     pub record: Option<Record>,
@@ -61,12 +73,13 @@ pub(super) struct Restoring {
 impl Restoring {
     /// Returns the restore state, or `None` if the cluster has no current or past restore.
     pub fn of(
-        uid: &str,
-        asked: Option<&Restore>,
+        archiving: &Archiving,
+        annotations: &Annotations,
         record: Option<Record>,
         spec: &PlannerSpec,
         observed: &Observed,
     ) -> Option<Self> {
+        let asked = archiving.restore.as_ref();
         let restore = asked.or(record.as_ref().map(|record| &record.restore))?;
         let shards = record.as_ref().map_or(spec.shards, |record| record.shards);
         let has_own_data = |report: &NodeReport| match &report.config {
@@ -76,10 +89,21 @@ impl Restoring {
             }
             None => report.keys > 0 || report.write_epoch > Epoch(0),
         };
+        // A standby gets its data from the primary site, and lost volumes need a decision by the user.
+        let is_unneeded = || {
+            let founded =
+                annotations.get(founded::ANNOTATION).and_then(|text| founded::read(text, &observed.uid.0));
+            founded.is_some_and(|founded| !founded.shards.is_empty())
+                || archiving.sites.as_ref().is_some_and(|sites| sites.primary != sites.own)
+        };
         let phase = match record.as_ref().map(|record| (record.stage, &record.restore)) {
             Some((Stage::Refused, _)) => Phase::Refused,
             Some((Stage::Finished, _)) => Phase::Finished,
+            Some((Stage::Loaded, _)) if record.as_ref().is_some_and(|record| record.awaits_backup) => {
+                Phase::Archiving
+            }
             Some((Stage::Loaded, _)) => Phase::Finishing,
+            None if restore.is_optional() && is_unneeded() => Phase::Refused,
             _ if reports(observed, u64::MAX).any(has_own_data) => Phase::Refused,
             Some((Stage::Loading, begun)) if begun.id() == restore.id() => Phase::Loading,
             _ => Phase::Choosing,
@@ -87,7 +111,7 @@ impl Restoring {
         let own = spec.key_groups.clone();
         let has_own_groups = !own.is_empty();
         let groups = match (&record, phase) {
-            (Some(record), Phase::Finishing) => record.groups.clone(),
+            (Some(record), Phase::Archiving | Phase::Finishing) => record.groups.clone(),
             _ if has_own_groups => own,
             (Some(record), _) if record.stage == Stage::Refused => record.groups.clone(),
             (_, Phase::Refused) => own,
@@ -98,7 +122,12 @@ impl Restoring {
         let source = configs().filter_map(|config| config.source.clone()).find(is_restore);
         let is_founded = configs().next().is_some();
         Some(Self {
-            uid: uid.to_owned(),
+            uid: archiving.uid.clone(),
+            owner: archiving.owner(),
+            archives_writes: archiving
+                .backup
+                .as_ref()
+                .is_some_and(|backup| backup.stream == Stream::Continuous),
             asked: asked.cloned(),
             record,
             phase,
@@ -151,7 +180,8 @@ impl Restoring {
 
     /// Returns the ID of the restore in progress, and the restore request for `kv-backup`.
     pub fn order(&self, control_password: &str) -> Option<(String, RestoreOrder)> {
-        let mut order = RestoreOrder { password: self.password(control_password), ..RestoreOrder::default() };
+        let (password, owner) = (self.password(control_password), self.owner.clone());
+        let mut order = RestoreOrder { password, owner, ..RestoreOrder::default() };
         if let Some(record) = self.record.as_ref().filter(|_| self.phase != Phase::Choosing) {
             order.origin.clone_from(&record.origin);
             order.groups = record.groups.clone();
@@ -160,9 +190,14 @@ impl Restoring {
         Some((self.under_way()?.id(), order))
     }
 
+    /// Whether the data may still change because of the restore.
+    pub fn is_undecided(&self) -> bool {
+        matches!(self.phase, Phase::Choosing | Phase::Loading)
+    }
+
     /// Adjusts the spec before it is passed to the planner.
     pub fn shape(&self, spec: &mut PlannerSpec) {
-        if !self.groups.is_empty() || self.phase == Phase::Finishing {
+        if !self.groups.is_empty() || matches!(self.phase, Phase::Archiving | Phase::Finishing) {
             spec.key_groups = self.groups.clone();
         }
         if self.under_way().is_some() {
@@ -170,7 +205,7 @@ impl Restoring {
         }
         // With several sources, the planner would start without key groups, so `steer` sets the first shard's
         // source instead.
-        let follows = self.is_founded && matches!(self.phase, Phase::Choosing | Phase::Loading);
+        let follows = self.is_founded && (self.is_undecided() || self.phase == Phase::Archiving);
         if let Some(source) = self.source.as_ref().filter(|_| follows) {
             let masters = (0..self.shards).map(|shard| (source.clone(), even_share(shard, self.shards)));
             spec.source = Some(Sources::cluster(masters.collect()));
@@ -184,7 +219,8 @@ impl Restoring {
         {
             return;
         }
-        let source = self.source.as_ref().filter(|_| matches!(self.phase, Phase::Loading | Phase::Finishing));
+        let has_origin = matches!(self.phase, Phase::Loading | Phase::Archiving | Phase::Finishing);
+        let source = self.source.as_ref().filter(|_| has_origin);
         for shard in &mut plan.shards {
             match &mut shard.step {
                 Step::Do(Action::Accept { config, .. }, Reason::Founding { .. }) => match source {
@@ -199,49 +235,82 @@ impl Restoring {
         }
     }
 
-    /// The next restore record to persist, if any. `report` is the reply from `kv-backup` to the current
+    /// The next restore record to persist, if any. `heard` is the reply from `kv-backup` to the current
     /// request.
     pub fn next_record(
         &self,
-        report: Option<&RestoreReport>,
+        heard: &PollResult,
         observed: &Observed,
         plan: &Plan,
         groups: &GroupsPlan,
     ) -> Option<Record> {
-        let restore = under_way(self.asked.as_ref(), self.record.as_ref())?.clone();
-        let mut origin = self.record.as_ref().and_then(|record| record.origin.clone());
-        let mut kept = self.groups.clone();
-        let is_recorded = |record: &Record| record.groups == self.groups && record.restore == restore;
-        let knows_groups = groups.state.as_ref().is_some_and(|state| state.groups == self.groups);
-        let has_groups = knows_groups && groups.delay.is_none();
-        let is_read = report.is_some_and(|report| report.keys.is_some() && report.origin == origin);
-        let stage = match self.phase {
-            Phase::Refused if self.inherits_from_nodes() && !knows_groups => return None,
-            Phase::Refused => {
-                origin = None;
-                if self.has_own_groups {
-                    kept = KeyGroups::default();
-                }
-                Stage::Refused
-            }
-            Phase::Choosing => {
-                let found = report?.origin.clone()?;
-                if !self.has_own_groups {
-                    kept = found.groups.clone();
-                }
-                origin = Some(found);
-                Stage::Loading
-            }
-            Phase::Loading if !self.record.as_ref().is_some_and(is_recorded) => Stage::Loading,
-            Phase::Loading
-                if is_read && has_groups && self.loaded(observed, plan) == usize::from(self.shards) =>
-            {
-                Stage::Loaded
-            }
-            Phase::Finishing if self.is_cut_over(observed, plan) => Stage::Finished,
-            Phase::Loading | Phase::Finishing | Phase::Finished => return None,
+        let restore = under_way(self.asked.as_ref(), self.record.as_ref())?;
+        let report = restore_report(heard);
+        let blank = Record {
+            uid: self.uid.clone(),
+            stage: Stage::Refused,
+            restore: restore.clone(),
+            origin: None,
+            shards: self.shards,
+            groups: self.groups.clone(),
+            awaits_backup: false,
+            counts: None,
+            warnings: Vec::new(),
         };
-        Some(Record { uid: self.uid.clone(), stage, restore, origin, shards: self.shards, groups: kept })
+        let knows_groups = groups.state.as_ref().is_some_and(|state| state.groups == self.groups);
+        match self.phase {
+            Phase::Refused if self.inherits_from_nodes() && !knows_groups => return None,
+            Phase::Refused if self.has_own_groups => {
+                return Some(Record { groups: KeyGroups::default(), ..blank });
+            }
+            Phase::Refused => return Some(blank),
+            Phase::Choosing => return self.chosen(report?, plan, blank),
+            _ => {}
+        }
+        let recorded = self.record.as_ref()?;
+        let mut next = Record { restore: blank.restore, groups: blank.groups, ..recorded.clone() };
+        match self.phase {
+            Phase::Loading if next != *recorded => {}
+            Phase::Loading => {
+                let report = report.filter(|report| report.keys.is_some() && report.origin == next.origin)?;
+                let has_groups = knows_groups && groups.delay.is_none();
+                if !has_groups || self.loaded(observed, plan) < usize::from(self.shards) {
+                    return None;
+                }
+                (next.stage, next.counts) = (Stage::Loaded, report.counts);
+                next.awaits_backup = restore.is_optional() && self.archives_writes;
+                let news = report.warnings.iter().filter(|warning| !recorded.warnings.contains(warning));
+                next.warnings.extend(news.cloned().chain(report.counts.and_then(|counts| counts.warning())));
+            }
+            Phase::Archiving if !self.archives_writes || has_backup_ended(heard) => {
+                next.awaits_backup = false
+            }
+            Phase::Finishing if self.is_cut_over(observed, plan) => next.stage = Stage::Finished,
+            _ => return None,
+        }
+        Some(next)
+    }
+
+    /// Completes `blank` with the result of the lookup, once there is one.
+    fn chosen(&self, report: &RestoreReport, plan: &Plan, blank: Record) -> Option<Record> {
+        // Nodes that have not reported yet may have data, which an optional restore simply keeps.
+        let is_empty = plan.shards.iter().any(|shard| shard.step == Step::Wait(loads()));
+        if blank.restore.is_optional() && !is_empty && !self.is_founded {
+            return None;
+        }
+        let mut record = Record { warnings: report.warnings.clone(), ..blank };
+        let Some(mut origin) = report.origin.clone() else {
+            // Shards that have begun to load another archive are not empty.
+            let starts_empty = report.has_no_archive && !self.is_founded;
+            return starts_empty.then_some(Record { stage: Stage::Finished, ..record });
+        };
+        if !self.has_own_groups {
+            record.groups = origin.groups.clone();
+        } else if record.restore.is_optional() {
+            // Otherwise, these would take effect when the user removes `spec.keyGroups`.
+            origin.groups = KeyGroups::default();
+        }
+        Some(Record { stage: Stage::Loading, origin: Some(origin), ..record })
     }
 
     /// Number of shards that have loaded their data, ignoring replicas that are down.
@@ -274,6 +343,22 @@ impl Restoring {
             .filter_map(|shard| shard.config.as_ref())
             .filter(|config| members(observed, config).all(is_free));
         free.count() == usize::from(self.shards)
+    }
+}
+
+/// The restore's part of the reply from `kv-backup`.
+pub(super) fn restore_report(heard: &PollResult) -> Option<&RestoreReport> {
+    if let PollResult::Report(report) = heard { report.restore.as_ref() } else { None }
+}
+
+/// Whether the first backup is complete or failing. A failing store must not keep the cluster read-only, and the
+/// Restorable condition reports it.
+fn has_backup_ended(heard: &PollResult) -> bool {
+    let has_backup = |report: &Report| report.archive.as_ref().is_some_and(|all| !all.backups.is_empty());
+    match heard {
+        PollResult::Nothing => false,
+        PollResult::Report(report) => has_backup(report) || hindrance(report).is_some(),
+        PollResult::Fault(_) => true,
     }
 }
 

@@ -6,7 +6,7 @@ use kv_core::plan::{Observed, Plan, Problem};
 
 use super::attendant::PollResult;
 use super::restorable::BACKUP_NOT_RUNNING;
-use super::restore::{Phase, Restoring, reports, without_advice};
+use super::restore::{Phase, Restoring, reports, restore_report, without_advice};
 use super::{PROGRAM, moment, percent};
 use crate::api::HAS_DATA;
 use crate::engine::sight::SILENT_MS;
@@ -19,6 +19,14 @@ pub(crate) const RESTORE_FAILS: &str = "RestoreFails";
 const REFUSAL: &str = "spec.restore was not applied because the nodes already have data, for example on retained volumes: \
      remove spec.restore to keep that data, or restore into a KvCluster with another name or with empty \
      volumes";
+
+const NOT_NEEDED: &str = "nothing was restored because the cluster already had data or is a standby site";
+
+const ABANDONED: &str = "there is no such archive, but the nodes have begun to load another one: correct \
+     spec.restore, or delete the KvCluster and its volumes to start empty";
+
+const FIRST_BACKUP: &str =
+    "all shards have their data, and will accept writes once the cluster's own first backup is complete";
 
 /// The reported state of a restore.
 #[derive(Clone, Debug)]
@@ -41,16 +49,28 @@ impl Restored {
         plan: &Plan,
     ) -> Option<Self> {
         let restore = restoring.under_way().or(restoring.asked.as_ref())?;
-        let what = restoring.record.as_ref().map(describe).unwrap_or_default();
-        let report = if let PollResult::Report(report) = heard { report.restore.as_ref() } else { None };
+        let record = restoring.record.as_ref();
+        let what = record.map(describe).unwrap_or_default();
+        let report = restore_report(heard);
+        let is_refused = restoring.phase == Phase::Refused && !restore.is_optional();
+        let is_unfounded = plan.shards.iter().any(|shard| shard.config.is_none());
+        let is_answered = report.is_some_and(|report| report.origin.is_some() || report.has_no_archive);
         let (reason, mut message) =
             match (restoring.phase, report.map(|report| (report.keys, report.progress))) {
-                (Phase::Refused, _) => (HAS_DATA, REFUSAL.to_owned()),
-                (Phase::Finished, _) => ("RestoreFinished", what),
+                (Phase::Refused, _) if is_refused => (HAS_DATA, REFUSAL.to_owned()),
+                (Phase::Refused, _) => ("NotNeeded", NOT_NEEDED.to_owned()),
+                (Phase::Finished, _) => outcome(record?),
+                (Phase::Archiving, _) => ("TakingFirstBackup", FIRST_BACKUP.to_owned()),
                 (Phase::Finishing, _) => {
                     ("Finishing", "all shards have their data and are about to accept writes".to_owned())
                 }
                 (_, None) => ("Starting", format!("the restore is waiting for {PROGRAM} to start")),
+                (Phase::Choosing, _) if is_answered && is_unfounded => {
+                    ("Starting", "the restore is waiting for the nodes to start".to_owned())
+                }
+                (Phase::Choosing, _) if report.is_some_and(|report| report.has_no_archive) => {
+                    ("NoSuchMoment", ABANDONED.to_owned())
+                }
                 (Phase::Choosing, _) => {
                     ("FindingBackup", format!("looking for {} in {}", restore.cluster, restore.store.url))
                 }
@@ -66,17 +86,22 @@ impl Restored {
                 }
             };
         let is_late = |record: &Record| record.stage >= Stage::Loaded && record.restore.id() != restore.id();
-        if restoring.record.as_ref().is_some_and(is_late) {
+        if !restore.is_optional() && record.is_some_and(is_late) {
             message.push_str("; a change to spec.restore was ignored because the data was already loaded");
         }
-        let origin = restoring.record.as_ref().and_then(|record| record.origin.as_ref());
+        let origin = record.and_then(|record| record.origin.as_ref());
         let inherits = !restoring.has_own_groups && origin.is_some_and(|origin| !origin.groups.is_empty());
         if inherits && restoring.phase == Phase::Finished {
             message
                 .push_str("; the restored key groups remain in effect and should be added to spec.keyGroups");
         }
-        let mut condition =
-            Condition::new(ConditionType::Restored, restoring.phase == Phase::Finished, reason, message);
+        for warning in
+            record.filter(|_| restoring.phase != Phase::Choosing).iter().flat_map(|one| &one.warnings)
+        {
+            message = format!("{message}; warning: {warning}");
+        }
+        let has_ended = matches!(restoring.phase, Phase::Finished | Phase::Refused) && !is_refused;
+        let mut condition = Condition::new(ConditionType::Restored, has_ended, reason, message);
         let fault = match heard {
             _ if restoring.under_way().is_none() => None,
             PollResult::Fault(why) => Some((BACKUP_NOT_RUNNING.to_owned(), why.clone())),
@@ -85,16 +110,16 @@ impl Restored {
                 .map(|problem| (problem.reason, problem.message))
                 .or_else(|| Some(("LoadFails".to_owned(), is_overdue.then(|| of_masters(observed))??))),
         };
-        let mut problem = (restoring.phase == Phase::Refused)
-            .then(|| Problem { reason: HAS_DATA.to_owned(), message: REFUSAL.to_owned() });
+        let mut problem =
+            is_refused.then(|| Problem { reason: HAS_DATA.to_owned(), message: REFUSAL.to_owned() });
         if let Some((reason, why)) = fault {
             condition.message = format!("the restore failed and is being retried: {why}");
             condition.reason = reason;
             problem = Some(Problem { reason: RESTORE_FAILS.to_owned(), message: condition.message.clone() });
         }
-        let is_unfounded = plan.shards.iter().any(|shard| shard.config.is_none());
-        let awaits_nodes =
-            is_unfounded && ["ReadingBackup", "LoadingData"].contains(&condition.reason.as_str());
+        let awaits_nodes = is_unfounded
+            && is_answered
+            && ["Starting", "ReadingBackup", "LoadingData"].contains(&condition.reason.as_str());
         Some(Self { condition, problem, awaits_nodes })
     }
 }
@@ -118,16 +143,43 @@ fn describe(record: &Record) -> String {
     format!("{part} of {} as of {}{backup}", origin.cluster, moment(origin.time_ms))
 }
 
-/// The event for the transition from `before` to `record`, if any.
-pub(super) fn event(before: Option<&Record>, record: &Record) -> Option<Transition> {
-    let (reason, message) = match record.stage {
+/// The reason and message for a finished restore.
+fn outcome(record: &Record) -> (&'static str, String) {
+    let Record { origin, restore, counts, .. } = record;
+    if origin.is_none() {
+        let (url, cluster) = (&restore.store.url, &restore.cluster);
+        return (
+            "NoArchive",
+            format!("the cluster started empty because {url} has no archive of {cluster} to restore"),
+        );
+    }
+    let counts = counts.map(|counts| format!(" ({counts})")).unwrap_or_default();
+    ("RestoreFinished", format!("{}{counts}", describe(record)))
+}
+
+/// The events for the transition from `before` to `record`.
+pub(super) fn events(before: Option<&Record>, record: &Record) -> Vec<Transition> {
+    let step = match record.stage {
         Stage::Loading if before.is_none_or(|before| before.origin != record.origin) => {
-            ("Restoring", format!("restoring {}", describe(record)))
+            Some(("Restoring", format!("restoring {}", describe(record))))
         }
-        Stage::Finished if before.is_some_and(|before| before.stage != Stage::Finished) => {
-            ("RestoreFinished", format!("restored {}; the cluster now accepts writes", describe(record)))
+        Stage::Finished if before.is_none_or(|before| before.stage != Stage::Finished) => {
+            Some(match outcome(record) {
+                (reason, what) if record.origin.is_some() => {
+                    (reason, format!("restored {what}; the cluster now accepts writes"))
+                }
+                started_empty => started_empty,
+            })
         }
-        _ => return None,
+        _ => None,
     };
-    Some(Transition { warning: false, reason: reason.to_owned(), message })
+    let step =
+        step.map(|(reason, message)| Transition { warning: false, reason: reason.to_owned(), message });
+    let is_new = |warning: &&String| before.is_none_or(|before| !before.warnings.contains(warning));
+    let warn = |message: &String| Transition {
+        warning: true,
+        reason: "RestoreWarning".to_owned(),
+        message: message.clone(),
+    };
+    step.into_iter().chain(record.warnings.iter().filter(is_new).map(warn)).collect()
 }

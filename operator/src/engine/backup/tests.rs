@@ -1,6 +1,6 @@
 //! Tests of backup schedules, conditions and the restore state machine.
 
-use kv_archive::{Contents, Drill, Origin, Report, RestoreReport};
+use kv_archive::{Contents, Drill, KeyCounts, Origin, Report, RestoreReport};
 use kv_core::backup::catalog::Manifest;
 use kv_core::control::{DataState, Link, NodeReport};
 use kv_core::id::Epoch;
@@ -36,8 +36,13 @@ fn failing(mut report: Report, part: &str) -> Report {
 #[test]
 fn schedules_go_on_from_the_last_backup_and_the_last_drill() {
     let spec = cluster("backup: {store: {url: 'file:///b'}, drill: {cron: '0 4 * * *'}}").spec;
-    let wish =
-        DesiredWork { backup: spec.backup, restore: None, partial: None, control_password: String::new() };
+    let wish = DesiredWork {
+        backup: spec.backup,
+        restore: None,
+        identity: None,
+        partial: None,
+        control_password: String::new(),
+    };
     let due = |report: &Report| {
         let orders = orders(&wish, report, Vec::new());
         (orders.backup_due_ms.map(|due| due / HOUR), orders.drill_due_ms.map(|due| due / HOUR))
@@ -105,9 +110,7 @@ fn restorable_tells_of_each_fault_once() {
 }
 
 fn asked(fields: &str) -> Restore {
-    cluster(&format!("restore: {{store: {{url: 'file:///b'}}, cluster: old, {fields}}}"))
-        .spec
-        .restore
+    Restore::of(&cluster(&format!("restore: {{store: {{url: 'file:///b'}}, cluster: old, {fields}}}")))
         .unwrap()
 }
 
@@ -118,6 +121,10 @@ struct Scene {
     asked: Restore,
     record: Option<Record>,
     report: RestoreReport,
+    /// The rest of the spec and of the report, and the other annotations.
+    archiving: Archiving,
+    archiver: Report,
+    annotations: Annotations,
     /// The key groups of the nodes.
     groups: KeyGroups,
 }
@@ -128,13 +135,40 @@ impl Scene {
         let (spec, observed) = shard(2, 0);
         let origin = Some(Origin { cluster: "old/1".into(), time_ms: 5, ..Origin::default() });
         let report = RestoreReport { origin, ..RestoreReport::default() };
-        let mut scene =
-            Self { spec, observed, asked: asked(""), record: None, report, groups: KeyGroups::default() };
+        let mut scene = Self {
+            spec,
+            observed,
+            asked: asked(""),
+            record: None,
+            report,
+            archiving: Archiving::default(),
+            archiver: Report::default(),
+            annotations: Annotations::new(),
+            groups: KeyGroups::default(),
+        };
         for node in scene.nodes() {
             (node.config, node.link, node.keys, node.write_epoch, node.data) =
                 (None, None, 0, Epoch(0), DataState::Empty);
         }
         scene
+    }
+
+    /// Like [`Scene::new`], with backups and the policy `IfArchiveExists`.
+    fn optional(fields: &str) -> Self {
+        let object = cluster(&format!(
+            "backup: {{store: {{url: 'file:///b'}}}}, restore: {{policy: IfArchiveExists}}, {fields}"
+        ));
+        Self { asked: Restore::of(&object).unwrap(), archiving: Archiving::of(&object), ..Self::new() }
+    }
+
+    fn heard(&self) -> PollResult {
+        PollResult::Report(Box::new(Report { restore: Some(self.report.clone()), ..self.archiver.clone() }))
+    }
+
+    /// Runs a pass, and returns the Restored condition.
+    fn condition(&mut self) -> Condition {
+        let (restoring, _, plan) = self.pass();
+        Restored::of(&restoring, &self.heard(), false, &self.observed, &plan).unwrap().condition
     }
 
     fn nodes(&mut self) -> impl Iterator<Item = &mut NodeReport> {
@@ -143,8 +177,10 @@ impl Scene {
 
     /// Runs a pass as a new engine would, and stores the resulting record.
     fn pass(&mut self) -> (Restoring, PlannerSpec, Plan) {
+        let archiving = Archiving { restore: Some(self.asked.clone()), ..self.archiving.clone() };
         let mut restoring =
-            Restoring::of("u", Some(&self.asked), self.record.clone(), &self.spec, &self.observed).unwrap();
+            Restoring::of(&archiving, &self.annotations, self.record.clone(), &self.spec, &self.observed)
+                .unwrap();
         restoring.served_at(("host".into(), 1), false);
         let mut groups = GroupsPlan::default();
         groups.state = Some(protocol::State::default().then(self.groups.clone(), protocol::Stage::Open));
@@ -153,7 +189,7 @@ impl Scene {
         restoring.shape(&mut spec);
         let mut plan = plan_cluster(&spec, &self.observed);
         restoring.steer(&mut plan);
-        let next = restoring.next_record(Some(&self.report), &self.observed, &plan, &groups);
+        let next = restoring.next_record(&self.heard(), &self.observed, &plan, &groups);
         self.record = next.or(self.record.take());
         (restoring, spec, plan)
     }
@@ -199,8 +235,7 @@ fn a_restore_takes_each_step_only_after_it_is_recorded() {
     assert!(spec.source.is_some() && spec.shards == 1);
     assert_eq!(scene.stage(), Some(Stage::Loaded));
 
-    let heard =
-        PollResult::Report(Box::new(Report { restore: Some(scene.report.clone()), ..Report::default() }));
+    let heard = scene.heard();
     let nodes = assess(&spec, &scene.observed, &plan, &Memory::default(), &Diagnostics::default());
     let restored = Restored::of(&restoring, &heard, false, &scene.observed, &plan);
     let conditions = Inputs { restore: restored.as_ref(), ..Inputs::of(&nodes) }.while_running();
@@ -275,4 +310,85 @@ fn a_cluster_without_key_groups_of_its_own_keeps_those_of_the_origin() {
     assert_eq!(scene.pass().1.key_groups.clone(), groups);
     scene.spec = cluster("keyGroups: [{prefix: own}]").validate().unwrap();
     assert_eq!(scene.pass().1.key_groups.clone(), scene.spec.key_groups.clone());
+}
+
+fn is_founding(plan: &Plan) -> bool {
+    matches!(plan.shards[0].step, Step::Do(Action::Accept { .. }, _))
+}
+
+#[test]
+fn an_optional_restore_starts_empty_only_once_the_store_has_answered() {
+    let mut scene = Scene::optional("");
+    scene.report.origin = None;
+    assert!(!is_founding(&scene.pass().2) && scene.record.is_none());
+    scene.report.has_no_archive = true;
+    assert!(!is_founding(&scene.pass().2), "the answer is recorded first");
+    let (restoring, spec, plan) = scene.pass();
+    assert!(is_founding(&plan) && spec.source.is_none() && restoring.order("c").is_none());
+    let condition = scene.condition();
+    assert_eq!((condition.status, condition.reason.as_str()), (true, "NoArchive"));
+}
+
+#[test]
+fn an_optional_restore_keeps_the_data_that_a_cluster_has() {
+    let mut running = Scene::optional("");
+    running.observed = shard(2, 0).1;
+
+    let mut starting = Scene::optional("");
+    starting.observed.shards[0].nodes.iter_mut().for_each(|node| node.report = None);
+    starting.pass();
+    assert_eq!(starting.record, None, "the volumes may have been retained");
+    starting.observed = shard(2, 0).1;
+
+    let mut without_volumes = Scene::optional("");
+    let founded = crate::founded::write([(0, None)].into(), false, &without_volumes.observed.uid.0);
+    without_volumes.annotations.insert(crate::founded::ANNOTATION.to_owned(), founded);
+
+    let peers = "peers: [{name: eu, address: 'eu:1', secretRef: {name: s}}]";
+    let standby = Scene::optional(&format!("sites: {{self: us, primary: eu, {peers}}}"));
+    for mut scene in [running, starting, without_volumes, standby] {
+        let condition = scene.condition();
+        assert_eq!((condition.status, condition.reason.as_str()), (true, "NotNeeded"));
+        assert_eq!((scene.stage(), scene.pass().0.order("c")), (Some(Stage::Refused), None));
+    }
+}
+
+#[test]
+fn an_optional_restore_accepts_writes_only_after_the_first_backup_has_ended() {
+    for archiver in [with_backups(&[1]), failing(Report::default(), "store")] {
+        let mut scene = Scene::optional("");
+        scene.pass();
+        scene.load();
+        scene.pass();
+        scene.archiver = with_backups(&[]);
+        assert_eq!(scene.condition().reason, "TakingFirstBackup");
+        scene.archiver = archiver;
+        assert!(scene.pass().1.source.is_some(), "the result is recorded first");
+        assert!(scene.pass().1.source.is_none());
+    }
+}
+
+#[test]
+fn counts_and_warnings_reach_the_condition_and_are_told_once() {
+    let mut scene = Scene::new();
+    scene.report.warnings = vec!["has a successor".to_owned()];
+    scene.pass();
+    let chosen = scene.record.clone().unwrap();
+    scene.load();
+    scene.report.counts = Some(KeyCounts { restored: 0, filtered: 5, expired: 7 });
+    scene.pass();
+    scene.observed = shard(2, 0).1;
+    scene.pass();
+    let message = scene.condition().message;
+    for part in
+        ["0 keys restored, 5 filtered out, 7 already expired", "has a successor", "no keys were restored"]
+    {
+        assert!(message.contains(part), "{message}");
+    }
+    let finished = scene.record.unwrap();
+    let told =
+        |before, record| Vec::from_iter(restored::events(before, record).into_iter().map(|one| one.reason));
+    assert_eq!(told(None, &chosen), ["Restoring", "RestoreWarning"]);
+    assert_eq!(told(Some(&chosen), &finished), ["RestoreFinished", "RestoreWarning"]);
+    assert!(told(Some(&finished), &finished).is_empty());
 }

@@ -9,7 +9,7 @@ use kv_core::spec::PlannerSpec;
 
 use super::files::{create_dir, random_hex, read, write};
 use super::layout::{Layout, LayoutError};
-use crate::api::{self, InvalidField, KvCluster, ReadError};
+use crate::api::{self, InvalidField, KvCluster, ReadError, Restore};
 #[allow(deprecated)]
 pub use crate::compat::admit::{admit, load, parse, restore};
 use crate::quote::quoted_path;
@@ -261,9 +261,10 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
 
 /// Returns the reason if this change to `spec.restore` is not allowed.
 fn restore_refusal(old: &KvCluster, new: &KvCluster) -> Option<&'static str> {
-    let (was, record) = (&old.spec.restore, Record::of(old));
+    let (was, record) = (Restore::of(old), Record::of(old));
     let stage = record.as_ref().map(|record| record.stage);
-    match (was, &new.spec.restore) {
+    match (&was, &Restore::of(new)) {
+        (_, Some(is)) if is.is_optional() => None,
         (None, Some(_)) => Some(api::NOT_ADDED),
         (Some(was), Some(is)) if stage == Some(Stage::Finished) && was != is => Some(api::NOT_CHANGED),
         (Some(was), Some(is)) if stage == Some(Stage::Loaded) && was.id() != is.id() => {
@@ -375,7 +376,7 @@ mod tests {
         admit(Some("wrong")).unwrap();
         assert!(admit(None).unwrap_err().ends_with(api::NOT_REMOVED));
         let cluster = admit(Some("right")).unwrap();
-        let (uid, restore) = (cluster.metadata.uid.unwrap(), cluster.spec.restore.unwrap());
+        let (restore, uid) = (Restore::of(&cluster).unwrap(), cluster.metadata.uid.unwrap());
         let record = Record {
             uid,
             stage: Stage::Finished,
@@ -383,6 +384,9 @@ mod tests {
             origin: None,
             shards: 1,
             groups: kv_core::key_groups::KeyGroups::default(),
+            awaits_backup: false,
+            counts: None,
+            warnings: Vec::new(),
         };
         annotate(&layout, crate::restore::ANNOTATION, |_| Some(Some(record.text()))).unwrap();
         assert!(admit(Some("other")).unwrap_err().ends_with(api::NOT_CHANGED));
