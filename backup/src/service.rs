@@ -3,19 +3,21 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kv_archive::Settings;
 use kv_client::Nodes;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::state::State;
 use crate::{drill, identity, port, record, restore};
 
-/// Runs until SIGTERM or SIGINT. No graceful shutdown is needed, because the next process resumes from the
-/// contents of the store.
+/// Runs until SIGTERM or SIGINT. The next process resumes from the contents of the store. No recovery points are
+/// recorded between the two processes, so after SIGTERM this one continues to archive until the next one takes over.
 pub(crate) async fn run(config: &Path) -> Result<()> {
     let settings = read_settings(config)?;
     let no_signals = |error| Error::Settings(format!("cannot install signal handlers: {error}"));
@@ -36,13 +38,15 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
 
     let state = Arc::new(State::new(settings.clone()));
     let nodes = Arc::new(Nodes::new(settings.clone()));
-    let mut tasks = JoinSet::new();
+    let handover =
+        Duration::from_millis(settings.backup.as_ref().and_then(|backup| backup.handover_ms).unwrap_or(0));
+    let (mut tasks, mut archiver, mut drills) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
     if let Some(backup) = settings.backup {
-        let archiver = record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone());
-        tasks.spawn(restore::cluster::when_decided(Arc::clone(&state), Arc::clone(&nodes), archiver));
+        let record = record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone());
+        archiver.spawn(restore::cluster::when_decided(Arc::clone(&state), Arc::clone(&nodes), record));
         tasks.spawn(identity::keep(Arc::clone(&state), backup.clone()));
         tasks.spawn(restore::partial::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
-        tasks.spawn(drill::keep(Arc::clone(&state), backup));
+        drills.spawn(drill::keep(Arc::clone(&state), backup));
     }
     if let Some(link) = settings.sites {
         tasks.spawn(kv_sites::run(Arc::clone(&nodes), link, settings.scratch, state.sites.clone()));
@@ -51,14 +55,21 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
         tasks.spawn(restore::cluster::keep(Arc::clone(&state), Arc::clone(&nodes), restore));
     }
     tasks.spawn(port::serve(listener, Arc::clone(&state)));
-    tasks.spawn(async move {
-        nodes.follow_map(|outcome| _ = state.note("nodes", outcome.map_err(Error::from))).await
+    let reported = Arc::clone(&state);
+    archiver.spawn(async move {
+        nodes.follow_map(|outcome| _ = reported.note("nodes", outcome.map_err(Error::from))).await
     });
     tokio::select! {
-        _ = terminate.recv() => Ok(()),
-        _ = interrupt.recv() => Ok(()),
-        Some(ended) = tasks.join_next() => Ok(ended?),
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => return Ok(()),
+        Some(ended) = tasks.join_next() => return Ok(ended?),
+        Some(ended) = archiver.join_next() => return Ok(ended?),
+        Some(ended) = drills.join_next() => return Ok(ended?),
     }
+    state.stop();
+    tasks.abort_all();
+    let _ = tokio::join!(timeout(handover, archiver.join_next()), drills.join_next());
+    Ok(())
 }
 
 pub(crate) fn read_settings(config: &Path) -> Result<Settings> {

@@ -71,7 +71,6 @@ impl State {
         lock(&self.facts)
     }
 
-    #[allow(dead_code)]
     pub(crate) fn stop(&self) {
         self.stopping.send_replace(true);
     }

@@ -47,4 +47,7 @@ pub struct BackupSettings {
     pub has_stream: bool,
     /// Retention period in milliseconds.
     pub retention_ms: u64,
+    /// How many milliseconds archiving continues after SIGTERM, unless a successor takes over first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub handover_ms: Option<u64>,
 }

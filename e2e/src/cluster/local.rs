@@ -333,8 +333,16 @@ impl Local {
     /// # Errors
     /// If the command fails.
     pub async fn plan(&self, shards: usize) -> Result<String> {
+        self.cli(&["plan", "--shards", &shards.to_string()]).await
+    }
+
+    /// Runs a `kv-operator local` subcommand, and returns its output.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub async fn cli(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Command::new(self.programs.path("kv-operator"));
-        command.args(["local", "plan", "--shards", &shards.to_string(), "--dir"]).arg(self.dir());
+        command.arg("local").args(arguments).arg("--dir").arg(self.dir());
         output(command).await
     }
 
@@ -343,9 +351,7 @@ impl Local {
     /// # Errors
     /// If the command fails.
     pub async fn json(&self, word: &str) -> Result<Value> {
-        let mut command = Command::new(self.programs.path("kv-operator"));
-        command.args(["local", word, "-o", "json", "--dir"]).arg(self.dir());
-        let text = output(command).await?;
+        let text = self.cli(&[word, "-o", "json"]).await?;
         serde_json::from_str(&text).map_err(|error| Error::Unexpected(format!("{word} {text:?}: {error}")))
     }
 

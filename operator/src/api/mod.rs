@@ -155,6 +155,7 @@ pub type MoveStep = MoveState;
         printcolumn(name = "Masters", type_ = "string", json_path = ".status.masters"),
         printcolumn(name = "Status", type_ = "string", json_path = ".status['phase','state']"),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
+        printcolumn(name = "Recovery-Point", type_ = "string", json_path = ".status.recoveryPointAge"),
         printcolumn(name = "Topology", type_ = "string", json_path = ".status.topology", priority = "1"),
         printcolumn(name = "Image", type_ = "string", json_path = ".status.image", priority = "1"),
         printcolumn(name = "Moved", type_ = "string", json_path = ".status.moved", priority = "1")

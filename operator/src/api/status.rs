@@ -22,7 +22,7 @@ pub(crate) const RESTARTING: &str = "Restarting";
 /// The last observed state of the cluster. A newly elected operator resumes from it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
-#[schemars(transform = phase_in_schema)]
+#[schemars(transform = derived_fields_in_schema)]
 pub struct KvClusterStatus {
     /// The generation of the spec that this status describes; -1 until an operator has seen the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -46,7 +46,8 @@ pub struct KvClusterStatus {
     ///   message lists the required groups as YAML.
     /// - Paused: changes are deferred because of spec.state.
     /// - Hibernated: all nodes are stopped because of spec.state.
-    /// - Restorable: the backup store is up to date, and no drill has failed since the last successful one.
+    /// - Restorable: the store has every object that a restore of the latest writes needs, and no drill has failed
+    ///   since the last successful one.
     /// - Restored: spec.restore has finished. The message gives the recovery point.
     /// - SitesInSync: the standby site is less than 5 s behind the primary, or this active-active site is
     ///   less than 5 s behind every peer. The message gives the site's role, the lag and the receipt of any
@@ -157,12 +158,17 @@ impl KvClusterStatus {
     }
 }
 
-fn phase_in_schema(status: &mut schemars::Schema) {
+/// Adds the fields that exist only for `kubectl get`, and that the operator never reads back.
+fn derived_fields_in_schema(status: &mut schemars::Schema) {
     if let Some(serde_json::Value::Object(properties)) = status.get_mut("properties") {
         let description = "Paused or Hibernated, while that condition is true and the cluster has no problems. If set, \
              `kubectl get` shows it instead of `state`.";
         properties
             .insert("phase".to_owned(), serde_json::json!({ "type": "string", "description": description }));
+        let description = "Age of the latest recovery point, which is how many writes a restore would lose: `<10s`, \
+             `<1m`, `<10m`, `<1h`, or whole hours or days. Omitted if nothing can be restored.";
+        let age = serde_json::json!({ "type": "string", "description": description });
+        properties.insert("recoveryPointAge".to_owned(), age);
     }
 }
 

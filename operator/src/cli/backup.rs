@@ -1,10 +1,11 @@
-//! The `backup` and `backups` commands, which take an on-demand backup and list what can be restored.
+//! The `backup`, `backups` and `drill` commands, which take an on-demand backup, list what can be restored, and test
+//! a restore.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kv_archive::{Contents, Report, is_name};
+use kv_archive::{Contents, Drill, RETENTION, Report, Request, is_name};
 use kv_core::backup::catalog::Manifest;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -24,6 +25,9 @@ pub(super) trait Archive {
     /// Fetches the archiver's report.
     async fn report(&self) -> Result<Report, Failure>;
 
+    /// Sends a request directly to the archiver.
+    async fn send(&self, request: &Request) -> Result<(), Failure>;
+
     /// Asks the operator for a backup with this name.
     async fn request(&self, name: &str) -> Result<(), Failure>;
 
@@ -38,6 +42,9 @@ pub(super) struct Backup {
     /// Name of the backup. Default: manual-DATE-TIME.
     #[arg(value_name = "BACKUP", value_parser = name)]
     pub backup: Option<String>,
+    /// Exempt the backup from retention, until `backups --release`.
+    #[arg(long)]
+    pub keep: bool,
     /// Output format.
     #[arg(short, long, value_enum, default_value = "table")]
     pub output: Format,
@@ -47,6 +54,12 @@ pub(super) struct Backup {
 #[derive(Debug, clap::Args)]
 #[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct Backups {
+    /// First exempt this existing backup from retention.
+    #[arg(long, value_name = "BACKUP", value_parser = name, conflicts_with = "release")]
+    keep: Option<String>,
+    /// First let retention delete this backup again.
+    #[arg(long, value_name = "BACKUP", value_parser = name)]
+    release: Option<String>,
     /// Output format.
     #[arg(short, long, value_enum, default_value = "table")]
     output: Format,
@@ -77,11 +90,20 @@ impl Backup {
     pub(super) async fn run(&self, archive: &impl Archive) -> Result<ExitCode, Failure> {
         let (known, _) = contents(archive).await?;
         let name = self.name(&known.backups, Timestamp::now())?;
+        // The exemption comes first, so that it also applies if this command is interrupted.
+        if self.keep {
+            set_kept(archive, &name, true).await?;
+        }
         archive.request(&name).await?;
         match completion(archive, &name).await {
             Ok(backup) => self.print(&backup),
             Err(why) => {
                 archive.withdraw(&name).await?;
+                if self.keep
+                    && let Err(why) = archive.send(&Request::Release(name.clone())).await
+                {
+                    note(&format!("Warning: a later backup named {name} would be kept: {why}"));
+                }
                 Err(format!("backup {name} failed: {why}").into())
             }
         }
@@ -158,6 +180,68 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
     }
 }
 
+/// Repeats `request` until `outcome` finds its result in a report. Fails once `kv-backup` has been unreachable for
+/// [`PATIENCE`], or `obstacle` has returned a problem for that long.
+async fn carry_out<T>(
+    archive: &impl Archive,
+    request: &Request,
+    outcome: impl Fn(&Report) -> Option<T>,
+    obstacle: impl Fn(&Report) -> Option<Failure>,
+) -> Result<T, Failure> {
+    let mut deadline = Instant::now() + PATIENCE;
+    loop {
+        let hindrance = match async { archive.send(request).await.and(archive.report().await) }.await {
+            Ok(report) => match outcome(&report) {
+                Some(result) => return Ok(result),
+                None => obstacle(&report),
+            },
+            Err(why) if why.to_string().contains("unknown command") => {
+                return Err("the cluster's kv-backup is too old for this; update the cluster's image".into());
+            }
+            Err(why) => Some(why),
+        };
+        match hindrance {
+            None => deadline = Instant::now() + PATIENCE,
+            Some(why) if Instant::now() > deadline => return Err(why),
+            Some(_) => {}
+        }
+        sleep(PERIOD).await;
+    }
+}
+
+/// Exempts a backup from retention or releases it, and waits until the store has recorded that.
+async fn set_kept(archive: &impl Archive, name: &str, is_kept: bool) -> Result<(), Failure> {
+    let request = if is_kept { Request::Keep(name.to_owned()) } else { Request::Release(name.to_owned()) };
+    let is_done = |report: &Report| (report.archive.as_ref()?.kept.contains(name) == is_kept).then_some(());
+    let obstacle = |report: &Report| {
+        report.problems.get(RETENTION).map(|problem| problem.message.clone().into()).or_else(|| fault(report))
+    };
+    carry_out(archive, &request, is_done, obstacle).await
+}
+
+/// Runs a drill on the latest recovery point, and waits for the result.
+pub(super) async fn drill(archive: &impl Archive) -> Result<ExitCode, Failure> {
+    let (contents, report) = contents(archive).await?;
+    let (_, until_ms) =
+        contents.span.ok_or("there is no intact backup to test; see the Restorable condition")?;
+    // Both times are from the clock of kv-backup, which may differ from this one.
+    let since_ms = until_ms.max(report.drill.map_or(0, |last| last.time_ms.saturating_add(1)));
+    note("Restoring the latest recovery point in kv-backup, and verifying the result");
+    let outcome = |report: &Report| report.drill.clone().filter(|drill| drill.time_ms >= since_ms);
+    let drill = carry_out(archive, &Request::Drill(since_ms), outcome, |_| None).await?;
+    match drill.problem {
+        None => print(&drill_result(&drill)).map(|()| ExitCode::SUCCESS),
+        Some(problem) => Err(format!("the drill failed: {}", problem.message).into()),
+    }
+}
+
+fn drill_result(drill: &Drill) -> String {
+    match &drill.problem {
+        None => format!("The drill at {} passed with {} keys", time(drill.time_ms), drill.keys),
+        Some(problem) => format!("The drill at {} failed: {}", time(drill.time_ms), problem.message),
+    }
+}
+
 /// Returns the problem that is blocking backups, if any.
 fn fault(report: &Report) -> Option<Failure> {
     crate::engine::hindrance(report).map(|problem| problem.message.clone().into())
@@ -185,6 +269,13 @@ async fn contents(archive: &impl Archive) -> Result<(Contents, Report), Failure>
 impl Backups {
     /// Prints the backups and the recovery window.
     pub(super) async fn run(&self, archive: &impl Archive) -> Result<ExitCode, Failure> {
+        if let Some(name) = self.keep.as_ref().or(self.release.as_ref()) {
+            let (known, _) = contents(archive).await?;
+            if !known.kept.contains(name) && known.backups.iter().all(|backup| backup.name != *name) {
+                return Err(format!("there is no backup {name}").into());
+            }
+            set_kept(archive, name, self.keep.is_some()).await?;
+        }
         let (contents, report) = contents(archive).await?;
         report.problems.values().for_each(|problem| note(&format!("Warning: {}", problem.message)));
         match self.output {
@@ -210,6 +301,7 @@ pub(super) fn listed(contents: &Contents) -> Value {
         contents.gaps.iter().map(|(from, until)| json!({ "from": time(*from), "until": time(*until) }));
     json!({
         "backups": contents.backups.iter().map(described).collect::<Value>(),
+        "kept": contents.kept,
         "restorableFrom": contents.span.map(|(from, _)| time(from)),
         "restorableUntil": contents.span.map(|(_, until)| time(until)),
         "gaps": gaps.collect::<Value>(),
@@ -219,9 +311,16 @@ pub(super) fn listed(contents: &Contents) -> Value {
 fn table(contents: &Contents, report: &Report) -> Vec<String> {
     let row = |backup: &Manifest| {
         let Manifest { name, time_ms, shards, keys, bytes, .. } = backup;
-        vec![name.clone(), time(*time_ms), shards.to_string(), keys.to_string(), size(*bytes)]
+        vec![
+            name.clone(),
+            time(*time_ms),
+            shards.to_string(),
+            keys.to_string(),
+            size(*bytes),
+            (if contents.kept.contains(name) { "yes" } else { "no" }).to_owned(),
+        ]
     };
-    let head = words(&["NAME", "TIME", "SHARDS", "KEYS", "SIZE"]);
+    let head = words(&["NAME", "TIME", "SHARDS", "KEYS", "SIZE", "KEPT"]);
     let mut lines = match contents.backups.is_empty() {
         true => vec!["There are no backups yet.".to_owned()],
         false => columns(&std::iter::once(head).chain(contents.backups.iter().map(row)).collect::<Vec<_>>()),
@@ -236,10 +335,7 @@ fn table(contents: &Contents, report: &Report) -> Vec<String> {
         .running
         .iter()
         .map(|(name, done)| format!("Backup {name} is in progress: {}%", percent(*done)));
-    let drill = report.drill.iter().map(|drill| match &drill.problem {
-        None => format!("The drill at {} passed with {} keys", time(drill.time_ms), drill.keys),
-        Some(problem) => format!("The drill at {} failed: {}", time(drill.time_ms), problem.message),
-    });
+    let drill = report.drill.iter().map(drill_result);
     let remarks: Vec<_> = span.into_iter().chain(gaps).chain(running).chain(drill).collect();
     lines.extend((!remarks.is_empty()).then(String::new));
     lines.extend(remarks);
@@ -261,7 +357,7 @@ mod tests {
     #[test]
     fn a_new_backup_never_gets_the_name_of_an_old_one() {
         let name = |asked: Option<&str>, known: &[Manifest]| {
-            let backup = Backup { backup: asked.map(str::to_owned), output: Format::Table };
+            let backup = Backup { backup: asked.map(str::to_owned), keep: false, output: Format::Table };
             backup.name(known, Timestamp::UNIX_EPOCH).map_err(|error| error.to_string())
         };
         assert_eq!(name(None, &[]).unwrap(), "manual-19700101-000000");
@@ -283,6 +379,10 @@ mod tests {
             Ok(Report { archive: Some(Contents::default()), problems, ..Report::default() })
         }
 
+        async fn send(&self, _: &Request) -> Result<(), Failure> {
+            Err("ERR unknown command".into())
+        }
+
         async fn request(&self, name: &str) -> Result<(), Failure> {
             self.0.lock().unwrap().push(name.to_owned());
             Ok(())
@@ -295,8 +395,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn no_backup_is_taken_that_an_older_archiver_would_not_keep() {
+        let (store, backup) = (Full::default(), Backup { backup: None, keep: true, output: Format::Table });
+        let error = backup.run(&store).await.unwrap_err();
+        assert!(error.to_string().contains("update the cluster's image"), "{error}");
+        assert!(store.0.lock().unwrap().is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_backup_that_keeps_failing_is_given_up_with_its_cause() {
-        let (store, backup) = (Full::default(), Backup { backup: Some("a".into()), output: Format::Table });
+        let (store, backup) =
+            (Full::default(), Backup { backup: Some("a".into()), keep: false, output: Format::Table });
         let error = backup.run(&store).await.unwrap_err();
         assert_eq!(error.to_string(), "backup a failed: the store is full");
         assert!(store.0.lock().unwrap().is_empty());

@@ -158,6 +158,12 @@ enum Command {
         #[command(flatten)]
         restore: Restore,
     },
+    /// Run a restore test on the latest recovery point, and wait for the result. Requires the same permissions as
+    /// `backups`.
+    Drill {
+        /// Name of the KvCluster.
+        name: String,
+    },
     /// Show keys with recent write conflicts between the sites of an active-active cluster. Requires the same
     /// permissions as `cli`.
     Conflicts {
@@ -276,6 +282,7 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
         Command::Backup { name, backup } => backup.run(&Forwarded::of(reach(name)).await?).await,
         Command::Backups { name, backups } => backups.run(&Forwarded::of(reach(name)).await?).await,
         Command::Restore { name, restore } => restore.run(&of(name)).await,
+        Command::Drill { name } => super::backup::drill(&Forwarded::of(reach(name)).await?).await,
         Command::Conflicts { name, conflicts } => conflicts.run(&reach(name)).await,
         Command::Slots { name } => slots::print_slots(&of(name).get().await?),
         Command::Plan { name, shards } => {

@@ -98,6 +98,8 @@ enum Command {
     /// Restore the keys that match a pattern, or a shard that has lost its data, from the cluster's backups while the
     /// cluster keeps serving. Shows a preview, asks for confirmation and waits for completion.
     Restore(Restore),
+    /// Run a restore test on the latest recovery point, and wait for the result.
+    Drill,
     /// Show keys with recent write conflicts between the sites of an active-active cluster.
     Conflicts(Conflicts),
     /// Open a web dashboard for this cluster and the other clusters running on this host.
@@ -270,6 +272,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Backup(backup) => backup.run(&LocalArchive::of(&layout)?).await,
         Command::Backups(backups) => backups.run(&LocalArchive::of(&layout)?).await,
         Command::Restore(restore) => restore.run(&layout).await,
+        Command::Drill => super::backup::drill(&LocalArchive::of(&layout)?).await,
         Command::Dashboard(dashboard) => {
             let (machine, first) = dashboard::Machine::of(layout)?;
             dashboard.run(machine, first).await

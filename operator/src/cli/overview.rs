@@ -43,7 +43,7 @@ pub(crate) enum Watched {
     No,
 }
 
-/// A table of clusters with the columns of `kubectl get kvc`.
+/// A table of clusters with the main columns of `kubectl get kvc`.
 pub(crate) fn summary(clusters: &[&KvCluster], with_namespace: bool, now: Timestamp) -> Vec<String> {
     let mut rows = vec![words(&["NAME", "SHARDS", "REPLICAS", "READY", "MASTERS", "STATUS", "AGE"])];
     for cluster in clusters {

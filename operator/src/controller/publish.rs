@@ -60,6 +60,7 @@ const CONTROLLER: &str = "kv-operator";
 #[derive(Clone)]
 struct Published {
     status: KvClusterStatus,
+    recovery_point_age: Option<String>,
     at: Instant,
     /// Minimum delay before the next write.
     pause: Duration,
@@ -90,7 +91,12 @@ impl KubernetesPublisher {
     ) -> Self {
         let object = Box::new(object);
         let status = object().status.clone();
-        let published = status.map(|status| Published { status, at: Instant::now(), pause: Duration::ZERO });
+        let published = status.map(|status| Published {
+            status,
+            recovery_point_age: None,
+            at: Instant::now(),
+            pause: Duration::ZERO,
+        });
         let (published, due) = (Mutex::new(published), Mutex::default());
         Self { client, provider, object, published, due, recorders: Mutex::default(), instance, hook }
     }
@@ -157,8 +163,10 @@ impl StatusSink for KubernetesPublisher {
         // The labels are written even if the status is not.
         let labelled = self.label_roles(&status).await;
         size::fit(&mut status);
+        let age = self.provider.backup_state().and_then(|state| state.recovery_point_age());
         let due = published.as_ref().and_then(|published| {
             let pause = match news(&published.status, &status) {
+                StatusChange::None | StatusChange::Offsets if age != published.recovery_point_age => CALM,
                 StatusChange::None => return None,
                 StatusChange::Offsets => OFFSETS_AGE,
                 StatusChange::Words if is_rebalancing(&status) => CALM_MOVES,
@@ -170,7 +178,7 @@ impl StatusSink for KubernetesPublisher {
         let is_due = published.is_none() || due.is_some_and(|due| due <= Instant::now());
         *lock(&self.due) = due.filter(|_| !is_due);
         if is_due {
-            self.tell(&object, status).await?;
+            self.tell(&object, status, age).await?;
             if let Some(message) = unused {
                 let reason = UNUSED_VOLUMES.to_owned();
                 self.event(Event { shard: None, warning: false, reason, message, receipt: None }).await;
@@ -211,12 +219,17 @@ impl StatusSink for KubernetesPublisher {
 }
 
 impl KubernetesPublisher {
-    async fn tell(&self, object: &KvCluster, status: KvClusterStatus) -> Result<(), kube::Error> {
-        patch_status(&self.client, object, &status).await?;
+    async fn tell(
+        &self,
+        object: &KvCluster,
+        status: KvClusterStatus,
+        recovery_point_age: Option<String>,
+    ) -> Result<(), kube::Error> {
+        patch_status_with_age(&self.client, object, &status, recovery_point_age.as_deref()).await?;
         self.provider.metrics.wrote("KvCluster");
         let bytes = serde_json::to_vec(&status).map_or(0, |json| json.len());
         let pause = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
-        *lock(&self.published) = Some(Published { status, at: Instant::now(), pause });
+        *lock(&self.published) = Some(Published { status, recovery_point_age, at: Instant::now(), pause });
         Ok(())
     }
 }
@@ -237,11 +250,21 @@ pub(crate) async fn patch_status(
     object: &KvCluster,
     status: &KvClusterStatus,
 ) -> Result<(), kube::Error> {
+    patch_status_with_age(client, object, status, None).await
+}
+
+async fn patch_status_with_age(
+    client: &Client,
+    object: &KvCluster,
+    status: &KvClusterStatus,
+    recovery_point_age: Option<&str>,
+) -> Result<(), kube::Error> {
     let namespace = object.namespace().unwrap_or_default();
     let api: Api<KvCluster> = Api::namespaced(client.clone(), &namespace);
     let mut written = json!(status);
-    if let Some((fields, phase)) = written.as_object_mut().zip(status.phase()) {
-        fields.insert("phase".to_owned(), phase.into());
+    if let Some(fields) = written.as_object_mut() {
+        let derived = [("phase", status.phase()), ("recoveryPointAge", recovery_point_age)];
+        fields.extend(derived.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.into()))));
     }
     let patch = json!({
         "apiVersion": KvCluster::api_version(&()),

@@ -445,6 +445,14 @@ impl NodeClient {
         }
     }
 
+    /// Sends a user's request to `kv-backup`.
+    pub(crate) async fn request_of_backup(&self, request: &kv_archive::Request) -> Result<(), ClientError> {
+        const NAME: &str = "KV REQUEST";
+        let mut command = Command::new(NAME);
+        command.bytes(&serde_json::to_vec(request).map_err(|error| self.protocol(NAME, error.to_string()))?);
+        self.exchange(NAME, command, BACKUP_TIMEOUT).await.map(drop)
+    }
+
     /// Sends any pending instructions to `kv-backup` and returns its report.
     pub(crate) async fn order_backups(
         &self,

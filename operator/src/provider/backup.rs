@@ -159,6 +159,7 @@ impl BackupWork {
             store: place.store(&backup.store, backup.encryption.as_ref()),
             has_stream: backup.stream == Stream::Continuous,
             retention_ms: backup.retention_ms(),
+            handover_ms: None,
         });
         let restore = self.restore.as_ref().map(|restore| RestoreSettings {
             store: place.store(&restore.store, restore.encryption.as_ref()),

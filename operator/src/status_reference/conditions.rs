@@ -185,15 +185,18 @@ pub(super) const SECTIONS: &[Section] = &[
     },
     Section {
         heading: "### Restorable",
-        text: "True when the backup store is up to date and the latest drill (restore test) has not \
-                failed. Present with `spec.backup`. While false, it can also have the reason of a [backup \
+        text: "True when the store has every object that a restore of the latest writes needs, and the latest \
+                drill (restore test) has not failed. Present with `spec.backup`. While false, it can also have the reason of a [backup \
                 error](#backup-errors).",
         reasons: &[
             ("BackedUp", "A backup exists, but no drill has verified it yet."),
             ("DrillPassed", "A backup exists, and the latest drill succeeded."),
             ("NoBackupYet", "The first backup has not completed."),
             ("DrillFailed", "The latest drill failed."),
-            ("ArchiveBehind", "Continuous archiving is at least a minute behind."),
+            (
+                "ArchiveBehind",
+                "Continuous archiving is at least a minute behind, or a shard's log has a gap.",
+            ),
         ],
     },
     Section {

@@ -6,8 +6,14 @@ use std::path::Path;
 
 use super::sections;
 
-const SOURCES: &[&str] =
-    &["backup/src", "crates/kv-client/src", "crates/kv-core/src", "crates/kv-sites/src", "operator/src"];
+const SOURCES: &[&str] = &[
+    "backup/src",
+    "crates/kv-archive/src",
+    "crates/kv-client/src",
+    "crates/kv-core/src",
+    "crates/kv-sites/src",
+    "operator/src",
+];
 
 /// Files and directories that define no reasons.
 const SKIPPED: &[&str] = &[

@@ -15,7 +15,7 @@ use super::restored::{self, export, export_to, shown, times_in};
 use super::{NAME, PAUSE, SMALL, archiving, check, fails, finish, kill_backup, now_ms, under_writes, until};
 
 /// The sorted paths under a directory that contain `part`.
-fn files(folder: &Path, part: &str) -> Vec<PathBuf> {
+pub(super) fn files(folder: &Path, part: &str) -> Vec<PathBuf> {
     let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut all: Vec<_> =
         paths.flat_map(|path| if path.is_dir() { files(&path, part) } else { vec![path] }).collect();
@@ -35,9 +35,8 @@ async fn a_missing_or_damaged_object_is_named_and_nothing_is_restored_until_it_i
     writers.write(500).await;
     let ledger = finish(&local, writers).await?;
     drop(local);
-    let [parts, segments, manifests] =
-        ["/snapshots/", "/stream/", ".json"].map(|part| files(&store.objects(), part));
-    for object in [&parts[0], &segments[segments.len() / 2], &manifests[0]] {
+    let [parts, segments] = ["/snapshots/", "/stream/"].map(|part| files(&store.objects(), part));
+    for object in [&parts[0], &segments[segments.len() / 2]] {
         let (name, bytes) =
             (object.strip_prefix(store.objects()).unwrap().to_str().unwrap(), std::fs::read(object)?);
         let mut changed = bytes.clone();

@@ -9,6 +9,7 @@ mod moments;
 mod partial;
 mod restored;
 mod stores;
+mod verification;
 
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{Api, DeleteParams, PostParams};
-use kv_archive::Report;
+use kv_archive::{Report, Request};
 use kv_core::plan::Presence;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -55,24 +55,34 @@ impl Forwarded {
         let node = Node { name: pod.name_any(), ips: Vec::new(), port: names::CLIENT_PORT };
         Ok(Link::open(&self.reach, &node, &self.login, &[]).await?)
     }
-}
 
-impl Archive for Forwarded {
-    async fn report(&self) -> Result<Report, Failure> {
+    /// Sends a command whose reply is a report.
+    async fn ask(&self, command: &[&str]) -> Result<Report, Failure> {
         let mut kept = self.link.lock().await;
         let mut link = match kept.take() {
             Some(link) => link,
             None => self.connect().await?,
         };
         let late = |_| format!("kv-backup did not reply within {} s", ANSWER_WITHIN.as_secs());
-        let reply = timeout(ANSWER_WITHIN, link.ask(&["KV", "BACKUP"])).await.map_err(late)?;
+        let reply = timeout(ANSWER_WITHIN, link.ask(command)).await.map_err(late)?;
         match reply.map_err(|error| format!("kv-backup did not reply: {error}"))? {
             Reply::Bulk(text) => {
                 *kept = Some(link);
                 Ok(serde_json::from_slice(&text)?)
             }
+            Reply::Error(why) => Err(format!("kv-backup refused the request: {why}").into()),
             other => Err(format!("expected a report from kv-backup, but got {other:?}").into()),
         }
+    }
+}
+
+impl Archive for Forwarded {
+    async fn report(&self) -> Result<Report, Failure> {
+        self.ask(&["KV", "BACKUP"]).await
+    }
+
+    async fn send(&self, request: &Request) -> Result<(), Failure> {
+        self.ask(&["KV", "REQUEST", &serde_json::to_string(request)?]).await.map(drop)
     }
 
     async fn request(&self, name: &str) -> Result<(), Failure> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kv_archive::Report;
+use kv_archive::{Report, Request};
 use tokio::time::{sleep, timeout};
 
 use super::Failure;
@@ -77,6 +77,10 @@ impl Archive for LocalArchive {
                 conditions.into_iter().flatten().find(|one| one.reason == crate::engine::BACKUP_NOT_RUNNING);
             cause.map_or_else(|| error.to_string(), |cause| cause.message).into()
         })
+    }
+
+    async fn send(&self, request: &Request) -> Result<(), Failure> {
+        Ok(self.client.request_of_backup(request).await?)
     }
 
     async fn request(&self, name: &str) -> Result<(), Failure> {

@@ -1,6 +1,6 @@
 //! Computes the Restorable condition and the events for backups and restore tests, without I/O.
 
-use kv_archive::{Problem, Report};
+use kv_archive::{COMPACTION, Problem, RESOURCES, RETENTION, Report, VERIFICATION, blocks_archiving};
 use kv_core::condition::{Condition, ConditionType};
 
 use super::attendant::PollResult;
@@ -17,14 +17,9 @@ const NO_BACKUP: &str = "NoBackupYet";
 /// The lag at which archiving is considered behind.
 pub(super) const MOST_LAG_MS: u64 = 60_000;
 
-/// Problem key for retention, whose failure does not affect restorability.
-const RETENTION: &str = "retention";
-
-/// The most relevant problem that keeps the archive from being up to date. Problems with an individual backup
-/// (`backup NAME`) are ignored.
+/// The most relevant problem that keeps the archive from being up to date.
 pub(crate) fn hindrance(report: &Report) -> Option<&Problem> {
-    let mut others =
-        report.problems.iter().filter(|(part, _)| *part != RETENTION && !part.starts_with("backup "));
+    let mut others = report.problems.iter().filter(|(part, _)| blocks_archiving(part));
     report.problems.get("store").or(others.next().map(|(_, problem)| problem))
 }
 
@@ -93,7 +88,13 @@ impl Restorable {
     fn news(&mut self, report: &Report) -> Vec<Transition> {
         let Some(contents) = &report.archive else { return Vec::new() };
         let Some(before) = self.report.replace(Box::new(report.clone())) else { return Vec::new() };
-        let made = contents.backups.last().filter(|_| before.archive != report.archive).map(|backup| {
+        // The list also changes when the newest backup turns out to be damaged.
+        let known = before
+            .archive
+            .as_ref()
+            .and_then(|before| before.backups.last())
+            .map(|backup| backup.last_segment);
+        let made = contents.backups.last().filter(|backup| known < Some(backup.last_segment)).map(|backup| {
             let (name, keys, time) = (&backup.name, backup.keys, moment(backup.time_ms));
             transition(
                 false,
@@ -123,12 +124,18 @@ fn judge(report: &Report, stream: Stream) -> Option<Condition> {
     let failed =
         report.drill.as_ref().and_then(|drill| Some((moment(drill.time_ms), drill.problem.as_ref()?)));
     let lags = stream == Stream::Continuous && report.lag_ms >= Some(MOST_LAG_MS);
-    let (holds, reason, first) = match (hindrance(report), failed) {
+    let damage = report.problems.get(VERIFICATION).or(report.problems.get(RESOURCES));
+    let (holds, reason, first) = match (hindrance(report).or(damage), failed) {
         (Some(problem), _) => (false, problem.reason.as_str(), Some(problem.message.clone())),
         _ if newest?.is_none() => (false, NO_BACKUP, Some("there is no backup yet".to_owned())),
         (None, Some((time, why))) => {
             (false, "DrillFailed", Some(format!("the drill at {time} failed: {}", why.message)))
         }
+        _ if report.has_gap && stream == Stream::Continuous => (
+            false,
+            "ArchiveBehind",
+            Some("a shard's log has a gap, so recent writes cannot be restored until its next snapshot is complete".to_owned()),
+        ),
         _ if lags => (false, "ArchiveBehind", Some("archiving is at least a minute behind".to_owned())),
         _ => (
             true,
@@ -150,6 +157,7 @@ fn judge(report: &Report, stream: Stream) -> Option<Condition> {
             .problems
             .get(RETENTION)
             .map(|problem| format!("cannot delete old backups: {}", problem.message)),
+        report.problems.get(COMPACTION).map(|problem| format!("cannot compact the log: {}", problem.message)),
     ];
     Some(Condition::new(
         ConditionType::Restorable,

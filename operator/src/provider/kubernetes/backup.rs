@@ -73,7 +73,25 @@ pub(crate) struct SiteState {
     pub answers: bool,
 }
 
+/// Rounds an age so coarsely that the status of a healthy cluster does not change.
+fn rounded_age(seconds: u64) -> String {
+    match seconds {
+        0..10 => "<10s".to_owned(),
+        10..60 => "<1m".to_owned(),
+        60..600 => "<10m".to_owned(),
+        600..3600 => "<1h".to_owned(),
+        3600..172_800 => format!("{}h", seconds / 3600),
+        _ => format!("{}d", seconds / 86_400),
+    }
+}
+
 impl BackupState {
+    /// The value of `status.recoveryPointAge`. It keeps growing while `kv-backup` is unreachable.
+    pub(crate) fn recovery_point_age(&self) -> Option<String> {
+        let (report, received) = self.report.as_ref()?;
+        Some(rounded_age((report.lag_ms? / 1000).saturating_add(received.elapsed().as_secs())))
+    }
+
     /// Returns the current report, or the reason why none is available.
     pub(crate) fn present(&self) -> Result<&Report, &str> {
         match (&self.silence, &self.report) {

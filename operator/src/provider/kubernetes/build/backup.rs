@@ -14,6 +14,7 @@ use super::pod::{MAY_GO, TLS_FILE, container_security, pod_security};
 use super::proxy::shared;
 use super::{Built, DesiredCluster, Kind, merge, service_port};
 use crate::api::EnvVar;
+use crate::api::Stream;
 use crate::provider::backup::{BackupPlace, BackupWork};
 use crate::provider::kubernetes::names;
 use crate::provider::kubernetes::secrets::CONTROL_KEY;
@@ -57,9 +58,8 @@ impl DesiredCluster {
             "replicas": 1,
             "revisionHistoryLimit": 2,
             "selector": { "matchLabels": selector },
-            // An archive must have a single writer, and the PVC may be attachable to only one Kubernetes
-            // node.
-            "strategy": { "type": "Recreate" },
+            // Unlike Recreate, this starts the new pod while the old one is terminating and still archiving.
+            "strategy": { "type": "RollingUpdate", "rollingUpdate": { "maxSurge": 0, "maxUnavailable": 1 } },
             "template": self.backup_template(work),
         });
         let mut objects = vec![self.service(name.clone(), service, None)];
@@ -76,7 +76,7 @@ impl DesiredCluster {
         let mut spec = json!({
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": 5,
+            "terminationGracePeriodSeconds": handover_seconds(work) + 5,
             "securityContext": pod_security(),
             "containers": [self.backup_container(work, &mounts)],
             "volumes": volumes,
@@ -107,7 +107,7 @@ impl DesiredCluster {
 
     fn backup_config(&self, work: &BackupWork) -> String {
         let port = names::CLIENT_PORT;
-        let settings = work.settings(BackupPlace {
+        let mut settings = work.settings(BackupPlace {
             uid: ClusterUid(self.uid.clone()),
             listen: format!("[::]:{port}"),
             nodes: vec![format!("{}.{}.svc:{port}", names::nodes(&self.name), self.namespace)],
@@ -118,6 +118,9 @@ impl DesiredCluster {
             secret_dir: &|name| Path::new(SECRETS).join(name),
             claim_dir: &|name| Some(Path::new(CLAIMS).join(name)),
         });
+        if let Some(backup) = &mut settings.backup {
+            backup.handover_ms = Some(1000 * handover_seconds(work));
+        }
         serde_json::to_string(&settings).unwrap_or_default()
     }
 
@@ -201,6 +204,16 @@ fn env_var(variable: &EnvVar) -> Value {
     let value =
         variable.value.as_ref().filter(|value| !value.is_empty()).map(|value| value.replace('$', "$$"));
     json!(EnvVar { value, ..variable.clone() })
+}
+
+/// How long a terminating pod continues to archive while its replacement starts. A PVC may be attachable to only one
+/// Kubernetes node, so a pod that has one only archives the last writes.
+fn handover_seconds(work: &BackupWork) -> u64 {
+    match &work.backup {
+        None => 0,
+        Some(backup) if backup.store.claim_name.is_some() || backup.stream == Stream::Off => 3,
+        Some(_) => 120,
+    }
 }
 
 fn scratch_volume(work: &BackupWork) -> Value {
