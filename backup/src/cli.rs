@@ -16,6 +16,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use crate::budget::{self, Budget};
 use crate::drill;
 use crate::error::{Error, Result};
+use crate::restore::Written;
 use crate::restore::catalog::{Catalog, describe_identity};
 use crate::restore::choose;
 use crate::restore::files::{Layout, Share};
@@ -206,13 +207,13 @@ async fn list(store: StoreOptions, cluster: Option<String>) -> Result<String> {
     for name in names {
         let catalog = Catalog::read(&store, &name).await?;
         for summary in catalog.summaries.iter().filter(|summary| !summary.is_incomplete) {
-            let (archive, backups) = catalog.open(summary).await?;
+            let (archive, backups) = catalog.open(summary);
             let (contents, damage) = find::inspected_contents(&archive, backups).await?;
             lines.push(match contents.span {
                 Some((from, until)) => {
                     format!("{}: restorable from {} until {}", archive.cluster, shown(from), shown(until))
                 }
-                None => format!("{}: no intact backup", archive.cluster),
+                None => format!("{}: no backup is known to be intact", archive.cluster),
             });
             lines
                 .extend(summary.identity.iter().map(|identity| format!("  {}", describe_identity(identity))));
@@ -270,7 +271,7 @@ async fn export(options: Export) -> Result<String> {
         eprint!("\r\x1b[K");
     }
     let mut text = format!("{} as of {}\n", found.archive.cluster, shown(found.moment.time_ms));
-    let shares = written?.shares;
+    let Written { shares, warnings, .. } = written?;
     let counts = Share::counts(&shares);
     for (index, Share { keys, .. }) in (0..shards).zip(shares) {
         let (from, to) = (folder.path().join(name(index)), dir.join(name(index)));
@@ -280,7 +281,7 @@ async fn export(options: Export) -> Result<String> {
     }
     // Scripts read the list of files from stdout.
     eprintln!("{counts}");
-    for warning in found.warnings.into_iter().chain(counts.warning()) {
+    for warning in found.warnings.into_iter().chain(warnings).chain(counts.warning()) {
         eprintln!("kv-backup: warning: {warning}");
     }
     Ok(text)

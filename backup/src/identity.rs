@@ -88,18 +88,34 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
         .ok()
         .and_then(|orders| orders.identity.clone());
     let Some(identity) = identity else { return };
-    let archive = loop {
+    let archive = insist(&state, &settings, &identity).await;
+    tokio::join!(warn_of_earlier_archive(&state, &archive), recreate(&state, &settings, &identity));
+}
+
+async fn insist(state: &State, settings: &BackupSettings, identity: &Identity) -> Archive {
+    loop {
         let recorded = async {
-            let archive = own_archive(&state.settings, &settings)?;
+            let archive = own_archive(&state.settings, settings)?;
             create(&archive, identity.clone()).await.map(|()| archive)
         };
         match state.note("identity", recorded.await) {
-            Some(archive) => break archive,
+            Some(archive) => return archive,
             None => sleep(RETRY).await,
         }
-    };
-    warn_of_earlier_archive(&state, &archive).await;
-    std::future::pending().await
+    }
+}
+
+/// Creates the record again after each backup, which may have repaired an emptied store. Never returns.
+async fn recreate(state: &State, settings: &BackupSettings, identity: &Identity) {
+    let newest = || Some(state.facts().report.archive.as_ref()?.backups.last()?.last_segment);
+    let mut known = newest();
+    loop {
+        sleep(POLL).await;
+        let now = newest();
+        if now.is_some() && std::mem::replace(&mut known, now) != now {
+            insist(state, settings, identity).await;
+        }
+    }
 }
 
 async fn warn_of_earlier_archive(state: &State, archive: &Archive) {

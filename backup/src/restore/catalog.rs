@@ -55,16 +55,10 @@ impl Catalog {
         all.find(|(one, _)| one.name == archive.name).map_or(&[], |(_, backups)| backups)
     }
 
-    /// Returns an archive and its manifests. Fails if it has manifests and none is readable.
-    pub(crate) async fn open(&self, summary: &Summary) -> Result<(Archive, Vec<Manifest>)> {
+    /// Returns an archive and its readable manifests. A restore needs a manifest only to look up a backup's name.
+    pub(crate) fn open(&self, summary: &Summary) -> (Archive, Vec<Manifest>) {
         let archive = Archive { store: Arc::clone(&self.store), cluster: summary.name.clone() };
-        let backups = self.backups(summary).to_vec();
-        if backups.is_empty()
-            && let (_, Some(error)) = archive.manifests().await?
-        {
-            return Err(error);
-        }
-        Ok((archive, backups))
+        (archive, self.backups(summary).to_vec())
     }
 
     /// Finds the recovery point for `target` in one archive, and adds the caveats to its warnings.
@@ -74,7 +68,7 @@ impl Catalog {
         target: &Target,
         caveats: Vec<Caveat<'_>>,
     ) -> Result<Found> {
-        let (archive, backups) = self.open(summary).await?;
+        let (archive, backups) = self.open(summary);
         let mut found = in_archive(archive, backups, target).await?;
         found.warnings.extend(caveats.into_iter().map(warning));
         Ok(found)

@@ -234,7 +234,7 @@ async fn write(
         super::write(&found, layout.clone(), &scratch, |now| tell(state, |report| report.progress = now))
             .await?;
     prepare_masters(state, nodes, &written).await;
-    let (keys, counts, warnings) = (written.keys(), Share::counts(&written.shares), found.warnings.clone());
+    let (keys, counts, warnings) = (written.keys(), Share::counts(&written.shares), written.warnings.clone());
     tracing::info!("{keys} keys are ready to be loaded by the masters");
     let content = Content::Staged(Box::new(Staging::new(found, layout, written, scratch, folder)));
     state.source.send_replace(Some(Arc::new(Source { password: order.password.clone(), replids, content })));

@@ -58,7 +58,6 @@ pub(crate) async fn contents(archive: &Archive, backups: Vec<Manifest>) -> Resul
 }
 
 /// Like [`contents`], but leaves out what depends on missing objects, and describes that damage.
-#[allow(dead_code)]
 pub(crate) async fn inspected_contents(
     archive: &Archive,
     backups: Vec<Manifest>,

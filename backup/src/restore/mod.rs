@@ -58,7 +58,6 @@ pub(crate) struct Written {
     pub shares: Vec<Share>,
     pub users: Table,
     /// Damage that the restore worked around, in addition to [`Found::warnings`].
-    #[allow(dead_code)]
     pub warnings: Vec<String>,
     libraries: Libraries,
 }

@@ -59,7 +59,19 @@ async fn a_lost_master_is_replaced_however_it_is_lost() -> Result<()> {
     let lines = columns();
     assert_eq!(
         lines[0][1..],
-        ["NAME", "SHARDS", "REPLICAS", "READY", "MASTERS", "STATUS", "AGE", "RECOVERY-POINT", "TOPOLOGY", "IMAGE", "MOVED"]
+        [
+            "NAME",
+            "SHARDS",
+            "REPLICAS",
+            "READY",
+            "MASTERS",
+            "STATUS",
+            "AGE",
+            "RECOVERY-POINT",
+            "TOPOLOGY",
+            "IMAGE",
+            "MOVED"
+        ]
     );
     let line = lines.iter().find(|line| line[0] == kind.namespace()).expect("the cluster is listed");
     assert_eq!(line[1..7], [NAME, "3", "1", "6/6", "3/3", "Ready"]);
