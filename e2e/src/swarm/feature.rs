@@ -66,13 +66,27 @@ pub enum Feature {
     FreezeShard,
     /// The operator, the proxy and `kv-backup` get SIGKILL.
     KillServices,
+    /// All keys are deleted, and restored into the running cluster.
+    KeyRestore,
+    /// A shard loses all its volumes, and is restored while the others serve.
+    ShardRestore,
+    /// A snapshot disappears from the store before a restore that needs it.
+    ArchiveDamage,
+    /// The whole cluster is lost, and is created again with the restore policy `IfArchiveExists`.
+    ClusterLoss,
 }
+
+/// The features that act on the archive after all rounds.
+pub(super) const RECOVERIES: [Feature; 4] =
+    [Feature::KeyRestore, Feature::ShardRestore, Feature::ArchiveDamage, Feature::ClusterLoss];
 
 /// A set of features.
 pub type Features = BTreeSet<Feature>;
 
 /// Pairs that the product rejects.
-const CONFLICTS: [(Feature, Feature); 5] = [
+const CONFLICTS: [(Feature, Feature); 7] = [
+    (Feature::KeyRestore, Feature::ActiveActive),
+    (Feature::ShardRestore, Feature::ActiveActive),
     (Feature::Tiering, Feature::ActiveActive),
     (Feature::Standby, Feature::ActiveActive),
     (Feature::SiteSwitchover, Feature::ActiveActive),
@@ -88,6 +102,7 @@ impl Feature {
     pub(super) fn prerequisite(self) -> Option<Self> {
         match self {
             Self::Drill => Some(Self::Backup),
+            _ if RECOVERIES.contains(&self) => Some(Self::Backup),
             Self::SiteSwitchover => Some(Self::Standby),
             _ => None,
         }

@@ -4,7 +4,7 @@ use fastrand::Rng;
 use serde_json::{Value, json};
 
 use super::data::Kind;
-use super::feature::{self, Feature, Features};
+use super::feature::{self, Feature, Features, RECOVERIES};
 use crate::cluster::containers::Limits;
 
 pub(super) const MIB: usize = 1 << 20;
@@ -56,17 +56,14 @@ pub(super) struct Plan {
 impl Plan {
     pub fn draw(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
-        let mut candidates: Vec<_> = feature::all().into_iter().collect();
+        let mut candidates: Vec<_> =
+            feature::all().into_iter().filter(|one| !RECOVERIES.contains(one)).collect();
         random.shuffle(&mut candidates);
         candidates.sort_by_key(|feature| feature.prerequisite().is_some());
         let mut features = Features::new();
-        for feature in candidates {
-            let is_allowed = !features.iter().any(|other| feature.conflicts_with(*other))
-                && feature.prerequisite().is_none_or(|needed| features.contains(&needed));
-            if random.bool() && is_allowed {
-                features.insert(feature);
-            }
-        }
+        draw_features(&mut features, candidates, &mut random);
+        // A separate generator keeps the rest of each seed's plan independent of these features.
+        draw_features(&mut features, RECOVERIES.to_vec(), &mut Rng::with_seed(!seed));
         Self {
             seed,
             shards: random.usize(1..=2),
@@ -161,6 +158,17 @@ impl Plan {
             merge(&mut spec, patch);
         }
         spec
+    }
+}
+
+/// Adds each candidate that `features` allow with a probability of one half.
+fn draw_features(features: &mut Features, candidates: Vec<Feature>, random: &mut Rng) {
+    for feature in candidates {
+        let is_allowed = !features.iter().any(|other| feature.conflicts_with(*other))
+            && feature.prerequisite().is_none_or(|needed| features.contains(&needed));
+        if random.bool() && is_allowed {
+            features.insert(feature);
+        }
     }
 }
 

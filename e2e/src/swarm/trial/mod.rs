@@ -1,4 +1,6 @@
-//! Executes one plan: loads the data, runs the rounds, and finally restores a backup.
+//! Executes one plan: loads the data, runs the rounds, and finally recovers from backups.
+
+mod recovery;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +10,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::client::{Client, Route};
-use super::failure::{Failure, Result, eventually, pending};
+use super::failure::{Failure, Result, eventually};
 use super::feature::{Feature, Features};
 use super::plan::{LIMITS, PATIENT, Plan, Round, merge};
 use super::site::{Endpoint, Site};
@@ -43,6 +45,7 @@ pub(super) async fn run(plan: &Plan, record: &mut Record) -> Result<()> {
         main: Site::start(MAIN, spec, None, &containers)?,
         peer: None,
         restored: None,
+        successor: None,
         store: tempfile::Builder::new().prefix("kv-store-").tempdir()?,
         exercised: Features::new(),
         journal: vec![format!("{plan:?}")],
@@ -62,6 +65,8 @@ pub(super) async fn run(plan: &Plan, record: &mut Record) -> Result<()> {
     trial.journal.extend(containers.usage().iter().map(ToString::to_string));
     record.exercised = &trial.exercised & &plan.features;
     record.files = trial.sites().chain(&trial.restored).flat_map(Site::diagnostics).collect();
+    let of_successor = trial.successor.iter().flat_map(Site::diagnostics);
+    record.files.extend(of_successor.map(|(name, text)| (format!("new-{name}"), text)));
     record.files.push(("swarm.log".into(), trial.journal.join("\n") + "\n"));
     if matches!(outcome, Err(Failure::Interrupted)) {
         return outcome;
@@ -87,6 +92,8 @@ struct Trial<'a> {
     main: Site,
     peer: Option<Site>,
     restored: Option<Site>,
+    /// The cluster that replaces `main` after its loss.
+    successor: Option<Site>,
     store: TempDir,
     exercised: Features,
     journal: Vec<String>,
@@ -128,7 +135,7 @@ impl Trial<'_> {
             checks::replicas(self.workload, site).await?;
         }
         if self.plan.has(Feature::Backup) {
-            self.restore().await?;
+            self.recover().await?;
         }
         Ok(())
     }
@@ -292,29 +299,6 @@ impl Trial<'_> {
         let mut client = Client::new(&self.main.endpoint, Route::Masters);
         let infos = eventually("INFO", async || client.infos().await).await?;
         self.exercised.extend(infos.iter().flat_map(|info| checks::evidence_in_info(info)));
-        Ok(())
-    }
-
-    /// Restores a recovery point that has writes before and after it, and waits for a drill.
-    async fn restore(&mut self) -> Result<()> {
-        self.note("waiting for a recovery point");
-        self.main.wait("Restorable", |view| view.holds("Restorable")).await?;
-        let archived = async { Ok(self.main.local.archived().await?) };
-        let time_ms =
-            self.workload.during(std::slice::from_ref(&self.main.endpoint), false, archived).await?;
-        let time = Timestamp::from_millisecond(time_ms.cast_signed()).map_err(pending)?.to_string();
-        self.note(&format!("restoring to {time}"));
-        let mut spec = self.plan.spec(self.plan.other_shards, 0);
-        merge(&mut spec, json!({"restore": {"store": self.store_spec(), "cluster": MAIN, "time": time}}));
-        let restored = self.restored.insert(Site::start("restored", spec, None, self.containers)?);
-        checks::restored(self.workload, restored, time_ms).await?;
-        if self.plan.has(Feature::Drill) {
-            self.note("waiting for a drill");
-            let has_passed =
-                |view: &View| view.condition("Restorable").is_some_and(|one| one.reason == "DrillPassed");
-            self.main.wait("a successful drill", has_passed).await?;
-            self.exercised.insert(Feature::Drill);
-        }
         Ok(())
     }
 }
