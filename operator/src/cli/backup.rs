@@ -230,7 +230,7 @@ pub(super) async fn drill(archive: &impl Archive) -> Result<ExitCode, Failure> {
     let outcome = |report: &Report| report.drill.clone().filter(|drill| drill.time_ms >= since_ms);
     let drill = carry_out(archive, &Request::Drill(since_ms), outcome, |_| None).await?;
     match drill.problem {
-        None => print(&drill_result(&drill)).map(|()| ExitCode::SUCCESS),
+        None => Ok(print(&drill_result(&drill)).map(|()| ExitCode::SUCCESS)?),
         Some(problem) => Err(format!("the drill failed: {}", problem.message).into()),
     }
 }
