@@ -41,7 +41,7 @@ async fn a_shard_that_loses_all_its_volumes_comes_back_and_the_other_loses_no_wr
         kind.api::<PersistentVolumeClaim>().delete(claim, &DeleteParams::default()).await?;
     }
     let nodes = ListParams::default().labels("kvcluster.io/cluster=shop,kvcluster.io/shard=1");
-    kind.api::<Pod>().delete_collection(&DeleteParams::default().grace_period(0), &nodes).await?;
+    kind.api::<Pod>().delete_collection(&DeleteParams::default(), &nodes).await?;
     let remedy = format!("`kubectl kv restore -n {} shop --shard 1`", kind.namespace());
     let names_remedy =
         |view: &View| view.condition("Degraded").is_some_and(|one| one.message.contains(&remedy));
