@@ -76,6 +76,7 @@ impl Prepared {
             origin: found.origin(),
             keys: written.keys(),
             bytes: written.shares.iter().map(|share| share.footprint.total).sum(),
+            expired: written.shares.iter().map(|share| share.expired).sum(),
             warnings: found.warnings.iter().chain(&written.warnings).cloned().collect(),
             ..PartialPreview::default()
         };
@@ -87,7 +88,7 @@ impl Prepared {
                 let scratch = scratch.owned_by(&owner);
                 let spool = spawn_blocking(move || Spool::new(&files, &groups, &scratch));
                 let spool = spool.await.map_err(Error::from)??;
-                preview.keys = spool.len();
+                (preview.keys, preview.expired) = (spool.len(), 0);
                 let parts = owners.into_iter().zip(written.shares);
                 let parts =
                     parts.map(|((shard, slots), share)| Part { shard, slots, footprint: share.footprint });

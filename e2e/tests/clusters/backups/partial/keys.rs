@@ -1,15 +1,18 @@
 //! `restore --keys`.
 
+use std::process::Stdio;
+
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::restore::Restore;
 use kv_e2e::cluster::{Cluster, Result};
 use kv_e2e::scenario::{Size, settled};
 use kv_e2e::store::Store;
 use serde_json::json;
+use tokio::io::AsyncReadExt;
 
 use super::super::restored::{data_of, shown};
 use super::super::{SMALL, kill_backup, now_ms, until};
-use super::{connect, manifest, master_address, refused, run_at, says, start, total_keys, up};
+use super::{connect, fill, manifest, master_address, refused, run_at, says, start, total_keys, up};
 
 async fn flush(local: &Local) -> Result<()> {
     for shard in 0..local.view().await?.status.shards.len() {
@@ -96,7 +99,7 @@ async fn deleted_keys_of_every_type_come_back_and_existing_ones_are_overwritten_
     Ok(())
 }
 
-/// Starts to replace the sample keys, and returns once the restore has written those of shard 0 and is blocked by a
+/// Starts to replace all keys, and returns once the restore has written those of shard 0 and is blocked by a
 /// write pause in shard 1. The command line is killed then. Returns the restore's arguments.
 async fn blocked_restore(local: &Local) -> Result<Vec<String>> {
     let (first, second) = (master_address(local, 0).await?, master_address(local, 1).await?);
@@ -113,7 +116,7 @@ async fn blocked_restore(local: &Local) -> Result<Vec<String>> {
 async fn an_interrupted_restore_resumes_without_overwriting_newer_writes() -> Result<()> {
     let (store, size) = (Store::folder()?, Size { shards: 2, nodes: 2 });
     let mut local = up(&store, size, json!({})).await?;
-    let (stock, node) = (local.stock(true).await?, master_address(&local, 0).await?);
+    let (data, node) = (fill(&local).await?, master_address(&local, 0).await?);
     // Both keys belong to shard 0.
     run_at::<()>(&node, 0, "MSET {b}changed old {b}deleted old")?;
     let arguments = blocked_restore(&local).await?;
@@ -126,23 +129,20 @@ async fn an_interrupted_restore_resumes_without_overwriting_newer_writes() -> Re
     kill_backup(&local).await;
     local.start_operator()?;
     let paused = master_address(&local, 1).await?;
-    let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-    let unpause = async {
-        // The command must find the restore unfinished, and has done so once it has printed a line.
-        let mut command = local.restore_command().await?;
-        command.args(&arguments).stderr(std::process::Stdio::piped()).stdout(std::process::Stdio::piped());
-        let mut child = command.kill_on_drop(true).spawn()?;
-        tokio::io::AsyncReadExt::read_u8(child.stderr.as_mut().unwrap()).await?;
-        run_at::<()>(&paused, 0, "CLIENT UNPAUSE")?;
-        Result::Ok(child.wait_with_output().await?)
-    };
     until("the operator", || local.backup_process()).await;
-    let output = unpause.await?;
+    // The command must find the restore unfinished, and has done so once it has printed something.
+    let mut command = local.restore_command().await?;
+    let command = command.args(arguments).stderr(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.kill_on_drop(true).spawn()?;
+    child.stderr.as_mut().unwrap().read_u8().await?;
+    run_at::<()>(&paused, 0, "CLIENT UNPAUSE")?;
+    let output = child.wait_with_output().await?;
     assert!(output.status.success(), "{output:?}");
-    says(&String::from_utf8_lossy(&output.stdout), "3002 restored, 0 skipped as existing, 0 expired");
+    says(&String::from_utf8_lossy(&output.stdout), "202 restored, 0 skipped as existing, 0 expired");
     let values: Vec<Option<String>> = run_at(&node, 0, "MGET {b}changed {b}deleted")?;
     assert_eq!(values, [Some("new".to_owned()), None]);
-    assert_eq!((local.stock(false).await?, total_keys(&local).await?), (stock, 3001));
+    run_at::<()>(&node, 0, "DEL {b}changed")?;
+    assert_eq!((data_of(&local).await?, total_keys(&local).await?), (data, 200));
     Ok(())
 }
 
@@ -151,14 +151,14 @@ async fn a_cancelled_restore_writes_nothing_more_and_one_that_does_not_fit_is_re
     let store = Store::folder()?;
     let mut local = up(&store, SMALL, json!({})).await?;
     refused(local.restore(&["--cancel"]).await, "no restore is in progress");
-    local.stock(true).await?;
-    let arguments = blocked_restore(&local).await?;
+    fill(&local).await?;
+    blocked_restore(&local).await?;
     let (first, second) = (master_address(&local, 0).await?, master_address(&local, 1).await?);
     let restored: u64 = run_at(&first, 0, "DBSIZE")?;
     says(&local.restore(&["--cancel"]).await?, &format!("{restored} restored, 0 skipped"));
     run_at::<()>(&second, 0, "CLIENT UNPAUSE")?;
     local.archived().await?;
-    assert_eq!(total_keys(&local).await?, restored, "{arguments:?}");
+    assert_eq!(total_keys(&local).await?, restored);
 
     run_at::<()>(&first, 0, "SETRANGE {b}large 40000000 x")?;
     let time = local.archived().await?;

@@ -14,6 +14,8 @@ use redis::{Connection, FromRedisValue, RedisResult};
 use serde_json::{Value, json};
 use tokio::process::Child;
 
+use super::model::Data;
+use super::restored::data_of;
 use super::{NAME, backup};
 
 /// A KvCluster that backs up to `store`, with extra spec fields.
@@ -45,6 +47,16 @@ fn run_at<T: FromRedisValue>(address: &str, db: usize, line: &str) -> RedisResul
         Some((address, _)) => run_at(address, db, line),
         None => Err(error),
     })
+}
+
+/// Writes 200 keys in 20 slots, and returns all data.
+async fn fill(local: &Local) -> Result<Data> {
+    let address = master_address(local, 0).await?;
+    for tag in 0..20 {
+        let pairs: Vec<_> = (0..10).map(|number| format!("{{{tag}}}{number} {number}")).collect();
+        run_at::<()>(&address, 0, &format!("MSET {}", pairs.join(" ")))?;
+    }
+    data_of(local).await
 }
 
 /// The number of keys in all databases of all masters, which includes any remains of a restore.
