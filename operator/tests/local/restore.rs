@@ -403,10 +403,9 @@ fn a_cluster_that_is_recreated_on_its_volumes_keeps_their_data() {
     let mut client = start(&mut cluster, &manifest);
     fill(&mut client, "archived:");
     archived_time(&cluster);
-    signal(program(&cluster).unwrap(), "STOP");
-    fill(&mut client, "later:");
     cluster.kill_up();
     signal(program(&cluster).unwrap(), "KILL");
+    fill(&mut client, "later:");
     assert!(cluster.run(&["down"]).status.success());
     let volumes = cluster.file().with_file_name("volumes");
     std::fs::rename(cluster.dir().join("nodes"), &volumes).unwrap();
