@@ -38,7 +38,7 @@ pub(super) fn rows(megabytes: usize) -> usize {
 /// # Errors
 /// If a request keeps failing, or a value is missing or wrong.
 pub fn run(address: &str, password: Option<&str>, action: Action, mut rows: usize) -> io::Result<usize> {
-    let stream = TcpStream::connect(address)?;
+    let stream = connect(address)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     let mut pool = vec![0; POOL_BYTES + VALUE_BYTES];
     fastrand::Rng::with_seed(1).fill(&mut pool);
@@ -65,6 +65,17 @@ pub fn run(address: &str, password: Option<&str>, action: Action, mut rows: usiz
         }
     }
     Ok(rows)
+}
+
+/// Connects, and retries because a Service routes to a proxy only some time after the proxy has become ready.
+fn connect(address: &str) -> io::Result<TcpStream> {
+    let started = Instant::now();
+    loop {
+        match TcpStream::connect(address) {
+            Err(_) if started.elapsed() < TIMEOUT => std::thread::sleep(WRITE_INTERVAL),
+            result => return result,
+        }
+    }
 }
 
 /// The string keys of some rows, each with the number of its value.

@@ -21,7 +21,7 @@ const IMAGE: &str = concat!("kvcluster/e2e:", env!("CARGO_PKG_VERSION"));
 
 /// Only the S3 API is reachable from outside the container.
 const SERVER: &str = "server -dir=/tmp -ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=64 \
-    -volume.max=32 -s3 -s3.ip.bind=0.0.0.0 -s3.port.iceberg=0 -s3.config=/files/s3.json -s3.cert.file=/files/tls.crt \
+    -volume.max=99 -s3 -s3.ip.bind=0.0.0.0 -s3.port.iceberg=0 -s3.config=/files/s3.json -s3.cert.file=/files/tls.crt \
     -s3.key.file=/files/tls.key";
 
 pub struct S3 {
