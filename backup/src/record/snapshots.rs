@@ -117,7 +117,8 @@ async fn transfer(
     while !is_last {
         let permit = reader.wait_for(Arc::clone(&recording.parts).acquire_owned()).await?;
         let bytes;
-        (bytes, is_last) = reader.part(recording.budget.part()).await?;
+        let size = recording.budget.part().min(recording.archive.store.upload_size());
+        (bytes, is_last) = reader.part(size).await?;
         snapshot.bytes += bytes.len() as u64;
         let (archive, of, part) = (recording.archive.clone(), snapshot.clone(), snapshot.parts);
         snapshot.parts += 1;

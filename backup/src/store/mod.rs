@@ -32,6 +32,9 @@ use crate::state::lock;
 /// The size from which an upload is too expensive to repeat without checking the store first.
 const LARGE: usize = 256 << 10;
 
+/// How many bytes at the end of a large object identify its content.
+const TAIL: usize = 64;
+
 /// The number of objects that S3 deletes with one request.
 const DELETE_BATCH: usize = 1000;
 
@@ -89,6 +92,11 @@ impl Store {
     /// Also returns an error if requests are pending and none has made progress for 20 seconds.
     pub(crate) fn trouble(&self) -> Option<Error> {
         self.requests.trouble()
+    }
+
+    /// The object size that suits the speed of the link, so that a failed upload wastes only a few seconds.
+    pub(crate) fn upload_size(&self) -> usize {
+        self.requests.upload_size()
     }
 
     /// The URL of an object, for messages.
@@ -154,17 +162,19 @@ impl Store {
     }
 
     /// Creates an object without overwriting. Also succeeds if an identical object exists, because the
-    /// response to an earlier attempt may have been lost.
+    /// response to an earlier attempt may have been lost. Objects of [`LARGE`] size must end with a checksum of their
+    /// content, as envelopes do, because only their ends are compared.
     pub(crate) async fn create(&self, name: &str, bytes: PutPayload) -> Result<()> {
         let (mut request, path) = (self.requests.begin(WRITE, self.url(name)), self.path(name));
-        request.is_large = bytes.content_length() >= LARGE;
+        let is_large = bytes.content_length() >= LARGE;
+        request.large_bytes = is_large.then_some(bytes.content_length());
         let mut is_retry = false;
         loop {
             let client = self.client();
             match request.attempt(client.put_opts(&path, bytes.clone(), PutMode::Create.into())).await {
                 Ok(Some(_)) => return Ok(()),
                 // Reading first waits for the end of an outage without using bandwidth.
-                Ok(None) if request.is_large && self.contains(name, &bytes).await? => return Ok(()),
+                Ok(None) if is_large && self.contains(name, &bytes).await? => return Ok(()),
                 Ok(None) => {}
                 Err(Error::Taken(_)) if self.contains(name, &bytes).await? => return Ok(()),
                 Err(Error::Taken(_)) => {
@@ -184,12 +194,31 @@ impl Store {
 
     /// Whether the object exists. Fails with [`Error::Taken`] if its content differs from `bytes`.
     async fn contains(&self, name: &str, bytes: &PutPayload) -> Result<bool> {
+        if bytes.content_length() >= LARGE {
+            match self.ends_like(name, bytes).await {
+                Ok(true) => return Ok(true),
+                Err(Error::Missing(_)) => return Ok(false),
+                // The store may not support ranges.
+                Ok(false) | Err(_) => {}
+            }
+        }
         match self.get_if_small(name, bytes.content_length()).await {
             Ok(Some(found)) if found.iter().eq(bytes.iter().flatten()) => Ok(true),
             Ok(_) => Err(Error::Taken(self.url(name))),
             Err(Error::Missing(_)) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Whether the object has the size of `bytes`, and the same last [`TAIL`] bytes.
+    async fn ends_like(&self, name: &str, bytes: &PutPayload) -> Result<bool> {
+        let start = bytes.content_length().saturating_sub(TAIL);
+        let read_tail = |client: Arc<dyn ObjectStore>, path: Path| async move {
+            // One byte more, which exists only if the object is longer.
+            client.get_range(&path, start as u64..(start + TAIL + 1) as u64).await
+        };
+        let found = self.retried(READ, name, read_tail).await?;
+        Ok(found.iter().eq(bytes.iter().flatten().skip(start)))
     }
 
     /// Returns the sorted names of a directory's immediate subdirectories and objects.

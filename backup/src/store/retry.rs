@@ -39,6 +39,10 @@ const UPLOAD_PERMITS: u32 = 16;
 /// If an upload takes longer, the link is saturated. More concurrency would only increase what an outage interrupts.
 const SLOW_UPLOAD: Duration = Duration::from_secs(4);
 
+/// Uploads are sized to take about this long, because a failure wastes the whole upload.
+const UPLOAD_TIME: Duration = Duration::from_secs(2);
+const MIN_UPLOAD_SIZE: usize = 1 << 20;
+
 /// The requests to one store.
 pub(super) struct Requests {
     state: Mutex<State>,
@@ -54,6 +58,8 @@ struct State {
     logged: Option<Instant>,
     /// How many large uploads may run at a time: a power of two, up to [`UPLOAD_PERMITS`].
     concurrency: u32,
+    /// What [`UPLOAD_TIME`] allows at the rate of the last large upload.
+    upload_size: usize,
 }
 
 struct Open {
@@ -71,8 +77,8 @@ pub(super) struct Request<'a> {
     action: &'static str,
     object: String,
     watchdog: Arc<Watchdog>,
-    /// Whether this upload counts towards the limit of concurrent large uploads.
-    pub is_large: bool,
+    /// The size of a large upload, which counts towards the limit of concurrent uploads.
+    pub large_bytes: Option<usize>,
     failing_since: Option<Instant>,
     backoff: Duration,
     timeout_factor: u32,
@@ -99,11 +105,16 @@ impl Requests {
             action,
             object,
             watchdog,
-            is_large: false,
+            large_bytes: None,
             failing_since: None,
             backoff: MIN_BACKOFF,
             timeout_factor: 1,
         }
+    }
+
+    /// See [`super::Store::upload_size`].
+    pub(super) fn upload_size(&self) -> usize {
+        lock(&self.state).upload_size.max(MIN_UPLOAD_SIZE)
     }
 
     /// See [`super::Store::trouble`].
@@ -128,7 +139,8 @@ impl Request<'_> {
         attempt: impl Future<Output = object_store::Result<T>>,
     ) -> Result<Option<T>> {
         let permits = UPLOAD_PERMITS / lock(&self.requests.state).concurrency;
-        let turn = if self.is_large { self.requests.uploads.acquire_many(permits).await.ok() } else { None };
+        let is_large = self.large_bytes.is_some();
+        let turn = if is_large { self.requests.uploads.acquire_many(permits).await.ok() } else { None };
         let began = Instant::now();
         let outcome = self.watchdog.watch(self.timeout_factor, attempt).await;
         let took = began.elapsed();
@@ -138,7 +150,8 @@ impl Request<'_> {
             Ok(Ok(value)) => {
                 let mut state = lock(&self.requests.state);
                 state.succeeded = Some(Instant::now());
-                if self.is_large {
+                if let Some(bytes) = self.large_bytes {
+                    state.upload_size = (bytes as f64 * UPLOAD_TIME.div_duration_f64(took)) as usize;
                     let wanted =
                         if took < SLOW_UPLOAD { state.concurrency * 2 } else { state.concurrency / 2 };
                     state.concurrency = wanted.clamp(2, UPLOAD_PERMITS);
@@ -160,7 +173,7 @@ impl Request<'_> {
         if state.has_contact {
             self.timeout_factor = (2 * self.timeout_factor).min(MAX_TIMEOUT_FACTOR);
         }
-        if self.is_large {
+        if self.large_bytes.is_some() {
             state.concurrency = 1;
         }
     }
@@ -222,7 +235,7 @@ mod tests {
         attempt: impl Fn() -> F,
     ) -> Result<()> {
         let mut request = requests.begin(failure::WRITE, "object".to_owned());
-        request.is_large = true;
+        request.large_bytes = Some(4 << 20);
         while request.attempt(attempt()).await?.is_none() {}
         Ok(())
     }
@@ -276,6 +289,7 @@ mod tests {
         };
         let (outcome, trouble) = tokio::join!(retried(&requests, upload), trouble_after(&requests, 500));
         assert_eq!((outcome.is_ok(), trouble, attempts.get()), (true, None, 1));
+        assert_eq!(requests.upload_size(), MIN_UPLOAD_SIZE);
     }
 
     #[tokio::test(start_paused = true)]
@@ -292,6 +306,7 @@ mod tests {
             began.elapsed().as_secs()
         };
         assert_eq!([seconds_for_eight().await, seconds_for_eight().await], [4, 1]);
+        assert!(requests.upload_size() > 7 << 20);
         should_hang.set(true);
         let began = Instant::now();
         let (outcome, trouble) = tokio::join!(retried(&requests, upload), trouble_after(&requests, 25));

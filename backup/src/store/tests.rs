@@ -136,6 +136,14 @@ async fn a_large_object_is_not_sent_again_until_the_store_answers_that_it_is_mis
 }
 
 #[tokio::test]
+async fn a_large_object_whose_response_was_lost_is_recognized_by_its_end() {
+    let range = format!("ETag: \"1\"\r\nContent-Range: bytes {}-{}/{LARGE}", LARGE - TAIL, LARGE - 1);
+    let s3 = Scripted::with(&[response(500, ""), with_headers(206, &range, &"a".repeat(TAIL))]).await;
+    s3.store.create("a", vec![b'a'; LARGE].into()).await.unwrap();
+    assert_eq!(s3.methods(), "PUT GET");
+}
+
+#[tokio::test]
 async fn a_listing_resumes_after_its_last_complete_page() {
     let page = |name: &str, more: &str| {
         let time = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
