@@ -149,7 +149,10 @@ async fn after_encryption_is_enabled_only_earlier_recovery_points_need_the_opt_i
     store.key = Some(KEY);
     local.apply(&archiving(&store, SMALL, json!({}))).await?;
     until("an encrypted backup", || {
-        store.kv_backup(&["list"]).ok().filter(|list| list.matches(" shards, ").count() > 1)
+        store
+            .kv_backup(&["list", "--allow-unencrypted"])
+            .ok()
+            .filter(|list| list.matches(" shards, ").count() > 1)
     })
     .await;
     let ledger = finish(&local, writers).await?;
