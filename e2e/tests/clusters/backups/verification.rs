@@ -39,7 +39,7 @@ async fn an_emptied_store_is_reported_and_gets_a_new_backup() -> Result<()> {
     let (local, writers) = under_writes(&store, json!({})).await?;
     let old = backup_names(&local).await?;
     std::fs::rename(store.objects().join(NAME), store.objects().with_file_name("gone"))?;
-    until("a new backup", || files(&store.objects(), "/backups/").pop()).await;
+    until("a new backup", || files(&store.objects(), ".json").pop()).await;
     until("the warning", || local.log().contains("ObjectMissing").then_some(())).await;
     restorable(&local, "BackedUp").await?;
     let ledger = finish(&local, writers).await?;
@@ -79,7 +79,7 @@ async fn a_log_that_outgrows_the_snapshots_starts_a_backup() -> Result<()> {
     for _ in 0..40 {
         redis::cmd("SET").arg("large").arg(vec![b'x'; 1 << 20]).exec(&mut client)?;
     }
-    until("a second backup", || (files(&store.objects(), "/backups/").len() == 2).then_some(())).await;
+    until("a second backup", || (files(&store.objects(), ".json").len() == 2).then_some(())).await;
     Ok(())
 }
 
@@ -114,7 +114,7 @@ async fn a_terminating_archiver_continues_until_its_successor_takes_over() -> Re
     let ledger = writers.stop().await;
     archived().await;
     check(&ledger, &export(&store, &[])?);
-    assert_eq!(files(&store.objects(), "/backups/").len(), 1, "no new snapshots were needed");
+    assert_eq!(files(&store.objects(), ".json").len(), 1, "no new snapshots were needed");
     Ok(())
 }
 
