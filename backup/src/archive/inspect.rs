@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
 
+use futures::{StreamExt, TryStreamExt, stream};
 use kv_archive::{Damage, Defect, Inventory, Point, Problem, Ranges};
 use kv_core::backup::catalog::{Latest, Manifest, Snapshot};
 
 use super::log::{LogObject, segment_name};
-use super::{Archive, part_name};
+use super::{Archive, READERS, part_name};
 use crate::error::{Error, Result};
 use crate::store::Listed;
 
@@ -140,6 +141,13 @@ impl Inspector {
         if let Some(snapshots) = self.snapshots.get(&key) {
             return Ok(snapshots.clone());
         }
+        // This segment has the same encryption key as the backup's snapshots, but its pack may have a newer one.
+        if is_backup
+            && let Err(error @ (Error::NoKey(_) | Error::WrongKey(_) | Error::Unencrypted(_))) =
+                archive.read(segment_name(point.segment)).await
+        {
+            return Err(error);
+        }
         let cuts = archive.moment(point).await?.cuts;
         let snapshots: Vec<_> = cuts.into_iter().map(|cut| cut.snapshot).collect();
         self.snapshots.extend(is_backup.then(|| (key, snapshots.clone())));
@@ -174,30 +182,48 @@ impl Inspector {
         Ok(parts.into_iter().map(|(id, parts)| (id, parts.into_iter().collect())).collect())
     }
 
-    /// The segments of `range` that have an intact copy.
+    /// The segments of `range` that have an intact copy. Only a few directory listings are in memory at a time.
     async fn segments(
         &mut self,
         archive: &Archive,
         range: RangeInclusive<u64>,
         objects: &mut usize,
     ) -> Result<Ranges> {
-        let packs = self.intact(archive, archive.packs(range.clone()).await?).await?;
-        let all = archive.with_segments(range, packs).await?;
-        *objects += all.len();
-        let (packs, segments): (Vec<_>, Vec<_>) = all.into_iter().partition(LogObject::is_pack);
-        let segments = self.intact(archive, segments).await?;
-        Ok(packs.iter().chain(&segments).map(LogObject::numbers).collect())
+        let packs = archive.packs(range.clone()).await?;
+        *objects += packs.len();
+        // The newest pack has no successor that could reveal a modification, so it is always read.
+        if let Some(newest) = packs.last() {
+            self.is_intact(archive, &newest.listed, true).await?;
+        }
+        let mut successor_ms = u64::MAX;
+        let mut intact = self.intact(archive, packs, &mut successor_ms).await?;
+
+        let packed: Ranges = intact.iter().cloned().collect();
+        let folders = archive.unpacked_folders(range.clone(), &packed).await?.into_iter().rev();
+        let mut listings = stream::iter(folders).map(|folder| archive.segments_in(folder)).buffered(READERS);
+        successor_ms = u64::MAX;
+        while let Some(mut segments) = listings.try_next().await? {
+            *objects += segments.len();
+            segments.retain(|segment| segment.is_needed(&range, &packed));
+            intact.extend(self.intact(archive, segments, &mut successor_ms).await?);
+        }
+        Ok(intact.into_iter().collect())
     }
 
-    /// Filters objects that were written in the given order.
-    async fn intact(&mut self, archive: &Archive, objects: Vec<LogObject>) -> Result<Vec<LogObject>> {
-        let (mut intact, mut successor_ms) = (Vec::new(), u64::MAX);
+    /// The segments in the intact ones of `objects`, which were written in this order and before `successor_ms`.
+    async fn intact(
+        &mut self,
+        archive: &Archive,
+        objects: Vec<LogObject>,
+        successor_ms: &mut u64,
+    ) -> Result<Vec<RangeInclusive<u64>>> {
+        let mut intact: Vec<RangeInclusive<u64>> = Vec::new();
         for object in objects.into_iter().rev() {
-            let is_newest_pack = successor_ms == u64::MAX && object.is_pack();
-            let needs_reading = object.listed.written_ms > successor_ms || is_newest_pack;
-            successor_ms = successor_ms.min(object.listed.written_ms);
-            if self.is_intact(archive, &object.listed, needs_reading).await? {
-                intact.push(object);
+            let is_modified = object.listed.written_ms > *successor_ms;
+            *successor_ms = object.listed.written_ms.min(*successor_ms);
+            if self.is_intact(archive, &object.listed, is_modified).await? {
+                let next = intact.pop_if(|next| object.last.checked_add(1) == Some(*next.start()));
+                intact.push(object.first..=next.map_or(object.last, |next| *next.end()));
             }
         }
         Ok(intact)

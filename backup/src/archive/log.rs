@@ -34,12 +34,17 @@ pub(crate) struct LogObject {
 }
 
 impl LogObject {
-    pub(super) fn is_pack(&self) -> bool {
+    fn is_pack(&self) -> bool {
         self.listed.name.starts_with("packs/")
     }
 
     pub(crate) fn numbers(&self) -> RangeInclusive<u64> {
         self.first..=self.last
+    }
+
+    /// Whether this segment is in `range`, and not among the `packed` ones.
+    pub(super) fn is_needed(&self, range: &RangeInclusive<u64>, packed: &Ranges) -> bool {
+        self.overlaps(range) && packed.first_missing(self.numbers()).is_some()
     }
 
     fn overlaps(&self, range: &RangeInclusive<u64>) -> bool {
@@ -173,6 +178,24 @@ impl Archive {
         Ok(self.list(&format!("stream/{folder:09}"), None).await?.into_iter().filter_map(parse).collect())
     }
 
+    /// The directories, in order, that can have segments of `range` which are not `packed`.
+    pub(super) async fn unpacked_folders(
+        &self,
+        range: RangeInclusive<u64>,
+        packed: &Ranges,
+    ) -> Result<Vec<u64>> {
+        let (start, end) = (*range.start(), *range.end());
+        let mut folders = match (end / IN_FOLDER).saturating_sub(start / IN_FOLDER) {
+            0 | 1 => (start / IN_FOLDER..=end / IN_FOLDER).collect(),
+            _ => self.segment_folders(range).await?,
+        };
+        folders.retain(|folder| {
+            let first = folder * IN_FOLDER;
+            packed.first_missing(first.max(start)..=first.saturating_add(IN_FOLDER - 1).min(end)).is_some()
+        });
+        Ok(folders)
+    }
+
     /// Returns `packs` and the segments in `range` that they do not contain, in order.
     pub(crate) async fn with_segments(
         &self,
@@ -180,20 +203,10 @@ impl Archive {
         mut packs: Vec<LogObject>,
     ) -> Result<Vec<LogObject>> {
         let packed: Ranges = packs.iter().map(LogObject::numbers).collect();
-        let (start, end) = (*range.start(), *range.end());
-        let mut folders = match (end / IN_FOLDER).saturating_sub(start / IN_FOLDER) {
-            0 | 1 => (start / IN_FOLDER..=end / IN_FOLDER).collect(),
-            _ => self.segment_folders(range.clone()).await?,
-        };
-        folders.retain(|folder| {
-            let first = folder * IN_FOLDER;
-            packed.first_missing(first.max(start)..=first.saturating_add(IN_FOLDER - 1).min(end)).is_some()
-        });
+        let folders = self.unpacked_folders(range.clone(), &packed).await?;
         let mut listings = stream::iter(folders).map(|folder| self.segments_in(folder)).buffered(READERS);
         while let Some(segments) = listings.try_next().await? {
-            let is_needed =
-                |one: &LogObject| one.overlaps(&range) && packed.first_missing(one.numbers()).is_some();
-            packs.extend(segments.into_iter().filter(is_needed));
+            packs.extend(segments.into_iter().filter(|segment| segment.is_needed(&range, &packed)));
         }
         packs.sort_by_key(|object| object.first);
         Ok(packs)

@@ -208,7 +208,7 @@ impl Recording {
         let mut last = None;
         if let Some(number) = last_segment(&archive, &backups).await? {
             let mut index = last_index(&archive, number).await?;
-            if takes_over && settings.has_stream && !index.positions.is_empty() {
+            if takes_over && settings.has_stream {
                 index = take_over(&archive, index).await?;
                 // The previous process may have completed a backup in the meantime.
                 (backups, _) = archive.manifests().await?;
@@ -219,6 +219,7 @@ impl Recording {
         let newest = backups.last().map(|backup| backup.time_ms);
         let needs_backup = latest.zip(newest).is_none_or(|(latest, newest)| latest.time_ms < newest);
         last.iter_mut().filter(|_| !settings.has_stream).for_each(|last| last.positions.clear());
+        let moment = last.as_ref().and_then(|last| last.moments.last().cloned());
         let shared = Shared {
             recorder: last.map(Recorder::after).unwrap_or_default(),
             catalog: Catalog {
@@ -248,6 +249,7 @@ impl Recording {
             verify_now: Notify::new(),
         };
         recording.publish(|_| {});
+        moment.iter().for_each(|moment| verification::check_resources(&recording, moment));
         Ok(recording)
     }
 

@@ -108,10 +108,13 @@ pub(super) async fn scan(
         })));
     }
     let warning = unreadable.first().map(|hole| {
-        format!(
-            "{} is missing or unreadable; it has no writes that are needed, but any change to ACL users in it is lost",
-            archive.segment_url(hole.segment)
-        )
+        let lost = if users.is_some() {
+            "any change to ACL users in it is lost"
+        } else {
+            "no ACL users are restored"
+        };
+        let url = archive.segment_url(hole.segment);
+        format!("{url} is missing or unreadable; it has no writes that are needed, but {lost}")
     });
     Ok(Ok(Summary { users: users.unwrap_or_default(), warning }))
 }

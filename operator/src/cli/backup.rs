@@ -90,7 +90,7 @@ impl Backup {
     pub(super) async fn run(&self, archive: &impl Archive) -> Result<ExitCode, Failure> {
         let (known, _) = contents(archive).await?;
         let name = self.name(&known.backups, Timestamp::now())?;
-        // The exemption comes first, so that it also applies if this command is interrupted.
+        // The exemption comes first, so that it also applies if the backup completes after this command has exited.
         if self.keep {
             set_kept(archive, &name, true).await?;
         }
@@ -99,11 +99,6 @@ impl Backup {
             Ok(backup) => self.print(&backup),
             Err(why) => {
                 archive.withdraw(&name).await?;
-                if self.keep
-                    && let Err(why) = archive.send(&Request::Release(name.clone())).await
-                {
-                    note(&format!("Warning: a later backup named {name} would be kept: {why}"));
-                }
                 Err(format!("backup {name} failed: {why}").into())
             }
         }
