@@ -68,6 +68,13 @@ impl Keys {
         }
     }
 
+    /// Also accepts the objects that `other` accepts.
+    pub(crate) fn accept(&mut self, other: Self) {
+        self.requires_encryption &= other.requires_encryption;
+        // No file of a Secret has a slash in its name.
+        self.by_name.extend(other.by_name.into_iter().map(|(name, key)| (format!("other/{name}"), key)));
+    }
+
     /// Encodes the concatenation of `pieces` for storage under `name` in the archive `cluster`.
     pub(crate) fn seal(&self, cluster: &str, name: &str, pieces: &[Vec<u8>]) -> std::io::Result<Vec<u8>> {
         let mut object = [&MAGIC[..], &[VERSION]].concat();

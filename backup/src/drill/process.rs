@@ -12,7 +12,7 @@ use kv_archive::{Problem, Settings};
 use kv_cgroup::Memory;
 
 use crate::error::{Error, Result};
-use crate::restore::scratch;
+use crate::restore::scratch::Quota;
 
 /// The drill is stopped when less than 1/`RESERVE_DIVISOR` of the container's memory, or [`MAX_RESERVE`] bytes if that
 /// is less, remains free.
@@ -36,14 +36,11 @@ pub(super) fn supervise(settings: &Settings, is_cancelled: impl Fn() -> bool) ->
         command.args(["child", "/proc/self/exe", "drill"]).arg(&config);
         command.stdin(Stdio::null()).stdout(File::create(&result)?).spawn()
     };
-    let usable = scratch::available(dir.path()) / 8 * 7;
+    let quota = Quota::new(dir.path());
     let check = || {
         check_memory(kv_cgroup::memory(Path::new("/")))?;
-        match bytes_in(dir.path()) {
-            needed if needed > usable => Err(Error::ScratchTooSmall { needed, capacity: usable }),
-            _ if is_cancelled() => Err(Error::DrillExited("cancelled".to_owned())),
-            _ => Ok(()),
-        }
+        quota.check()?;
+        if is_cancelled() { Err(Error::DrillExited("cancelled".to_owned())) } else { Ok(()) }
     };
     let status = wait(start().map_err(Error::file(dir.path()))?, check)?;
     let json = std::fs::read(&result).map_err(Error::file(&result))?;
@@ -57,15 +54,6 @@ fn check_memory(memory: Option<Memory>) -> Result<()> {
         }
         _ => Ok(()),
     }
-}
-
-/// The size of the files in a directory and its subdirectories.
-fn bytes_in(dir: &Path) -> u64 {
-    let size = |entry: std::fs::DirEntry| {
-        let metadata = entry.metadata().ok()?;
-        Some(if metadata.is_dir() { bytes_in(&entry.path()) } else { metadata.len() })
-    };
-    std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(size).sum()
 }
 
 /// Waits for `child` to exit, or kills it if `check` fails.

@@ -8,6 +8,10 @@ use super::catalog::{Catalog, ambiguous, listed, warning};
 use super::find::{Found, Target, some};
 use crate::error::{Error, Result};
 use crate::store::Store;
+use crate::time::now_ms;
+
+/// An archive whose last recovery point is more recent than this may still receive writes.
+const QUIET_MS: u64 = 3000;
 
 /// Finds the recovery point for `target` in the archive of cluster `NAME` or `NAME/UID`.
 pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> Result<Found> {
@@ -74,14 +78,23 @@ impl Optional<'_> {
         let root = Some(cluster).filter(|cluster| cluster.contains('/'));
         let mut stores = vec![own_store];
         stores.extend(Some(store).filter(|store| cluster == name && !Arc::ptr_eq(store, own_store)));
-        let mut warnings = Vec::new();
+        let (mut warnings, mut blank) = (Vec::new(), None);
         for store in stores {
             let catalog = Catalog::read(store, name).await?;
             match own_newest(&catalog.summaries, owner, root).map_err(ambiguous)? {
                 Choice { archive: Some(archive), caveats } => {
-                    return Ok(Outcome::Found(Box::new(
-                        catalog.find(archive, &Target::Latest, caveats).await?,
-                    )));
+                    if archive.ended_ms.abs_diff(now_ms()) < QUIET_MS {
+                        return Err(Error::NotRestorable(format!(
+                            "{} is still being written; the restore starts when the previous cluster has stopped",
+                            archive.name
+                        )));
+                    }
+                    let found = catalog.find(archive, &Target::Latest, caveats).await?;
+                    if !archive.is_blank() {
+                        return Ok(Outcome::Found(Box::new(found)));
+                    }
+                    // A cluster that started empty by accident must not hide what `spec.restore` names.
+                    blank = blank.or(Some(found));
                 }
                 Choice { archive: None, caveats } => warnings.extend(caveats.into_iter().map(warning)),
             }
@@ -92,6 +105,6 @@ impl Optional<'_> {
             None if cluster == name => None,
             None => find_if_exists(store, cluster, &Target::Latest).await?,
         };
-        Ok(found.map_or(Outcome::NoArchive(warnings), |found| Outcome::Found(Box::new(found))))
+        Ok(found.or(blank).map_or(Outcome::NoArchive(warnings), |found| Outcome::Found(Box::new(found))))
     }
 }

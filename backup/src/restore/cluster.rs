@@ -80,13 +80,23 @@ pub(crate) async fn when_decided(state: Arc<State>, nodes: Arc<Nodes>, archiver:
     // Archiving also resumes while no operator is running.
     let serves = || nodes.map().is_some_and(|map| map.shards.iter().any(|config| config.source.is_none()));
     while state.settings.restore.is_some() && state.orders.borrow().identity.is_none() && !serves() {
+        if state.is_stopping() {
+            return;
+        }
         sleep(POLL).await;
     }
     archiver.await;
 }
 
 pub(super) fn tell(state: &State, change: impl FnOnce(&mut RestoreReport)) {
-    change(state.facts().report.restore.get_or_insert_default());
+    let is_optional = state.settings.restore.as_ref().is_some_and(|restore| restore.is_optional);
+    change(
+        state
+            .facts()
+            .report
+            .restore
+            .get_or_insert_with(|| RestoreReport { is_optional, ..Default::default() }),
+    );
 }
 
 async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: &Step) {
@@ -140,12 +150,14 @@ struct Stores {
 
 impl Stores {
     fn open(state: &State, settings: &RestoreSettings) -> Result<Self> {
-        let named = Store::open(&settings.store)?;
-        let own = match &state.settings.backup {
-            Some(backup) if settings.is_optional && !is_same_place(&backup.store, &settings.store) => {
-                Store::open(&backup.store)?
+        let (named, own) = match state.settings.backup.as_ref().filter(|_| settings.is_optional) {
+            Some(backup) if !is_same_place(&backup.store, &settings.store) => {
+                (Store::open(&settings.store)?, Store::open(&backup.store)?)
             }
-            _ => Arc::clone(&named),
+            backup => {
+                let store = Store::open_with_keys_of(&settings.store, backup.map(|backup| &backup.store))?;
+                (Arc::clone(&store), store)
+            }
         };
         Ok(Self { named, own })
     }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use crate::budget::Budget;
 use crate::envelope::LEVEL;
@@ -31,7 +32,7 @@ fn limit() -> u64 {
 }
 
 /// How many bytes can be added to `dir`.
-pub(crate) fn available(dir: &Path) -> u64 {
+fn available(dir: &Path) -> u64 {
     rustix::fs::statvfs(dir).map_or(0, |found| found.f_bavail.saturating_mul(found.f_frsize)).min(limit())
 }
 
@@ -40,6 +41,43 @@ pub(crate) fn capacity(dir: &Path) -> u64 {
     rustix::fs::statvfs(dir)
         .map_or(u64::MAX, |found| found.f_blocks.saturating_mul(found.f_frsize))
         .min(limit())
+}
+
+/// Keeps a job that shares the archiver's pod from using so much disk space that the pod is evicted.
+pub(crate) struct Quota<'a> {
+    dir: &'a Path,
+    capacity: u64,
+}
+
+impl<'a> Quota<'a> {
+    /// `dir` must be empty.
+    pub(crate) fn new(dir: &'a Path) -> Self {
+        Self { dir, capacity: available(dir) / 8 * 7 }
+    }
+
+    pub(crate) fn check(&self) -> Result<()> {
+        let (needed, capacity) = (bytes_in(self.dir), self.capacity);
+        if needed > capacity { Err(Error::ScratchTooSmall { needed, capacity }) } else { Ok(()) }
+    }
+
+    /// Returns once the quota is exceeded.
+    pub(crate) async fn exceeded(&self) -> Error {
+        loop {
+            match self.check() {
+                Ok(()) => tokio::time::sleep(Duration::from_millis(20)).await,
+                Err(error) => return error,
+            }
+        }
+    }
+}
+
+/// The size of the files in a directory and its subdirectories.
+fn bytes_in(dir: &Path) -> u64 {
+    let size = |entry: std::fs::DirEntry| {
+        let metadata = entry.metadata().ok()?;
+        Some(if metadata.is_dir() { bytes_in(&entry.path()) } else { metadata.len() })
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().filter_map(size).sum()
 }
 
 impl Scratch {

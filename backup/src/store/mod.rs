@@ -71,9 +71,21 @@ pub(crate) struct Store {
 impl Store {
     /// Reads credentials and keys. No request is sent.
     pub(crate) fn open(settings: &StoreSettings) -> Result<Arc<Self>> {
+        Self::open_with_keys_of(settings, None)
+    }
+
+    /// Like [`Self::open`], but the store can also read the objects that were written with `other` settings.
+    pub(crate) fn open_with_keys_of(
+        settings: &StoreSettings,
+        other: Option<&StoreSettings>,
+    ) -> Result<Arc<Self>> {
+        let mut keys = read_keys(settings)?;
+        if let Some(other) = other {
+            keys.accept(read_keys(other)?);
+        }
         let secrets = Secrets::read(settings)?;
         let (client, prefix) = clouds::connect(settings, &secrets)?;
-        let (client, keys) = (Mutex::new((secrets, client)), Arc::new(read_keys(settings)?));
+        let (client, keys) = (Mutex::new((secrets, client)), Arc::new(keys));
         Ok(Arc::new(Self { settings: settings.clone(), prefix, client, requests: Requests::new(), keys }))
     }
 

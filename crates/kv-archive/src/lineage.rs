@@ -89,6 +89,12 @@ impl Summary {
         self.identity.as_ref()?.predecessor.as_deref()
     }
 
+    /// Whether the cluster started empty and stayed empty.
+    #[must_use]
+    pub fn is_blank(&self) -> bool {
+        self.was_always_empty && self.predecessor().is_none()
+    }
+
     fn ownership(&self, owner: &Owner) -> Ownership {
         match self.identity.as_ref().map(|identity| &identity.owner) {
             None => Ownership::Unknown,
@@ -163,7 +169,7 @@ pub fn successor<'a>(all: &'a [Summary], archive: &Summary) -> Option<Caveat<'a>
 ///
 /// # Errors
 /// Fails if two of the cluster's archives were written at the same time, or if an archive whose owner is unknown
-/// might be the newest.
+/// might be the newest. Also fails if a newer archive might descend from `root` through a deleted one.
 pub fn own_newest<'a>(
     all: &'a [Summary],
     owner: &Owner,
@@ -173,10 +179,18 @@ pub fn own_newest<'a>(
     let is_wanted = |one: &&'a Summary| root.is_none_or(|root| descends(all, one, owner, root));
     let considered = heads(all, with(Ownership::Own).chain(with(Ownership::Unknown)).filter(is_wanted));
     // A cluster that was recreated empty by accident must not hide the archive that has the data.
-    let is_blank = |one: &Summary| one.was_always_empty && one.predecessor().is_none();
-    let has_data = considered.iter().any(|one| !is_blank(one));
+    let has_data = considered.iter().any(|one| !one.is_blank());
     let (blank, candidates): (Vec<_>, Vec<_>) =
-        considered.into_iter().partition(|one| has_data && is_blank(one));
+        considered.into_iter().partition(|one| has_data && one.is_blank());
+    let others = heads(all, with(Ownership::Own).chain(with(Ownership::Unknown)));
+    if let Some(root) = root {
+        let chosen = candidates.last().copied().or(all.iter().find(|one| one.name == root));
+        let is_newer = |one: &&Summary| chosen.is_none_or(|chosen| one.began_ms > chosen.began_ms);
+        let mut orphans = others.iter().copied().filter(is_newer).filter(|one| lacks_ancestor(all, one));
+        if let Some(orphan) = orphans.next_back() {
+            return Err(Ambiguous(chosen.into_iter().chain([orphan]).collect()));
+        }
+    }
     let Some((&newest, older)) = candidates.split_last() else {
         let foreign = with(Ownership::Foreign).max_by_key(|one| one.ended_ms).filter(|_| root.is_none());
         return Ok(Choice { archive: None, caveats: Vec::from_iter(foreign.map(Caveat::Foreign)) });
@@ -190,12 +204,19 @@ pub fn own_newest<'a>(
     let skipped = blank.into_iter().rfind(|one| one.began_ms > newest.began_ms);
     caveats.extend(skipped.map(Caveat::SkippedEmpty));
     let is_notable = |one: &&Summary| {
-        (one.began_ms > newest.began_ms && !is_blank(one))
+        (one.began_ms > newest.began_ms && !one.is_blank())
             || newest.keys.is_some_and(|keys| one.is_much_larger_than(keys))
     };
-    let others = heads(all, with(Ownership::Own).chain(with(Ownership::Unknown)));
     caveats.extend(others.into_iter().rfind(is_notable).map(Caveat::Unrelated));
     Ok(Choice { archive: Some(newest), caveats })
+}
+
+/// Whether an earlier archive of the same cluster has been deleted from the chain, which hides where the data came from.
+fn lacks_ancestor(all: &[Summary], archive: &Summary) -> bool {
+    let oldest = ancestors(all, archive).last().unwrap_or(archive);
+    oldest.predecessor().is_some_and(|name| {
+        name.split('/').next() == archive.name.split('/').next() && all.iter().all(|one| one.name != name)
+    })
 }
 
 /// Whether the data of `archive` came from the archive named `root`, which may have been deleted since.

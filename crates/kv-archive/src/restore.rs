@@ -32,6 +32,8 @@ pub struct RestoreSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RestoreOrder {
+    /// Whether the operator expects [`RestoreReport::is_optional`].
+    pub is_optional: bool,
     /// The recovery point from an earlier report. If `None`, the recovery point is only looked up. Pinning it
     /// ensures that all shards restore the same point despite restarts.
     pub origin: Option<Origin>,
@@ -64,6 +66,8 @@ pub struct Origin {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RestoreReport {
+    /// Confirms [`RestoreSettings::is_optional`], which earlier releases ignore.
+    pub is_optional: bool,
     /// The recovery point being restored, once it has been found.
     pub origin: Option<Origin>,
     /// How much of the archive was read.

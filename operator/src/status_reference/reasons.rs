@@ -203,6 +203,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("FileFails", "A local file cannot be read or written."),
             ("BackupOutOfMemory", "A restore or drill needs a higher memory limit for kv-backup."),
             ("ScratchTooSmall", "A restore or drill needs more scratch space for kv-backup."),
+            ("BackupTooOld", "The kv-backup in spec.image does not support the restore policy."),
             ("DataDiffers", "The restored data failed verification."),
             ("DrillInterrupted", "kv-backup was killed during a drill, which will be retried once."),
             ("DrillInterruptedTwice", "The retry of an interrupted drill was interrupted too."),

@@ -14,12 +14,12 @@ use tokio::time::sleep;
 
 use super::masters::{RETRY, owners};
 use super::spool::Spool;
-use super::{PREVIEW_PATIENCE, Result, Task, percent, recovery_point};
+use super::{Failure, PREVIEW_PATIENCE, Result, Task, percent, recovery_point};
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::restore::files::{Files, Layout};
 use crate::restore::footprint::Footprint;
-use crate::restore::scratch::Scratch;
+use crate::restore::scratch::{Quota, Scratch};
 use crate::restore::source::{Content, Source};
 
 pub(super) struct Prepared {
@@ -71,7 +71,11 @@ impl Prepared {
         let tell = |now: Progress| {
             task.show(PartialActivity::Reading(percent(now.done_bytes, now.total_bytes)));
         };
-        let written = crate::restore::write(&found, layout, &scratch, tell).await?;
+        let quota = Quota::new(dir.path());
+        let written = tokio::select! {
+            written = crate::restore::write(&found, layout, &scratch, tell) => written?,
+            error = quota.exceeded() => return Err(Failure::Refused(error.to_string())),
+        };
         let mut preview = PartialPreview {
             origin: found.origin(),
             keys: written.keys(),

@@ -145,3 +145,15 @@ fn starting_empty_overlooks_an_archive_with_data() {
     assert_eq!(overlooked(&all, &all[1], 0, true), None, "it was restored");
     assert_eq!(overlooked(&[empty(1)], &all[3], 0, true), None);
 }
+
+#[test]
+fn a_deleted_link_never_leads_back_to_the_named_archive() {
+    let all = [archive(1, None), archive(3, Some(2))];
+    assert_eq!(
+        own_newest(&all, &owner("prod", None), Some("shop/1")),
+        Err(Ambiguous(vec![&all[0], &all[1]]))
+    );
+    assert_eq!(chosen(&all, Some("shop/3")).0, None, "the caller restores the named archive");
+    assert_eq!(chosen(&all, Some("shop/2")).0, Some("shop/3"));
+    assert_eq!(chosen(&all, None).0, Some("shop/3"));
+}

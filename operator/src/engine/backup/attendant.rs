@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_archive::{Contents, Identity, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder};
+use kv_archive::{
+    Contents, Identity, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder, RestoreReport,
+};
 use kv_core::id::ClusterUid;
 use kv_core::shard::NodeAddress;
 use tokio::sync::{Notify, watch};
@@ -187,6 +189,14 @@ pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) 
 /// Attaches the provider's `problem` to a restore that has not read its data yet, to explain why an earlier
 /// process exited.
 fn in_context(mut report: Report, wish: &DesiredWork, problem: Option<String>) -> Report {
+    let is_optional = wish.restore.as_ref().is_some_and(|(_, order)| order.is_optional);
+    if let Some(restore) = report.restore.as_mut().filter(|restore| is_optional && !restore.is_optional) {
+        // That release would restore an archive of the same name from any namespace.
+        let message =
+            "this release of kv-backup does not support the policy IfArchiveExists; update spec.image";
+        let problem = Problem { reason: "BackupTooOld".to_owned(), message: message.to_owned() };
+        *restore = RestoreReport { problem: Some(problem), ..RestoreReport::default() };
+    }
     let is_scheduled = wish.backup.as_ref().is_some_and(|backup| backup.drill.is_some());
     report.drill.take_if(|drill| !is_scheduled && drill.problem.is_some() && !drill.found_damage());
     if let Some((restore, message)) =

@@ -181,7 +181,8 @@ impl Restoring {
     /// Returns the ID of the restore in progress, and the restore request for `kv-backup`.
     pub fn order(&self, control_password: &str) -> Option<(String, RestoreOrder)> {
         let (password, owner) = (self.password(control_password), self.owner.clone());
-        let mut order = RestoreOrder { password, owner, ..RestoreOrder::default() };
+        let is_optional = self.under_way()?.is_optional();
+        let mut order = RestoreOrder { is_optional, password, owner, ..RestoreOrder::default() };
         if let Some(record) = self.record.as_ref().filter(|_| self.phase != Phase::Choosing) {
             order.origin.clone_from(&record.origin);
             order.groups = record.groups.clone();
