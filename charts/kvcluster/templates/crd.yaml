@@ -37,6 +37,9 @@ spec:
     - jsonPath: .metadata.creationTimestamp
       name: Age
       type: date
+    - jsonPath: .status.recoveryPointAge
+      name: Recovery-Point
+      type: string
     - jsonPath: .status.topology
       name: Topology
       priority: 1
@@ -124,6 +127,11 @@ spec:
                       Encrypts data before it is written to the store. Nothing can be restored
                       without the key.
                     properties:
+                      allowUnencrypted:
+                        description: >-
+                          If true, objects that were written without encryption are also accepted. Anyone
+                          with write access to the store can forge such objects.
+                        type: boolean
                       secretRef:
                         description: >-
                           A Secret in the same namespace. Its `key` entry is the encryption key, and must
@@ -143,6 +151,62 @@ spec:
                     - secretRef
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  env:
+                    description: >-
+                      Environment variables for kv-backup, such as `HTTPS_PROXY`. Changes restart
+                      kv-backup.
+                    items:
+                      properties:
+                        name:
+                          description: Name of the variable. Names that begin with `KV_` are reserved.
+                          maxLength: 253
+                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                          type: string
+                        value:
+                          description: The literal value. References such as `$(NAME)` are not expanded.
+                          maxLength: 4096
+                          type: string
+                        valueFrom:
+                          description: Source of a confidential value.
+                          properties:
+                            secretKeyRef:
+                              description: An entry of a Secret in the same namespace. It is read when kv-backup starts.
+                              properties:
+                                key:
+                                  description: Key of the entry.
+                                  maxLength: 253
+                                  pattern: ^\.?[-_A-Za-z0-9][-._A-Za-z0-9]*$
+                                  type: string
+                                name:
+                                  description: Name of the Secret.
+                                  maxLength: 253
+                                  pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                  type: string
+                              required:
+                              - key
+                              - name
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                          required:
+                          - secretKeyRef
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      x-kubernetes-validations:
+                      - message: >-
+                          names in spec.backup.env must not begin with KV_, which is reserved for the
+                          operator
+                        rule: "!self.name.startsWith('KV_')"
+                      - message: each entry of spec.backup.env must have value or valueFrom, not both
+                        rule: "!(has(self.value) && has(self.valueFrom))"
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   resources:
                     description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
@@ -272,16 +336,33 @@ spec:
                         maxLength: 1024
                         pattern: ^https?://[^/?#@ ]+(/[^?# ]*)?$
                         type: string
+                      kmsKeyId:
+                        description: "ID, ARN or alias of the KMS key. Requires serverSideEncryption `aws:kms` or `aws:kms:dsse`. Default: the AWS managed key."
+                        maxLength: 2048
+                        pattern: ^[!-~]+$
+                        type: string
                       region:
-                        description: The region of an S3 bucket.
+                        description: "The region of an S3 bucket. Default: the `AWS_REGION` environment variable, or `us-east-1`."
                         maxLength: 64
                         minLength: 1
+                        type: string
+                      serverSideEncryption:
+                        description: "The server-side encryption that uploads request from S3. Default: the bucket's setting."
+                        enum:
+                        - AES256
+                        - aws:kms
+                        - aws:kms:dsse
                         type: string
                       url:
                         description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///PATH`. Several clusters can share one URL."
                         maxLength: 1024
                         pattern: ^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$
                         type: string
+                      virtualHostedStyle:
+                        description: >-
+                          If true, the name of an S3 bucket is part of the host name, as in
+                          `https://BUCKET.s3.example.com`. Otherwise, it is part of the path.
+                        type: boolean
                     required:
                     - url
                     type: object
@@ -299,6 +380,16 @@ spec:
                       rule: "!self.url.startsWith('file:') || !(has(self.credentials) || has(self.endpoint) || has(self.region) || has(self.caSecretRef))"
                     - message: spec.backup.store.url must not have '..' in its path
                       rule: "!self.url.contains('/../') && !self.url.endsWith('/..')"
+                    - message: >-
+                        spec.backup.store can set virtualHostedStyle and serverSideEncryption only with
+                        an s3:// URL
+                      rule: >-
+                        self.url.startsWith('s3:') || !(has(self.serverSideEncryption) ||
+                        (has(self.virtualHostedStyle) && self.virtualHostedStyle))
+                    - message: spec.backup.store.kmsKeyId requires serverSideEncryption aws:kms or aws:kms:dsse
+                      rule: "!has(self.kmsKeyId) || (has(self.serverSideEncryption) && self.serverSideEncryption != 'AES256')"
+                    - message: "spec.backup.store.endpoint is required for Azure with workloadIdentity: set https://ACCOUNT.blob.core.windows.net"
+                      rule: "!self.url.startsWith('az:') || has(self.endpoint) || !has(self.credentials) || !has(self.credentials.workloadIdentity)"
                   stream:
                     default: Continuous
                     description: "Continuous: writes are archived every second, which allows point-in-time recovery. \"Off\" (quote it in YAML): only backups can be restored."
@@ -979,10 +1070,10 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               restore:
                 description: >-
-                  Initializes a new KvCluster from the backups of another cluster. The number of
-                  shards may differ. The cluster becomes Ready once all data is loaded, and the
-                  Restored condition reports progress. This field can be corrected until the data is
-                  loaded, and removed afterwards.
+                  Initializes a new KvCluster from backups. The number of shards may differ. The
+                  cluster becomes Ready once all data is loaded, and the Restored condition reports
+                  progress. This field can be corrected until the data is loaded, and removed
+                  afterwards.
                 properties:
                   backup:
                     description: The name of the backup to restore.
@@ -990,15 +1081,18 @@ spec:
                     pattern: ^[A-Za-z0-9][-A-Za-z0-9._]*$
                     type: string
                   cluster:
-                    description: >-
-                      Name of the KvCluster whose backups to restore. Use `NAME/UID` if several
-                      clusters have had that name.
+                    description: "Name of the KvCluster whose backups to restore. If it has been restored under the same name before, its newest archive is used. Use `NAME/UID` to choose an archive. Default with IfArchiveExists: the name of this KvCluster."
                     maxLength: 128
                     pattern: ^[a-z][-a-z0-9]*(/[-A-Za-z0-9]+)?$
                     type: string
                   encryption:
-                    description: Keys for decrypting the backups.
+                    description: "Keys for decrypting the backups. Default with IfArchiveExists: spec.backup.encryption."
                     properties:
+                      allowUnencrypted:
+                        description: >-
+                          If true, objects that were written without encryption are also accepted. Anyone
+                          with write access to the store can forge such objects.
+                        type: boolean
                       secretRef:
                         description: >-
                           A Secret in the same namespace. Its `key` entry is the encryption key, and must
@@ -1018,6 +1112,62 @@ spec:
                     - secretRef
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  env:
+                    description: >-
+                      Environment variables for kv-backup, such as `HTTPS_PROXY`. Changes restart
+                      kv-backup.
+                    items:
+                      properties:
+                        name:
+                          description: Name of the variable. Names that begin with `KV_` are reserved.
+                          maxLength: 253
+                          pattern: ^[A-Za-z_][A-Za-z0-9_]*$
+                          type: string
+                        value:
+                          description: The literal value. References such as `$(NAME)` are not expanded.
+                          maxLength: 4096
+                          type: string
+                        valueFrom:
+                          description: Source of a confidential value.
+                          properties:
+                            secretKeyRef:
+                              description: An entry of a Secret in the same namespace. It is read when kv-backup starts.
+                              properties:
+                                key:
+                                  description: Key of the entry.
+                                  maxLength: 253
+                                  pattern: ^\.?[-_A-Za-z0-9][-._A-Za-z0-9]*$
+                                  type: string
+                                name:
+                                  description: Name of the Secret.
+                                  maxLength: 253
+                                  pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
+                                  type: string
+                              required:
+                              - key
+                              - name
+                              type: object
+                              x-kubernetes-preserve-unknown-fields: true
+                          required:
+                          - secretKeyRef
+                          type: object
+                          x-kubernetes-preserve-unknown-fields: true
+                      required:
+                      - name
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                      x-kubernetes-validations:
+                      - message: >-
+                          names in spec.restore.env must not begin with KV_, which is reserved for the
+                          operator
+                        rule: "!self.name.startsWith('KV_')"
+                      - message: each entry of spec.restore.env must have value or valueFrom, not both
+                        rule: "!(has(self.value) && has(self.valueFrom))"
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-map-keys:
+                    - name
+                    x-kubernetes-list-type: map
                   keys:
                     description: "Only keys that match one of these patterns are restored, such as `cart:*`. Default: all keys."
                     items:
@@ -1026,6 +1176,12 @@ spec:
                       type: string
                     maxItems: 32
                     type: array
+                  policy:
+                    description: "Required (the default): restores the named cluster once, and can only be set when the KvCluster is created. IfArchiveExists: a new KvCluster without data restores its own newest archive, and starts empty only if the store answers that there is none. It can be added at any time and stay in the manifest."
+                    enum:
+                    - Required
+                    - IfArchiveExists
+                    type: string
                   resources:
                     description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
@@ -1062,7 +1218,7 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                   store:
-                    description: Location of the backups, as in spec.backup.store of the original cluster.
+                    description: "Location of the backups, as in spec.backup.store of the original cluster. Default with IfArchiveExists: spec.backup.store."
                     properties:
                       caSecretRef:
                         description: >-
@@ -1124,16 +1280,33 @@ spec:
                         maxLength: 1024
                         pattern: ^https?://[^/?#@ ]+(/[^?# ]*)?$
                         type: string
+                      kmsKeyId:
+                        description: "ID, ARN or alias of the KMS key. Requires serverSideEncryption `aws:kms` or `aws:kms:dsse`. Default: the AWS managed key."
+                        maxLength: 2048
+                        pattern: ^[!-~]+$
+                        type: string
                       region:
-                        description: The region of an S3 bucket.
+                        description: "The region of an S3 bucket. Default: the `AWS_REGION` environment variable, or `us-east-1`."
                         maxLength: 64
                         minLength: 1
+                        type: string
+                      serverSideEncryption:
+                        description: "The server-side encryption that uploads request from S3. Default: the bucket's setting."
+                        enum:
+                        - AES256
+                        - aws:kms
+                        - aws:kms:dsse
                         type: string
                       url:
                         description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///PATH`. Several clusters can share one URL."
                         maxLength: 1024
                         pattern: ^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$
                         type: string
+                      virtualHostedStyle:
+                        description: >-
+                          If true, the name of an S3 bucket is part of the host name, as in
+                          `https://BUCKET.s3.example.com`. Otherwise, it is part of the path.
+                        type: boolean
                     required:
                     - url
                     type: object
@@ -1151,19 +1324,34 @@ spec:
                       rule: "!self.url.startsWith('file:') || !(has(self.credentials) || has(self.endpoint) || has(self.region) || has(self.caSecretRef))"
                     - message: spec.restore.store.url must not have '..' in its path
                       rule: "!self.url.contains('/../') && !self.url.endsWith('/..')"
+                    - message: >-
+                        spec.restore.store can set virtualHostedStyle and serverSideEncryption only
+                        with an s3:// URL
+                      rule: >-
+                        self.url.startsWith('s3:') || !(has(self.serverSideEncryption) ||
+                        (has(self.virtualHostedStyle) && self.virtualHostedStyle))
+                    - message: >-
+                        spec.restore.store.kmsKeyId requires serverSideEncryption aws:kms or
+                        aws:kms:dsse
+                      rule: "!has(self.kmsKeyId) || (has(self.serverSideEncryption) && self.serverSideEncryption != 'AES256')"
+                    - message: "spec.restore.store.endpoint is required for Azure with workloadIdentity: set https://ACCOUNT.blob.core.windows.net"
+                      rule: "!self.url.startsWith('az:') || has(self.endpoint) || !has(self.credentials) || !has(self.credentials.workloadIdentity)"
                   time:
                     description: "Point in time to restore, such as `2026-12-26T09:00:00Z`. Mutually exclusive with `backup`. Default: the latest recovery point."
                     format: date-time
                     maxLength: 40
                     type: string
-                required:
-                - cluster
-                - store
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
                 x-kubernetes-validations:
                 - message: spec.restore must have backup or time, not both
                   rule: "!(has(self.backup) && has(self.time))"
+                - message: spec.restore must have store and cluster, unless its policy is IfArchiveExists
+                  rule: >-
+                    (has(self.policy) && self.policy == 'IfArchiveExists') || (has(self.store) &&
+                    has(self.cluster))
+                - message: "spec.restore cannot have backup, time or keys with the policy IfArchiveExists, because every loss would then discard data: restore with the policy Required, and change the policy afterwards"
+                  rule: "!(has(self.policy) && self.policy == 'IfArchiveExists') || !(has(self.backup) || has(self.time) || (has(self.keys) && size(self.keys) > 0))"
               scheduling:
                 description: |-
                   Scheduling constraints for the pods. A change triggers a rolling restart. Local clusters ignore this
@@ -2210,7 +2398,8 @@ spec:
                     message lists the required groups as YAML.
                   - Paused: changes are deferred because of spec.state.
                   - Hibernated: all nodes are stopped because of spec.state.
-                  - Restorable: the backup store is up to date, and no drill has failed since the last successful one.
+                  - Restorable: the store has every object that a restore of the latest writes needs, and no drill has failed
+                    since the last successful one.
                   - Restored: spec.restore has finished. The message gives the recovery point.
                   - SitesInSync: the standby site is less than 5 s behind the primary, or this active-active site is
                     less than 5 s behind every peer. The message gives the site's role, the lag and the receipt of any
@@ -2584,6 +2773,9 @@ spec:
                 description: Number of nodes that are serving or replicating normally.
                 minimum: 0
                 type: integer
+              recoveryPointAge:
+                description: "Age of the latest recovery point, which is how many writes a restore would lose: `<10s`, `<1m`, `<10m`, `<1h`, or whole hours or days. Omitted if nothing can be restored."
+                type: string
               selector:
                 description: >-
                   Label selector for the master pods, one per shard. Autoscalers read metrics
@@ -2800,10 +2992,12 @@ spec:
           rule: "!(has(self.spec.storage) && has(self.spec.storage.volume) && has(oldSelf.spec.storage) && has(oldSelf.spec.storage.volume) && has(self.status) && has(self.status.volumeSize)) || self.spec.storage.volume.size == oldSelf.spec.storage.volume.size || !isQuantity(self.spec.storage.volume.size) || quantity(self.spec.storage.volume.size).compareTo(quantity(self.status.volumeSize)) >= 0"
         - message: "spec.restore cannot be combined with spec.source: a new cluster can get its data from only one of them"
           rule: "!(has(self.spec.restore) && has(self.spec.source))"
-        - message: "spec.restore cannot be added to an existing KvCluster, whose data it would replace: restore into a new one"
-          rule: "!has(self.spec.restore) || has(oldSelf.spec.restore) || (has(self.status) && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Restored' && (c.status == 'True')))"
+        - message: spec.restore must have a store if spec.backup is not set
+          rule: "!has(self.spec.restore) || has(self.spec.restore.store) || has(self.spec.backup)"
+        - message: "spec.restore cannot be added to an existing KvCluster, whose data it would replace: restore into a new one, or use the policy IfArchiveExists to prepare for a loss"
+          rule: "!has(self.spec.restore) || has(oldSelf.spec.restore) || (has(self.status) && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Restored' && (c.status == 'True'))) || (has(self.spec.restore) && (has(self.spec.restore.policy) && self.spec.restore.policy == 'IfArchiveExists'))"
         - message: "spec.restore cannot be changed once its data is loaded: remove it, or restore into a new KvCluster"
-          rule: "!(has(self.spec.restore) && has(oldSelf.spec.restore)) || self.spec.restore == oldSelf.spec.restore || !(has(self.status) && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Restored' && (c.status == 'True')))"
+          rule: "!(has(self.spec.restore) && has(oldSelf.spec.restore)) || self.spec.restore == oldSelf.spec.restore || !(has(self.status) && has(self.status.conditions) && self.status.conditions.exists(c, c.type == 'Restored' && (c.status == 'True'))) || (has(self.spec.restore) && (has(self.spec.restore.policy) && self.spec.restore.policy == 'IfArchiveExists'))"
         - message: "spec.restore cannot be removed before the restore is finished: correct it, or delete the KvCluster"
           rule: >-
             has(self.spec.restore) || !has(oldSelf.spec.restore) || (has(self.status) &&
