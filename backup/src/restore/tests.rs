@@ -107,7 +107,7 @@ async fn an_archive_of_the_first_format_gives_its_backup_and_later_moments() {
 async fn what_the_store_lacks_is_refused_with_what_it_has() {
     let folder = Folder::new(&["one", "two"]);
     for (cluster, target, expected) in [
-        ("shop", Target::Latest, "specify one as NAME/UID: shop/one"),
+        ("shop", Target::Latest, "specify one as NAME/UID: shop/two (8 keys"),
         ("shoe", Target::Latest, "no backup of the cluster shoe; the store contains shop"),
         ("../shop", Target::Latest, "is not a valid cluster name"),
         ("shop/one", Target::Backup("other".to_owned()), BACKUP),

@@ -33,7 +33,7 @@ const SKIPPED: &[&str] = &[
 
 /// Other CamelCase literals, such as Kubernetes kinds, pod states and spec values.
 const OTHER_WORDS: &str = "
-    ActiveActive Age Always Approved Async Bound Bytes Certificate CertificateRequest Cluster ClusterIP
+    ActiveActive Age Always Approved Async BlobArchived Bound Bytes Certificate CertificateRequest Cluster ClusterIP
     Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Delete
     DeletionByPodGC Deployment Do Empty ErrImageNeverPull ErrImagePull Error Evicted ExternalIP ExternalName
     Failed FailedBinding FailedScheduling False FileSystemResizePending Give IfArchiveExists Image
@@ -43,7 +43,7 @@ const OTHER_WORDS: &str = "
     NodeResizeError Normal Nothing Off Opaque Orphan Outcome PartialEq PascalCase PersistentVolumeClaim
     Phase Pod PodDisruptionBudget PodInitializing PodScheduled Progress Pulled Pulling Quorum Refuse
     RegistryUnavailable Replica ReplicaFailure ReplicaSet Replicas Required Retain Running SchedulingGated Secret
-    Self SemiSync Service Shards SignatureValidationFailed Split Standby Star Started StatefulSet Status
+    Self SemiSync Service Shards SignatureValidationFailed SlowDown Split Standby Star Started StatefulSet Status
     String Succeeded Syncing Time ToBeDeletedByClusterAutoscaler Topology True Unknown Wait Warning";
 
 fn literals(path: &Path) -> BTreeSet<String> {

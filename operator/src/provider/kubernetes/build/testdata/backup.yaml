@@ -566,12 +566,15 @@ spec:
     matchLabels:
       kvcluster.io/backup-of: shop
   strategy:
-    type: Recreate
+    rollingUpdate:
+      maxSurge: 0
+      maxUnavailable: 1
+    type: RollingUpdate
   template:
     metadata:
       annotations:
         cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes: scratch
-        kvcluster.io/backup-config: "{\"cluster\":\"shop\",\"uid\":\"8c5c3ef0-0000-4000-8000-000000000001\",\"listen\":\"[::]:6379\",\"nodes\":[\"shop-nodes.market.svc:6379\"],\"passwordFile\":\"/etc/kv/control/control-password\",\"tlsFile\":null,\"scratch\":\"/scratch\",\"nodeProgram\":\"/kv-node\",\"backup\":{\"store\":{\"url\":\"s3://bucket/kv\",\"endpoint\":null,\"region\":null,\"caFile\":\"/secrets/s3/ca.crt\",\"credentialsDir\":\"/secrets/s3\",\"workloadIdentity\":false,\"keysDir\":\"/secrets/backup.key\"},\"hasStream\":true,\"retentionMs\":1209600000},\"restore\":null}"
+        kvcluster.io/backup-config: "{\"cluster\":\"shop\",\"uid\":\"8c5c3ef0-0000-4000-8000-000000000001\",\"listen\":\"[::]:6379\",\"nodes\":[\"shop-nodes.market.svc:6379\"],\"passwordFile\":\"/etc/kv/control/control-password\",\"tlsFile\":null,\"scratch\":\"/scratch\",\"nodeProgram\":\"/kv-node\",\"backup\":{\"store\":{\"url\":\"s3://bucket/kv\",\"endpoint\":null,\"region\":null,\"caFile\":\"/secrets/s3/ca.crt\",\"credentialsDir\":\"/secrets/s3\",\"workloadIdentity\":false,\"keysDir\":\"/secrets/backup.key\"},\"hasStream\":true,\"retentionMs\":1209600000,\"handoverMs\":120000},\"restore\":null}"
       labels:
         app.kubernetes.io/component: backup
         app.kubernetes.io/instance: shop
@@ -637,7 +640,7 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       serviceAccountName: kv
-      terminationGracePeriodSeconds: 5
+      terminationGracePeriodSeconds: 125
       tolerations:
       - key: node.kubernetes.io/unreachable
         operator: Exists
