@@ -83,8 +83,9 @@ pub(super) const RECOVERIES: [Feature; 4] =
 /// A set of features.
 pub type Features = BTreeSet<Feature>;
 
-/// Pairs that the product rejects.
-const CONFLICTS: [(Feature, Feature); 7] = [
+/// Pairs that the product rejects, or after which it waits for a decision by the user.
+const CONFLICTS: [(Feature, Feature); 8] = [
+    (Feature::ShardRestore, Feature::Standby),
     (Feature::KeyRestore, Feature::ActiveActive),
     (Feature::ShardRestore, Feature::ActiveActive),
     (Feature::Tiering, Feature::ActiveActive),

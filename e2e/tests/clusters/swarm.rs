@@ -23,3 +23,8 @@ fn active_sites_converge_after_resharding() {
 fn quorum_loses_nothing_with_a_killed_or_frozen_master() {
     passes(50, &[Quorum, Proxy, Hibernation, KillMaster, FreezeMaster]);
 }
+
+#[test]
+fn lost_keys_a_lost_shard_and_a_lost_cluster_come_back() {
+    passes(10, &[Backup, Databases, Ttls, KeyRestore, ShardRestore, ClusterLoss]);
+}

@@ -111,6 +111,9 @@ impl Restore {
             return Err(status.message.into());
         };
         print(&described(&request.subject, scope.method, preview))?;
+        if scope.method.loading_shard().is_some() && place.read().await?.spec.sites.is_some() {
+            print(STANDBY)?;
+        }
         if preview.keys == 0 && scope.method.loading_shard().is_none() {
             return Err(
                 "this recovery point has no such keys; pass --time with a time before they were lost".into(),
@@ -122,6 +125,9 @@ impl Restore {
         Err("nothing was restored: answer yes, or pass --yes".into())
     }
 }
+
+const STANDBY: &str = "Warning: the standby site may have newer data, so consider promoting it instead. After this \
+     restore, the standby keeps its data and replicates nothing until you recreate it empty.";
 
 const REPLACED: &str = "the request was removed, or replaced by another restore";
 
