@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kv_archive::{Choice, Owner, Summary, own_newest, resolve, successor};
+use kv_archive::{Ambiguous, Caveat, Choice, Owner, Summary, own_newest, resolve, successor};
 
 use super::catalog::{Catalog, ambiguous, listed, warning};
 use super::find::{Found, Target, some};
@@ -10,8 +10,9 @@ use crate::error::{Error, Result};
 use crate::store::Store;
 use crate::time::now_ms;
 
-/// An archive whose last recovery point is more recent than this may still receive writes.
-const QUIET_MS: u64 = 3000;
+/// An archive whose last recovery point is more recent than this may still receive writes. The archiver of an idle
+/// cluster stores one every 5 seconds.
+const QUIET_MS: u64 = 8000;
 
 /// Finds the recovery point for `target` in the archive of cluster `NAME` or `NAME/UID`.
 pub(crate) async fn find(store: &Arc<Store>, cluster: &str, target: &Target) -> Result<Found> {
@@ -81,7 +82,7 @@ impl Optional<'_> {
         let (mut warnings, mut blank) = (Vec::new(), None);
         for store in stores {
             let catalog = Catalog::read(store, name).await?;
-            match own_newest(&catalog.summaries, owner, root).map_err(ambiguous)? {
+            match own_newest(&catalog.summaries, owner, root).map_err(|all| undecided(all, root))? {
                 Choice { archive: Some(archive), caveats } => {
                     if archive.ended_ms.abs_diff(now_ms()) < QUIET_MS {
                         return Err(Error::NotRestorable(format!(
@@ -94,7 +95,7 @@ impl Optional<'_> {
                         return Ok(Outcome::Found(Box::new(found)));
                     }
                     // A cluster that started empty by accident must not hide what `spec.restore` names.
-                    blank = blank.or(Some(found));
+                    blank = blank.or(Some((found, warning(Caveat::SkippedEmpty(archive)))));
                 }
                 Choice { archive: None, caveats } => warnings.extend(caveats.into_iter().map(warning)),
             }
@@ -105,6 +106,23 @@ impl Optional<'_> {
             None if cluster == name => None,
             None => find_if_exists(store, cluster, &Target::Latest).await?,
         };
-        Ok(found.or(blank).map_or(Outcome::NoArchive(warnings), |found| Outcome::Found(Box::new(found))))
+        Ok(match (found, blank) {
+            (Some(mut found), blank) => {
+                found.warnings.extend(blank.map(|(_, skipped)| skipped));
+                Outcome::Found(Box::new(found))
+            }
+            (None, Some((blank, _))) => Outcome::Found(Box::new(blank)),
+            (None, None) => Outcome::NoArchive(warnings),
+        })
     }
+}
+
+/// The error for archives that the policy cannot choose between. `root` is the archive that the spec names.
+fn undecided(archives: Ambiguous<'_>, root: Option<&str>) -> Error {
+    let Some(root) = root else { return ambiguous(archives) };
+    Error::NotRestorable(format!(
+        "cannot tell which archive continues {root}; name the newest one in spec.restore.cluster, or remove the \
+         policy to restore exactly the named one: {}",
+        listed(archives.0.into_iter())
+    ))
 }

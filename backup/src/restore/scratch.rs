@@ -46,17 +46,20 @@ pub(crate) fn capacity(dir: &Path) -> u64 {
 /// Keeps a job that shares the archiver's pod from using so much disk space that the pod is evicted.
 pub(crate) struct Quota<'a> {
     dir: &'a Path,
-    capacity: u64,
+    /// The space that was available at the start.
+    available: u64,
 }
 
 impl<'a> Quota<'a> {
     /// `dir` must be empty.
     pub(crate) fn new(dir: &'a Path) -> Self {
-        Self { dir, capacity: available(dir) / 8 * 7 }
+        Self { dir, available: available(dir) }
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        let (needed, capacity) = (bytes_in(self.dir), self.capacity);
+        // Only the file system's free space reflects unlinked files, and other jobs that run at the same time.
+        let needed = bytes_in(self.dir).max(self.available.saturating_sub(available(self.dir)));
+        let capacity = self.available / 8 * 7;
         if needed > capacity { Err(Error::ScratchTooSmall { needed, capacity }) } else { Ok(()) }
     }
 

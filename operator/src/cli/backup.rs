@@ -99,6 +99,11 @@ impl Backup {
             Ok(backup) => self.print(&backup),
             Err(why) => {
                 archive.withdraw(&name).await?;
+                if self.keep {
+                    note(&format!(
+                        "The name remains exempt from retention until `backups --release {name}`."
+                    ));
+                }
                 Err(format!("backup {name} failed: {why}").into())
             }
         }

@@ -46,8 +46,18 @@ pub(super) struct Part {
 
 impl Prepared {
     pub(super) async fn read(task: &Task<'_>) -> Result<Self> {
-        let (scope, parent) = (&task.order.scope, &task.state.settings.scratch);
+        let parent = &task.state.settings.scratch;
         let dir = tempfile::tempdir_in(parent).map_err(Error::file(parent))?;
+        let path = dir.path().to_owned();
+        let quota = Quota::new(&path);
+        tokio::select! {
+            prepared = Self::read_into(task, dir) => prepared,
+            error = quota.exceeded() => Err(Failure::Refused(error.to_string())),
+        }
+    }
+
+    async fn read_into(task: &Task<'_>, dir: TempDir) -> Result<Self> {
+        let scope = &task.order.scope;
         let path = |shard: u16| dir.path().join(format!("shard-{shard}.rdb"));
         let owners = match scope.method.loading_shard() {
             Some(shard) => vec![(shard, scope.slots.clone())],
@@ -71,11 +81,7 @@ impl Prepared {
         let tell = |now: Progress| {
             task.show(PartialActivity::Reading(percent(now.done_bytes, now.total_bytes)));
         };
-        let quota = Quota::new(dir.path());
-        let written = tokio::select! {
-            written = crate::restore::write(&found, layout, &scratch, tell) => written?,
-            error = quota.exceeded() => return Err(Failure::Refused(error.to_string())),
-        };
+        let written = crate::restore::write(&found, layout, &scratch, tell).await?;
         let mut preview = PartialPreview {
             origin: found.origin(),
             keys: written.keys(),
