@@ -62,8 +62,9 @@ impl Plan {
         candidates.sort_by_key(|feature| feature.prerequisite().is_some());
         let mut features = Features::new();
         draw_features(&mut features, candidates, &mut random);
-        // A separate generator keeps the rest of each seed's plan independent of these features.
-        draw_features(&mut features, RECOVERIES.to_vec(), &mut Rng::with_seed(!seed));
+        // A separate generator keeps the rest of each seed's plan independent of these features. They get two
+        // chances, because few seeds allow them, and a full run must pair each with every other feature.
+        draw_features(&mut features, RECOVERIES.repeat(2), &mut Rng::with_seed(!seed));
         Self {
             seed,
             shards: random.usize(1..=2),
