@@ -131,7 +131,8 @@ impl State {
     pub(crate) fn report(&self) -> Report {
         let wanted = self.orders.borrow().backups.clone();
         let (facts, now) = (self.facts(), Instant::now());
-        let mut report = Report { sites: self.sites.borrow().clone(), ..facts.report.clone() };
+        let (sites, peers) = self.sites.borrow().clone().unzip();
+        let mut report = Report { sites, peers, ..facts.report.clone() };
         let due = facts.problems.iter().filter(|(_, (_, from))| *from <= now);
         report.problems = due.map(|(part, (problem, _))| (part.clone(), problem.clone())).collect();
         report.lag_ms = facts.safe_ms.map(|safe| now_ms().saturating_sub(safe));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_core::backup::orders::{Problem, Progress};
-use kv_core::sites::SiteReport;
+use kv_core::sites::{PeerObservations, SiteReport};
 use serde::{Deserialize, Serialize};
 
 use crate::{Contents, Drill, Identity, PartialOrder, PartialReport, RestoreOrder, RestoreReport};
@@ -51,4 +51,6 @@ pub struct Report {
     pub partial: Option<PartialReport>,
     /// Cross-site replication status. `None` if not configured, or until the local masters have replied.
     pub sites: Option<SiteReport>,
+    /// Reported together with `sites`, except by earlier releases.
+    pub peers: Option<PeerObservations>,
 }

@@ -26,11 +26,11 @@ mod standby;
 mod units;
 
 use std::path::PathBuf;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kv_client::Nodes;
-use kv_core::sites::{LinkSettings, Mode, PeerSettings, SiteReport};
+use kv_core::sites::{LinkSettings, Mode, PeerObservations, PeerSettings, SiteReport};
 use tokio::sync::{RwLock, Semaphore, watch};
 
 use self::peer::Peer;
@@ -49,13 +49,26 @@ struct Link {
     /// A chunked merge keeps its permit until it ends, because the peer buffers writes for it meanwhile.
     chunked_merges: Arc<Semaphore>,
     copied_slots: AtomicU64,
+    /// The last measured [clock skew](kv_core::sites::clock_skew_ms).
+    clock_skew_ms: AtomicI64,
     /// Locked for reading by each copy that is replacing keys at a standby.
     writing_copies: RwLock<()>,
     problems: Problems,
 }
 
+impl Link {
+    /// The peer's name and clock skew.
+    fn clock_skew(&self) -> (String, i64) {
+        (self.peer.settings.name.clone(), self.clock_skew_ms.load(Ordering::Relaxed))
+    }
+}
+
 /// Holds the replicator's latest report, or `None` before the first one.
-pub type Reports = watch::Sender<Option<SiteReport>>;
+pub type Reports = watch::Sender<Option<(SiteReport, PeerObservations)>>;
+
+fn unix_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
+}
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
@@ -71,6 +84,7 @@ pub async fn run(nodes: Arc<Nodes>, settings: LinkSettings, scratch: PathBuf, re
             copies: Semaphore::new(COPIES),
             chunked_merges: Arc::new(Semaphore::new(COPIES)),
             copied_slots: 0.into(),
+            clock_skew_ms: 0.into(),
             writing_copies: RwLock::default(),
             problems: Problems::default(),
         })

@@ -2,21 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use kv_client::Nodes;
-use kv_core::sites::Status;
+use kv_core::sites::{Status, clock_skew_ms};
 use kv_core::slot::SlotSet;
 use kv_core::users::Table;
 use kv_crdt::protocol::State;
 use serde::de::DeserializeOwned;
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::Link;
 use crate::error::{Error, Result};
 use crate::local::LocalMaster;
 use crate::peer::PeerMaster;
 use crate::problems::{Component, Problems};
+use crate::{Link, unix_ms};
 
 /// The state that a master reports. Each site mode has its own type.
 pub(crate) trait MasterState: DeserializeOwned {
@@ -112,8 +113,13 @@ impl PeerMasters {
         for shard in shards {
             self.all.entry(shard).or_insert_with(|| PeerMaster::new(Arc::clone(link), shard));
         }
-        let answers = join_all(self.all.values_mut().map(PeerMaster::status)).await;
+        let asked_ms = unix_ms();
+        let answers: Vec<Result<T>> = join_all(self.all.values_mut().map(PeerMaster::status)).await;
         let (all, failure) = gather(answers, || link.peer.unreachable("its masters do not serve all slots"));
+        let clocks = all.iter().map(|master| master.status().now_ms);
+        if let Some(skew) = clock_skew_ms(clocks, &(asked_ms..=unix_ms())) {
+            link.clock_skew_ms.store(skew, Ordering::Relaxed);
+        }
         // Do not report a failure until the initial master discovery has finished.
         let failure =
             failure.and_then(|failure| link.peer.failure().or((!self.all.is_empty()).then_some(failure)));

@@ -62,6 +62,11 @@ impl Problems {
             .retain(|component, _| ![Component::Copy(shard), Component::Stream(shard)].contains(component));
     }
 
+    /// Whether a component has been failing for long enough to be reported.
+    pub(crate) fn is_failing(&self, component: Component) -> bool {
+        lock(&self.0).get(&component).is_some_and(|one| one.since.elapsed() >= GRACE)
+    }
+
     /// The problem to report.
     pub(crate) fn first(&self) -> Option<Problem> {
         lock(&self.0).values().find(|one| one.since.elapsed() >= GRACE).map(|one| one.problem.clone())

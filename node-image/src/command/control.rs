@@ -419,6 +419,8 @@ fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExten
     let extension = pulse::ReportExtension {
         terms: server.shard.terms().clone(),
         pinned: server.counters.pinned_memory(),
+        awaits_initial_sync: server.routing.may_write()
+            && server.replication.site.awaits_initial_sync(&server.keyspace, &server.routing),
     };
     Ok((server.report().ok_or(Refusal::Unmanaged)?, extension))
 }

@@ -427,6 +427,12 @@ impl Prober {
         shards.collect()
     }
 
+    /// Whether a responsive master has reported that this standby site has not completed its initial sync.
+    pub(super) fn awaits_initial_sync(&self) -> bool {
+        let mut all = self.shards.values().flat_map(|nodes| nodes.values()).map(|node| lock(&node.seen));
+        all.any(|seen| seen.error.is_none() && seen.awaits_initial_sync)
+    }
+
     /// When the named node was last seen accepting writes.
     #[must_use]
     pub fn served(&self, name: &str) -> Option<Instant> {

@@ -244,6 +244,7 @@ impl Reporter {
             provided: &conditions,
             key_groups: self.groups.delay.as_ref(),
             restore: self.backups.unfinished_restore(),
+            site_wait: self.backups.site_wait.as_ref(),
             secure: self.secure.as_ref(),
             delayed_scale_in: (asked < wanted.spec.shards).then(|| steady::waiting(asked, &wanted.spec)),
             proxies: proxies.health(),

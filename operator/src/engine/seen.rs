@@ -54,6 +54,8 @@ pub(super) struct Seen {
     pub(super) terms: TermHistory,
     /// Set while the node reports being a master with tiering.
     pub(super) pinned: Option<PinnedMemory>,
+    /// See [`ReportExtension::awaits_initial_sync`].
+    pub(super) awaits_initial_sync: bool,
     failures: u32,
     refusals: u32,
     pub(super) error: Option<ClientError>,
@@ -104,6 +106,7 @@ impl Seen {
             digest: None,
             terms: TermHistory::default(),
             pinned: None,
+            awaits_initial_sync: false,
             failures: 0,
             refusals: 0,
             error: None,
@@ -189,16 +192,18 @@ impl Seen {
         &mut self,
         outcome: Result<(Answer, Option<ReportExtension>), ClientError>,
     ) -> bool {
-        let mut has_new_terms = false;
-        if let Ok((Answer::Report(report, _), Some(ReportExtension { terms, pinned }))) = &outcome {
+        let mut has_changed = false;
+        if let Ok((Answer::Report(report, _), Some(extension))) = &outcome {
+            let ReportExtension { terms, pinned, awaits_initial_sync } = extension;
             if self.report.as_ref().is_some_and(|old| old.run_id != report.run_id) {
                 self.terms = TermHistory::default();
             }
             self.pinned.clone_from(pinned);
             // Merge, because replies can arrive out of order.
-            has_new_terms = self.terms.merge(terms);
+            has_changed = self.terms.merge(terms) || self.awaits_initial_sync != *awaits_initial_sync;
+            self.awaits_initial_sync = *awaits_initial_sync;
         }
-        self.record(outcome.map(|(answer, _)| answer)) || has_new_terms
+        self.record(outcome.map(|(answer, _)| answer)) || has_changed
     }
 
     /// Records a reply. Returns whether anything relevant to the engine has changed.

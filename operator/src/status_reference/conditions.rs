@@ -20,6 +20,9 @@ pub(super) const SECTIONS: &[Section] = &[
             ("ClientsPaused", "`CLIENT PAUSE` is blocking writes on a master."),
             ("ProxiesNotReady", "Fewer proxies are ready than specified."),
             ("NoProxyReady", "Clients cannot reach any proxy."),
+            ("InitialSync", "This standby site does not have a complete copy of the data yet."),
+            ("CheckingStandby", "A new primary site is checking whether its standby has data."),
+            ("StandbyHasData", "A new primary site does not start, because its standby has data."),
             ("Paused", "Changes are deferred because `spec.state` is `Paused`."),
             ("Hibernating", "The nodes are saving their data and stopping."),
             ("Hibernated", "All nodes are stopped."),
@@ -241,6 +244,10 @@ pub(super) const SECTIONS: &[Section] = &[
             (
                 "ForceWaits",
                 "`spec.sites.forceEpoch` is set, but takes effect only once the primary is unreachable.",
+            ),
+            (
+                "PrimaryReplaced",
+                "This primary rejects writes, because its own spec promotes the other site by force.",
             ),
             ("LinkNotRunning", "The cross-site replicator is not running or not responding."),
             ("PeerUnreachable", "A peer cannot be reached."),

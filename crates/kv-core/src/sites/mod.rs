@@ -27,6 +27,7 @@
 //! | `KV SITE LIBRARIES uid shard epoch payload` | Replaces the shard's function libraries |
 
 mod decide;
+mod peer;
 mod record;
 mod status;
 #[cfg(test)]
@@ -36,6 +37,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 pub use decide::{Hindrance, check_peer, decide, hindrance, is_peer_away, stage_of};
+#[doc(hidden)]
+pub use peer::{PeerData, PeerObservations, clock_skew_ms};
 pub use record::{
     Batch, Discarded, Forced, Local, Loss, Order, Place, Places, Position, Record, Refused, SiteRole, Stage,
 };

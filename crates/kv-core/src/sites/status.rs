@@ -24,12 +24,35 @@ pub struct Wish {
 }
 
 impl Wish {
-    /// Whether a shard accepts writes. `wish` matters only if the shard has no record yet.
+    /// Whether a shard accepts writes. Without a record, that depends only on `wish`.
     #[must_use]
     pub fn takes_writes(wish: Option<&Self>, record: Option<&Record>) -> bool {
         match record {
-            Some(record) => record.stage.role == SiteRole::Primary,
+            Some(Record { stage, .. }) => {
+                stage.role == SiteRole::Primary && !wish.is_some_and(|wish| wish.replaces(stage))
+            }
             None => wish.is_none_or(|wish| wish.primary == wish.site),
+        }
+    }
+
+    /// Whether this site's own spec says that the other site was promoted by force after `stage`. The other site
+    /// may then be accepting writes, and any write accepted here would be discarded.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn replaces(&self, stage: &Stage) -> bool {
+        self.primary != self.site && self.force_epoch > stage.epoch
+    }
+
+    /// Whether a shard belongs to a standby whose initial sync has not completed, so that a missing key may exist at
+    /// the primary. A former primary, and a cluster with keys from before it was a site, have data of their own.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn awaits_initial_sync(wish: Option<&Self>, record: Option<&Record>, has_keys: bool) -> bool {
+        match record {
+            Some(Record { stage, synced_ms, discarded, .. }) => {
+                stage.role == SiteRole::Standby && synced_ms.is_none() && discarded.is_none()
+            }
+            None => !has_keys && wish.is_some_and(|wish| wish.primary != wish.site),
         }
     }
 }

@@ -444,6 +444,39 @@ fn a_force_that_was_left_in_a_manifest_does_no_harm() {
 }
 
 #[test]
+fn a_primary_rejects_writes_if_its_own_spec_has_a_later_forced_promotion() {
+    let record = Record { stage: Stage { epoch: 3, role: Primary, ..Stage::default() }, ..Record::default() };
+    for (primary, force_epoch, takes_writes) in
+        [("us", 4, false), ("us", 2, true), ("us", 0, true), ("eu", 4, true)]
+    {
+        let wish = Wish { site: "eu".into(), primary: primary.into(), force_epoch };
+        assert_eq!(Wish::takes_writes(Some(&wish), Some(&record)), takes_writes, "{wish:?}");
+    }
+}
+
+#[test]
+fn only_a_standby_without_data_of_its_own_awaits_its_initial_sync() {
+    let wish = |primary: &str| Wish { site: "us".into(), primary: primary.into(), force_epoch: 0 };
+    let record = |role, synced_ms, discarded| {
+        Some(Record { stage: Stage { role, ..Stage::default() }, synced_ms, discarded, ..Record::default() })
+    };
+    for (wish, record, has_keys, awaits) in [
+        (None, None, false, false),
+        (Some(wish("us")), None, false, false),
+        (Some(wish("eu")), None, false, true),
+        (Some(wish("eu")), None, true, false),
+        (None, record(Standby, None, None), true, true),
+        (Some(wish("us")), record(Standby, None, None), true, true),
+        (Some(wish("eu")), record(Standby, Some(1), None), false, false),
+        (Some(wish("eu")), record(Standby, None, Some(Discarded::default())), true, false),
+        (Some(wish("eu")), record(Demoted, None, None), false, false),
+    ] {
+        let found = Wish::awaits_initial_sync(wish.as_ref(), record.as_ref(), has_keys);
+        assert_eq!(found, awaits, "{wish:?} {record:?} {has_keys}");
+    }
+}
+
+#[test]
 fn a_loss_stays_known_when_the_primary_no_longer_shows_it() {
     let mut world = World::new(0);
     world.settle(0);

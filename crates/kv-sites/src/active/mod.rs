@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kv_client::Nodes;
-use kv_core::sites::{PeerReport, SiteReport};
+use kv_core::sites::{PeerObservations, PeerReport, SiteReport};
 use kv_crdt::protocol::{Heard, State};
 use kv_data::rdb::payload::dump_libraries;
 use kv_wire::Command;
@@ -150,12 +150,10 @@ async fn poll_local(
             problems.note(Component::Orders, failure.as_ref());
         }
         let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
-        reports.send_replace(Some(SiteReport {
-            problem: problems.first(),
-            peers,
-            conflicts,
-            ..SiteReport::default()
-        }));
+        let report = SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() };
+        let clock_skew_ms = sources.iter().map(|source| source.link.clock_skew()).collect();
+        reports
+            .send_replace(Some((report, PeerObservations { clock_skew_ms, ..PeerObservations::default() })));
         sleep(PERIODS.0).await;
     }
 }

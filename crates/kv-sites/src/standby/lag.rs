@@ -3,11 +3,12 @@
 //! The standby's replicator samples the end offsets of the primary's streams, and then watches for the local
 //! shards to reach them. This needs no synchronized clocks.
 
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
-use kv_core::sites::{Reach, Status, has_all, is_whole};
+use kv_core::sites::{Reach, Status, has_all, is_whole, synced_ms};
 
 use crate::samples::Samples;
+use crate::unix_ms;
 
 /// A sample of the primary's state.
 struct Sample {
@@ -41,6 +42,9 @@ impl Lag {
     pub(super) fn compare(&mut self, standby: &[Status]) {
         if let Some(sample) = self.samples.take(|sample| has_all(standby, &sample.ends)) {
             (self.reached, self.news) = (Some(sample.asked), Some(sample.time_ms));
+        } else if synced_ms(standby).is_none() {
+            // A shard may have lost its data since the last sample was reached.
+            self.news = None;
         }
     }
 
@@ -53,8 +57,7 @@ impl Lag {
     /// This is all that the primary's replicator, or a freshly started standby replicator, has to go on. The
     /// local clock substitutes for the primary's only if nothing better is known.
     pub(super) fn hear(&mut self, synced_ms: Option<u64>, primary_ms: Option<u64>) {
-        let local_ms = || UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
-        let now_ms = primary_ms.or_else(|| self.reached.is_none().then(local_ms));
+        let now_ms = primary_ms.or_else(|| self.reached.is_none().then(unix_ms));
         let age = synced_ms
             .zip(now_ms)
             .map(|(synced_ms, now_ms)| Duration::from_millis(now_ms.saturating_sub(synced_ms)));

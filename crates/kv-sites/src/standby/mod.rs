@@ -27,8 +27,8 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kv_core::sites::{
-    Discarded, SiteReport, SiteRole, Stage, Status, check_peer, decide, hindrance, is_peer_away, is_whole,
-    new_loss, noted_loss, stage_of, synced_ms,
+    Discarded, PeerData, PeerObservations, SiteReport, SiteRole, Stage, Status, check_peer, decide,
+    hindrance, is_peer_away, is_whole, new_loss, noted_loss, stage_of, synced_ms,
 };
 use tokio::time::sleep;
 
@@ -191,7 +191,7 @@ impl Rounds {
     }
 
     fn report(&mut self, own: &[Status], peer: &[Status]) {
-        let before = self.reports.borrow().clone().unwrap_or_default();
+        let before = self.reports.borrow().clone().unwrap_or_default().0;
         let stage = if own.is_empty() { before.stage.clone() } else { stage_of(own).cloned() };
         let rank = |stage: &Option<Stage>| stage.as_ref().map(Stage::rank);
         if rank(&stage) != rank(&before.stage) {
@@ -213,7 +213,7 @@ impl Rounds {
             master.slots.clone().without(&places.unwrap_or_default()).len()
         };
         let primary_at_peer = peer.first().map(|master| master.wish.primary.clone());
-        self.reports.send_replace(Some(SiteReport {
+        let report = SiteReport {
             stage,
             lag_ms: self.lag.lag_ms(),
             slots_to_copy: standby.iter().map(lacks).sum(),
@@ -222,7 +222,10 @@ impl Rounds {
             discarded: if is_whole(own) { discarded(own) } else { before.discarded },
             problem: self.link.problems.first(),
             ..SiteReport::default()
-        }));
+        };
+        let data = PeerData::of(peer, self.link.problems.is_failing(Component::Peer));
+        let observations = PeerObservations { data, clock_skew_ms: [self.link.clock_skew()].into() };
+        self.reports.send_replace(Some((report, observations)));
     }
 }
 

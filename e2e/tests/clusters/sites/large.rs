@@ -75,7 +75,7 @@ async fn copy_under_writes(megabytes: usize) -> Result<()> {
         let (began, mut was_loading) = (Instant::now(), false);
         while us.copies() == 0 {
             match redis::cmd("HLEN").arg("hash").query_async::<usize>(&mut standby).await {
-                Ok(fields) => assert!(fields > megabytes * 256 || (fields == 0 && !was_loading), "{fields}"),
+                Ok(fields) => assert!(fields > megabytes * 256, "{fields}"),
                 Err(error) => was_loading |= error.code() == Some("LOADING"),
             }
             assert!(began.elapsed() < SETTLE_WITHIN + Duration::from_secs(megabytes as u64 / 2));

@@ -6,6 +6,7 @@ mod large;
 mod ledger;
 mod line;
 mod refusals;
+mod starts;
 mod switching;
 
 use std::collections::BTreeSet;
@@ -65,9 +66,21 @@ fn cluster(site: usize, size: Size, peer: &Arc<Line>) -> Value {
     patient_manifest(NAMES[site], size.shards, size.nodes - 1, &json!({"sites": sites}))
 }
 
+/// Whether a cluster has converged, except that a standby may still be waiting for its initial sync.
+fn is_running(view: &View, size: Size) -> bool {
+    let awaits_sync = |kind| view.condition(kind).is_some_and(|one| one.reason == "InitialSync");
+    let has_masters = (0..size.shards).all(|shard| view.master(shard).is_some());
+    view.settled(size.shards, size.nodes)
+        || (has_masters && awaits_sync("Ready") && awaits_sync("Progressing"))
+}
+
+async fn running(local: &Local, size: Size) -> Result<View> {
+    local.wait("a running site", SETTLE_WITHIN, |view| is_running(view, size)).await
+}
+
 impl Site {
     async fn new(local: Local, cluster: Value, size: Size, line: Arc<Line>) -> Result<Self> {
-        settled(&local, size).await?;
+        running(&local, size).await?;
         line.lead_to(local.processes().await?[0].port);
         Ok(Self { proxy: local.proxy().await?, local, cluster, line })
     }
@@ -122,10 +135,9 @@ impl Site {
 
     /// Kills a shard's master, and waits for the shard to recover.
     async fn fail_over(&self, shard: usize, size: Size) -> Result<()> {
-        let before = settled(&self.local, size).await?;
+        let before = running(&self.local, size).await?;
         self.local.kill(before.master(shard).unwrap()).await?;
-        let is_over =
-            |view: &View| view.epoch(shard) > before.epoch(shard) && view.settled(size.shards, size.nodes);
+        let is_over = |view: &View| view.epoch(shard) > before.epoch(shard) && is_running(view, size);
         self.local.wait("a failover", SETTLE_WITHIN, is_over).await.map(drop)
     }
 }

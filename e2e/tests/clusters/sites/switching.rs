@@ -98,13 +98,8 @@ async fn a_destroyed_primary_is_replaced_and_made_anew() -> Result<()> {
     eu.local.kill_all();
     drop(eu);
 
-    // A new, empty cluster under the old name must not be copied.
-    let eu =
-        Site::new(us.local.beside(&with_secret(&cluster))?, cluster.clone(), sizes[EU], line.clone()).await?;
     let writes = writers.stop().await;
-    us.says("Unrelated", "forceEpoch: 2").await?;
-    eu.says("Unrelated", "").await?;
-    drop(eu);
+    us.says("PeerUnreachable", "forceEpoch: 2").await?;
     us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
         .await?;
     let safe = time_after(&us.says("PeerUnreachable", "promoted by force").await?, "may lack writes after ");

@@ -228,7 +228,16 @@ impl Server {
                 found = in_other_database(found);
             }
         }
-        let Some(slot) = slot else { return Verdict::Run };
+        let site = &self.replication.site;
+        let refusal_of_standby = || {
+            let is_at_risk = site.may_lack_keys() && !any.contains(Flags::WRITE);
+            if is_at_risk {
+                site.refusal_of_read(&self.keyspace, &self.routing, commands.clone())
+            } else {
+                None
+            }
+        };
+        let Some(slot) = slot else { return refusal_of_standby().map_or(Verdict::Run, Verdict::Redirect) };
         if self.unmanaged.vigil.is_cluster_down()
             && let Some(error) = self.routing.refusal_while_down(&self.config, slot, any)
         {
@@ -254,15 +263,7 @@ impl Server {
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
-            Route::Here
-                if self.replication.site.has_partial_slots()
-                    && !any.contains(Flags::WRITE)
-                    && self.replication.site.lacks_keys(&self.keyspace, commands.clone()) =>
-            {
-                Verdict::Redirect(CommandError::text(
-                    "LOADING This slot is being copied from the primary site",
-                ))
-            }
+            Route::Here if let Some(error) = refusal_of_standby() => Verdict::Redirect(error),
             Route::Here if writes && self.pauses.blocks_slot(slot) => Verdict::Hold,
             Route::Here => {
                 self.counters.demand().look(Some(slot));

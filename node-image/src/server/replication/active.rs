@@ -170,6 +170,7 @@ impl Server {
         self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
         self.replication.active.review_caught_up(&self.keyspace, &self.routing);
         self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
+        self.review_waiting();
     }
 
     /// If this shard has caught up with all sites, records that in the data itself, so that it survives

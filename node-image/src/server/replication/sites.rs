@@ -54,8 +54,10 @@ pub(crate) struct Site {
     /// See [`Status::staged`] and [`Status::applied`].
     staged: u64,
     applied: u64,
-    /// The slots that have been only partially copied, if any. Cached because every read checks them.
+    /// The slots that have been only partially copied, if any.
     partial: Option<Box<SlotSet>>,
+    /// False if [`Site::refusal_of_read`] cannot refuse anything. Cached because every read checks it.
+    may_lack_keys: bool,
     /// Whether the standby has asked for the [`effects`] of cross-slot commands.
     pub(crate) describes_effects: bool,
     pub(crate) batches: StagedBatches,
@@ -77,25 +79,46 @@ impl Site {
         self.refuses_writes = !self.is_active && !Wish::takes_writes(self.wish.as_ref(), record.as_ref());
         let partial = record.as_ref().map(|record| record.places.partial());
         self.partial = partial.filter(|slots| !slots.is_empty()).map(Box::new);
+        self.may_lack_keys =
+            self.partial.is_some() || Wish::awaits_initial_sync(self.wish.as_ref(), record.as_ref(), false);
+        self.may_lack_keys &= !self.is_active;
         self.describes_effects &= record.is_some() && !self.refuses_writes;
         self.record = record;
     }
 
     #[inline(always)]
-    pub(in crate::server) fn has_partial_slots(&self) -> bool {
-        self.partial.is_some()
+    pub(in crate::server) fn may_lack_keys(&self) -> bool {
+        self.may_lack_keys
     }
 
-    /// Whether any of the commands uses a key whose slot has been only partially copied.
+    /// Whether this shard has slots, and is waiting for a standby's initial sync.
+    pub(crate) fn awaits_initial_sync(&self, keyspace: &Keyspace, routing: &Routing) -> bool {
+        self.may_lack_keys
+            && routing.config().is_some_and(|config| !config.slots.is_empty())
+            && Wish::awaits_initial_sync(self.wish.as_ref(), self.record(), !keyspace.is_empty())
+    }
+
+    /// The error for read commands that could miss a key because it has not been copied from the primary site yet.
     #[cold]
-    pub(in crate::server) fn lacks_keys<'a>(
+    pub(in crate::server) fn refusal_of_read<'a>(
         &self,
         keyspace: &Keyspace,
+        routing: &Routing,
         mut commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)>,
-    ) -> bool {
-        let lacks =
+    ) -> Option<CommandError> {
+        let is_partial =
             |key| self.partial.as_ref().is_some_and(|slots| slots.contains(keyspace.groups().slot(key)));
-        commands.any(|(spec, args)| spec.has_keys() && spec.keys.indices(args).any(|at| lacks(args.at(at))))
+        if self.awaits_initial_sync(keyspace, routing) {
+            let reads_keyspace = |spec: &CommandSpec| {
+                spec.flags.contains(Flags::READONLY) && !spec.flags.contains(Flags::PLAIN)
+            };
+            return commands.any(|(spec, _)| spec.has_keys() || reads_keyspace(spec)).then(|| {
+                CommandError::text("LOADING This standby site has not completed its initial sync yet")
+            });
+        }
+        commands
+            .any(|(spec, args)| spec.has_keys() && spec.keys.indices(args).any(|at| is_partial(args.at(at))))
+            .then(|| CommandError::text("LOADING This slot is being copied from the primary site"))
     }
 
     /// Appends the effects of a cross-slot command that is about to be appended. Returns whether this has opened
@@ -127,6 +150,9 @@ impl Site {
         CommandError::text(match &self.record {
             Some(record) if record.stage.role == SiteRole::Demoted => {
                 "READONLY This site is switching over and no longer accepts writes: write to the other site"
+            }
+            Some(record) if record.stage.role == SiteRole::Primary => {
+                "READONLY spec.sites.forceEpoch promotes the other site: write to that site"
             }
             _ => "READONLY This site is a standby: write to the primary site",
         })

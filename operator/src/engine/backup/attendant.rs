@@ -9,12 +9,14 @@ use kv_archive::{
 };
 use kv_core::id::ClusterUid;
 use kv_core::shard::NodeAddress;
+use kv_core::sites::SiteReport;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::percent;
 use super::restorable::{BACKUP_NOT_RUNNING, MOST_LAG_MS};
+use super::sites::LastReport;
 use crate::api::{Backup, Stream};
 use crate::engine::client::NodeClient;
 use crate::engine::dialer::Dialer;
@@ -57,13 +59,22 @@ pub(super) enum PollResult {
     Fault(String),
 }
 
+/// The values that change with every report, and therefore do not wake the engine.
+struct Freshness {
+    /// The time up to which all writes are archived, according to the last report.
+    archived: Option<Instant>,
+    /// The cross-site replicator's last report.
+    sites: Option<SiteReport>,
+    /// When that report was received. Until the first one, when the task started.
+    sites_at: Instant,
+}
+
 /// Handle to the task. Dropping it aborts the task.
 pub(super) struct BackupTask {
     wish: watch::Sender<DesiredWork>,
     /// The latest result and the request that it belongs to.
     heard: watch::Receiver<Option<(DesiredWork, PollResult)>>,
-    /// The time up to which all writes are archived, according to the last report.
-    archived: watch::Receiver<Option<Instant>>,
+    freshness: watch::Receiver<Freshness>,
     task: AbortHandle,
 }
 
@@ -77,14 +88,20 @@ impl BackupTask {
     ) -> Self {
         let (wish, wishes) = watch::channel(wish);
         let (tell, heard) = watch::channel(None);
-        let (tell_archived, archived) = watch::channel(None);
-        let task = tokio::spawn(attend(provider, dialer, wishes, tell, tell_archived, wake)).abort_handle();
-        Self { wish, heard, archived, task }
+        let (refresh, freshness) =
+            watch::channel(Freshness { archived: None, sites: None, sites_at: Instant::now() });
+        let task = tokio::spawn(attend(provider, dialer, wishes, tell, refresh, wake)).abort_handle();
+        Self { wish, heard, freshness, task }
     }
 
     /// The time up to which all writes are archived, or `None` if the stream is not being archived.
     pub fn archived(&self) -> Option<Instant> {
-        *self.archived.borrow()
+        self.freshness.borrow().archived
+    }
+
+    pub fn last_site_report(&self) -> LastReport {
+        let freshness = self.freshness.borrow();
+        LastReport { report: freshness.sites.clone(), age: freshness.sites_at.elapsed() }
     }
 
     /// Sets the task's request and returns the latest result for it.
@@ -113,7 +130,7 @@ async fn attend<P: Platform + 'static>(
     dialer: Dialer,
     mut wishes: watch::Receiver<DesiredWork>,
     heard: watch::Sender<Option<(DesiredWork, PollResult)>>,
-    archived: watch::Sender<Option<Instant>>,
+    freshness: watch::Sender<Freshness>,
     wake: Arc<Notify>,
 ) {
     let mut line: Option<(Place, NodeClient)> = None;
@@ -150,7 +167,12 @@ async fn attend<P: Platform + 'static>(
         };
         let has_stream = wish.backup.as_ref().is_some_and(|backup| backup.stream == Stream::Continuous);
         let lag = last.lag_ms.filter(|_| has_stream).map(Duration::from_millis);
-        archived.send_replace(lag.and_then(|lag| asked.checked_sub(lag)));
+        freshness.send_modify(|freshness| {
+            freshness.archived = lag.and_then(|lag| asked.checked_sub(lag));
+            if last.sites.is_some() {
+                (freshness.sites, freshness.sites_at) = (last.sites.clone(), answered);
+            }
+        });
         let pause =
             (ordered.elapsed() / 4).clamp(SOON.0, if wish.restore.is_some() { SOON.1 } else { PERIOD });
         let pause = if wish.restore.is_some() || wish.partial.is_some() { pause } else { PERIOD };
@@ -226,6 +248,7 @@ pub(super) fn gist(report: &Report) -> Report {
         earlier_archive: report.earlier_archive.clone(),
         partial: report.partial.clone(),
         sites: report.sites.as_ref().map(super::sites::gist),
+        peers: report.peers.as_ref().map(super::sites::gist_of_peers),
     };
     gist.running.iter_mut().for_each(|(_, progress)| coarse(progress));
     gist.restore.iter_mut().for_each(|restore| coarse(&mut restore.progress));

@@ -6,9 +6,11 @@
 //! - `partial` restores keys or one shard into the running cluster.
 //! - `restorable` and `restored` build the conditions of those names.
 //! - `sites` builds the condition for `spec.sites`, whose cross-site replicator also runs in `kv-backup`.
+//! - `primary_start` keeps a primary site from starting empty while its standby has data.
 
 mod attendant;
 mod partial;
+mod primary_start;
 mod restorable;
 mod restore;
 mod restored;
@@ -27,6 +29,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::attendant::client as backup_client;
 use self::attendant::{BackupTask, DesiredWork, PollResult};
+use self::primary_start::{PrimaryStart, STANDBY_HAS_DATA};
 use self::restorable::Restorable;
 pub(crate) use self::restorable::{BACKUP_NOT_RUNNING, hindrance};
 use self::restore::{Phase, Restoring, restore_report};
@@ -62,12 +65,15 @@ pub(super) struct Findings {
     restorable: Option<Condition>,
     restored: Option<Restored>,
     in_sync: Option<Condition>,
+    /// Why this site does not serve data yet.
+    pub site_wait: Option<Problem>,
 }
 
 impl Findings {
-    /// The restore failure, if any.
+    /// The failure that keeps the cluster from getting its data, if any.
     pub fn problem(&self) -> Option<Problem> {
-        self.restored.as_ref()?.problem.clone()
+        let of_restore = self.restored.as_ref().and_then(|restored| restored.problem.clone());
+        of_restore.or_else(|| self.site_wait.clone().filter(|wait| wait.reason == STANDBY_HAS_DATA))
     }
 
     /// The restore, unless it has finished.
@@ -90,6 +96,7 @@ pub(super) struct Backups {
     attendant: Option<BackupTask>,
     restorable: Restorable,
     in_sync: InSync,
+    primary_start: PrimaryStart,
     /// When the masters started failing to load data from `kv-backup`.
     failing_since: Option<Instant>,
     /// The last reported warning that the cluster started without the data of an earlier archive.
@@ -99,7 +106,12 @@ pub(super) struct Backups {
 impl Backups {
     /// `before` is the status left by the cluster's previous engine, if any.
     pub fn of(before: Option<&KvClusterStatus>) -> Self {
-        Self { restorable: Restorable::of(before), in_sync: InSync::of(before), ..Self::default() }
+        Self {
+            restorable: Restorable::of(before),
+            in_sync: InSync::of(before),
+            primary_start: PrimaryStart::of(before),
+            ..Self::default()
+        }
     }
 
     /// The time up to which all writes are archived, or `None` if the stream is not being archived.
@@ -222,7 +234,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         match self.backups.asked.sites.as_ref().filter(|_| is_awake) {
             None => self.backups.in_sync = InSync::default(),
             Some(sites) => {
-                let (condition, events) = self.backups.in_sync.look(&heard, sites);
+                let last =
+                    self.backups.attendant.as_ref().map(BackupTask::last_site_report).unwrap_or_default();
+                let (condition, events) = self.backups.in_sync.look(&heard, last, sites);
                 findings.in_sync = Some(condition);
                 self.tell(events);
             }
@@ -257,7 +271,29 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         self.store_restore(due);
         findings.restored = self.tend_partial_restore(wanted, &heard, observed, plan).or(findings.restored);
+        findings.site_wait = self.steer_site_start(&heard, observed, plan);
         self.reporter.backups = findings;
+    }
+
+    /// Delays the bootstrap of a primary site if necessary. Returns why this site does not serve data yet.
+    fn steer_site_start(
+        &mut self,
+        heard: &PollResult,
+        observed: &Observed,
+        plan: &mut Plan,
+    ) -> Option<Problem> {
+        let Some(sites) = self.backups.asked.sites.as_ref().filter(|_| !self.is_restoring()) else {
+            self.backups.primary_start = PrimaryStart::default();
+            return None;
+        };
+        self.backups.primary_start.steer(sites, heard, observed, plan).or_else(|| {
+            self.sight.prober.awaits_initial_sync().then(|| Problem {
+                reason: "InitialSync".to_owned(),
+                message:
+                    "this standby site has not completed its initial sync; see the SitesInSync condition"
+                        .to_owned(),
+            })
+        })
     }
 
     /// Passes the current request to the background task and returns the latest result for it. The task runs

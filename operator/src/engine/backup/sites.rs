@@ -1,8 +1,12 @@
 //! Computes the SitesInSync condition and the cross-site replication events, without I/O.
 
+use std::time::Duration;
+
+use kv_archive::Problem;
 use kv_core::condition::{Condition, ConditionType};
 use kv_core::sites::{
-    Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerReport, SiteReport, SiteRole, Stage,
+    Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerObservations, PeerReport, SiteReport, SiteRole,
+    Stage, Wish,
 };
 
 use super::attendant::PollResult;
@@ -13,6 +17,10 @@ use crate::engine::transitions::Transition;
 const CONNECTING: &str = "Connecting";
 const COPYING: &str = "Copying";
 const SWITCHING_OVER: &str = "SwitchingOver";
+const LINK_NOT_RUNNING: &str = "LinkNotRunning";
+
+/// Reports normally arrive every second. The age of an older report is added to its lag.
+const FRESH: Duration = Duration::from_secs(2);
 
 /// Condition reasons that a forced promotion may resolve.
 const LOSSES: [&str; 5] =
@@ -21,9 +29,23 @@ const LOSSES: [&str; 5] =
 /// Lag buckets for the status, in seconds. Reporting the exact lag would cause constant status writes.
 const STEPS: [u64; 10] = [2, MOST_LAG_MS / 1000, 10, 30, 60, 300, 900, 3600, 6 * 3600, 24 * 3600];
 
+/// Rounds milliseconds down to one of the [`STEPS`], or to 0.
+fn step(milliseconds: u64) -> u64 {
+    STEPS.into_iter().rfind(|step| step * 1000 <= milliseconds).unwrap_or(0) * 1000
+}
+
+/// Like [`gist`]. Omits clock skew below the first step.
+pub(super) fn gist_of_peers(peers: &PeerObservations) -> PeerObservations {
+    let mut gist = peers.clone();
+    gist.clock_skew_ms.retain(|_, skew| {
+        *skew = skew.signum() * step(skew.unsigned_abs()).cast_signed();
+        *skew != 0
+    });
+    gist
+}
+
 /// Reduces a report to what the condition shows. The result is stable while the sites are in sync.
 pub(super) fn gist(report: &SiteReport) -> SiteReport {
-    let step = |lag_ms: u64| STEPS.into_iter().rfind(|step| step * 1000 <= lag_ms).unwrap_or(0) * 1000;
     let peer = |peer: &PeerReport| PeerReport {
         lag_ms: peer.lag_ms.map(step),
         slots_to_copy: peer.slots_to_copy.next_multiple_of(1024),
@@ -36,6 +58,29 @@ pub(super) fn gist(report: &SiteReport) -> SiteReport {
         slots_to_copy: report.slots_to_copy.next_multiple_of(1024),
         copied_slots: 0,
         ..report.clone()
+    }
+}
+
+/// The replicator's last report, which may be old.
+#[derive(Default)]
+pub(super) struct LastReport {
+    pub report: Option<SiteReport>,
+    /// How long there has been no report.
+    pub age: Duration,
+}
+
+impl LastReport {
+    /// The report as of now, assuming that nothing has been replicated since. `failure` says why there is no newer one.
+    fn current(self, failure: Option<&str>) -> Option<SiteReport> {
+        let age_ms = if self.age > FRESH { self.age.as_millis() as u64 } else { 0 };
+        let mut report = self.report?;
+        let lags = report.peers.values_mut().map(|peer| &mut peer.lag_ms).chain([&mut report.lag_ms]);
+        lags.flatten().for_each(|lag_ms| *lag_ms = lag_ms.saturating_add(age_ms));
+        if let Some(message) = failure {
+            report.problem =
+                Some(Problem { reason: LINK_NOT_RUNNING.to_owned(), message: message.to_owned() });
+        }
+        Some(gist(&report))
     }
 }
 
@@ -66,23 +111,35 @@ impl InSync {
     }
 
     /// Processes the latest result from `kv-backup`. Returns the condition and any events.
-    pub fn look(&mut self, heard: &PollResult, sites: &Sites) -> (Condition, Vec<Transition>) {
-        let report = if let PollResult::Report(report) = heard { report.sites.as_ref() } else { None };
-        let now = match (report, heard) {
+    pub fn look(
+        &mut self,
+        heard: &PollResult,
+        last: LastReport,
+        sites: &Sites,
+    ) -> (Condition, Vec<Transition>) {
+        let has_reported = last.report.is_some() || self.condition.as_ref().is_some_and(|one| one.status);
+        let failure = match heard {
+            PollResult::Fault(why) => Some(why.as_str()),
+            _ if has_reported && last.age >= Duration::from_millis(MOST_LAG_MS) => {
+                Some("the cross-site replicator is not responding")
+            }
+            _ => None,
+        };
+        let report = last.current(failure);
+        let report = report.as_ref();
+        let not_in_sync =
+            |reason, message| Condition::new(ConditionType::SitesInSync, false, reason, message);
+        let mut now = match (report, failure) {
             (Some(report), _) if sites.mode == Mode::ActiveActive => judge_active(report, sites),
             (Some(report), _) => judge(report, sites),
-            (None, PollResult::Fault(why)) => {
-                Condition::new(ConditionType::SitesInSync, false, "LinkNotRunning", why.clone())
-            }
-            (None, _) => self.condition.clone().unwrap_or_else(|| {
-                Condition::new(
-                    ConditionType::SitesInSync,
-                    false,
-                    CONNECTING,
-                    "the cross-site replicator is starting".to_owned(),
-                )
-            }),
+            (None, Some(why)) => not_in_sync(LINK_NOT_RUNNING, why),
+            (None, None) => (self.condition.clone())
+                .unwrap_or_else(|| not_in_sync(CONNECTING, "the cross-site replicator is starting")),
         };
+        let peers = if let PollResult::Report(report) = heard { report.peers.as_ref() } else { None };
+        let skews: Vec<_> =
+            peers.into_iter().flat_map(|peers| &peers.clock_skew_ms).map(clock_skew).collect();
+        skews.iter().for_each(|text| now.message = format!("{}; warning: {text}", now.message));
         let before = self.condition.replace(now.clone());
         let mut events = Vec::new();
         let mut tell = |warning, reason: &str, message| {
@@ -96,7 +153,7 @@ impl InSync {
             }
             // Records of lost writes are also kept in the status, so a new operator does not emit their events
             // again.
-            for (reason, text) in receipts(report) {
+            for (reason, text) in receipts(report).chain(skews.into_iter().map(|text| ("ClockSkew", text))) {
                 if before.as_ref().is_none_or(|before| !before.message.contains(&text)) {
                     tell(true, reason, text);
                 }
@@ -108,6 +165,14 @@ impl InSync {
         }
         (now, events)
     }
+}
+
+fn clock_skew((peer, skew_ms): (&String, &i64)) -> String {
+    let (seconds, side) = (skew_ms.unsigned_abs() / 1000, if *skew_ms > 0 { "ahead of" } else { "behind" });
+    format!(
+        "the clock of {peer} is more than {seconds} s {side} this site's, so keys expire at different times \
+         (synchronize the clocks of all hosts)"
+    )
 }
 
 fn role(stage: &Stage, sites: &Sites) -> String {
@@ -165,6 +230,14 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
     let is_forced =
         |stage: &Stage| sites.primary == sites.own && sites.force_epoch == Some(stage.next_own_epoch());
     let force_waits = stage.is_some_and(is_forced) && !is(SiteRole::Primary);
+    let wish = Wish {
+        site: sites.own.clone(),
+        primary: sites.primary.clone(),
+        force_epoch: sites.force_epoch.unwrap_or(0),
+    };
+    let replacement = stage
+        .filter(|stage| is(SiteRole::Primary) && wish.replaces(stage))
+        .map(|_| format!("this site rejects writes, because its spec.sites.forceEpoch promotes {peer}"));
     let (holds, reason, cause) = match &report.problem {
         Some(problem) => (false, problem.reason.as_str(), Some(problem.message.clone())),
         None if stage.is_none() => {
@@ -175,6 +248,7 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
         {
             (false, SWITCHING_OVER, Some("a site switchover is in progress".to_owned()))
         }
+        None if replacement.is_some() => (false, "PrimaryReplaced", None),
         None if report.lag_ms.is_none() || (!is_close && report.slots_to_copy > 0) => {
             let left = Some(report.slots_to_copy).filter(|slots| *slots > 0);
             (
@@ -216,7 +290,7 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
         )
     });
     let lag = report.lag_ms.map(|lag_ms| format!("the standby is lagging {}", lag(lag_ms)));
-    let parts = [cause, stage.map(|stage| role(stage, sites)), lag, force];
+    let parts = [cause, replacement, stage.map(|stage| role(stage, sites)), lag, force];
     let parts: Vec<_> = parts.into_iter().flatten().chain(receipts(report).map(|(_, text)| text)).collect();
     Condition::new(ConditionType::SitesInSync, holds, reason, parts.join("; "))
 }
@@ -256,7 +330,7 @@ fn judge_active(report: &SiteReport, sites: &Sites) -> Condition {
 
 #[cfg(test)]
 mod tests {
-    use kv_archive::{Problem, Report};
+    use kv_archive::Report;
 
     use super::*;
     use crate::testing;
@@ -358,19 +432,83 @@ mod tests {
             ..Forced::default()
         });
         let stage = Some(Stage { epoch: 2, role: SiteRole::Primary, forced, ..Stage::default() });
-        let heard = PollResult::Report(Box::new(Report {
-            sites: Some(SiteReport { stage, ..SiteReport::default() }),
-            ..Report::default()
-        }));
+        let report = SiteReport { stage, ..SiteReport::default() };
         let mut told = InSync::default();
-        let events: Vec<_> =
-            told.look(&heard, &sites("us")).1.into_iter().map(|event| event.message).collect();
+        let mut look = || told.look(&PollResult::Nothing, aged(&report, 0), &sites("us")).1;
+        let events: Vec<_> = look().into_iter().map(|event| event.message).collect();
         assert_eq!(
             events,
             [
                 "us was promoted by force at 1970-01-01T00:00:09.000Z, and may lack writes after 1970-01-01T00:00:01.500Z"
             ]
         );
-        assert!(told.look(&heard, &sites("us")).1.is_empty());
+        assert!(look().is_empty());
+    }
+
+    fn aged(report: &SiteReport, seconds: u64) -> LastReport {
+        LastReport { report: Some(report.clone()), age: Duration::from_secs(seconds) }
+    }
+
+    #[test]
+    fn the_lag_grows_without_reports() {
+        let mut active = sites("eu");
+        active.mode = Mode::ActiveActive;
+        let peers = [("eu".to_owned(), PeerReport { lag_ms: Some(0), ..PeerReport::default() })].into();
+        for (sites, report) in
+            [(sites("eu"), standby(0)), (active, SiteReport { peers, ..SiteReport::default() })]
+        {
+            for (seconds, reason, lag) in [
+                (1, "InSync", "less than 2 s"),
+                (3, "InSync", "less than 5 s"),
+                (40, LINK_NOT_RUNNING, "more than 30 s"),
+            ] {
+                let condition =
+                    InSync::default().look(&PollResult::Nothing, aged(&report, seconds), &sites).0;
+                assert_eq!((condition.status, condition.reason.as_str()), (reason == "InSync", reason));
+                assert!(condition.message.ends_with(lag), "{}", condition.message);
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_operator_does_not_keep_reporting_sites_as_in_sync() {
+        let mut in_sync = InSync { condition: Some(judge(&standby(0), &sites("eu"))), stage: None };
+        let reasons = [1, 6, 7].map(|seconds| {
+            let last = LastReport { report: None, age: Duration::from_secs(seconds) };
+            in_sync.look(&PollResult::Nothing, last, &sites("eu")).0.reason
+        });
+        assert_eq!(reasons, ["InSync", LINK_NOT_RUNNING, LINK_NOT_RUNNING]);
+    }
+
+    #[test]
+    fn clock_skew_is_a_warning_that_is_emitted_once() {
+        let mut in_sync = InSync::default();
+        let mut look = |skew_ms| {
+            let peers =
+                PeerObservations { clock_skew_ms: [("eu".into(), skew_ms)].into(), ..Default::default() };
+            let heard = PollResult::Report(Box::new(Report {
+                peers: Some(gist_of_peers(&peers)),
+                ..Report::default()
+            }));
+            let (condition, events) = in_sync.look(&heard, aged(&standby(0), 0), &sites("eu"));
+            assert!(condition.status);
+            let is_shown = condition.message.contains("the clock of eu is more than 60 s behind");
+            (is_shown, events.iter().filter(|event| event.warning && event.reason == "ClockSkew").count())
+        };
+        assert_eq!(
+            [1500, -70_000, -80_000, 0].map(&mut look),
+            [(false, 0), (true, 1), (true, 0), (false, 0)]
+        );
+    }
+
+    #[test]
+    fn a_primary_that_its_own_spec_replaces_is_not_in_sync() {
+        let mut sites = sites("eu");
+        sites.force_epoch = Some(2);
+        let stage = Some(Stage { epoch: 1, role: SiteRole::Primary, ..Stage::default() });
+        let condition =
+            judge(&SiteReport { stage, primary_at_peer: Some("us".into()), ..standby(0) }, &sites);
+        assert_eq!((condition.status, condition.reason.as_str()), (false, "PrimaryReplaced"));
+        assert!(condition.message.starts_with("this site rejects writes"), "{}", condition.message);
     }
 }

@@ -34,6 +34,8 @@ pub(super) struct Inputs<'a> {
     pub key_groups: Option<&'a GroupsDelay>,
     /// The restore, unless it has finished.
     pub restore: Option<&'a Restored>,
+    /// Why this site does not serve data yet.
+    pub site_wait: Option<&'a Problem>,
     /// The Secure condition, and whether a TLS change is still rolling out.
     pub secure: Option<&'a (Condition, bool)>,
     /// Set while the stabilization window delays a scale-in.
@@ -81,7 +83,7 @@ impl Inputs<'_> {
         let of_nodes = self.data_loss().or_else(|| {
             let cause = match self.restore {
                 Some(restore) => Cause::of_restore(restore, &self.nodes.ready),
-                None => Cause::when(&self.nodes.ready, false)?,
+                None => self.delayed_bootstrap().or_else(|| Cause::when(&self.nodes.ready, false))?,
             };
             Some(cause.with_prefix(Cause::of_problems(self.delays).map(|delays| delays.message)))
         });
@@ -95,6 +97,7 @@ impl Inputs<'_> {
             (Some(outage), cause) => Cause::join([Some(Cause::new(NO_PROXY, outage)), cause]),
             (None, cause) => cause
                 .or_else(|| Some(Cause::new("ProxiesNotReady", self.proxies.shortage.as_ref()?)))
+                .or_else(|| Cause::of_problems(self.site_wait))
                 .or_else(|| Some(Cause::new(PAUSED, pause?.message()))),
         };
         match cause {
@@ -122,10 +125,12 @@ impl Inputs<'_> {
         let first_certificate = tls().filter(|_| !self.has_shards);
         let cause = first_certificate
             .or_else(|| self.data_loss())
+            .or_else(|| self.delayed_bootstrap())
             .or_else(|| self.work_on_nodes())
             .or_else(tls)
             .or_else(|| Some(Cause::new("UpdatingProxies", self.proxies.rollout.as_ref()?)))
-            .or_else(rolling_update);
+            .or_else(rolling_update)
+            .or_else(|| Cause::of_problems(self.site_wait));
         match cause {
             Some(cause) if self.is_only_waking(lifecycle) => {
                 Condition::new(Progressing, true, WAKING, cause.message)
@@ -183,6 +188,11 @@ impl Inputs<'_> {
 
     fn data_loss(&self) -> Option<Cause> {
         Cause::of_problems(self.problems.iter().filter(|problem| problem.reason == VOLUMES_LOST))
+    }
+
+    /// The wait for another site, if it keeps all shards from being bootstrapped.
+    fn delayed_bootstrap(&self) -> Option<Cause> {
+        Cause::of_problems(self.site_wait).filter(|_| self.nodes.overview.masters.starts_with("0/"))
     }
 
     /// The restore, planner steps or key group change in progress, preceded by anything that delays them.

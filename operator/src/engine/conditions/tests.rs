@@ -18,6 +18,7 @@ impl<'a> Inputs<'a> {
             provided: &[],
             key_groups: None,
             restore: None,
+            site_wait: None,
             secure: None,
             delayed_scale_in: None,
             proxies: ProxyHealth::default(),
