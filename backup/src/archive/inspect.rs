@@ -39,9 +39,18 @@ pub(crate) struct Inspector {
     checked: HashMap<String, (Listed, Option<Problem>)>,
     /// The snapshots of the recovery points at these segments and times.
     snapshots: BTreeMap<(u64, u64), Vec<Snapshot>>,
+    /// When the last part was written of each complete snapshot that no backup includes, by snapshot ID.
+    completed_ms: HashMap<String, u64>,
     /// What the current inspection has read so far.
     read_bytes: u64,
     reads: usize,
+}
+
+/// The segment and ID of the snapshot, and the part number.
+fn parse_part(name: &str) -> Option<(u64, String, u64)> {
+    let (folder, part) = name.strip_prefix("snapshots/")?.split_once('/')?;
+    let (segment, id) = folder.split_once('-')?;
+    Some((segment.parse().ok()?, id.to_owned(), part.parse().ok()?))
 }
 
 impl Inspector {
@@ -97,7 +106,7 @@ impl Inspector {
             .filter_map(|backup| Some((backup.last_segment, manifest(backup)?.written_ms)))
             .collect();
         let inventory = Inventory {
-            parts: self.parts(archive, start, &finished, &mut findings.objects).await?,
+            parts: self.parts(archive, &points, &finished, &mut findings.objects).await?,
             segments: self.segments(archive, start..=end, &mut findings.objects).await?,
         };
 
@@ -154,32 +163,57 @@ impl Inspector {
         Ok(snapshots)
     }
 
-    /// The intact parts of the snapshots from segment `start` onwards. `finished` has the last segment of each
-    /// backup, and when its manifest was written.
+    /// The intact parts of the snapshots that `points` need. `finished` has the last segment of each backup, and when
+    /// its manifest was written.
     async fn parts(
         &mut self,
         archive: &Archive,
-        start: u64,
+        points: &[Point],
         finished: &[(u64, u64)],
         objects: &mut usize,
     ) -> Result<BTreeMap<String, Ranges>> {
-        let listing = archive.list("snapshots", Some(&format!("{start:012}"))).await?;
-        *objects += listing.len();
-        let mut parts = BTreeMap::<String, Vec<RangeInclusive<u64>>>::new();
-        for listed in listing.iter().rev() {
-            let parse = || {
-                let (folder, part) = listed.name.strip_prefix("snapshots/")?.split_once('/')?;
-                let (segment, id) = folder.split_once('-')?;
-                Some((segment.parse::<u64>().ok()?, id, part.parse::<u64>().ok()?))
+        let snapshots = || points.iter().flat_map(|point| point.snapshots.iter().flatten());
+        let Some(start) = snapshots().map(|snapshot| snapshot.segment).min() else {
+            return Ok(BTreeMap::new());
+        };
+        let mut parts: BTreeMap<_, Vec<u64>> = snapshots().map(|one| (one.id.clone(), Vec::new())).collect();
+        let (mut completed_ms, mut suspects) = (HashMap::<String, u64>::new(), BTreeMap::new());
+        let visit = |mut listed: Listed| {
+            *objects += 1;
+            listed.name.insert_str(0, "snapshots/");
+            let Some((segment, id, part)) = parse_part(&listed.name) else { return };
+            let Some(intact) = parts.get_mut(&id) else { return };
+            let written_by_ms = match finished.get(finished.partition_point(|(last, _)| *last < segment)) {
+                Some((_, manifest_ms)) => *manifest_ms,
+                None => {
+                    let known = self.completed_ms.get(&id).copied();
+                    let latest = completed_ms.entry(id.clone()).or_default();
+                    *latest = known.unwrap_or(listed.written_ms.max(*latest));
+                    *latest
+                }
             };
-            let Some((segment, id, part)) = parse() else { continue };
-            let manifest = finished.get(finished.partition_point(|(last, _)| *last < segment));
-            let is_modified = manifest.is_some_and(|(_, written_ms)| listed.written_ms > *written_ms);
-            if self.is_intact(archive, listed, is_modified).await? {
-                parts.entry(id.to_owned()).or_default().push(part..=part);
+            match self.known(&listed) {
+                Some(problem) => intact.extend(problem.is_none().then_some(part)),
+                None => {
+                    intact.push(part);
+                    if listed.written_ms > written_by_ms {
+                        suspects.insert(listed.name.clone(), (listed, id, part));
+                    }
+                }
+            }
+            if suspects.len() > MAX_READS {
+                suspects.pop_first();
+            }
+        };
+        archive.store.list_each(&archive.name("snapshots"), Some(&format!("{start:012}")), visit).await?;
+        self.completed_ms = completed_ms;
+        for (listed, id, part) in suspects.into_values().rev() {
+            if !self.is_intact(archive, &listed, true).await? {
+                parts.entry(id).or_default().retain(|other| *other != part);
             }
         }
-        Ok(parts.into_iter().map(|(id, parts)| (id, parts.into_iter().collect())).collect())
+        let ranges = |numbers: Vec<u64>| numbers.into_iter().map(|number| number..=number).collect();
+        Ok(parts.into_iter().map(|(id, numbers)| (id, ranges(numbers))).collect())
     }
 
     /// The segments of `range` that have an intact copy. Only a few directory listings are in memory at a time.

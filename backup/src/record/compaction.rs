@@ -20,6 +20,9 @@ const MAX_SEGMENT_BYTES: u64 = 64 * 1024;
 /// Shorter runs are not worth a second copy.
 const MIN_PACKED: usize = 16;
 
+/// The number of segments that are listed at a time, which bounds the memory for a long backlog.
+const MAX_LISTED: u64 = 5000;
+
 /// Compacts the log as it grows. Never returns.
 pub(super) async fn keep(recording: &Recording) {
     let mut packer = None;
@@ -71,10 +74,19 @@ impl Packer {
         last: u64,
         damaged: impl Fn(LogObject, Error),
     ) -> Result<()> {
-        let range = self.next..=last;
-        if range.is_empty() {
-            return Ok(());
+        while self.next <= last && self.next < u64::MAX {
+            self.read_until(archive, last.min(self.next.saturating_add(MAX_LISTED - 1)), &damaged).await?;
         }
+        Ok(())
+    }
+
+    async fn read_until(
+        &mut self,
+        archive: &Archive,
+        last: u64,
+        damaged: impl Fn(LogObject, Error),
+    ) -> Result<()> {
+        let range = self.next..=last;
         let mut small = archive.with_segments(range.clone(), Vec::new()).await?;
         small.retain(|segment| segment.listed.bytes <= MAX_SEGMENT_BYTES);
         let mut reader = LogReader::new(archive, range, small.clone(), self.budget);

@@ -299,6 +299,8 @@ impl Recording {
         while self.state.note("secrets", self.archive.store.refresh()) != Some(false) {
             sleep(SECRETS).await;
         }
+        // Verification notices a removed key only if a backup uses it.
+        self.state.facts().needs_backup = true;
     }
 
     /// Runs the archiver. If stream archiving is disabled, returns after one backup. Fails if another process

@@ -91,7 +91,7 @@ impl Optional<'_> {
                         )));
                     }
                     let found = catalog.find(archive, &Target::Latest, caveats).await?;
-                    if !archive.is_blank() {
+                    if !archive.is_blank(&catalog.summaries) {
                         return Ok(Outcome::Found(Box::new(found)));
                     }
                     // A cluster that started empty by accident must not hide what `spec.restore` names.

@@ -22,6 +22,7 @@ use super::files::{Files, Layout};
 use super::find::{Target, inspected_contents};
 use super::scratch::Scratch;
 use crate::archive::Archive;
+use crate::archive::inspect::Inspector;
 use crate::budget::Budget;
 use crate::error::Result;
 use crate::record::compaction::Packer;
@@ -283,6 +284,24 @@ async fn the_listed_window_leaves_out_what_is_missing_or_modified() {
     assert_eq!(listed().await, (2, Some((0, 15)), vec![(3, 8)]));
     fs::remove_dir_all(generated.path("snapshots")).unwrap();
     assert_eq!(listed().await, (0, None, vec![]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_modified_snapshot_that_is_newer_than_all_backups_is_detected() {
+    let generated = Generated::new(12, 8).await;
+    let (backups, _) = generated.archive.manifests().await.unwrap();
+    let latest = generated.archive.index(generated.last()).await.unwrap().latest;
+    let mut inspector = Inspector::default();
+    let mut problem =
+        async || inspector.inspect(&generated.archive, &backups[..1], latest).await.unwrap().problem;
+    assert_eq!(problem().await, None);
+    let part = generated.path("snapshots/000000000008-1x8/000001");
+    fs::write(&part, b"modified").unwrap();
+    let later = std::time::SystemTime::now() + std::time::Duration::from_secs(1);
+    fs::File::options().write(true).open(part).unwrap().set_modified(later).unwrap();
+    for _ in 0..2 {
+        assert_eq!(problem().await.unwrap().reason, "ObjectDamaged");
+    }
 }
 
 /// Returns the number of objects that a restore of the whole log reads after compaction.

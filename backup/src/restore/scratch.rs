@@ -51,7 +51,7 @@ pub(crate) struct Quota<'a> {
 }
 
 impl<'a> Quota<'a> {
-    /// `dir` must be empty.
+    /// `dir` must be an empty subdirectory of the scratch directory.
     pub(crate) fn new(dir: &'a Path) -> Self {
         Self { dir, available: available(dir) }
     }
@@ -60,7 +60,11 @@ impl<'a> Quota<'a> {
         // Only the file system's free space reflects unlinked files, and other jobs that run at the same time.
         let needed = bytes_in(self.dir).max(self.available.saturating_sub(available(self.dir)));
         let capacity = self.available / 8 * 7;
-        if needed > capacity { Err(Error::ScratchTooSmall { needed, capacity }) } else { Ok(()) }
+        // The container's limit applies to all jobs together.
+        let of_all = self.dir.parent().filter(|_| limit() < u64::MAX).map_or(0, bytes_in);
+        let mut both = [(needed, capacity), (of_all, limit() / 8 * 7)].into_iter();
+        both.find(|(needed, capacity)| needed > capacity)
+            .map_or(Ok(()), |(needed, capacity)| Err(Error::ScratchTooSmall { needed, capacity }))
     }
 
     /// Returns once the quota is exceeded.

@@ -178,8 +178,8 @@ impl Store {
     /// content, as envelopes do, because only their ends are compared.
     pub(crate) async fn create(&self, name: &str, bytes: PutPayload) -> Result<()> {
         let (mut request, path) = (self.requests.begin(WRITE, self.url(name)), self.path(name));
-        let is_large = bytes.content_length() >= LARGE;
-        request.large_bytes = is_large.then_some(bytes.content_length());
+        request.upload_bytes = bytes.content_length();
+        let is_large = request.is_large_upload();
         let mut is_retry = false;
         loop {
             let client = self.client();
@@ -250,8 +250,21 @@ impl Store {
     /// Returns the objects in a directory and all its subdirectories, sorted by name. With `after`, which is
     /// relative to the directory, returns only the objects whose names sort after it.
     pub(crate) async fn list_all(&self, folder: &str, after: Option<&str>) -> Result<Vec<Listed>> {
+        let mut all = Vec::new();
+        self.list_each(folder, after, |object| all.push(object)).await?;
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(all)
+    }
+
+    /// Like [`Self::list_all`], but passes the objects to `visit` in any order, without keeping them in memory.
+    pub(crate) async fn list_each(
+        &self,
+        folder: &str,
+        after: Option<&str>,
+        mut visit: impl FnMut(Listed),
+    ) -> Result<()> {
         let (mut request, prefix) = (self.requests.begin(LIST, self.url(folder)), self.path(folder));
-        let (mut offset, mut all) = (after.map(|after| self.path(&format!("{folder}/{after}"))), Vec::new());
+        let mut offset = after.map(|after| self.path(&format!("{folder}/{after}")));
         loop {
             let mut objects = match &offset {
                 Some(offset) => self.client().list_with_offset(Some(&prefix), offset),
@@ -262,15 +275,14 @@ impl Store {
                 while let Some(object) = objects.try_next().await? {
                     // Some stores ignore the offset.
                     if offset.as_ref().is_none_or(|offset| object.location > *offset) {
-                        all.push(Listed::new(&object, &prefix));
+                        visit(Listed::new(&object, &prefix));
                         last = Some(object.location);
                     }
                 }
                 Ok(())
             };
             if request.attempt(attempt).await?.is_some() {
-                all.sort_by(|a: &Listed, b: &Listed| a.name.cmp(&b.name));
-                return Ok(all);
+                return Ok(());
             }
             // Only a directory is listed out of order, and its errors are not retried.
             if last.is_some() {

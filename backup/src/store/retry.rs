@@ -77,8 +77,8 @@ pub(super) struct Request<'a> {
     action: &'static str,
     object: String,
     watchdog: Arc<Watchdog>,
-    /// The size of a large upload, which counts towards the limit of concurrent uploads.
-    pub large_bytes: Option<usize>,
+    /// The size of the object that is being created, or 0 for other requests.
+    pub upload_bytes: usize,
     failing_since: Option<Instant>,
     backoff: Duration,
     timeout_factor: u32,
@@ -105,7 +105,7 @@ impl Requests {
             action,
             object,
             watchdog,
-            large_bytes: None,
+            upload_bytes: 0,
             failing_since: None,
             backoff: MIN_BACKOFF,
             timeout_factor: 1,
@@ -139,7 +139,7 @@ impl Request<'_> {
         attempt: impl Future<Output = object_store::Result<T>>,
     ) -> Result<Option<T>> {
         let permits = UPLOAD_PERMITS / lock(&self.requests.state).concurrency;
-        let is_large = self.large_bytes.is_some();
+        let is_large = self.is_large_upload();
         let turn = if is_large { self.requests.uploads.acquire_many(permits).await.ok() } else { None };
         let began = Instant::now();
         let outcome = self.watchdog.watch(self.timeout_factor, attempt).await;
@@ -150,8 +150,10 @@ impl Request<'_> {
             Ok(Ok(value)) => {
                 let mut state = lock(&self.requests.state);
                 state.succeeded = Some(Instant::now());
-                if let Some(bytes) = self.large_bytes {
-                    state.upload_size = (bytes as f64 * UPLOAD_TIME.div_duration_f64(took)) as usize;
+                // A small upload, which mostly measures latency, gives a lower bound for the speed of the link.
+                let size = (self.upload_bytes as f64 * UPLOAD_TIME.div_duration_f64(took)) as usize;
+                state.upload_size = if is_large { size } else { size.max(state.upload_size) };
+                if is_large {
                     let wanted =
                         if took < SLOW_UPLOAD { state.concurrency * 2 } else { state.concurrency / 2 };
                     state.concurrency = wanted.clamp(2, UPLOAD_PERMITS);
@@ -168,12 +170,17 @@ impl Request<'_> {
         self.back_off(why).await.map(|()| None)
     }
 
+    /// Whether the request counts towards the limit of concurrent uploads.
+    pub(super) const fn is_large_upload(&self) -> bool {
+        self.upload_bytes >= super::LARGE
+    }
+
     fn note_timeout(&mut self) {
         let mut state = lock(&self.requests.state);
         if state.has_contact {
             self.timeout_factor = (2 * self.timeout_factor).min(MAX_TIMEOUT_FACTOR);
         }
-        if self.large_bytes.is_some() {
+        if self.is_large_upload() {
             state.concurrency = 1;
         }
     }
@@ -235,7 +242,7 @@ mod tests {
         attempt: impl Fn() -> F,
     ) -> Result<()> {
         let mut request = requests.begin(failure::WRITE, "object".to_owned());
-        request.large_bytes = Some(4 << 20);
+        request.upload_bytes = 4 << 20;
         while request.attempt(attempt()).await?.is_none() {}
         Ok(())
     }

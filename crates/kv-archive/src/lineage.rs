@@ -89,10 +89,11 @@ impl Summary {
         self.identity.as_ref()?.predecessor.as_deref()
     }
 
-    /// Whether the cluster started empty and stayed empty.
+    /// Whether neither this archive nor any of its predecessors among `all` has ever had keys.
     #[must_use]
-    pub fn is_blank(&self) -> bool {
-        self.was_always_empty && self.predecessor().is_none()
+    pub fn is_blank(&self, all: &[Self]) -> bool {
+        let first = lineage(all, self).take_while(|one| one.was_always_empty).last();
+        first.is_some_and(|first| first.predecessor().is_none())
     }
 
     fn ownership(&self, owner: &Owner) -> Ownership {
@@ -126,6 +127,13 @@ fn complete(all: &[Summary]) -> impl Iterator<Item = &Summary> {
     all.iter().filter(|one| !one.is_incomplete)
 }
 
+/// `archive` and the archives that its data came from, including those that kept growing afterwards.
+fn lineage<'a>(all: &'a [Summary], archive: &'a Summary) -> impl Iterator<Item = &'a Summary> {
+    let parent =
+        move |child: &&'a Summary| all.iter().find(|parent| child.predecessor() == Some(&parent.name));
+    std::iter::successors(Some(archive), parent).take(all.len() + 1)
+}
+
 /// The archives that `archive` continues, directly or indirectly.
 fn ancestors<'a>(all: &'a [Summary], archive: &'a Summary) -> impl Iterator<Item = &'a Summary> {
     let parent = move |child: &&'a Summary| all.iter().find(|parent| child.continues(parent));
@@ -148,11 +156,21 @@ fn heads<'a>(all: &'a [Summary], candidates: impl Iterator<Item = &'a Summary>) 
 /// Resolves a cluster name to the newest member of the one chain that has an archive for which `fits` is true.
 ///
 /// # Errors
-/// Fails if there are several chains.
+/// Fails if there are several chains, or if the chain has such archives of several owners. A copy in another namespace
+/// looks like a successor while the original has no newer recovery point.
 pub fn resolve(all: &[Summary], fits: impl Fn(&Summary) -> bool) -> Result<Option<&Summary>, Ambiguous<'_>> {
     match heads(all, complete(all).filter(|one| fits(one))) {
         heads if heads.len() > 1 => Err(Ambiguous(heads)),
-        heads => Ok(heads.first().copied()),
+        heads => {
+            let Some(&head) = heads.first() else { return Ok(None) };
+            let is_foreign = |one: &&Summary| {
+                head.identity.as_ref().is_some_and(|own| one.ownership(&own.owner) == Ownership::Foreign)
+            };
+            match ancestors(all, head).filter(|one| fits(one)).find(is_foreign) {
+                Some(original) => Err(Ambiguous(vec![original, head])),
+                None => Ok(Some(head)),
+            }
+        }
     }
 }
 
@@ -169,7 +187,8 @@ pub fn successor<'a>(all: &'a [Summary], archive: &Summary) -> Option<Caveat<'a>
 ///
 /// # Errors
 /// Fails if two of the cluster's archives were written at the same time, or if an archive whose owner is unknown
-/// might be the newest. Also fails if a newer archive might descend from `root` through a deleted one.
+/// might be the newest. Also fails if a newer archive might descend from `root` through a deleted one, or descends
+/// from an earlier state of it.
 pub fn own_newest<'a>(
     all: &'a [Summary],
     owner: &Owner,
@@ -179,14 +198,17 @@ pub fn own_newest<'a>(
     let is_wanted = |one: &&'a Summary| root.is_none_or(|root| descends(all, one, owner, root));
     let considered = heads(all, with(Ownership::Own).chain(with(Ownership::Unknown)).filter(is_wanted));
     // A cluster that was recreated empty by accident must not hide the archive that has the data.
-    let has_data = considered.iter().any(|one| !one.is_blank());
+    let has_data = considered.iter().any(|one| !one.is_blank(all));
     let (blank, candidates): (Vec<_>, Vec<_>) =
-        considered.into_iter().partition(|one| has_data && one.is_blank());
+        considered.into_iter().partition(|one| has_data && one.is_blank(all));
     let others = heads(all, with(Ownership::Own).chain(with(Ownership::Unknown)));
     if let Some(root) = root {
         let chosen = candidates.last().copied().or(all.iter().find(|one| one.name == root));
         let is_newer = |one: &&Summary| chosen.is_none_or(|chosen| one.began_ms > chosen.began_ms);
-        let mut orphans = others.iter().copied().filter(is_newer).filter(|one| lacks_ancestor(all, one));
+        let may_descend = |one: &&'a Summary| {
+            lacks_ancestor(all, one) || lineage(all, one).any(|link| link.predecessor() == Some(root))
+        };
+        let mut orphans = others.iter().copied().filter(is_newer).filter(may_descend);
         if let Some(orphan) = orphans.next_back() {
             return Err(Ambiguous(chosen.into_iter().chain([orphan]).collect()));
         }
@@ -204,7 +226,7 @@ pub fn own_newest<'a>(
     let skipped = blank.into_iter().rfind(|one| one.began_ms > newest.began_ms);
     caveats.extend(skipped.map(Caveat::SkippedEmpty));
     let is_notable = |one: &&Summary| {
-        (one.began_ms > newest.began_ms && !one.is_blank())
+        (one.began_ms > newest.began_ms && !one.is_blank(all))
             || newest.keys.is_some_and(|keys| one.is_much_larger_than(keys))
     };
     caveats.extend(others.into_iter().rfind(is_notable).map(Caveat::Unrelated));

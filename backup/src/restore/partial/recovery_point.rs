@@ -7,7 +7,7 @@ use super::Task;
 use crate::archive::Archive;
 use crate::error::{Error, Result};
 use crate::record::own_archive;
-use crate::restore::find::{Found, Target, contents, in_archive};
+use crate::restore::find::{Found, Target, in_archive, inspected_contents};
 
 pub(super) async fn find(task: &Task<'_>) -> Result<Found> {
     let archive = own_archive(&task.state.settings, task.settings)?;
@@ -29,7 +29,7 @@ pub(super) async fn find(task: &Task<'_>) -> Result<Found> {
 /// Finds the last recovery point at which an empty shard had keys. A loss starts a new timeline without keys, and
 /// timelines only increase, which allows a binary search.
 async fn before_loss(archive: Archive, backups: Vec<Manifest>, shard: u16) -> Result<Found> {
-    let window = contents(&archive, backups.clone()).await?;
+    let (window, _) = inspected_contents(&archive, backups.clone()).await?;
     let at = |time_ms| {
         let (archive, backups, target) =
             (archive.clone(), backups.clone(), Target::Time(covered(&window, time_ms)));

@@ -157,3 +157,29 @@ fn a_deleted_link_never_leads_back_to_the_named_archive() {
     assert_eq!(chosen(&all, Some("shop/2")).0, Some("shop/3"));
     assert_eq!(chosen(&all, None).0, Some("shop/3"));
 }
+
+#[test]
+fn a_named_archive_that_kept_growing_does_not_hide_its_descendants() {
+    let returned = Summary { ended_ms: 2 * HOUR + 60_000, ..archive(1, None) };
+    let all = [returned, archive(2, Some(1)), archive(3, Some(2))];
+    let choice = own_newest(&all, &owner("prod", None), Some("shop/1"));
+    assert_eq!(choice, Err(Ambiguous(vec![&all[0], &all[2]])));
+    assert_eq!(chosen(&all, Some("shop/2")).0, Some("shop/3"));
+}
+
+#[test]
+fn restoring_an_empty_archive_does_not_hide_the_data() {
+    let restored = |hour, from| Summary { identity: archive(hour, Some(from)).identity, ..empty(hour) };
+    let all = [archive(1, None), empty(2), restored(3, 2)];
+    assert_eq!(chosen(&all, None), (Some("shop/1"), vec![Caveat::SkippedEmpty(&all[2])]));
+    let all = [archive(1, None), restored(2, 1), restored(4, 3)];
+    assert!(!all[1].is_blank(&all), "the keys may have been deleted on purpose");
+    assert!(!all[2].is_blank(&all), "its predecessor is unknown");
+}
+
+#[test]
+fn a_name_does_not_resolve_to_another_namespaces_copy_of_an_idle_cluster() {
+    let all = [archive(1, None), owned_by(archive(5, Some(1)), "staging", None)];
+    assert_eq!(resolve(&all, |_| true), Err(Ambiguous(vec![&all[0], &all[1]])));
+    assert_eq!(resolve(&all, |one| one.began_ms == 5 * HOUR), Ok(Some(&all[1])));
+}
