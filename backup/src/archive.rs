@@ -114,13 +114,13 @@ impl Archive {
 
     async fn read(&self, object: String) -> Result<Vec<u8>> {
         let bytes = self.store.get(&self.name(&object)).await?;
-        self.open(object, bytes).await
+        self.open(object, bytes, Vec::new()).await
     }
 
-    async fn open(&self, object: String, bytes: Vec<u8>) -> Result<Vec<u8>> {
+    async fn open(&self, object: String, bytes: Vec<u8>, buffer: Vec<u8>) -> Result<Vec<u8>> {
         let (keys, url) = (Arc::clone(&self.store.keys), self.object_url(&object));
         let cluster = self.cluster.clone();
-        spawn_blocking(move || keys.open(&cluster, &object, &url, bytes)).await?
+        spawn_blocking(move || keys.open_into(&cluster, &object, &url, bytes, buffer)).await?
     }
 
     async fn create(&self, object: String, pieces: Vec<Vec<u8>>) -> Result<()> {
@@ -150,8 +150,11 @@ impl Archive {
         self.create(part_name(snapshot, part.into()), vec![bytes]).await
     }
 
-    pub(crate) async fn part(&self, snapshot: &Snapshot, part: u32) -> Result<Vec<u8>> {
-        self.read(part_name(snapshot, part.into())).await
+    /// Reads a part into `buffer`, whose contents are replaced.
+    pub(crate) async fn part(&self, snapshot: &Snapshot, part: u32, buffer: Vec<u8>) -> Result<Vec<u8>> {
+        let object = part_name(snapshot, part.into());
+        let bytes = self.store.get(&self.name(&object)).await?;
+        self.open(object, bytes, buffer).await
     }
 
     pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<()> {

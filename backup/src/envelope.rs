@@ -110,13 +110,20 @@ impl Keys {
         Ok(object)
     }
 
-    /// Decodes the object stored under `name` in the archive `cluster`. Error messages refer to it as `shown`.
-    pub(crate) fn open(
+    #[cfg(test)]
+    pub(crate) fn open(&self, cluster: &str, name: &str, shown: &str, object: Vec<u8>) -> Result<Vec<u8>> {
+        self.open_into(cluster, name, shown, object, Vec::new())
+    }
+
+    /// Decodes the object stored under `name` in the archive `cluster`, and reuses the allocation of `buffer` for the
+    /// result. Error messages refer to the object as `shown`.
+    pub(crate) fn open_into(
         &self,
         cluster: &str,
         name: &str,
         shown: &str,
         mut object: Vec<u8>,
+        buffer: Vec<u8>,
     ) -> Result<Vec<u8>> {
         let short = || Error::damaged(shown, "the object is truncated");
         let (rest, sum) = object.split_last_chunk_mut::<8>().ok_or_else(short)?;
@@ -145,7 +152,7 @@ impl Keys {
             }
             _ => return Err(Error::Later(shown.to_owned())),
         };
-        unpack(frame).map_err(|error| Error::damaged(shown, error))
+        unpack(frame, buffer).map_err(|error| Error::damaged(shown, error))
     }
 }
 
@@ -168,10 +175,14 @@ fn without_label<'a>(frames: &'a [u8], cluster: &str, shown: &str) -> Result<&'a
 }
 
 /// Decompresses a frame, without extra copies if it declares its content size.
-fn unpack(frame: &[u8]) -> std::io::Result<Vec<u8>> {
+fn unpack(frame: &[u8], mut buffer: Vec<u8>) -> std::io::Result<Vec<u8>> {
     let size = zstd::zstd_safe::get_frame_content_size(frame).ok().flatten();
     match size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size <= MOST_AT_ONCE) {
-        Some(size) => zstd::bulk::decompress(frame, size),
+        Some(size) => {
+            buffer.clear();
+            buffer.reserve_exact(size);
+            zstd::bulk::Decompressor::new()?.decompress_to_buffer(frame, &mut buffer).map(|_| buffer)
+        }
         None => zstd::decode_all(frame),
     }
 }
@@ -264,7 +275,7 @@ mod tests {
     fn earlier_releases_can_decompress_a_labelled_object() {
         let sized = zstd::bulk::compress(b"data", LEVEL).unwrap();
         for frame in [sized, zstd::encode_all(&b"data"[..], LEVEL).unwrap()] {
-            assert_eq!(unpack(&[frame, label(SHOP)].concat()).unwrap(), b"data");
+            assert_eq!(unpack(&[frame, label(SHOP)].concat(), Vec::new()).unwrap(), b"data");
         }
     }
 }

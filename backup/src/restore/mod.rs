@@ -14,6 +14,7 @@ pub(crate) mod libraries;
 mod links;
 pub(crate) mod partial;
 mod partition;
+mod parts;
 mod replay;
 #[cfg(test)]
 mod replay_tests;
@@ -28,15 +29,12 @@ mod survey;
 mod tests;
 
 use std::collections::VecDeque;
-use std::io::{self, BufRead, Read};
 use std::sync::Arc;
 
-use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use kv_archive::Progress;
-use kv_core::backup::catalog::{Cut, Snapshot};
+use kv_core::backup::catalog::Cut;
 use kv_core::slot::SlotSet;
 use kv_core::users::Table;
-use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use self::commands::Commands;
@@ -47,7 +45,6 @@ use self::replay::Shard;
 use self::salvage::Salvage;
 use self::scratch::Scratch;
 use self::spool::Summary;
-use crate::archive::Archive;
 use crate::error::{Error, Result};
 
 /// The maximum number of streams that one pass over the segments downloads. Each stream needs a write buffer.
@@ -160,11 +157,10 @@ impl<'a> Shards<'a> {
         let (url, groups) = (archive.snapshot_url(&cut.snapshot), moment.groups.clone());
         let shard =
             Shard { cut: cut.clone(), time_ms: moment.time_ms, groups, url, scratch: self.scratch.clone() };
-        let (sender, parts) = mpsc::channel(1);
-        let snapshot = SnapshotReader { parts, part: io::Cursor::default() };
+        let (sender, snapshot) = parts::channel();
         let work = spawn_blocking(move || shard.write(snapshot, commands, &mut files).map(|()| files));
         let fetched =
-            fetch_parts(archive, &cut.snapshot, self.scratch.budget.downloads(), Some(sender), count).await;
+            parts::fetch(archive, &cut.snapshot, self.scratch.budget.downloads(), Some(sender), count).await;
         fetched.and(work.await?)
     }
 
@@ -181,60 +177,5 @@ impl<'a> Shards<'a> {
                 .await?;
         (self.streams, self.summary) = (streams.into(), summary);
         Ok(())
-    }
-}
-
-/// Downloads the parts of a snapshot and sends them in order, if there is a `sender`. Stops if the receiver is dropped.
-async fn fetch_parts(
-    archive: &Archive,
-    snapshot: &Snapshot,
-    downloads: usize,
-    sender: Option<mpsc::Sender<Vec<u8>>>,
-    mut count: impl FnMut(u64),
-) -> Result<()> {
-    // Spawn each request so that it makes progress while the receiver is busy, which can last longer than the
-    // request timeout.
-    let fetch = |part| {
-        let (archive, snapshot) = (archive.clone(), snapshot.clone());
-        let (task, download) = async move { archive.part(&snapshot, part).await }.remote_handle();
-        tokio::spawn(task);
-        download
-    };
-    let mut parts = stream::iter(0..snapshot.parts).map(fetch).buffered(downloads);
-    while let Some(part) = parts.try_next().await? {
-        count(part.len() as u64);
-        if let Some(sender) = &sender
-            && sender.send(part).await.is_err()
-        {
-            break;
-        }
-    }
-    Ok(())
-}
-
-/// A blocking reader over the parts of a snapshot.
-struct SnapshotReader {
-    parts: mpsc::Receiver<Vec<u8>>,
-    part: io::Cursor<Vec<u8>>,
-}
-
-impl BufRead for SnapshotReader {
-    fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        while self.part.fill_buf()?.is_empty() {
-            let Some(next) = self.parts.blocking_recv() else { break };
-            self.part = io::Cursor::new(next);
-        }
-        self.part.fill_buf()
-    }
-
-    fn consume(&mut self, amount: usize) {
-        self.part.consume(amount);
-    }
-}
-
-impl Read for SnapshotReader {
-    fn read(&mut self, room: &mut [u8]) -> io::Result<usize> {
-        self.fill_buf()?;
-        self.part.read(room)
     }
 }

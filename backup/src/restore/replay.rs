@@ -11,6 +11,7 @@ use kv_core::key_groups::KeyGroups;
 use kv_data::keyspace::ResidentEntry;
 use kv_data::rdb::Dialect;
 use kv_data::transfer::RawChunk;
+use kv_data::value::ValueRef;
 
 use super::commands::{Commands, invalid};
 use super::dataset::Dataset;
@@ -163,9 +164,13 @@ impl Replay<'_> {
             (chunk.db, chunk.dot, chunk.usage) = (db as u64, None, None);
             return self.files.add_raw(&chunk);
         }
+        let entry = |value| ResidentEntry::new(chunk.key, value, chunk.expire_at, None);
+        if let Some(bytes) = chunk.plain_string() {
+            return self.files.add(db, &entry(ValueRef::Str { bytes, edited: false }));
+        }
         // Decoding validates the value, and gives its exact size in memory.
         let value = chunk.decode().map_err(|error| Error::damaged(&self.shard.url, error.kind))?;
-        self.files.add(db, &ResidentEntry::new(chunk.key, (&value).into(), chunk.expire_at, None))
+        self.files.add(db, &entry((&value).into()))
     }
 }
 

@@ -118,7 +118,7 @@ impl<'a> Salvage<'a> {
             return Ok(known.clone());
         }
         let downloads = Budget::of_container().downloads();
-        let problem = match super::fetch_parts(self.archive, snapshot, downloads, None, |_| {}).await {
+        let problem = match super::parts::fetch(self.archive, snapshot, downloads, None, |_| {}).await {
             Ok(()) => None,
             Err(error) if error.is_damage() => Some(error.problem()),
             Err(error) => return Err(error),

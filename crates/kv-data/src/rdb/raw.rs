@@ -7,7 +7,7 @@ use kv_crdt::Dot;
 use super::reader::{
     Builder, KeyHeader, SiteMetadata, collection, read_stored_headers, skip_module_data, text_score,
 };
-use super::source::Source;
+use super::source::{Source, split_plain};
 use super::{AuxFields, Dialect, RdbError, RdbErrorKind, fields, kind, streams};
 use crate::keyspace::Usage;
 use crate::value::Value;
@@ -45,6 +45,13 @@ impl RawChunk<'_> {
     #[must_use]
     pub fn is_collection(&self) -> bool {
         !matches!(self.kind, kind::STRING | kind::MODULE)
+    }
+
+    /// The bytes of a string that consists of this chunk alone, unless it is compressed or integer-encoded.
+    #[must_use]
+    pub fn plain_string(&self) -> Option<&[u8]> {
+        let is_whole_string = self.kind == kind::STRING && self.is_first && self.is_last;
+        Some(split_plain(self.bytes).filter(|_| is_whole_string)?.0)
     }
 
     /// Decodes a value that consists of this chunk alone.
@@ -128,6 +135,16 @@ pub(crate) fn copy_value<R: BufRead>(
     header: KeyHeader<'_>,
     sink: Sink<'_>,
 ) -> Result<u64, RdbError> {
+    // Most values are short strings that are already buffered.
+    let ready = source.peek();
+    if header.kind == kind::STRING
+        && let Some((_, rest)) = split_plain(ready).filter(|(text, _)| text.len() < CHUNK)
+    {
+        let count = ready.len() - rest.len();
+        sink(ready.get(..count).unwrap_or_default()).map_err(|kind| source.error(kind))?;
+        source.skip(count);
+        return Ok(count as u64);
+    }
     let mut tee = Tee { source, sink, failure: None };
     let mut inner = Source::new(&mut tee);
     let size = skip_value(&mut inner, header).map(|strings| strings.max(inner.offset()));
