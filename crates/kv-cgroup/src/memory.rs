@@ -33,6 +33,9 @@ const V1: Version = Version {
     kernel: Some("memory.kmem.usage_in_bytes"),
 };
 
+/// Cgroup v1 does not say how much kernel memory is reclaimable. Page tables and thread stacks take about this much.
+const UNRECLAIMABLE_KERNEL: u64 = 1536 << 10;
+
 const V2: Version = Version {
     limit: "memory.max",
     usage: "memory.current",
@@ -59,7 +62,8 @@ fn of_group(group: &Path, version: &Version) -> Option<Memory> {
     let lines = stat.lines().filter_map(|line| line.split_once(' '));
     let caches = lines.filter(|(name, _)| version.caches.contains(name));
     let caches: u64 = caches.filter_map(|(_, bytes)| bytes.trim().parse::<u64>().ok()).sum();
-    let used = usage.saturating_sub(caches + version.kernel.and_then(number).unwrap_or(0));
+    let kernel_caches = version.kernel.and_then(number).unwrap_or(0).saturating_sub(UNRECLAIMABLE_KERNEL);
+    let used = usage.saturating_sub(caches + kernel_caches);
     Some(Memory { limit, free: limit.saturating_sub(used) })
 }
 

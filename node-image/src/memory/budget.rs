@@ -163,6 +163,17 @@ pub(crate) fn container_limit() -> Option<usize> {
     usize::try_from(for_commands(Gauge::recent(Instant::now()))?.limit).ok()
 }
 
+/// The size of a background job's buffer, which is `usual` unless the container is small. Several jobs can run at the
+/// same time on a full node, and their buffers must fit in the reserve together.
+pub(crate) fn buffer_size(usual: usize) -> usize {
+    scaled(usual, container_limit())
+}
+
+fn scaled(usual: usize, limit: Option<usize>) -> usize {
+    const USUAL_LIMIT: usize = 256 << 20;
+    usual / USUAL_LIMIT.div_ceil(limit.unwrap_or(USUAL_LIMIT).max(1)).min(8)
+}
+
 /// The limit in bytes that applies to the node's own buffers.
 pub(crate) fn process_limit() -> Option<usize> {
     usize::try_from(for_buffers(Gauge::recent(Instant::now()))?.limit).ok()
@@ -181,6 +192,13 @@ pub(crate) fn refusals() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_small_containers_have_smaller_buffers() {
+        let sizes = [None, Some(1024), Some(256), Some(128), Some(64), Some(0)]
+            .map(|megabytes| scaled(2048, megabytes.map(|megabytes: usize| megabytes << 20)));
+        assert_eq!(sizes, [2048, 2048, 2048, 1024, 512, 256]);
+    }
 
     #[test]
     fn only_moderate_requests_may_use_the_reserve() {

@@ -16,8 +16,9 @@ use super::snapshot::{Aborted, Walker};
 #[allow(deprecated)]
 pub use crate::compat::snapshots::save::*;
 use crate::keyspace::Keyspace;
+use crate::memory::budget;
 
-/// The walker pauses while this many bytes are queued for writing.
+/// The walker pauses while this many bytes are queued for writing, or fewer in a small container.
 const AHEAD: usize = 2 * 1024 * 1024;
 
 /// Queue size above which the writer thread stops compressing. This happens when clients write to pages that
@@ -80,6 +81,8 @@ pub struct BackgroundSave {
     /// `None` once all data has been serialised.
     walker: Option<Walker>,
     writer: FileThread,
+    /// See [`AHEAD`].
+    ahead: usize,
 }
 
 /// Starts saving the current data. Call [`BackgroundSave::poll`] to make progress.
@@ -101,7 +104,12 @@ pub(crate) fn save_in_background(
     if !aux.aof_base && !options.nameless {
         walker.end_at_flush_all();
     }
-    Ok(BackgroundSave { path: path.to_path_buf(), walker: Some(walker), writer })
+    Ok(BackgroundSave {
+        path: path.to_path_buf(),
+        walker: Some(walker),
+        writer,
+        ahead: budget::buffer_size(AHEAD),
+    })
 }
 
 impl BackgroundSave {
@@ -114,7 +122,7 @@ impl BackgroundSave {
     /// Whether [`BackgroundSave::poll`] can serialise more data now, rather than just wait for the disk.
     #[must_use]
     pub fn can_step(&self) -> bool {
-        self.walker.as_ref().is_some_and(Walker::is_ready) && self.writer.waiting() < AHEAD
+        self.walker.as_ref().is_some_and(Walker::is_ready) && self.writer.waiting() < self.ahead
     }
 
     /// Number of bytes queued for writing or buffered in the walker.
@@ -125,7 +133,7 @@ impl BackgroundSave {
     /// Approximate size of the output that is queued because clients are writing faster than the disk. It grows with
     /// further writes.
     pub(crate) fn excess(&self) -> usize {
-        if self.walking() { self.unwritten().saturating_sub(AHEAD) } else { 0 }
+        if self.walking() { self.unwritten().saturating_sub(self.ahead) } else { 0 }
     }
 
     /// Blocks briefly if the write queue is far too long, which slows its growth when
@@ -143,7 +151,7 @@ impl BackgroundSave {
     /// the complete file or the error, and must not be called again. Unless it is `nameless`, the file is
     /// durable and has been renamed into place.
     pub fn poll(&mut self, keyspace: &mut Keyspace, budget: usize) -> Option<Result<File, SaveError>> {
-        if let Some(walker) = self.walker.as_mut().filter(|_| self.writer.waiting() < AHEAD) {
+        if let Some(walker) = self.walker.as_mut().filter(|_| self.writer.waiting() < self.ahead) {
             match walker.next_piece(keyspace, budget) {
                 Err(why) => {
                     let (path, disk_error) = (self.path.clone(), walker.disk_error());

@@ -45,7 +45,8 @@ const MOST_WAITING: usize = 64;
 
 /// How many bytes of output may be queued in memory, given the memory used by the data and the container's limit.
 fn buffer_limit(data: usize, container: Option<usize>) -> usize {
-    (data / 16).min(container.map_or(usize::MAX, |limit| limit / 64)).clamp(2 << 20, 64 << 20)
+    let least = budget::buffer_size(2 << 20);
+    (data / 16).min(container.map_or(usize::MAX, |limit| limit / 64)).clamp(least, 64 << 20)
 }
 
 /// Why a snapshot was aborted. A new one can be started.

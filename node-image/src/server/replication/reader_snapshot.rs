@@ -10,12 +10,13 @@ use kv_core::slot::SlotSet;
 use super::reader::Purpose;
 use crate::command::CommandError;
 use crate::keyspace::Keyspace;
+use crate::memory::budget;
 use crate::persist::rdb::AuxFields;
 use crate::replication::{Progress, SyncJob, random_hex};
 use crate::server::Server;
 use crate::{notice, warning};
 
-/// The snapshot waits while this many bytes are ready for the reader.
+/// The snapshot waits while this many bytes are ready for the reader, or fewer in a small container.
 const AHEAD: usize = 2 * 1024 * 1024;
 
 /// Maximum number of bytes per reply. Clients are blocked while the bytes are copied.
@@ -36,6 +37,8 @@ struct ReaderSnapshot {
     /// `Ok(None)` once the snapshot has been fully generated, or an error if it was aborted.
     job: Result<Option<SyncJob>, String>,
     bytes: VecDeque<u8>,
+    /// See [`AHEAD`].
+    ahead: usize,
     asked_at: Instant,
     /// When the volume became too full for further writes.
     crowded_since: Option<Instant>,
@@ -47,7 +50,7 @@ impl ReaderSnapshot {
     }
 
     fn can_step(&self) -> bool {
-        matches!(&self.job, Ok(Some(job)) if job.can_step()) && self.bytes.len() < AHEAD
+        matches!(&self.job, Ok(Some(job)) if job.can_step()) && self.bytes.len() < self.ahead
     }
 
     /// Returns whether this is the last piece, and the piece itself, which may be empty.
@@ -57,22 +60,28 @@ impl ReaderSnapshot {
         }
         self.asked_at = now;
         let first = self.bytes.as_slices().0;
-        let bytes = first.get(..PIECE).unwrap_or(first).to_vec();
+        let bytes = first.get(..PIECE.min(self.ahead / 4)).unwrap_or(first).to_vec();
         self.bytes.drain(..bytes.len());
         Ok((!self.is_walking() && self.bytes.is_empty(), bytes))
     }
 
     fn step(&mut self, keyspace: &mut Keyspace) {
         let Ok(Some(job)) = &mut self.job else { return };
-        match job.step(keyspace, self.bytes.len() < AHEAD) {
-            Ok(Progress::Bytes(bytes)) => self.bytes.extend(&bytes),
+        match job.step(keyspace, self.bytes.len() < self.ahead) {
+            Ok(Progress::Bytes(bytes)) => self.push(&bytes),
             Ok(Progress::End(bytes)) => {
-                self.bytes.extend(&bytes);
+                self.push(&bytes);
                 self.job = Ok(None);
             }
             Ok(Progress::File(..)) => {}
             Err(why) => self.give_up(keyspace, &why),
         }
+    }
+
+    /// Grows the ring buffer only as far as necessary, because all of its capacity becomes resident.
+    fn push(&mut self, bytes: &[u8]) {
+        self.bytes.reserve_exact(bytes.len());
+        self.bytes.extend(bytes);
     }
 
     fn give_up(&mut self, keyspace: &mut Keyspace, why: &str) {
@@ -193,12 +202,13 @@ impl Server {
         let job = SyncJob::diskless(&mut self.keyspace, &aux, Vec::new(), String::new())
             .overflowing_to(&self.config.dir(), &self.keyspace);
         slots.into_iter().for_each(|slots| job.restrict(slots));
-        let (bytes, asked_at) = (VecDeque::new(), self.clock.instant);
+        let (ahead, asked_at) = (budget::buffer_size(AHEAD), self.clock.instant);
         self.replication.reader_snapshots.current = Some(Box::new(ReaderSnapshot {
             id: id.clone(),
             purpose,
             job: Ok(Some(job)),
-            bytes,
+            bytes: VecDeque::with_capacity(ahead),
+            ahead,
             asked_at,
             crowded_since: None,
         }));

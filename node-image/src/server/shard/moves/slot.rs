@@ -239,7 +239,8 @@ impl SlotCopy {
     fn read_ahead(&mut self, keyspace: &Keyspace, slot: Slot) {
         const MOST_STEPS: usize = 256;
         let (mut records, mut bytes, mut cursor) = (Vec::new(), 0, self.cursor);
-        while self.steps_ahead == 0 || (cursor != 0 && bytes < READ_AHEAD && self.steps_ahead < MOST_STEPS) {
+        let most = budget::buffer_size(READ_AHEAD);
+        while self.steps_ahead == 0 || (cursor != 0 && bytes < most && self.steps_ahead < MOST_STEPS) {
             cursor = keyspace.scan_slot_entries(self.db, slot, cursor, |entry| {
                 let small =
                     entry.stub().map(|stub| stub.locator).filter(|locator| locator.size() <= SMALL_ON_DISK);
