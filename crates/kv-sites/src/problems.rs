@@ -62,9 +62,12 @@ impl Problems {
             .retain(|component, _| ![Component::Copy(shard), Component::Stream(shard)].contains(component));
     }
 
-    /// Whether a component has been failing for long enough to be reported.
-    pub(crate) fn is_failing(&self, component: Component) -> bool {
-        lock(&self.0).get(&component).is_some_and(|one| one.since.elapsed() >= GRACE)
+    /// A component's problem, once it has lasted long enough to be reported.
+    pub(crate) fn of(&self, component: Component) -> Option<Problem> {
+        lock(&self.0)
+            .get(&component)
+            .filter(|one| one.since.elapsed() >= GRACE)
+            .map(|one| one.problem.clone())
     }
 
     /// The problem to report.

@@ -132,7 +132,8 @@ impl Sites {
                 "forceEpoch": {
                     "description": "Forces promotion of this site without the other site's agreement, which may lose \
                          writes. `primary` must name this site. The value must be the next site epoch, as \
-                         shown in the SitesInSync condition, so each value works only once.",
+                         shown in the SitesInSync condition, so each value works only once. At the old \
+                         primary, the same two values make the site reject writes.",
                     "type": "integer",
                     "minimum": 2,
                     "maximum": MOST_EPOCHS,

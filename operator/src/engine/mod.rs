@@ -78,7 +78,9 @@ mod users;
 
 #[allow(deprecated)]
 pub use crate::compat::status::{Publisher, StatusUpdate, resource_status};
-pub(crate) use backup::{BACKUP_NOT_RUNNING, RESTORE_FAILS, backup_client, hindrance, moment, percent};
+pub(crate) use backup::{
+    BACKUP_NOT_RUNNING, INITIAL_SYNC, RESTORE_FAILS, backup_client, hindrance, moment, percent,
+};
 pub use hook::{BadHook, Hook};
 use jobs::{Job, Jobs};
 #[cfg(feature = "kubernetes")]

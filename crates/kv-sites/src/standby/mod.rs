@@ -223,7 +223,11 @@ impl Rounds {
             problem: self.link.problems.first(),
             ..SiteReport::default()
         };
-        let data = PeerData::of(peer, self.link.problems.is_failing(Component::Peer));
+        // Missing or wrong credentials do not suggest that the peer does not exist.
+        let failure = self.link.problems.of(Component::Peer).map(|problem| problem.reason);
+        let is_failing =
+            failure.is_some_and(|reason| !["InvalidSecret", "PeerRefusesLogin"].contains(&&*reason));
+        let data = PeerData::of(peer, is_failing);
         let observations = PeerObservations { data, clock_skew_ms: [self.link.clock_skew()].into() };
         self.reports.send_replace(Some((report, observations)));
     }

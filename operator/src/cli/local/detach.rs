@@ -11,7 +11,7 @@ use super::output::{all_processes, how_to_connect};
 use super::{Failure, UpArgs};
 use crate::api::{HAS_DATA, KvCluster, KvClusterStatus, NodeHealth, RESTORED, ShardStatus, State};
 use crate::consent::VOLUMES_LOST;
-use crate::engine::RESTORE_FAILS;
+use crate::engine::{INITIAL_SYNC, RESTORE_FAILS};
 use crate::provider::backup::PROGRAM;
 use crate::provider::local::files::create_dir;
 use crate::provider::local::layout::{Layout, LayoutError};
@@ -190,6 +190,10 @@ fn reached(cluster: &KvCluster, status: &KvClusterStatus) -> Option<&'static str
     };
     match status.state {
         Some(State::Ready) => Some("is ready"),
+        // The primary site may be started next.
+        _ if status.conditions.iter().any(|one| one.type_ == "Ready" && one.reason == INITIAL_SYNC) => {
+            Some("is a standby, and will serve reads after its initial sync")
+        }
         _ if status.shards.len() == usize::from(cluster.spec.shards) && status.shards.iter().all(follows) => {
             Some("is replicating from its source, and will accept writes once spec.source is removed")
         }

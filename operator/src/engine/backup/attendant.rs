@@ -99,9 +99,13 @@ impl BackupTask {
         self.freshness.borrow().archived
     }
 
-    pub fn last_site_report(&self) -> LastReport {
-        let freshness = self.freshness.borrow();
-        LastReport { report: freshness.sites.clone(), age: freshness.sites_at.elapsed() }
+    /// The replicator's last report, unless it is from before `since`.
+    pub fn last_site_report(&self, since: Instant) -> LastReport {
+        let Freshness { sites, sites_at, .. } = &*self.freshness.borrow();
+        LastReport {
+            report: sites.clone().filter(|_| *sites_at >= since),
+            age: since.max(*sites_at).elapsed(),
+        }
     }
 
     /// Sets the task's request and returns the latest result for it.

@@ -48,6 +48,9 @@ use crate::restore::{ANNOTATION, Record, Stage};
 /// of its predecessor.
 const CONNECTING: Duration = Duration::from_secs(15);
 
+/// Reason of Ready while a standby site has no complete copy of the data.
+pub(crate) const INITIAL_SYNC: &str = "InitialSync";
+
 /// Converts Unix time in milliseconds to a timestamp.
 pub(crate) fn moment(milliseconds: u64) -> Timestamp {
     let time = i64::try_from(milliseconds).ok().and_then(|time| Timestamp::from_millisecond(time).ok());
@@ -96,6 +99,8 @@ pub(super) struct Backups {
     attendant: Option<BackupTask>,
     restorable: Restorable,
     in_sync: InSync,
+    /// Since when the replicator has been needed without interruption.
+    sites_since: Option<Instant>,
     primary_start: PrimaryStart,
     /// When the masters started failing to load data from `kv-backup`.
     failing_since: Option<Instant>,
@@ -232,10 +237,15 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             }
         }
         match self.backups.asked.sites.as_ref().filter(|_| is_awake) {
-            None => self.backups.in_sync = InSync::default(),
+            None => (self.backups.in_sync, self.backups.sites_since) = Default::default(),
             Some(sites) => {
-                let last =
-                    self.backups.attendant.as_ref().map(BackupTask::last_site_report).unwrap_or_default();
+                let since = *self.backups.sites_since.get_or_insert_with(Instant::now);
+                let last = self
+                    .backups
+                    .attendant
+                    .as_ref()
+                    .map(|task| task.last_site_report(since))
+                    .unwrap_or_default();
                 let (condition, events) = self.backups.in_sync.look(&heard, last, sites);
                 findings.in_sync = Some(condition);
                 self.tell(events);
@@ -288,7 +298,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         };
         self.backups.primary_start.steer(sites, heard, observed, plan).or_else(|| {
             self.sight.prober.awaits_initial_sync().then(|| Problem {
-                reason: "InitialSync".to_owned(),
+                reason: INITIAL_SYNC.to_owned(),
                 message:
                     "this standby site has not completed its initial sync; see the SitesInSync condition"
                         .to_owned(),

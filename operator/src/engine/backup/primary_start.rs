@@ -1,9 +1,9 @@
 //! Keeps a recreated primary from starting empty while its standby has the data. Performs no I/O.
 //!
 //! A primary without data is bootstrapped only after the cross-site replicator has checked the other site. If that site
-//! cannot be read, the primary starts, because the standby may not exist yet.
+//! is unreachable, the primary starts, because the standby may not exist yet.
 
-use kv_core::plan::{Action, Observed, Plan, Problem, Reason, Step};
+use kv_core::plan::{Action, Observed, Plan, Problem, Reason, ShardPlan, Step};
 use kv_core::sites::{Mode, PeerData};
 
 use super::attendant::PollResult;
@@ -39,18 +39,17 @@ impl PrimaryStart {
             self.standby_has_data = false;
             return None;
         }
+        // Nodes that have not reported yet may have data, so only a bootstrap step proves that the cluster is empty.
+        if !self.standby_has_data && !plan.shards.iter().any(starts_empty) {
+            return None;
+        }
         let peer = &sites.peers.first()?.name;
         let obstacle = self.obstacle(peer, heard)?;
-        let mut is_waiting = self.standby_has_data;
-        for shard in &mut plan.shards {
-            // A shard with a source is being restored or migrated, and does not start empty.
-            if matches!(&shard.step, Step::Do(Action::Accept { config, .. }, Reason::Founding { .. }) if config.source.is_none())
-            {
-                shard.step = Step::Wait(Reason::WaitingForNodes { nodes: vec![format!("the site {peer}")] });
-                (shard.needs_vote, is_waiting) = (false, true);
-            }
+        for shard in plan.shards.iter_mut().filter(|shard| starts_empty(shard)) {
+            shard.step = Step::Wait(Reason::WaitingForNodes { nodes: vec![format!("the site {peer}")] });
+            shard.needs_vote = false;
         }
-        is_waiting.then_some(obstacle)
+        Some(obstacle)
     }
 
     fn obstacle(&mut self, peer: &str, heard: &PollResult) -> Option<Problem> {
@@ -71,16 +70,18 @@ impl PrimaryStart {
             );
             (STANDBY_HAS_DATA, message)
         } else if data == PeerData::Unknown {
-            let cause = if let PollResult::Fault(why) = heard { format!(": {why}") } else { String::new() };
-            (
-                CHECKING_STANDBY,
-                format!("waiting for the cross-site replicator to check whether {peer} has data{cause}"),
-            )
+            let message = format!("waiting to check whether {peer} has data; see the SitesInSync condition");
+            (CHECKING_STANDBY, message)
         } else {
             return None;
         };
         Some(Problem { reason: reason.to_owned(), message })
     }
+}
+
+/// A shard with a source is being restored or migrated, and does not start empty.
+fn starts_empty(shard: &ShardPlan) -> bool {
+    matches!(&shard.step, Step::Do(Action::Accept { config, .. }, Reason::Founding { .. }) if config.source.is_none())
 }
 
 #[cfg(test)]
@@ -89,6 +90,29 @@ mod tests {
     use kv_core::sites::{PeerObservations, SiteReport};
 
     use super::*;
+    use crate::engine::next_pass::tests::shard;
+    use crate::testing;
+
+    fn heard(data: Option<PeerData>) -> PollResult {
+        let peers = data.map(|data| PeerObservations { data, ..PeerObservations::default() });
+        PollResult::Report(Box::new(Report {
+            sites: Some(SiteReport::default()),
+            peers,
+            ..Report::default()
+        }))
+    }
+
+    #[test]
+    fn a_primary_whose_nodes_are_down_is_not_reported_as_empty() {
+        let spec =
+            "sites: {self: eu, primary: eu, peers: [{name: us, address: 'us:1', secretRef: {name: s}}]}";
+        let sites = testing::cluster(spec).spec.sites.unwrap();
+        let (spec, mut observed) = shard(1, 0);
+        observed.shards[0].nodes[0].report = None;
+        let mut plan = kv_core::plan::plan_cluster(&spec, &observed);
+        let heard = heard(Some(PeerData::Present));
+        assert_eq!(PrimaryStart::default().steer(&sites, &heard, &observed, &mut plan), None);
+    }
 
     #[test]
     fn an_outage_of_the_standby_does_not_let_the_primary_start_empty() {
@@ -103,9 +127,7 @@ mod tests {
             (Some(Unknown), Some(STANDBY_HAS_DATA)),
             (Some(Absent), None),
         ] {
-            let peers = data.map(|data| PeerObservations { data, ..PeerObservations::default() });
-            let report = Report { sites: Some(SiteReport::default()), peers, ..Report::default() };
-            let obstacle = start.obstacle("us", &PollResult::Report(Box::new(report)));
+            let obstacle = start.obstacle("us", &heard(data));
             assert_eq!(obstacle.map(|problem| problem.reason).as_deref(), reason, "{data:?}");
         }
     }

@@ -237,7 +237,10 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
     };
     let replacement = stage
         .filter(|stage| is(SiteRole::Primary) && wish.replaces(stage))
-        .map(|_| format!("this site rejects writes, because its spec.sites.forceEpoch promotes {peer}"));
+        .map(|_| format!(
+            "spec.sites.forceEpoch promotes {peer}, so this site rejects writes until you remove it, unless its nodes \
+             run release 0.2.0"
+        ));
     let (holds, reason, cause) = match &report.problem {
         Some(problem) => (false, problem.reason.as_str(), Some(problem.message.clone())),
         None if stage.is_none() => {
@@ -509,6 +512,6 @@ mod tests {
         let condition =
             judge(&SiteReport { stage, primary_at_peer: Some("us".into()), ..standby(0) }, &sites);
         assert_eq!((condition.status, condition.reason.as_str()), (false, "PrimaryReplaced"));
-        assert!(condition.message.starts_with("this site rejects writes"), "{}", condition.message);
+        assert!(condition.message.contains("this site rejects writes"), "{}", condition.message);
     }
 }
