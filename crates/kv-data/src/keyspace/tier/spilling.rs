@@ -28,6 +28,11 @@ const LARGEST_DIVISOR: usize = 8;
 /// worth its cost.
 const SCARCE_DIVISOR: usize = 64;
 
+/// A load leaves `LOAD_HEADROOM` bytes of the memory budget free, but at most 1/`LOAD_HEADROOM_DIVISOR` of it. The
+/// reader needs them for a collection that grows until it is split into chunks, and for the copy that the split makes.
+const LOAD_HEADROOM: usize = 24 << 20;
+const LOAD_HEADROOM_DIVISOR: usize = 4;
+
 /// Bytes of chunks to spill per step.
 const CHUNK_STEP_BYTES: usize = 64 * 1024;
 
@@ -217,7 +222,8 @@ impl Keyspace {
     pub fn spill_loaded(&mut self, state: &mut Spilling, floor: &mut usize, now: u64) -> Result<(), String> {
         let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
         self.chunks().into_iter().for_each(|chunks| chunks.forget_growth());
-        let target = budget - state.headroom.min(budget / 2);
+        let headroom = state.headroom.max(LOAD_HEADROOM.min(budget / LOAD_HEADROOM_DIVISOR));
+        let target = budget - headroom.min(budget / 2);
         while self.used_memory() > target.max(*floor) {
             if let Some(Err(error)) = self.store().map(|store| store.wait(budget as u64 / 32)) {
                 return if self.used_memory() > budget + budget / 8 { Err(error) } else { Ok(()) };
