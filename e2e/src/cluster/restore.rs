@@ -5,7 +5,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::Command;
 
-use super::kind::Kind;
+use super::kind::{Kind, eventually};
 use super::local::{Local, output};
 use super::{Cluster, Error, Programs, Result};
 use crate::scenario::SETTLE_WITHIN;
@@ -83,6 +83,18 @@ impl Local {
             std::fs::remove_dir_all(std::path::Path::new(&process.dir).join("data").join(path))?;
             kill(Pid::from_raw(process.pid), Signal::SIGKILL).map_err(std::io::Error::from)?;
         }
+        // A killed node holds its ports until all of its threads have exited.
+        let all_exited = async || {
+            let running = processes.iter().find(|process| !has_exited(process.pid));
+            Ok(running.map_or(Ok(()), |process| Err(format!("{} is still running", process.node))))
+        };
+        eventually("the killed nodes have exited", SETTLE_WITHIN, all_exited).await?;
         self.start_operator()
     }
+}
+
+/// Whether a process is gone, or is a zombie without other threads.
+fn has_exited(pid: i32) -> bool {
+    let Ok(status) = std::fs::read_to_string(format!("/proc/{pid}/status")) else { return true };
+    status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n")
 }
