@@ -1750,7 +1750,8 @@ spec:
                     description: >-
                       Forces promotion of this site without the other site's agreement, which may
                       lose writes. `primary` must name this site. The value must be the next site epoch,
-                      as shown in the SitesInSync condition, so each value works only once.
+                      as shown in the SitesInSync condition, so each value works only once. At the old
+                      primary, the same two values make the site reject writes.
                     maximum: 1000000000.0
                     minimum: 2
                     type: integer

@@ -23,6 +23,8 @@ pub(crate) struct Problems(Mutex<BTreeMap<Component, Failing>>);
 struct Failing {
     problem: Problem,
     since: Instant,
+    /// When the reason last changed.
+    reason_since: Instant,
     /// When the message last changed.
     changed: Instant,
 }
@@ -52,7 +54,9 @@ impl Problems {
         if !known.is_some_and(stays) {
             tracing::info!("sites: {}", problem.message);
             let since = known.map_or(now, |known| known.since);
-            problems.insert(component, Failing { problem, since, changed: now });
+            let same_reason = known.filter(|known| known.problem.reason == problem.reason);
+            let reason_since = same_reason.map_or(now, |known| known.reason_since);
+            problems.insert(component, Failing { problem, since, reason_since, changed: now });
         }
     }
 
@@ -62,11 +66,11 @@ impl Problems {
             .retain(|component, _| ![Component::Copy(shard), Component::Stream(shard)].contains(component));
     }
 
-    /// A component's problem, once it has lasted long enough to be reported.
+    /// A component's problem, once it has had the same reason long enough to be reported.
     pub(crate) fn of(&self, component: Component) -> Option<Problem> {
         lock(&self.0)
             .get(&component)
-            .filter(|one| one.since.elapsed() >= GRACE)
+            .filter(|one| one.reason_since.elapsed() >= GRACE)
             .map(|one| one.problem.clone())
     }
 

@@ -72,6 +72,24 @@ async fn a_recreated_primary_does_not_start_while_its_standby_has_the_data() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_keeps_its_data_if_the_primary_is_recreated_during_a_partition() -> Result<()> {
+    let [eu, us] =
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
+    let (cluster, line) = (eu.cluster.clone(), eu.line.clone());
+    eu.local.kill_all();
+    drop(eu);
+
+    us.line.cut(true);
+    let eu = Site::new(us.local.beside(&with_secret(&cluster))?, cluster, ONE, line).await?;
+    settled(&eu.local, ONE).await?;
+    us.line.cut(false);
+    us.says("Unrelated", "forceEpoch: 2").await?;
+    eu.says("Unrelated", "").await?;
+    assert_eq!(us.ask(0, &["GET", "order"]).await, Ok(1));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partitioned_primary_is_fenced_by_its_own_spec() -> Result<()> {
     let mut sites =
         pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;

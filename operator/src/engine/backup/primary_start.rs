@@ -70,7 +70,10 @@ impl PrimaryStart {
             );
             (STANDBY_HAS_DATA, message)
         } else if data == PeerData::Unknown {
-            let message = format!("waiting to check whether {peer} has data; see the SitesInSync condition");
+            let message = format!(
+                "waiting to check whether {peer} has data; see the SitesInSync condition. To start without this \
+                 check, remove spec.sites here and add it again later"
+            );
             (CHECKING_STANDBY, message)
         } else {
             return None;

@@ -238,8 +238,8 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
     let replacement = stage
         .filter(|stage| is(SiteRole::Primary) && wish.replaces(stage))
         .map(|_| format!(
-            "spec.sites.forceEpoch promotes {peer}, so this site rejects writes until you remove it, unless its nodes \
-             run release 0.2.0"
+            "spec.sites.forceEpoch promotes {peer}, so this site rejects writes, unless its nodes run release 0.2.0. \
+             Remove forceEpoch only if {peer} has not been promoted"
         ));
     let (holds, reason, cause) = match &report.problem {
         Some(problem) => (false, problem.reason.as_str(), Some(problem.message.clone())),
