@@ -120,7 +120,7 @@ impl Archive {
     async fn open(&self, object: String, bytes: Vec<u8>, buffer: Vec<u8>) -> Result<Vec<u8>> {
         let (keys, url) = (Arc::clone(&self.store.keys), self.object_url(&object));
         let cluster = self.cluster.clone();
-        spawn_blocking(move || keys.open_into(&cluster, &object, &url, bytes, buffer)).await?
+        spawn_blocking(move || keys.open(&cluster, &object, &url, bytes, buffer)).await?
     }
 
     async fn create(&self, object: String, pieces: Vec<Vec<u8>>) -> Result<()> {

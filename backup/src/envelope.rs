@@ -110,14 +110,9 @@ impl Keys {
         Ok(object)
     }
 
-    #[cfg(test)]
-    pub(crate) fn open(&self, cluster: &str, name: &str, shown: &str, object: Vec<u8>) -> Result<Vec<u8>> {
-        self.open_into(cluster, name, shown, object, Vec::new())
-    }
-
     /// Decodes the object stored under `name` in the archive `cluster`, and reuses the allocation of `buffer` for the
     /// result. Error messages refer to the object as `shown`.
-    pub(crate) fn open_into(
+    pub(crate) fn open(
         &self,
         cluster: &str,
         name: &str,
@@ -224,13 +219,19 @@ mod tests {
     fn any_changed_byte_and_any_other_name_is_noticed() {
         for keys in [Keys::default(), keys(&[("key", 'a')])] {
             let object = keys.seal(SHOP, "one", &[b"some ".to_vec(), b"data".to_vec()]).unwrap();
-            assert_eq!(keys.open(SHOP, "one", "", object.clone()).unwrap(), b"some data");
-            assert!(matches!(keys.open(SHOP, "two", "", object.clone()), Err(Error::Damaged { .. })));
+            assert_eq!(keys.open(SHOP, "one", "", object.clone(), Vec::new()).unwrap(), b"some data");
+            assert!(matches!(
+                keys.open(SHOP, "two", "", object.clone(), Vec::new()),
+                Err(Error::Damaged { .. })
+            ));
             for at in 0..object.len() {
                 let mut changed = object.clone();
                 changed[at] ^= 1;
                 for wrong in [changed, object[..at].to_vec()] {
-                    assert!(matches!(keys.open(SHOP, "one", "", wrong), Err(Error::Damaged { .. })), "{at}");
+                    assert!(
+                        matches!(keys.open(SHOP, "one", "", wrong, Vec::new()), Err(Error::Damaged { .. })),
+                        "{at}"
+                    );
                 }
             }
         }
@@ -241,14 +242,14 @@ mod tests {
         let object = keys(&[("key", 'a')]).seal(SHOP, "one", &[b"secret".to_vec()]).unwrap();
         assert!(!object.windows(6).any(|part| part == b"secret"));
         assert_eq!(
-            keys(&[("key", 'b'), ("old", 'a')]).open(SHOP, "one", "", object.clone()).unwrap(),
+            keys(&[("key", 'b'), ("old", 'a')]).open(SHOP, "one", "", object.clone(), Vec::new()).unwrap(),
             b"secret"
         );
         assert!(matches!(
-            keys(&[("key", 'b')]).open(SHOP, "one", "", object.clone()),
+            keys(&[("key", 'b')]).open(SHOP, "one", "", object.clone(), Vec::new()),
             Err(Error::WrongKey(_))
         ));
-        assert!(matches!(Keys::default().open(SHOP, "one", "", object), Err(Error::NoKey(_))));
+        assert!(matches!(Keys::default().open(SHOP, "one", "", object, Vec::new()), Err(Error::NoKey(_))));
         assert!(Keys::new([("key".to_owned(), b"password".to_vec())].into()).is_err());
     }
 
@@ -256,17 +257,17 @@ mod tests {
     fn an_unencrypted_object_is_refused_unless_that_is_allowed() {
         let object = Keys::default().seal(SHOP, "one", &[b"forged".to_vec()]).unwrap();
         let mut keys = keys(&[("key", 'a')]);
-        let error = keys.open(SHOP, "one", "", object.clone()).unwrap_err();
+        let error = keys.open(SHOP, "one", "", object.clone(), Vec::new()).unwrap_err();
         assert!(error.is_unreadable() && error.to_string().contains("allowUnencrypted"), "{error}");
         keys.requires_encryption = false;
-        assert_eq!(keys.open(SHOP, "one", "", object).unwrap(), b"forged");
+        assert_eq!(keys.open(SHOP, "one", "", object, Vec::new()).unwrap(), b"forged");
     }
 
     #[test]
     fn an_object_of_another_archive_with_the_same_key_is_refused() {
         let keys = keys(&[("key", 'a')]);
         let object = keys.seal("shop/2", "one", &[b"other".to_vec()]).unwrap();
-        let error = keys.open(SHOP, "one", "", object).unwrap_err();
+        let error = keys.open(SHOP, "one", "", object, Vec::new()).unwrap_err();
         assert!(error.to_string().contains("from the archive shop/2"), "{error}");
     }
 

@@ -102,7 +102,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let mut content = original(name);
         if name != MANIFEST {
             let encrypted = content.clone();
-            content = keys.open_into("shop/one", name, name, content, Vec::new()).unwrap();
+            content = keys.open("shop/one", name, name, content, Vec::new()).unwrap();
             for object in [encrypted, encode(name, 0, &content)] {
                 seeds.push([&[number | ENVELOPE], &object[..object.len() - 8]].concat());
             }

@@ -30,6 +30,15 @@ use crate::local::json;
 use crate::lock;
 use crate::masters::MasterState;
 
+/// The reasons of the errors for credentials that the peer rejects, and for a Secret that cannot be used.
+const REFUSED_CREDENTIALS: &str = "PeerRefusesLogin";
+const INVALID_SECRET: &str = "InvalidSecret";
+
+/// Whether a request failed because of this site's credentials.
+pub(crate) fn is_credential_error(reason: &str) -> bool {
+    [REFUSED_CREDENTIALS, INVALID_SECRET].contains(&reason)
+}
+
 /// Timeout for connecting and for short replies.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -98,11 +107,11 @@ impl Peer {
         let refusal = if let client::Error::Refused(text) = error { text.as_str() } else { "" };
         match refusal.split(' ').next().unwrap_or_default() {
             "WRONGPASS" | "NOAUTH" => self.error(
-                "PeerRefusesLogin",
+                REFUSED_CREDENTIALS,
                 "rejected the credentials; correct the Secret in spec.sites.peers",
             ),
             "NOPERM" => self.error(
-                "PeerRefusesLogin",
+                REFUSED_CREDENTIALS,
                 "does not allow the user in spec.sites.peers to run SITESYNC; grant it +sitesync",
             ),
             "NOSITES" => {
@@ -133,7 +142,7 @@ impl Peer {
         let Some(path) = &self.settings.ca_file else { return Ok(None) };
         let wrong = |why: &dyn Display| {
             self.error(
-                "InvalidSecret",
+                INVALID_SECRET,
                 format_args!("cannot be verified with ca.crt from the Secret in caSecretRef: {why}"),
             )
         };
@@ -152,7 +161,7 @@ impl Peer {
         let entry = |name: &str| std::fs::read(self.settings.secret_dir.join(name));
         let lacks = |why| {
             self.error(
-                "InvalidSecret",
+                INVALID_SECRET,
                 format_args!("needs a password entry in the Secret named by secretRef: {why}"),
             )
         };

@@ -225,8 +225,7 @@ impl Rounds {
         };
         // Missing or wrong credentials do not suggest that the peer does not exist.
         let failure = self.link.problems.of(Component::Peer).map(|problem| problem.reason);
-        let is_failing =
-            failure.is_some_and(|reason| !["InvalidSecret", "PeerRefusesLogin"].contains(&&*reason));
+        let is_failing = failure.is_some_and(|reason| !crate::peer::is_credential_error(&reason));
         let data = PeerData::of(peer, is_failing);
         let observations = PeerObservations { data, clock_skew_ms: [self.link.clock_skew()].into() };
         self.reports.send_replace(Some((report, observations)));

@@ -72,6 +72,29 @@ async fn a_recreated_primary_does_not_start_while_its_standby_has_the_data() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recreated_primary_waits_while_its_standby_rejects_the_credentials() -> Result<()> {
+    /// Longer than a primary waits for an unreachable standby.
+    const GRACE_PERIOD: Duration = Duration::from_secs(5);
+    let [eu, us] =
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
+    let mut manifest = with_secret(&eu.cluster);
+    eu.local.kill_all();
+    drop(eu);
+
+    manifest["items"][0]["stringData"]["username"] = json!("unknown");
+    let mut local = us.local.beside(&manifest)?;
+    let is_rejected =
+        |view: &View| view.condition("SitesInSync").is_some_and(|one| one.reason == "PeerRefusesLogin");
+    local.wait("rejected credentials", SETTLE_WITHIN, is_rejected).await?;
+    tokio::time::sleep(GRACE_PERIOD).await;
+    assert!(not_ready(&local, "CheckingStandby").await?.master(0).is_none());
+
+    manifest["items"][0]["stringData"]["username"] = json!("default");
+    local.apply(&manifest).await?;
+    not_ready(&local, "StandbyHasData").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_keeps_its_data_if_the_primary_is_recreated_during_a_partition() -> Result<()> {
     let [eu, us] =
         pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
