@@ -135,6 +135,14 @@ pub(crate) fn is_critical(length: usize, capacity: usize) -> bool {
     check_incoming(ERROR + copied(length, capacity, ERROR), length).is_err()
 }
 
+/// Whether a long write has used much of the reserve. Returns freed pages to the kernel before answering yes.
+pub(crate) fn is_low_after_purge() -> bool {
+    let is_low =
+        |memory: Option<Memory>| memory.is_some_and(|memory| memory.free < reserve(memory.limit) / 3 * 2);
+    let now = Instant::now();
+    is_low(measure(now, 0)) && is_low(for_commands(Gauge::recent(now).after_purge()))
+}
+
 /// The bytes that a large request may use, or `None` if commands are unlimited.
 pub(crate) fn headroom(now: Instant) -> Option<usize> {
     measure(now, 0).map(|memory| available(memory, usize::MAX))
@@ -169,7 +177,8 @@ pub(crate) fn buffer_size(usual: usize) -> usize {
     scaled(usual, container_limit())
 }
 
-fn scaled(usual: usize, limit: Option<usize>) -> usize {
+/// Like [`buffer_size`], for the given limit.
+pub(crate) fn scaled(usual: usize, limit: Option<usize>) -> usize {
     const USUAL_LIMIT: usize = 256 << 20;
     usual / USUAL_LIMIT.div_ceil(limit.unwrap_or(USUAL_LIMIT).max(1)).min(8)
 }

@@ -105,9 +105,11 @@ impl Bench {
         }
         client.require("FLUSHALL SYNC")?;
         client.require("SCRIPT FLUSH")?;
+        // Only values can be spilled, so keys must fit in memory.
+        let can_spill = self.setup.is_tiered && section.name != "keys";
         let (count, batch, padding) = match self.setup.shape {
             Shape::TinyElements => (400_000, 2000, 0),
-            Shape::MediumElements => (if self.setup.is_tiered { LIMIT } else { VALUE } / 10_000, 10, 10_000),
+            Shape::MediumElements => (if can_spill { LIMIT } else { VALUE } / 10_000, 10, 10_000),
             Shape::HugeElement => (1, 1, VALUE),
         };
         for builder in &section.builders {

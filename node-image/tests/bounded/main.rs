@@ -7,3 +7,4 @@ mod every_command;
 mod shard;
 #[path = "../support/mod.rs"]
 mod support;
+mod tiered;

@@ -126,3 +126,17 @@ fn collections_keep_their_encoding_and_their_order() {
         assert!(!keyspace.has_expiring_fields());
     }
 }
+
+#[test]
+fn a_load_leaves_memory_for_splitting_a_collection() {
+    const BUDGET: usize = 8 << 20;
+    let dir = tempfile::tempdir().unwrap();
+    let (mut keyspace, _) = tiered(&dir);
+    keyspace.set_tier(Tier { budget: Some(BUDGET), ..keyspace.tier().unwrap().clone() });
+    let (mut spilling, mut floor) = (Spilling::default(), 0);
+    for key in 0..1000_u32 {
+        keyspace.set_str(AT, &key.to_be_bytes(), &[7; 10_000], Expire::Never);
+        keyspace.spill_loaded(&mut spilling, &mut floor, AT.now).unwrap();
+        assert!(keyspace.used_memory() <= BUDGET / 4 * 3, "{}", keyspace.used_memory());
+    }
+}

@@ -13,11 +13,19 @@ const ORDER_BITS: u32 = 48;
 const OWN_CURSOR: u64 = 1 << ORDER_BITS;
 /// An undo log or a batch of removals is full once its names and values exceed this size.
 const BUFFER_BYTES: usize = 256 << 10;
+/// [`Chunked::fill`] sorts a collection with more than `SORTED_AT_ONCE` elements in `BUCKETS` passes.
+const SORTED_AT_ONCE: usize = 16 << 10;
+const BUCKETS: u8 = 8;
 
 /// Hashes a name to its sort key. The hash is the same on all nodes, so elements sent by one node arrive
 /// sorted at another. Colliding names simply end up adjacent.
 fn order_of(name: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name) >> (u64::BITS - ORDER_BITS)
+}
+
+/// Divides the sort keys into [`BUCKETS`] consecutive ranges, and returns the range of a name.
+fn bucket_of(name: &[u8]) -> u8 {
+    (order_of(name) >> (ORDER_BITS - BUCKETS.ilog2())) as u8
 }
 
 /// Converts a score to an integer with the same sort order. Only a NaN would map to 0.
@@ -50,15 +58,34 @@ pub(super) struct Step {
 }
 
 impl Chunked {
-    /// Fills an empty collection. Each element consists of a name, an expiry time or score, and a value.
-    pub(super) fn fill<'a>(&mut self, elements: impl Iterator<Item = (&'a [u8], u64, &'a [u8])>) {
-        let mut entries: Vec<_> = elements.map(|(name, mark, value)| entry(name, mark, value)).collect();
-        entries.sort_unstable_by_key(Entry::key);
-        self.main.extend(&self.reads.chunks, entries.iter().copied());
-        entries.retain(|entry| entry.mark != 0);
-        entries.sort_unstable_by_key(|entry| (entry.mark, entry.name));
-        self.marked.extend(&self.reads.chunks, entries.iter().copied().filter_map(by_mark));
-        self.first_expiry = entries.first().filter(|_| self.of == Type::Hash).map_or(0, |first| first.mark);
+    /// Fills an empty collection. Each element consists of a name, an expiry time or score, and a value. The members of
+    /// a sorted set must be in score order.
+    pub(super) fn fill<'a, I>(&mut self, elements: impl Fn() -> I)
+    where
+        I: Iterator<Item = (&'a [u8], u64, &'a [u8])>,
+    {
+        // Sorting all entries at once would need several times the memory of a collection of small elements.
+        let buckets: Vec<u8> = elements().map(|(name, ..)| bucket_of(name)).collect();
+        let per_pass = if buckets.len() > SORTED_AT_ONCE { 1 } else { BUCKETS };
+        let sorted = (0..BUCKETS / per_pass).flat_map(|pass| {
+            let selected = elements().zip(&buckets).filter(|(_, bucket)| **bucket / per_pass == pass);
+            let mut entries: Vec<_> =
+                selected.map(|((name, mark, value), _)| entry(name, mark, value)).collect();
+            entries.sort_unstable_by_key(Entry::key);
+            entries
+        });
+        self.main.extend(&self.reads.chunks, sorted);
+
+        let marks = elements().filter(|(_, mark, _)| *mark != 0).map(|(name, mark, _)| (mark, name));
+        let to_entry = |(order, name)| Entry { order, name, ..Entry::default() };
+        if self.of == Type::ZSet {
+            self.marked.extend(&self.reads.chunks, marks.map(to_entry));
+        } else {
+            let mut marks: Vec<_> = marks.collect();
+            marks.sort_unstable();
+            self.first_expiry = marks.first().map_or(0, |(time, _)| *time);
+            self.marked.extend(&self.reads.chunks, marks.into_iter().map(to_entry));
+        }
     }
 
     /// Returns enough of a chunk's content to look up `key`, or `None` if the chunk cannot be read.
@@ -135,10 +162,10 @@ impl Chunked {
         }
         let measure = |entry: Entry<'_>| (entry.mark, entry.size());
         if let Some(undo) = self.undo.as_mut().filter(|undo| undo.trees.is_none()) {
+            undo.logged_bytes += name.len() + old.map_or(0, |old| old.value.len());
             if undo.logged_bytes > BUFFER_BYTES {
                 undo.trees = Some((self.main.clone(), self.marked.clone()));
             } else {
-                undo.logged_bytes += name.len() + old.map_or(0, |old| old.value.len());
                 let old = old.map(|old| (old.mark, old.value.into()));
                 undo.steps.push(Step { name: name.into(), old, new: new.map(measure) });
             }

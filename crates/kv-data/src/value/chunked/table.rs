@@ -11,7 +11,7 @@ use std::cell::{Cell, RefCell};
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use kv_disk::{Locator, ReadError, Store};
 
@@ -115,6 +115,8 @@ pub struct ChunkTable {
     /// Bytes read or changed since the owner last had a chance to free memory.
     grown: AtomicUsize,
     reads: AtomicU64,
+    /// See [`ChunkTable::set_memory_check`].
+    is_memory_low: OnceLock<fn() -> bool>,
 }
 
 thread_local! {
@@ -140,7 +142,15 @@ impl ChunkTable {
             is_all_cold: AtomicBool::new(false),
             grown: AtomicUsize::new(0),
             reads: AtomicU64::new(0),
+            is_memory_low: OnceLock::new(),
         })
+    }
+
+    /// Sets a function that is called after each change to a chunk. While it returns true, the change also spills
+    /// chunks. A command that rewrites many chunks fragments the heap, which the size of the chunks does not show.
+    #[doc(hidden)]
+    pub fn set_memory_check(&self, is_memory_low: fn() -> bool) {
+        self.is_memory_low.get_or_init(|| is_memory_low);
     }
 
     /// Enables or disables a test mode that splits every collection with a large encoding into tiny chunks.

@@ -337,6 +337,36 @@ fn a_large_change_uses_bounded_memory_and_can_be_rolled_back() {
 }
 
 #[test]
+fn a_huge_value_is_not_copied_for_a_rollback() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, tier) = tiered(dir.path());
+    let (mut hash, value) = (Chunked::new(Type::Hash, &tier.parts), vec![7_u8; 1 << 20]);
+    hash.set(b"huge", Some((5, &value)));
+    hash.begin_change();
+    assert_eq!(hash.set(b"huge", None), Some(5));
+    assert!(hash.undo.as_ref().unwrap().steps.is_empty());
+    tier.parts.note_refusal();
+    assert!(!hash.end_change());
+    assert!(hash.get(b"huge") == Some((&value[..], 5)));
+}
+
+#[test]
+fn a_collection_that_is_sorted_in_several_passes_keeps_every_element_and_its_order() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_, tier) = tiered(dir.path());
+    tier.parts.set_all_cold(false);
+    let mut set = ZSet::default();
+    (0..20_000).for_each(|number| _ = set.set(format!("m{number}").as_bytes(), f64::from(number % 99 - 50)));
+    let mut value = Value::from(set.clone());
+    value.split_into_chunks(&tier.parts).unwrap();
+    let chunked = ZSet::of(&value).unwrap();
+    assert_eq!(chunked.len(), set.len());
+    for (rank, (score, member)) in set.iter().enumerate() {
+        assert_eq!(chunked.locate(&member), Some((rank, score)));
+    }
+}
+
+#[test]
 fn random_fields_leave_out_those_that_have_expired() {
     let dir = tempfile::tempdir().unwrap();
     let ((_, tier), mut hash) = (tiered(dir.path()), Hash::default());

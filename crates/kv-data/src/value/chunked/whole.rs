@@ -91,13 +91,15 @@ impl Value {
                     chunked.append(some.iter().map(|item| &**item));
                 }
             }
-            Self::ZSet(set) => chunked.fill(set.iter().filter_map(|(score, member)| match member {
-                Text::Bytes(name) => Some((name, mark_of(score), &[][..])),
-                Text::Digits(_) => None, // only the small encoding stores integers
-            })),
+            Self::ZSet(set) => chunked.fill(|| {
+                set.iter().filter_map(|(score, member)| match member {
+                    Text::Bytes(name) => Some((name, mark_of(score), &[][..])),
+                    Text::Digits(_) => None, // only the small encoding stores integers
+                })
+            }),
             _ => {
                 let fields = ValueRef::from(&*self).fields()?;
-                chunked.fill(fields.entries().map(|(name, value, time)| (name, time, value)));
+                chunked.fill(|| fields.entries().map(|(name, value, time)| (name, time, value)));
             }
         }
         Some(std::mem::replace(self, chunked.into_value()))

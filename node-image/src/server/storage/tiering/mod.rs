@@ -78,8 +78,10 @@ impl Tiering {
         }
         let for_store = mailbox.clone();
         let store = Store::open(dir, move || for_store.wake())?;
+        let parts = ChunkTable::new(Arc::clone(&store));
+        parts.set_memory_check(crate::memory::budget::is_low_after_purge);
         Ok(Self {
-            parts: ChunkTable::new(Arc::clone(&store)),
+            parts,
             ownership: Ownership::new(Arc::clone(&store)),
             store,
             is_on: false,

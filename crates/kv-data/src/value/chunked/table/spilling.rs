@@ -72,14 +72,15 @@ impl Choice {
 
 impl ChunkTable {
     /// Called during a command that touches many chunks. Spills as much as the command has brought into
-    /// memory, blocking on the disk.
+    /// memory, and more if the process is low on memory. Blocks on the disk.
     pub(in crate::value::chunked) fn make_room(&self) {
         let (grown, most) = (self.grown.load(Relaxed), self.budget.load(Relaxed) / COMMAND_DIVISOR);
-        if grown <= most {
+        let is_low = self.is_memory_low.get().is_some_and(|is_low| is_low());
+        if grown <= most && !(is_low && self.lock().resident() > most) {
             return;
         }
         self.forget_growth();
-        let mut left = grown;
+        let mut left = if is_low { grown.saturating_add(most) } else { grown };
         while left > 0
             && let Some(freed) = self.spill(left, self.store.wait(most as u64).is_ok())
         {
