@@ -35,6 +35,7 @@ The directives, with their defaults:
 static ALLOCATOR: kv_heap::Allocator = kv_heap::Allocator;
 
 fn main() -> ExitCode {
+    kv_node::memory::use_one_arena();
     kv_core::commit::set(option_env!("KV_COMMIT"));
     let _log = FlushAtEnd;
     complete_tables();

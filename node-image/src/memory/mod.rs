@@ -71,9 +71,22 @@ pub(crate) fn trim() {
     malloc_trim(0);
 }
 
+/// Makes all threads share one glibc arena. Each additional arena keeps free pages at its end, which [`trim`] cannot
+/// release. Only blocks above 64 kB come from glibc, so the threads rarely compete for its lock. Call this before
+/// starting a thread.
+#[doc(hidden)]
+pub fn use_one_arena() {
+    #[cfg(target_env = "gnu")]
+    mallopt(M_ARENA_MAX, 1);
+}
+
 #[cfg(target_env = "gnu")]
-#[expect(unsafe_code, reason = "the signature matches glibc's, and any argument is valid")]
+const M_ARENA_MAX: std::ffi::c_int = -8;
+
+#[cfg(target_env = "gnu")]
+#[expect(unsafe_code, reason = "the signatures match glibc's, and any argument is valid")]
 unsafe extern "C" {
+    safe fn mallopt(parameter: std::ffi::c_int, value: std::ffi::c_int) -> std::ffi::c_int;
     /// Releases all of glibc's free pages, except for `pad` bytes at the top of the heap.
     safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
 }

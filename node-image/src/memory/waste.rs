@@ -87,6 +87,11 @@ impl Reading {
         self.free.is_some_and(|free| free < self.reserve(free) / 2)
     }
 
+    /// Whether the buffers of a snapshot could get the process OOM-killed.
+    pub(crate) fn is_too_full_for_snapshot(&self) -> bool {
+        self.free.is_some_and(|free| free < (self.reserve(free) / 3).min(16 * MB))
+    }
+
     /// Whether the container is too full to add any data, even if keys could be evicted.
     pub(crate) fn is_exhausted(&self) -> bool {
         self.free.is_some_and(|free| free < (self.reserve(free) / 4).min(8 * MB))

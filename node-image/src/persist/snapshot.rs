@@ -45,7 +45,7 @@ const MOST_WAITING: usize = 64;
 
 /// How many bytes of output may be queued in memory, given the memory used by the data and the container's limit.
 fn buffer_limit(data: usize, container: Option<usize>) -> usize {
-    let least = budget::buffer_size(2 << 20);
+    let least = budget::scaled(2 << 20, container);
     (data / 16).min(container.map_or(usize::MAX, |limit| limit / 64)).clamp(least, 64 << 20)
 }
 
@@ -55,8 +55,8 @@ pub enum Aborted {
     /// A full resync from the upstream, FLUSHALL during BGSAVE, or deleted data that fits neither in memory nor on disk.
     #[error("a database was emptied, swapped or replaced during the snapshot")]
     Flushed,
-    /// Another snapshot began, or the keyspace was replaced.
-    #[error("the keyspace is no longer being observed: it was replaced, or another snapshot was started")]
+    /// Another snapshot began, the keyspace was replaced, or the node needed the snapshot's memory.
+    #[error("the node was almost out of memory, its data was replaced, or another snapshot was started")]
     NotObserved,
     /// A cold value could not be read, or a collection disappeared before it was fully serialised (which no
     /// command should cause).

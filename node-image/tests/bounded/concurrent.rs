@@ -2,6 +2,7 @@
 
 use crate::client::Client;
 use crate::shard::{FULL, MB, Shard, number};
+use crate::support::group::Group;
 use crate::support::wire::Wire;
 use crate::support::{Process, until};
 
@@ -73,6 +74,25 @@ fn a_replica_evicts_clients_to_apply_a_write() {
         assert_eq!(shard.replica.run::<usize>(&["DBSIZE"]).unwrap(), 2);
         assert_eq!([shard.replica.info("evicted_clients"), shard.master.info("sync_full")], ["1", "1"]);
     }
+}
+
+#[test]
+fn a_replica_aborts_its_snapshot_rather_than_run_out_of_memory() {
+    let Some(group) = Group::with_memory(32 << 20) else { return };
+    let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
+    let replica = Process::node(&["--rdb-key-save-delay", "60000000"]);
+    group.take(&replica);
+    let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
+    let mut client = Client::connect(master.port).unwrap();
+    let mut add_key = |n: usize| {
+        client.require(&format!("SETRANGE {n} 60000 x")).unwrap();
+        until("the replica has the key", || client.run("WAIT 1 100").unwrap() == ":1");
+    };
+    (0..100).for_each(&mut add_key);
+    let () = replica.run(&["BGSAVE"]).unwrap();
+    (100..).take_while(|_| replica.info("rdb_bgsave_in_progress") == "1").for_each(add_key);
+    assert!(replica.log().contains("almost out of memory"));
+    assert!(number(&replica, "used_memory").unwrap() > 16 * MB);
 }
 
 #[test]

@@ -31,6 +31,8 @@ const LONGEST: Duration = Duration::from_millis(20);
 /// Minimum idle time before a spare stream buffer is freed. It is long enough to cover an fsync and its
 /// acknowledgement.
 const SPARED: Duration = Duration::from_secs(2);
+/// How long an AOF rewrite is postponed after a snapshot was aborted for lack of memory. Each attempt adds a file.
+const REWRITE_BACKOFF: Duration = Duration::from_secs(30);
 
 enum Job {
     /// `gained` is the result of the preceding defragmentation pass, if any.
@@ -69,6 +71,8 @@ pub(crate) struct Compaction {
     rest: Rest,
     /// When unused spare buffers were last freed.
     trimmed: Option<Instant>,
+    /// When a snapshot was last aborted for lack of memory.
+    snapshot_aborted_at: Option<Instant>,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
     /// See [`Reading::is_crowded`].
@@ -95,6 +99,11 @@ impl Compaction {
         self.container_free
     }
 
+    /// Whether an AOF rewrite should wait, because a snapshot has just run out of memory.
+    pub(in crate::server) fn postpones_rewrite(&self, now: Instant) -> bool {
+        self.snapshot_aborted_at.is_some_and(|at| now < at + REWRITE_BACKOFF)
+    }
+
     /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
     #[cold]
     fn check(&mut self, node: &mut Context<'_>) {
@@ -108,6 +117,9 @@ impl Compaction {
             self.compact(node, bytes.div_ceil(STEP as u64), LONGEST);
             now = self.read_memory(node);
         }
+        if node.is_snapshotting && now.is_too_full_for_snapshot() {
+            now = self.free_snapshot_memory(node);
+        }
         let (counted, for_replicas) = (
             node.footprint().counted() + node.footprint().uncounted_clients(),
             node.footprint().for_replicas(),
@@ -116,6 +128,22 @@ impl Compaction {
         self.grown = HEAP.grown();
         let interval = if self.job.is_some() { 0 } else { now.tolerance() / 8 };
         self.due = if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(STEP as u64, 4 << 20) };
+    }
+
+    /// Aborts the running snapshot unless a purge frees enough memory. A replica cannot reject writes, and its master
+    /// does not know how much memory the snapshot needs.
+    fn free_snapshot_memory(&mut self, node: &mut Context<'_>) -> Reading {
+        memory::give_back();
+        let now = self.read_memory(node);
+        if !now.is_too_full_for_snapshot() || node.keyspace.observe(None).is_none() {
+            return now;
+        }
+        crate::warning!(
+            "Aborting the snapshot because the container is almost out of memory. Raise its memory limit"
+        );
+        self.snapshot_aborted_at = Some(node.clock.instant);
+        memory::give_back();
+        self.read_memory(node)
     }
 
     fn limit_spares(&mut self, node: &mut Context<'_>, now: &Reading) {

@@ -437,7 +437,8 @@ impl Server {
         let least = settings.number("auto-aof-rewrite-min-size");
         let file = &self.log.file;
         let wanted = |aof: &Aof| aof.rewrite_wanted(self.clock.instant, percentage, least);
-        let due = !self.is_walking() && (file.rewrite_scheduled || file.aof.as_ref().is_some_and(wanted));
+        let can_start = !self.is_walking() && !self.storage.compaction.postpones_rewrite(self.clock.instant);
+        let due = can_start && (file.rewrite_scheduled || file.aof.as_ref().is_some_and(wanted));
         self.log.file.rewrite_due = due;
     }
 
