@@ -135,7 +135,7 @@ pub(crate) fn is_critical(length: usize, capacity: usize) -> bool {
     check_incoming(ERROR + copied(length, capacity, ERROR), length).is_err()
 }
 
-/// Whether a long write has used much of the reserve. Returns freed pages to the kernel before answering yes.
+/// Whether the process has used a third of its reserve. Returns freed pages to the kernel before answering yes.
 pub(crate) fn is_low_after_purge() -> bool {
     let is_low =
         |memory: Option<Memory>| memory.is_some_and(|memory| memory.free < reserve(memory.limit) / 3 * 2);

@@ -87,9 +87,11 @@ impl Reading {
         self.free.is_some_and(|free| free < self.reserve(free) / 2)
     }
 
-    /// Whether the buffers of a snapshot could get the process OOM-killed.
-    pub(crate) fn is_too_full_for_snapshot(&self) -> bool {
-        self.free.is_some_and(|free| free < (self.reserve(free) / 3).min(16 * MB))
+    /// Whether the buffers of a running snapshot could get the process OOM-killed. `before` is the free memory before
+    /// the snapshot started. A node that was almost full already may use half of that, or it could never replicate.
+    pub(crate) fn is_too_full_for_snapshot(&self, before: Option<u64>) -> bool {
+        let most = before.map_or(u64::MAX, |before| before / 2).min(16 * MB);
+        self.free.is_some_and(|free| free < (self.reserve(free) / 3).min(most))
     }
 
     /// Whether the container is too full to add any data, even if keys could be evicted.
@@ -196,6 +198,16 @@ mod tests {
         let mut waste = Waste::default();
         waste.purged(now, Some(0));
         waste
+    }
+
+    #[test]
+    fn a_snapshot_is_aborted_only_if_memory_has_run_out_since_it_started() {
+        let with_free = |free| Reading { free: Some(free), ..reading(60, 58, 50) };
+        assert!(!with_free(3 * MB).is_too_full_for_snapshot(Some(30 * MB)));
+        assert!(with_free(MB).is_too_full_for_snapshot(Some(30 * MB)));
+        assert!(!with_free(MB).is_too_full_for_snapshot(Some(2 * MB)));
+        assert!(with_free(MB / 2).is_too_full_for_snapshot(Some(2 * MB)));
+        assert!(!reading(60, 58, 50).is_too_full_for_snapshot(None));
     }
 
     #[test]

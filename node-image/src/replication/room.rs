@@ -39,7 +39,7 @@ pub(super) fn make(
     memory::give_back();
     if let Some(free) = lacks() {
         warning!(
-            "The upstream's data needs {needed} bytes, but only {free} are free: the memory limit may be \
+            "The upstream's data needs {needed} bytes plus overhead, and {free} are free: the memory limit may be \
              too low"
         );
     }

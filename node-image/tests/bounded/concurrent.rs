@@ -78,21 +78,30 @@ fn a_replica_evicts_clients_to_apply_a_write() {
 
 #[test]
 fn a_replica_aborts_its_snapshot_rather_than_run_out_of_memory() {
-    let Some(group) = Group::with_memory(32 << 20) else { return };
-    let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
-    let replica = Process::node(&["--rdb-key-save-delay", "60000000"]);
-    group.take(&replica);
-    let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
-    let mut client = Client::connect(master.port).unwrap();
-    let mut add_key = |n: usize| {
-        client.require(&format!("SETRANGE {n} 60000 x")).unwrap();
-        until("the replica has the key", || client.run("WAIT 1 100").unwrap() == ":1");
-    };
-    (0..100).for_each(&mut add_key);
-    let () = replica.run(&["BGSAVE"]).unwrap();
-    (100..).take_while(|_| replica.info("rdb_bgsave_in_progress") == "1").for_each(add_key);
-    assert!(replica.log().contains("almost out of memory"));
-    assert!(number(&replica, "used_memory").unwrap() > 16 * MB);
+    for (command, is_running, rewrite_status) in
+        [("BGSAVE", "rdb_bgsave_in_progress", "ok"), ("BGREWRITEAOF", "aof_rewrite_in_progress", "err")]
+    {
+        let Some(group) = Group::with_memory(32 << 20) else { return };
+        let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
+        let replica = Process::node(&["--appendonly", "yes"]);
+        group.take(&replica);
+        let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
+        let mut client = Client::connect(master.port).unwrap();
+        let mut add_key = |n: usize| {
+            client.require(&format!("SETRANGE {n} 60000 x")).unwrap();
+            until("the replica has the key", || client.run("WAIT 1 100").unwrap() == ":1");
+        };
+        (0..100).for_each(&mut add_key);
+        until("the replica's first AOF is complete", || replica.info("aof_rewrite_in_progress") == "0");
+        let () = replica.run(&["CONFIG", "SET", "rdb-key-save-delay", "60000000"]).unwrap();
+        let () = replica.run(&[command]).unwrap();
+        until("the snapshot has started", || replica.info(is_running) == "1");
+
+        (100..1000).take_while(|_| replica.info(is_running) == "1").for_each(add_key);
+        until("the node says why", || replica.log().contains("Aborting the snapshot"));
+        assert_eq!(replica.info("aof_last_bgrewrite_status"), rewrite_status);
+        assert!(number(&replica, "used_memory").unwrap() > 16 * MB);
+    }
 }
 
 #[test]

@@ -130,6 +130,12 @@ impl Aof {
         }
     }
 
+    /// Cancels the rewrite and counts it as failed, so that the next attempt waits for the retry delay.
+    pub(crate) fn fail_rewrite(&mut self, keyspace: &mut Keyspace) {
+        self.cancel_rewrite(keyspace);
+        self.note_rewrite(true);
+    }
+
     /// Flushes and syncs the current incr file, then starts a new one and adds it to the manifest.
     fn begin_listed(&mut self) -> Result<(), AofError> {
         self.close()?;

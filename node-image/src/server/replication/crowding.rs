@@ -44,7 +44,7 @@ impl Server {
             return Err(NoDiskSpace(needed));
         }
         notice!(
-            "The upstream's data needs {needed} bytes, but only {free} are free: freeing the old data \
+            "The upstream's data needs {needed} bytes plus overhead, and {free} are free: freeing the old data \
              before loading"
         );
         self.feeder().drop_replicas();

@@ -31,8 +31,6 @@ const LONGEST: Duration = Duration::from_millis(20);
 /// Minimum idle time before a spare stream buffer is freed. It is long enough to cover an fsync and its
 /// acknowledgement.
 const SPARED: Duration = Duration::from_secs(2);
-/// How long an AOF rewrite is postponed after a snapshot was aborted for lack of memory. Each attempt adds a file.
-const REWRITE_BACKOFF: Duration = Duration::from_secs(30);
 
 enum Job {
     /// `gained` is the result of the preceding defragmentation pass, if any.
@@ -71,8 +69,8 @@ pub(crate) struct Compaction {
     rest: Rest,
     /// When unused spare buffers were last freed.
     trimmed: Option<Instant>,
-    /// When a snapshot was last aborted for lack of memory.
-    snapshot_aborted_at: Option<Instant>,
+    /// The container's free memory at the last check during which no snapshot was running.
+    free_before_snapshot: Option<u64>,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
     /// See [`Reading::is_crowded`].
@@ -99,11 +97,6 @@ impl Compaction {
         self.container_free
     }
 
-    /// Whether an AOF rewrite should wait, because a snapshot has just run out of memory.
-    pub(in crate::server) fn postpones_rewrite(&self, now: Instant) -> bool {
-        self.snapshot_aborted_at.is_some_and(|at| now < at + REWRITE_BACKOFF)
-    }
-
     /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
     #[cold]
     fn check(&mut self, node: &mut Context<'_>) {
@@ -117,7 +110,9 @@ impl Compaction {
             self.compact(node, bytes.div_ceil(STEP as u64), LONGEST);
             now = self.read_memory(node);
         }
-        if node.is_snapshotting && now.is_too_full_for_snapshot() {
+        if !node.is_snapshotting {
+            self.free_before_snapshot = now.free;
+        } else if node.is_replica && now.is_too_full_for_snapshot(self.free_before_snapshot) {
             now = self.free_snapshot_memory(node);
         }
         let (counted, for_replicas) = (
@@ -131,17 +126,21 @@ impl Compaction {
     }
 
     /// Aborts the running snapshot unless a purge frees enough memory. A replica cannot reject writes, and its master
-    /// does not know how much memory the snapshot needs.
+    /// does not know how much memory the snapshot needs. A master rejects writes instead, and keeps its snapshots.
     fn free_snapshot_memory(&mut self, node: &mut Context<'_>) -> Reading {
         memory::give_back();
         let now = self.read_memory(node);
-        if !now.is_too_full_for_snapshot() || node.keyspace.observe(None).is_none() {
+        if !now.is_too_full_for_snapshot(self.free_before_snapshot) {
+            return now;
+        }
+        if node.log.file().is_walking() {
+            node.log.file_mut().fail_rewrite(node.keyspace, node.clock.instant);
+        } else if node.keyspace.observe(None).is_none() {
             return now;
         }
         crate::warning!(
             "Aborting the snapshot because the container is almost out of memory. Raise its memory limit"
         );
-        self.snapshot_aborted_at = Some(node.clock.instant);
         memory::give_back();
         self.read_memory(node)
     }
@@ -294,6 +293,7 @@ struct Context<'a> {
     spills: bool,
     is_snapshotting: bool,
     is_migrating: bool,
+    is_replica: bool,
     /// During a full resync, the incoming data looks like fragmentation, and the old data is about to be
     /// freed.
     is_syncing: bool,
@@ -335,6 +335,7 @@ impl Server {
             spills: self.storage.spills(),
             is_snapshotting: self.is_walking(),
             is_migrating: self.is_moving(),
+            is_replica: self.replication.link().is_some(),
             is_syncing: self.replication.link().is_some_and(|link| link.state() == LinkState::Syncing),
             keyspace: &mut self.keyspace,
             log: &mut self.log,

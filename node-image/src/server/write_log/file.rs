@@ -267,6 +267,14 @@ impl LogFile {
         }
     }
 
+    /// See [`Aof::fail_rewrite`].
+    pub(crate) fn fail_rewrite(&mut self, keyspace: &mut Keyspace, now: Instant) {
+        for aof in self.aof.iter_mut().chain(&mut self.single.take()) {
+            aof.fail_rewrite(keyspace);
+        }
+        self.rewrites.end(now, false);
+    }
+
     /// `CONFIG RESETSTAT`
     pub(crate) fn reset_stats(&mut self) {
         self.aof.as_mut().into_iter().for_each(Aof::reset_delayed_fsyncs);
@@ -437,8 +445,7 @@ impl Server {
         let least = settings.number("auto-aof-rewrite-min-size");
         let file = &self.log.file;
         let wanted = |aof: &Aof| aof.rewrite_wanted(self.clock.instant, percentage, least);
-        let can_start = !self.is_walking() && !self.storage.compaction.postpones_rewrite(self.clock.instant);
-        let due = can_start && (file.rewrite_scheduled || file.aof.as_ref().is_some_and(wanted));
+        let due = !self.is_walking() && (file.rewrite_scheduled || file.aof.as_ref().is_some_and(wanted));
         self.log.file.rewrite_due = due;
     }
 

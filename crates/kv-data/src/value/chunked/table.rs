@@ -146,8 +146,8 @@ impl ChunkTable {
         })
     }
 
-    /// Sets a function that is called after each change to a chunk. While it returns true, the change also spills
-    /// chunks. A command that rewrites many chunks fragments the heap, which the size of the chunks does not show.
+    /// Sets a function that is called whenever a command changes or caches a chunk. While it returns true, the command
+    /// also spills chunks. Rewriting many chunks fragments the heap, which the size of the chunks does not show.
     #[doc(hidden)]
     pub fn set_memory_check(&self, is_memory_low: fn() -> bool) {
         self.is_memory_low.get_or_init(|| is_memory_low);
