@@ -54,7 +54,7 @@ impl Hibernation {
         let offset = log.offset();
         if log.file().is_open() {
             log.file_mut().complete()?;
-            return Ok((!log.file().is_first()).then_some(offset));
+            return Ok(log.file().is_loadable().then_some(offset));
         }
         if persistence.is_up_to_date(log) {
             return Ok(Some(offset));

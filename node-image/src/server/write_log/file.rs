@@ -254,6 +254,11 @@ impl LogFile {
         self.aof = Some(aof);
     }
 
+    /// Whether a restart would load the current data. False until the first base after a full resync is complete.
+    pub(in crate::server) fn is_loadable(&self) -> bool {
+        !self.is_first && self.aof.as_ref().is_some_and(Aof::is_listed)
+    }
+
     /// Writes and syncs the whole file.
     pub(crate) fn complete(&mut self) -> Result<(), AofError> {
         self.aof.as_mut().map_or(Ok(()), Aof::close)
