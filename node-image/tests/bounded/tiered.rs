@@ -21,12 +21,13 @@ fn repeat(client: &mut Client, command: &str, numbers: Range<usize>, arguments: 
 }
 
 #[test]
-fn removing_a_long_range_from_a_sorted_set_kills_no_node() {
+fn removing_a_long_range_from_a_sorted_set_kills_no_node_at_scale() {
     let Some((shard, mut client)) = start() else { return };
     repeat(&mut client, "ZADD k", 0..200_000, |n| format!("{n} {n:040}"));
     shard.fill_to(FULL).unwrap();
     assert_eq!(client.run("ZREMRANGEBYRANK k 1 -2").unwrap(), ":199998");
-    shard.sync().unwrap();
+    // The replica does not answer while it applies the removal, which takes long in a debug build.
+    assert_eq!(client.run("WAIT 1 0").unwrap(), ":1");
     assert_eq!(shard.replica.run::<usize>(&["ZCARD", "k"]).unwrap(), 2);
 }
 
