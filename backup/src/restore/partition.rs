@@ -81,7 +81,7 @@ impl Router<'_> {
 
     fn distribute(&mut self, write: Write<'_>, writers: &mut [CommandWriter]) -> Result<()> {
         let Write { db, row, args } = write;
-        let Some(first) = write.keys().next() else {
+        let Some(first) = write.keys().next().filter(|_| write.flushed().is_none()) else {
             return writers.iter_mut().try_for_each(|writer| writer.push(db, args.all()));
         };
         let mut push = |key: &[u8], words: &[&[u8]]| {

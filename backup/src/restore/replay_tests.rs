@@ -242,8 +242,19 @@ fn the_size_of_an_undecoded_collection_is_close_to_its_memory_usage() {
 
 #[test]
 fn partitions_of_an_active_active_site_keep_the_metadata_of_their_keys() {
+    restore_active_active_site(None);
+}
+
+#[test]
+fn a_flush_of_an_active_active_site_applies_to_all_partitions() {
+    restore_active_active_site(Some(12_000));
+}
+
+/// Makes 20,000 random writes with a snapshot halfway, and checks the restored data.
+fn restore_active_active_site(flush_at: Option<u32>) {
     let (mut master, mut site, keyspace) = (Master::new(), Site::default(), &mut Keyspace::new(DATABASES));
     keyspace.activate();
+    let upgraded = kv_crdt::note::Note::Upgraded(true).to_update();
     let random = &mut fastrand::Rng::with_seed(1);
     let settings = &Settings {
         max_bulk: usize::MAX,
@@ -255,6 +266,7 @@ fn partitions_of_an_active_active_site_keep_the_metadata_of_their_keys() {
     for step in 0..20_000 {
         let (key, member) = (random.u16(..1500), random.u8(..3));
         let line = match random.u8(..7) {
+            _ if Some(step) == flush_at => "FLUSHDB".to_owned(),
             0 => format!("SET text{key} {step:0200}"),
             1 => format!("INCR count{key}"),
             2 => format!("HSET hash{key} {member} {step}"),
@@ -274,6 +286,9 @@ fn partitions_of_an_active_active_site_keep_the_metadata_of_their_keys() {
             random,
             settings,
         };
+        if step == 0 {
+            kv_data::active::apply(ctx, b"", &upgraded).unwrap();
+        }
         site.write(ctx, (row.spec.keys, row.details), row.spec.handler, Args::new(&words)).unwrap();
         master.data.apply(Write { db: 0, row, args: Args::new(&words) }, "").unwrap();
         site.written.iter().for_each(|(key, update)| master.stream.push(0, &[b"CRDT", key, update]).unwrap());

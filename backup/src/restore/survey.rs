@@ -116,10 +116,11 @@ impl Survey {
         };
         let mut origins: Vec<_> = (0..commands.databases).map(Some).collect();
         survey.changes_libraries = commands.each_write(|write| {
-            match write.row.spec.name {
-                "flushall" => origins.fill(None),
-                "flushdb" => origins.get_mut(write.db).into_iter().for_each(|origin| *origin = None),
-                "swapdb" => {
+            survey.is_active |= write.row.spec.name == "crdt";
+            match (write.flushed(), write.row.spec.name) {
+                (Some(None), _) => origins.fill(None),
+                (Some(Some(db)), _) => origins.get_mut(db).into_iter().for_each(|origin| *origin = None),
+                (_, "swapdb") => {
                     origins.swap(commands.database(write.args, 1)?, commands.database(write.args, 2)?)
                 }
                 _ => survey.add(write),
@@ -153,7 +154,6 @@ impl Survey {
             // The string may become too large to spill.
             self.demand.pinned += write.args.at(2).len();
         }
-        self.is_active |= write.row.spec.name == "crdt";
         if write.links_keys() {
             self.linked_keys += write.keys().count() as u64;
         }

@@ -203,11 +203,11 @@ impl Absent {
     #[doc(hidden)]
     #[must_use]
     pub fn for_scope<'s>(&self, seen: &Context, scope: impl Iterator<Item = &'s Location>) -> Self {
-        if self.evicted.is_empty() {
+        if self.evicted.is_empty() && self.forgotten.is_empty() && self.tombstones.is_empty() {
             return Self::default();
         }
         let keys: std::collections::BTreeSet<_> =
-            scope.map(|at| crate::eviction::hash_of(at.db, &at.key)).collect();
+            scope.flat_map(|at| crate::eviction::hashes_of(at.db, &at.key)).collect();
         let tombstones = self.tombstones.iter().copied().filter(|it| keys.contains(&it.key)).collect();
         Self { evicted: self.evicted.clone(), forgotten: self.forgotten.clone(), tombstones }.since(seen)
     }

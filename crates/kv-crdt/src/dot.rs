@@ -31,6 +31,13 @@ impl Dot {
         self.time >> COUNTER_BITS
     }
 
+    /// The last hybrid time within the Unix millisecond `unix_ms`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn last_time_at(unix_ms: u64) -> u64 {
+        unix_ms.saturating_add(1).saturating_mul(1 << COUNTER_BITS) - 1
+    }
+
     /// Encodes the dot for storage.
     #[inline]
     #[must_use]

@@ -4,16 +4,17 @@
 //! each one permanently would use up the memory that eviction is meant to free, so a slot summarizes them in
 //! a context instead. This leads to two rules:
 //!
-//! - A write that replaces, removes or creates a key [clears](crate::Clear) that context, since the key may
-//!   have been evicted.
+//! - A write that replaces or deletes a key [clears](crate::Clear) that context, since the key may have been
+//!   evicted.
 //! - A [`Merge`] keeps atoms that the sender may have evicted, unless the receiver has missed a later write
 //!   to that key. For each such write, the sender has either the value or a [`Tombstone`]. If the sender has
-//!   purged a tombstone that the receiver missed, that write could have been to any key. The receiver then
-//!   evicts whatever the sender has evicted, because a cache may lose a key but must not keep a deleted one.
+//!   purged a tombstone that the receiver missed, that write could have been to any key. A receiver with an
+//!   eviction policy then evicts whatever the sender has evicted, because a cache may lose a key but must not
+//!   keep a deleted one. A receiver without a policy keeps its keys.
 
 use std::collections::BTreeMap;
 
-use crate::{Amount, Atom, Change, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
+use crate::{Amount, Atom, Change, Content, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
 
 /// A slot's metadata about evicted and removed atoms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,12 +32,70 @@ pub struct Absent {
 /// flattened to fit in 16 bytes; embedding a [`Dot`] would take 24.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tombstone {
+    /// Includes the [`MINOR`] flag.
     time: u64,
     origin: Origin,
     pub(crate) key: u32,
 }
 
+/// Marks a tombstone that is purged before the others. The flag is not encoded.
+const MINOR: u64 = 1 << 63;
+
+/// What a tombstone records. The cause is part of the key hash, so earlier releases see only the first two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// A client deleted or replaced the key.
+    Deleted,
+    /// A whole value was evicted, which may have replaced an older one.
+    Replaced,
+    /// A collection or counter was evicted after this write.
+    Changed,
+    /// This write set a value or a TTL, which has since expired.
+    Outdated,
+    /// This write removed the key because it had expired.
+    Expired,
+}
+
+impl Cause {
+    const fn hash(self, key: u32) -> u32 {
+        match self {
+            Self::Deleted | Self::Replaced => key,
+            Self::Changed => key ^ 0x5555_5555,
+            Self::Outdated => key ^ 0x0f0f_0f0f,
+            Self::Expired => key ^ 0x3333_3333,
+        }
+    }
+}
+
+/// The key hash of the tombstone for flushing one database, or all of them.
+fn flush_hash(db: Option<usize>) -> u32 {
+    u32::MAX.wrapping_sub(db.map_or(0, |db| (db as u32).wrapping_add(1)))
+}
+
+/// The key hashes of all tombstones that concern a key.
+pub(crate) fn hashes_of(db: usize, key: &[u8]) -> [u32; 6] {
+    let key = hash_of(db, key);
+    let [changed, outdated, expired] =
+        [Cause::Changed, Cause::Outdated, Cause::Expired].map(|it| it.hash(key));
+    [key, changed, outdated, expired, flush_hash(Some(db)), flush_hash(None)]
+}
+
 impl Tombstone {
+    /// Sorts tombstones in the order in which they are purged when memory is short: evictions and expirations,
+    /// then deletions, then flushes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn priority(self) -> (u8, Dot) {
+        (if self.time >= MINOR { 0 } else { 1 + u8::from(self.is_flush()) }, self.dot())
+    }
+
+    /// Whether the tombstone probably stands for a flush. The answer affects only when it is purged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_flush(self) -> bool {
+        self.key >= flush_hash(Some(1024))
+    }
+
     pub(crate) const fn new(Dot { time, origin }: Dot, key: u32) -> Self {
         Self { time, origin, key }
     }
@@ -44,7 +103,7 @@ impl Tombstone {
     /// The dot of the write that the tombstone represents.
     #[must_use]
     pub const fn dot(self) -> Dot {
-        Dot { time: self.time, origin: self.origin }
+        Dot { time: self.time & !MINOR, origin: self.origin }
     }
 }
 
@@ -76,6 +135,36 @@ impl Absent {
         self.tombstones.push(Tombstone::new(dot, hash_of(db, key)));
     }
 
+    /// Like [`Absent::add_tombstone`], for any cause.
+    #[doc(hidden)]
+    pub fn add_cause(&mut self, cause: Cause, dot: Dot, db: usize, key: &[u8]) {
+        let time = dot.time | if cause == Cause::Deleted { 0 } else { MINOR };
+        self.reserve(1);
+        self.tombstones.push(Tombstone::new(Dot { time, ..dot }, cause.hash(hash_of(db, key))));
+    }
+
+    /// Whether a value of `key` that is later than `dot` may have been evicted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_have_evicted_after(&self, dot: Dot, db: usize, key: &[u8]) -> bool {
+        /// Searching more tombstones for each merged key would take too long.
+        const MOST_SEARCHED: usize = 4096;
+        let (is_later, key) =
+            (|context: &Context| context.last_dots().iter().any(|it| *it > dot), hash_of(db, key));
+        is_later(&self.evicted)
+            && (is_later(&self.forgotten)
+                || self.tombstones.len() > MOST_SEARCHED
+                || self.tombstones.iter().any(|it| it.key == key && it.dot() > dot))
+    }
+
+    /// Records a flush of one database, or all of them, in place of earlier ones.
+    #[doc(hidden)]
+    pub fn add_flush(&mut self, dot: Dot, db: Option<usize>) {
+        self.tombstones.retain(|it| it.key != flush_hash(db));
+        self.reserve(1);
+        self.tombstones.push(Tombstone::new(dot, flush_hash(db)));
+    }
+
     /// Records that these atoms of `key` were evicted.
     pub fn add_eviction(&mut self, atoms: &Context, db: usize, key: &[u8]) {
         self.evicted.join(atoms);
@@ -84,7 +173,12 @@ impl Absent {
 
     /// Purges old tombstones. This is safe on any node at any time.
     pub fn forget(&mut self, is_old: impl Fn(Dot) -> bool) {
-        for tombstone in self.tombstones.extract_if(.., |it| is_old(it.dot())) {
+        self.forget_where(|it| is_old(it.dot()));
+    }
+
+    #[doc(hidden)]
+    pub fn forget_where(&mut self, is_old: impl Fn(Tombstone) -> bool) {
+        for tombstone in self.tombstones.extract_if(.., |it| is_old(*it)) {
             self.forgotten.add(tombstone.dot());
         }
         self.tombstones.shrink_to(self.tombstones.len() + self.tombstones.len() / 8);
@@ -138,6 +232,15 @@ impl Delta<'_> {
     }
 }
 
+/// What a [`Merge`] needs to know about a key that the sender may have evicted.
+#[derive(Clone, Copy, Debug)]
+pub struct Doubt {
+    /// The hybrid time since which the sender has had the key without interruption, or `u64::MAX`.
+    pub complete_since: u64,
+    /// Whether the receiver may drop the key if it cannot tell whether the key has changed.
+    pub may_evict: bool,
+}
+
 /// Decides which of a slot's atoms to remove when merging a copy.
 #[derive(Debug)]
 pub struct Merge<'c> {
@@ -152,10 +255,10 @@ impl<'c> Merge<'c> {
     #[must_use]
     pub fn new(copy: &'c SlotCopy<'c>, own: &Context) -> Self {
         let (learnt, mut missed) = (copy.absent.since(own), BTreeMap::new());
-        if !learnt.evicted.is_empty() {
+        if learnt != Absent::default() {
             let values = copy.adds(own).filter(|it| it.place.kind == Kind::Whole && it.atom.is_value());
             let values = values.map(|it| (hash_of(it.db, &it.key), it.atom.dot.time));
-            for (key, time) in values.chain(learnt.tombstones.iter().map(|it| (it.key, it.time))) {
+            for (key, time) in values.chain(learnt.tombstones.iter().map(|it| (it.key, it.dot().time))) {
                 let latest = missed.entry(key).or_default();
                 *latest = time.max(*latest);
             }
@@ -168,21 +271,55 @@ impl<'c> Merge<'c> {
     /// Any write that removed the atom has a later dot, and either was a removal or left a value. That value
     /// is in the copy, or was evicted, or was itself removed.
     pub fn removes(&mut self, db: usize, key: &[u8], kind: Kind, atom: &Atom<'_>) -> bool {
+        let complete_since = if kind == Kind::Expiry { u64::MAX } else { 0 };
+        self.removes_despite(Doubt { complete_since, may_evict: true }, (db, key), kind, atom)
+    }
+
+    /// Like [`Merge::removes`], for a sender that evicts all types.
+    #[doc(hidden)]
+    pub fn removes_despite(
+        &mut self,
+        doubt: Doubt,
+        (db, key): (usize, &[u8]),
+        kind: Kind,
+        atom: &Atom<'_>,
+    ) -> bool {
         if !self.copy.lacks(atom.dot) {
             return false;
         }
-        let is_of_string = kind == Kind::Expiry || (kind == Kind::Whole && atom.is_value());
-        if !is_of_string || !self.learnt.evicted.covers(atom.dot) {
+        let is_whole_value = kind == Kind::Whole && atom.is_value();
+        if atom.reset().is_some()
+            || !self.learnt.evicted.covers(atom.dot)
+            || (!is_whole_value && atom.dot.time >= doubt.complete_since)
+        {
             return true;
         }
-        let missed = self.missed.get(&hash_of(db, key)).copied().unwrap_or(0);
-        let may_be_dead = atom.dot.time < missed.max(self.learnt.forgotten.latest());
-        if may_be_dead {
+        let [deleted, changed, outdated, _] = self.missed(db, key);
+        let unknown = if doubt.may_evict { changed.max(self.learnt.forgotten.latest()) } else { 0 };
+        let may_be_dead = atom.dot.time < deleted.max(outdated).max(unknown);
+        if may_be_dead && (is_whole_value || matches!(atom.content, Content::Expiry(_))) {
             // If the atom is actually live, this is an eviction, and a third site may still have the value
             // that it replaced.
-            self.learnt.add_tombstone(atom.dot, db, key);
+            self.learnt.add_cause(Cause::Replaced, atom.dot, db, key);
         }
         may_be_dead
+    }
+
+    /// The times of the latest missed writes to a key, or 0, for the last four [`Cause`]s. Flushes count as the first.
+    fn missed(&self, db: usize, key: &[u8]) -> [u64; 4] {
+        let [deleted, changed, outdated, expired, flushed, all_flushed] =
+            hashes_of(db, key).map(|hash| self.missed.get(&hash).copied().unwrap_or(0));
+        [deleted.max(flushed).max(all_flushed), changed, outdated, expired]
+    }
+
+    /// If the sender may have expired the atoms that a key had at the hybrid time `after`, returns the latest
+    /// time at which it did, and whether that is certain. Returns `None` if it has deleted or replaced them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expired(&self, db: usize, key: &[u8], after: u64) -> Option<(u64, bool)> {
+        let [deleted, _, _, expired] = self.missed(db, key);
+        let latest = expired.max(self.learnt.forgotten.latest());
+        (deleted <= after && latest > after).then_some((latest, expired > after))
     }
 
     /// Returns the metadata for the slot to [add](Absent::extend) to its own. Call this after checking every

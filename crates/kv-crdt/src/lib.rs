@@ -24,6 +24,10 @@ pub mod deferred;
 mod delta;
 mod dot;
 mod eviction;
+#[doc(hidden)]
+pub mod lifetime;
+#[doc(hidden)]
+pub mod note;
 mod number;
 pub mod protocol;
 mod register;
@@ -34,6 +38,8 @@ pub use copy::{Missing, SlotCopy};
 pub use delta::{Admission, Change, Clear, Delta, Edit, Kind, Place, Route, Span, Update};
 pub use dot::{Clock, Context, Dot, Origin};
 pub use eviction::{Absent, Merge, Tombstone, is_evictable};
+#[doc(hidden)]
+pub use eviction::{Cause, Doubt};
 pub use number::Amount;
 pub use register::{Atom, Content, Count, Register, Reset, Shown, expiry};
 pub use string::StringWrite;

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | the same as for a [standby](kv_core::sites) |
 //! | `SITESYNC STATE uid shard` | a [`State`] |
+//! | `SITESYNC UPGRADED uid shard` | an empty string; releases that do not understand [notes](crate::note) reply with an error |
 //! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream starting at `offset` |
 //! | `SITESYNC CONTEXTS uid shard site first` | a [`State`], the next slot to request (if any), and commands with the [contexts](crate::Update::Context) from slot `first` up to that slot |
 //! | `SITESYNC COPY uid shard site wanted` | a prefix of the wanted slots, and their [copies](crate::SlotCopy) |
@@ -78,6 +79,17 @@ pub struct Heard {
     /// For each peer, the time up to which this site has its writes. If a key expired before all of these
     /// times, no site extended its TTL in time. A master is caught up once every peer is listed.
     pub sites: BTreeMap<String, u64>,
+}
+
+/// The argument of `KV SITE HEARD`. Earlier releases read it as a [`Heard`].
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Progress {
+    #[serde(flatten)]
+    pub heard: Heard,
+    /// Whether all masters of all peers have answered `SITESYNC UPGRADED`, if that is known.
+    pub are_upgraded: Option<bool>,
 }
 
 /// A write that lost to a concurrent write.

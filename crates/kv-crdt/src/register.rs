@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use smallvec::{SmallVec, smallvec};
 
 use crate::deferred::DeferredRemoval;
+use crate::lifetime::{Lifetime, rank};
 use crate::{Amount, Change, Dot, Origin, Place};
 
 /// An immutable entry that one write added to one register.
@@ -192,7 +193,7 @@ impl<'a> Register<'a> {
     /// The value that wins conflict resolution.
     #[must_use]
     pub fn winner(&self) -> Option<&Atom<'a>> {
-        self.values().max_by_key(|atom| (atom.is_dump(), atom.dot))
+        self.values().max_by_key(|atom| (atom.is_dump(), rank(atom).time, atom.dot))
     }
 
     /// The value that clients see: the winner plus all increments. A non-numeric winner hides the increments.
@@ -213,10 +214,14 @@ impl<'a> Register<'a> {
             Some(winner) => Amount::parse(winner.bytes())?,
             None => Amount::default(),
         };
-        // After an interrupted merge, a subtotal can be present together with the write that replaced it.
+        // After an interrupted merge, a subtotal can be present together with the write that replaced it. A later
+        // run does not replace it: its origin may have evicted the counter.
         let is_current = |atom: &&Atom<'_>| {
+            let run = |atom: &Atom<'_>| atom.count().map(|count| count.run);
             let mut later = self.0.iter().rev().take_while(|other| other.dot > atom.dot);
-            !later.any(|other| other.dot.origin == atom.dot.origin && other.reset().is_none())
+            !later.any(|other| {
+                other.dot.origin == atom.dot.origin && (other.is_value() || run(other) == run(atom))
+            })
         };
         let counts =
             self.0.iter().filter(is_current).filter_map(|atom| Some((atom.dot.origin, atom.count()?)));
@@ -318,24 +323,12 @@ impl<'a> FromIterator<Atom<'a>> for Register<'a> {
     }
 }
 
-/// Computes a key's expiry time (0 for none) from its whole-value and TTL registers. The latest write to
-/// either wins.
+/// Computes a key's expiry time (0 for none) from its whole-value and TTL registers. A value supersedes
+/// earlier TTL writes. Of concurrent TTLs, the longest wins.
 ///
 /// Increments concurrent with a removal may survive without any such write. They then get the latest expiry
 /// time that any of their writers saw.
 #[must_use]
 pub fn expiry(whole: &Register<'_>, expiry: &Register<'_>) -> u64 {
-    match whole
-        .winner()
-        .into_iter()
-        .chain(expiry.atoms())
-        .max_by_key(|atom| atom.dot)
-        .map(|atom| &atom.content)
-    {
-        Some(Content::Value { expire_at, .. } | Content::Expiry(expire_at)) => *expire_at,
-        _ => {
-            let expected = whole.atoms().iter().filter_map(Atom::count).map(|count| count.expire_at);
-            expected.max_by_key(|time| (*time == 0, *time)).unwrap_or(0)
-        }
-    }
+    Lifetime { whole, ttl: expiry }.expiry()
 }

@@ -325,6 +325,11 @@ impl PeerMaster {
         self.ask(self.command(T::SUBCOMMAND), TIMEOUT).await
     }
 
+    /// Fails with the reason `PeerTooOld` if the master's release has only the earlier active-active rules.
+    pub(crate) async fn check_upgraded(&mut self) -> Result<()> {
+        self.call(self.command("UPGRADED"), TIMEOUT).await.map(drop)
+    }
+
     pub(crate) async fn libraries(&mut self) -> Result<Vec<u8>> {
         self.call(self.command("LIBRARIES"), TRANSFER).await
     }

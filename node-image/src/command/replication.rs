@@ -98,6 +98,15 @@ fn psync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if server.routing.is_managed() && !server.routing.may_feed() {
         return Err(CommandError::text(UNPLACED));
     }
+    let is_other_server = |client: &Client| {
+        !client.is_node && client.feed().is_some_and(|feed| feed.is_server && feed.node.is_none())
+    };
+    if server.keyspace.is_active() && server.clients.get(key).is_some_and(is_other_server) {
+        return Err(CommandError::text(
+            "ERR Redis and Valkey cannot read the data of an active-active site: replicate it into an ordinary \
+             KvCluster with spec.source first",
+        ));
+    }
     if args.is(3, "failover") {
         server.take_over(&replid, offset)?;
     }
@@ -120,6 +129,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         return peer(server, key, args);
     }
     if args.is(1, LINEAGE) {
+        server.clients.get_mut(key).into_iter().for_each(|client| client.is_node = true);
         return lineage(server, key);
     }
     if args.len().is_multiple_of(2) {
@@ -132,6 +142,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     }
     if let Some(client) = server.clients.get_mut(key).filter(|_| args.is(1, "capa")) {
         client.can_stage |= (2..args.len()).any(|index| args.is(index, "kv-staging"));
+        client.is_node |= client.can_stage;
     }
     let Some(feed) = server.clients.make_replica(key, now) else { return Ok(()) };
     for index in (1..args.len()).step_by(2) {

@@ -60,7 +60,8 @@ fn reply_with_bytes(
 fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     let is_for_active = match name {
         b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
-        | b"heard" | b"functions" | b"copysmall" | b"chunk" | b"large" | b"begin" | b"request" => true,
+        | b"heard" | b"functions" | b"copysmall" | b"chunk" | b"large" | b"begin" | b"request"
+        | b"upgraded" => true,
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
         b"effects" | b"stage" | b"commit" | b"purge" => false,
         _ => return Ok(()),
@@ -86,6 +87,7 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     check_mode(server, &name)?;
     let text = match (name.as_slice(), args.len()) {
         (b"state", 4) => json(&server.active_state()?)?,
+        (b"upgraded", 4) => Vec::new(),
         (b"updates", 8) => {
             let from = (args.text(5)?, unsigned(args, 6)?);
             let (state, bytes) = server.updates_for(args.text(4)?, from, unsigned(args, 7)?)?;

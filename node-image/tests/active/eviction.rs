@@ -1,12 +1,14 @@
 //! Tests that eviction is local to a site. Randomized scenarios are covered by the simulation.
 
 use kv_data::active::{forget_tombstones, tombstones_memory};
+use kv_data::keyspace::Policy;
 
 use crate::site::{Site, heal, pair};
 
 /// Two sites with the same keys in one slot, after the first has evicted `{k}a`.
 fn evicted() -> [Site; 2] {
     let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[1].writer.policy = Policy::named("allkeys-lru");
     sites[1].run("SET {k}b old; SET {k}a old; EXPIRE {k}a 1000; SET {k}c old");
     heal(&mut sites, false);
     assert!(sites[0].evict(b"{k}a"));
@@ -21,12 +23,69 @@ fn send(sites: &mut [Site], to: usize, by_copies: bool) {
 }
 
 #[test]
-fn only_strings_that_are_no_numbers_are_evicted() {
-    let mut site = Site::new(0, 1);
-    site.run("SET text v; SET number 5; INCR counter; HSET hash f v; RPUSH list a");
-    let keys = ["text", "number", "counter", "hash", "list"];
-    assert_eq!(keys.map(|key| site.evict(key.as_bytes())), [true, false, false, false, false]);
-    site.successor(site.stream.len()).assert_same(&site, "the replica");
+fn every_type_is_evicted_once_all_sites_are_upgraded() {
+    for (mut site, all) in [(Site::new(0, 1), true), (Site::before_upgrade(0, 1), false)] {
+        site.run("SET text v; SET number 5; INCR counter; HSET hash f v; RPUSH list a");
+        let keys = ["text", "number", "counter", "hash", "list"];
+        assert_eq!(keys.map(|key| site.evict(key.as_bytes())), [true, all, all, all, all]);
+        let mut replica = site.successor(site.stream.len());
+        replica.assert_same(&site, "the replica");
+        replica.restart();
+        assert_eq!(replica.keyspace.is_empty(), all);
+        replica.run("INCR later");
+        assert_eq!(replica.evict(b"later"), all, "the rules are stored with the data");
+    }
+}
+
+#[test]
+fn writes_to_an_evicted_key_add_to_what_the_other_site_has() {
+    let cases = [
+        ("HSET k a 1 b 2", "HSET k c 3", "HLEN k", ":3"),
+        ("SADD k a b", "SADD k c; SREM k c", "SCARD k", ":2"),
+        ("INCRBY k 5", "INCR k", "GET k", "6"),
+        ("SET k 5", "INCR k", "GET k", "6"),
+    ];
+    for (before, after, read, expected) in cases {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run(before);
+        heal(&mut sites, false);
+        assert!(sites[0].evict(b"k"));
+        sites[0].run(after);
+        send(&mut sites, 1, false);
+        assert_eq!(sites[1].run(read), expected, "{before}; {after}");
+    }
+}
+
+#[test]
+fn a_write_from_another_site_does_not_bring_back_part_of_an_evicted_key() {
+    for (before, after) in [("HSET k a 1", "HSET k b 2"), ("INCRBY k 5", "INCR k"), ("SET k 5", "INCR k")] {
+        for by_copies in [false, true] {
+            let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+            sites[0].writer.policy = Policy::named("allkeys-lru");
+            sites[1].run(before);
+            heal(&mut sites, false);
+            assert!(sites[0].evict(b"k"));
+            sites[1].run(&format!("{after}; HSET {{k}}new f v"));
+            send(&mut sites, 0, by_copies);
+            send(&mut sites, 1, by_copies);
+            assert_eq!(
+                [sites[0].run("EXISTS k"), sites[0].run("HGET {k}new f"), sites[1].run("EXISTS k")],
+                [":0", "v", ":1"]
+            );
+        }
+    }
+}
+
+#[test]
+fn a_merge_removes_deleted_fields_but_keeps_an_evicted_hash() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[1].run("HSET {k}changed a 1 b 2; HSET {k}evicted a 1 b 2");
+    heal(&mut sites, false);
+    sites[0].run("HDEL {k}changed a");
+    assert!(sites[0].evict(b"{k}evicted"));
+    forget_tombstones(&mut sites[0].keyspace, 0, 0);
+    send(&mut sites, 1, true);
+    assert_eq!([sites[1].run("HLEN {k}changed"), sites[1].run("HLEN {k}evicted")], [":1", ":2"]);
 }
 
 #[test]
@@ -40,8 +99,8 @@ fn the_other_site_keeps_an_evicted_key_until_it_is_written() {
         ("DEL {k}a", "MGET {k}a {k}b", "*[$-1, old]"),
         ("SET {k}a new XX", "MGET {k}a {k}b", "*[$-1, old]"),
         ("SET {k}a new", "TTL {k}a", ":-1"),
-        ("HSET {k}a f v", "HGET {k}a f", "v"),
-        ("INCR {k}a", "GET {k}a", "1"),
+        ("HSET {k}a f v", "GET {k}a", "old"),
+        ("INCR {k}a", "GET {k}a", "old"),
     ];
     for (write, read, expected) in cases {
         for (by_copies, restarts) in [(false, false), (true, false), (false, true), (true, true)] {
@@ -62,7 +121,9 @@ fn a_merge_keeps_evicted_keys_and_no_dead_ones_after_a_long_gap() {
     sites[1].run("MSET {k}deleted old {k}replaced old {k}expiring old {k}evicted old");
     heal(&mut sites, false);
     sites[0].run("DEL {k}deleted; SET {k}replaced new; EXPIRE {k}expiring 1");
-    assert!(["{k}replaced", "{k}expiring", "{k}evicted"].iter().all(|key| sites[0].evict(key.as_bytes())));
+    sites[0].now += 2000;
+    sites[0].tidy(u64::MAX);
+    assert!(["{k}replaced", "{k}evicted"].iter().all(|key| sites[0].evict(key.as_bytes())));
     for n in 0..500 {
         sites[0].run(&format!("SET {{k}}{n} v; DEL {{k}}{n}; SET {{k}}new v"));
         assert!(sites[0].evict(b"{k}new"));
@@ -98,6 +159,7 @@ fn a_site_that_drops_a_value_in_doubt_still_tells_a_third_what_that_has_replaced
     sites[0].run("SET k dead");
     heal(&mut sites, false);
     let [first, second, third] = &mut sites;
+    second.writer.policy = Policy::named("allkeys-lru");
     third.now += 1000;
     first.run("SET k new");
     second.receive(&first.stream);

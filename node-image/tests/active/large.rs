@@ -42,7 +42,11 @@ fn fill_slot(node: &Process) {
 
 /// Runs a chunked merge of that slot for as long as `continues` returns true. Returns the size of the largest
 /// chunk.
-fn merge(to: Master<'_>, from: Master<'_>, mut continues: impl FnMut(usize) -> bool) -> RedisResult<usize> {
+pub fn merge(
+    to: Master<'_>,
+    from: Master<'_>,
+    mut continues: impl FnMut(usize) -> bool,
+) -> RedisResult<usize> {
     let (own, id) = (to.state(), fastrand::u32(..).to_string());
     let (site, term, id) = (own.status.wish.site.as_bytes(), own.term.as_bytes(), id.as_bytes());
     to.ask::<()>("KV SITE BEGIN", &[term, id, key_slot(b"t").to_string().as_bytes()])?;
@@ -60,7 +64,7 @@ fn merge(to: Master<'_>, from: Master<'_>, mut continues: impl FnMut(usize) -> b
     Ok(largest)
 }
 
-fn wait_for_replica(master: &Process, replica: &Process) {
+pub fn wait_for_replica(master: &Process, replica: &Process) {
     let offset = |node: &Process| node.info("master_repl_offset").parse::<u64>().unwrap();
     let end = offset(master);
     until("the replica has caught up", || offset(replica) >= end);

@@ -45,6 +45,15 @@ impl Master<'_> {
         });
     }
 
+    /// Tells this master whether the other site runs a current release.
+    pub fn set_upgraded(self, are_upgraded: bool) {
+        let (term, progress) =
+            (self.state().term, serde_json::json!({"areUpgraded": are_upgraded}).to_string());
+        eventually("it is told", || {
+            self.ask::<()>("KV SITE HEARD", &[term.as_bytes(), progress.as_bytes()]).ok()
+        });
+    }
+
     /// Applies the updates in a compressed command stream. Returns the slots that are behind.
     fn take(self, own: &State, compressed: &[u8]) -> SlotSet {
         let bytes = zstd::stream::decode_all(compressed).unwrap();

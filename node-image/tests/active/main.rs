@@ -5,6 +5,8 @@
 #[path = "../commands/mod.rs"]
 mod commands;
 mod eviction;
+mod expiry;
+mod flush;
 mod large;
 mod link;
 mod nodes;

@@ -96,7 +96,7 @@ fn refusals_name_their_cause_and_change_nothing() {
     assert!(run(node, "RPUSH l a").contains("the site 'eu'"));
     assert!(run(node, "FUNCTION FLUSH").contains("WRONGSITE"));
     assert!(run(node, "MULTI; SET {l}k v; RPUSH l a; EXEC").contains("EXECABORT"));
-    for line in ["FLUSHALL", "MIGRATE 127.0.0.1 0 k 0 1", "CRDT k x"] {
+    for line in ["HEXPIRE k 1 FIELDS 1 f", "MIGRATE 127.0.0.1 0 k 0 1", "CRDT k x"] {
         assert!(run(node, line).contains("not available in an active-active cluster"), "{line}");
     }
     let term = master.state().term;
@@ -242,9 +242,11 @@ fn a_move_takes_the_atoms_along_and_deletes_nothing_elsewhere() {
 }
 
 #[test]
-fn expired_keys_and_records_go_once_the_other_site_has_had_its_turn() {
+fn before_the_upgrade_expired_keys_stay_until_the_other_site_has_been_heard() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
     let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    a.set_upgraded(false);
+    assert!(run(a.0, "FLUSHALL").contains("until all active-active sites have been upgraded"));
     let has_records = |site: Master<'_>| site.0.info("kv_site_deletion_records_bytes") != "0";
     run(b.0, "INCR n");
     a.catch_up(b);
@@ -274,7 +276,7 @@ fn a_full_site_evicts_for_itself_and_its_replica() {
         assert!(to.follow(from, start).is_empty());
     }
     assert_eq!((b.catch_up(a), b.0.report().keys), (0, 162));
-    assert!(a.0.info("evicted_keys") != "0" && get(a.0, "counter").is_some());
+    assert!(a.0.info("evicted_keys") != "0");
     until("the replica has evicted the same", || eu.nodes[1].report().keys == a.0.report().keys);
     let (evicted, start) =
         (keys.iter().find(|key| get(a.0, key).is_none()).unwrap(), a.state().status.head.end);
@@ -346,8 +348,9 @@ fn a_full_site_takes_what_shrinks_and_tells_clients_what_it_evicts() {
     let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
     run(a.0, "HSET hash f v; RPUSH list a b c; RPUSH queue first second third");
     b.catch_up(a);
+    b.set_upgraded(false);
     let () = b.0.run(&["CONFIG", "SET", "maxmemory", "1"]).unwrap();
-    until("it is full", || run(b.0, "SET k v").contains("evicts only strings that are not numbers"));
+    until("it is full", || run(b.0, "SET k v").contains("evicts only non-numeric strings"));
     let start = a.state().status.head.end;
     run(a.0, "RPUSH queue fourth; DEL hash; LPOP list; LPOP queue");
     let behind = b.follow(a, start);
@@ -358,4 +361,12 @@ fn a_full_site_takes_what_shrinks_and_tells_clients_what_it_evicts() {
     run(a.0, "LPOP queue 2");
     b.merge(a, &behind).unwrap();
     assert_eq!(length("queue"), 1);
+}
+
+#[test]
+fn a_redis_replica_is_refused_before_it_gets_data_that_it_cannot_read() {
+    let eu = site("eu", &[], 0);
+    let mut wire = Wire::connect(eu.master());
+    wire.run("REPLCONF capa eof capa psync2");
+    assert!(wire.run("PSYNC ? -1").contains("cannot read the data of an active-active site"));
 }

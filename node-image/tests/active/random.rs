@@ -41,9 +41,12 @@ fn seeds(short: u64, long: u64) -> impl Iterator<Item = u64> {
 /// The write commands that an active-active site supports.
 fn writes() -> BTreeSet<String> {
     let rows = ROWS.iter().copied().flatten().filter(|row| row.spec.flags.contains(Flags::WRITE));
-    rows.filter(|row| !matches!(row.details.merge, Some(Merge::Never(_))))
-        .map(|row| row.spec.name.to_uppercase())
-        .collect()
+    // Flushes would leave too little data for the other commands.
+    rows.filter(|row| {
+        !matches!(row.details.merge, Some(Merge::Never(_))) && !row.spec.name.starts_with("flush")
+    })
+    .map(|row| row.spec.name.to_uppercase())
+    .collect()
 }
 
 /// Generates random writes.
@@ -218,8 +221,13 @@ fn sites_become_equal_whatever_they_write_lose_and_miss() {
                 .unwrap();
             });
         }
-        site.tidy(u64::MAX);
-        heal(&mut sites, false);
-        assert!(sites.iter().all(|site| site.keyspace.is_empty()));
+        // Orphaned TTLs are kept until they have elapsed.
+        sites.iter_mut().for_each(|site| site.now += 1 << 44);
+        // The other sites answer an expiration with their own, which can leave reset records.
+        for _ in 0..2 {
+            sites[0].tidy(u64::MAX);
+            heal(&mut sites, false);
+        }
+        sites.iter().for_each(|site| assert!(site.keyspace.is_empty(), "{:#?}", site.atoms()));
     }
 }

@@ -52,7 +52,8 @@ fn writes_that_did_not_know_of_each_other() {
         ("HSET k f 1", "HSET k f 1", "HDEL k f", "HGET k f", "1"),
         ("ZADD k 1 m", "ZADD k 1 m", "ZREM k m", "ZSCORE k m", "1"),
         ("SET k v", "SET k v", "DEL k", "GET k", "v"),
-        ("SET k v PX 50", "PERSIST k", "DEL k", "EXISTS k", ":0"),
+        ("SET k v PX 5000", "PERSIST k", "DEL k", "EXISTS k", ":0"),
+        ("SET k v PX 50", "PERSIST k", "HSET k f v", "GET k", "v"),
         ("SET k v", "EXPIRE k 100", "DEL k", "SADD k m; TTL k", ":-1"),
         ("INCR k; PEXPIRE k 50", "INCR k", "DEL k", "EXISTS k", ":0"),
         ("SET k 0 PX 50; INCR k", "INCR k", "DEL k", "EXISTS k", ":0"),
@@ -64,7 +65,9 @@ fn writes_that_did_not_know_of_each_other() {
         ("ZADD k 1 m", "ZINCRBY k 0.5 m", "ZADD k INCR 2 m", "ZSCORE k m", "3.5"),
         ("ZADD k 7 m", "ZINCRBY k 2 m", "ZREM k m", "ZSCORE k m", "2"),
         ("ZADD k 1 a 2 b", "ZPOPMIN k", "ZADD k 0 c", "ZRANGE k 0 -1", "*[c, b]"),
-        ("SET k v", "EXPIREAT k 4000000002", "EXPIREAT k 4000000001", "EXPIRETIME k", ":4000000001"),
+        ("SET k v", "EXPIREAT k 4000000002", "EXPIREAT k 4000000001", "EXPIRETIME k", ":4000000002"),
+        ("SET k v EX 100", "PERSIST k", "EXPIRE k 200", "TTL k", ":-1"),
+        ("SET k v", "SET k w", "PEXPIRE k 1", "GET k", "w"),
         ("SET k v EX 100", "PERSIST k", "SET k w EXAT 4000000001", "EXPIRETIME k", ":4000000001"),
         ("SET k v", "SET k w", "EXPIREAT k 4000000001", "GET k", "w"),
         (NONE, "HSET k f v", "SADD k m", "TYPE k", "+hash"),
@@ -143,7 +146,7 @@ fn what_does_not_merge_is_written_at_the_primary_only() {
     let restore = sites[1].execute(&["RESTORE".into(), "m".into(), "0".into(), list]);
     assert!(format!("{restore:?}").starts_with("-WRONGSITE"));
     assert_eq!(sites[1].run("SORT l ALPHA"), "*[a]");
-    for line in ["FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "HEXPIRE h 1 FIELDS 1 f", "CRDT k x"] {
+    for line in ["SWAPDB 0 1", "HEXPIRE h 1 FIELDS 1 f", "CRDT k x"] {
         assert!(sites[0].run(line).contains("is not available in an active-active cluster"), "{line}");
     }
     assert_eq!(sites[1].atoms(), before);
@@ -202,7 +205,7 @@ fn a_late_increment_expires_though_the_other_site_has_not_waited_for_it() {
 
 #[test]
 fn a_value_that_cannot_be_read_is_refused() {
-    let (mut first, other) = (Site::new(0, 1), Site::new(1, 2));
+    let (mut first, other) = (Site::before_upgrade(0, 1), Site::new(1, 2));
     first.run("RPUSH l a");
     let spoil = |content: &mut Content<'_>| {
         if let Content::Value { bytes, .. } = content {
@@ -244,7 +247,7 @@ fn a_write_to_a_large_value_is_a_small_update() {
         let before = site.stream.len();
         site.run(line);
         let bytes: usize = site.stream[before..].iter().map(|(_, update)| update.len()).sum();
-        assert!((1..200).contains(&bytes), "{line}: {bytes} bytes");
+        assert!((1..250).contains(&bytes), "{line}: {bytes} bytes");
     }
 }
 
@@ -289,6 +292,7 @@ fn the_docs_name_each_command_that_writes() {
     for row in ROWS.iter().copied().flatten().filter(|row| row.spec.name != "crdt") {
         let start = match row.details.merge {
             None => continue,
+            Some(_) if row.spec.name.starts_with("flush") => "| flush |",
             Some(Merge::Whole | Merge::Conditional | Merge::Set | Merge::Payload | Merge::Edit) => {
                 "| whole value |"
             }

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use kv_core::slot::{Slot, SlotSet};
+use kv_crdt::note::Note;
 use kv_crdt::{Admission, Context, SlotCopy, Update, Wire};
-use kv_data::active::{self, Updates};
-use kv_data::command::{Args, Ctx, Effects, ROWS, Settings};
+use kv_data::active::{self, Target, Updates};
+use kv_data::command::{Args, CommandResult, Ctx, Effects, ROWS, Settings};
 use kv_data::keyspace::{ExpiryMode, Keyspace, Policy};
 use kv_data::rdb::{self, AuxFields, Finisher, Format, RdbWriter};
 use kv_data::resp::{Protocol, Reply as Writer};
@@ -28,8 +29,16 @@ pub struct Site {
 impl Site {
     /// Site 0 is the primary.
     pub fn new(number: usize, seed: u64) -> Self {
+        let mut site = Self::before_upgrade(number, seed);
+        site.apply(b"", &Note::Upgraded(true).to_update());
+        site
+    }
+
+    /// A site whose peers run an earlier release.
+    pub fn before_upgrade(number: usize, seed: u64) -> Self {
         let (mut keyspace, mut writer) = (Keyspace::new(DATABASES), active::Site::default());
         keyspace.activate();
+        writer.id = number as u32;
         writer.primary = (number > 0).then(|| "first".to_owned());
         Self { keyspace, writer, stream: Vec::new(), now: START_MS, random: fastrand::Rng::with_seed(seed) }
     }
@@ -105,10 +114,8 @@ impl Site {
         let mut behind = BTreeSet::new();
         for (key, update) in stream {
             let Some(route) = Update::route(update) else { continue };
-            match active::admit(&self.keyspace, key, update).unwrap() {
-                Admission::Apply => self.apply(key, update),
-                Admission::Known => {}
-                Admission::Behind => _ = behind.insert(route.slot),
+            if active::receive(self, key, update).unwrap() == Admission::Behind {
+                behind.insert(route.slot);
             }
         }
         behind
@@ -117,8 +124,7 @@ impl Site {
     pub fn merge(&mut self, from: &Self, slots: impl IntoIterator<Item = Slot>) {
         for slot in slots {
             if let Some(copy) = active::copy(&from.keyspace, slot, active::context(&self.keyspace, slot)) {
-                let updates = active::merge(&self.keyspace, &SlotCopy::decode(&copy.encode()).unwrap());
-                self.apply_all(&updates.unwrap());
+                active::receive_copy(self, &SlotCopy::decode(&copy.encode()).unwrap()).unwrap();
             }
         }
     }
@@ -147,9 +153,12 @@ impl Site {
 
     /// Simulates a failover to a replica that has the first `updates` entries of this site's stream.
     pub fn successor(&mut self, updates: usize) -> Self {
-        let mut next = Self { now: self.now, ..Self::new(0, self.random.u64(..)) };
+        let mut next = Self { now: self.now, ..Self::before_upgrade(0, self.random.u64(..)) };
+        next.writer.id = self.writer.id;
         next.writer.primary.clone_from(&self.writer.primary);
-        self.stream[..updates].iter().for_each(|(key, update)| next.apply(key, update));
+        self.stream[..updates.max(1).min(self.stream.len())]
+            .iter()
+            .for_each(|(key, update)| next.apply(key, update));
         next
     }
 
@@ -205,6 +214,31 @@ impl Site {
     }
 }
 
+impl Target for Site {
+    fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
+    }
+
+    fn site(&self) -> (&active::Site, u64) {
+        (&self.writer, self.now)
+    }
+
+    fn apply(&mut self, key: &[u8], update: &[u8]) -> CommandResult {
+        self.apply(key, update);
+        Ok(())
+    }
+
+    fn write(&mut self, work: &mut dyn FnMut(&mut active::Site, &mut Ctx<'_>)) {
+        self.with(false, work);
+    }
+
+    fn note_eviction(&mut self, _: usize, _: &[u8]) {}
+
+    fn check_memory(&mut self, _: Slot, _: usize) -> CommandResult {
+        Ok(())
+    }
+}
+
 /// Borrows two distinct sites from a slice.
 pub fn pair(sites: &mut [Site], to: usize, from: usize) -> (&mut Site, &Site) {
     let [to, from] = sites.get_disjoint_mut([to, from]).unwrap();
@@ -214,10 +248,22 @@ pub fn pair(sites: &mut [Site], to: usize, from: usize) -> (&mut Site, &Site) {
 /// Syncs all sites through their streams, or through slot copies alone if `by_copies` is set.
 pub fn heal(sites: &mut [Site], by_copies: bool) {
     let count = sites.len();
-    for (to, from) in (1..count).map(|other| (0, other)).chain((1..count).map(|other| (other, 0))) {
-        let (to, from) = pair(sites, to, from);
-        let behind = if by_copies { from.slots() } else { to.receive(&from.stream) };
-        to.merge(from, behind);
-    }
+    // The replicator reports clock skew once the sites are in contact.
+    let earliest = sites.iter().map(|site| site.now).min().unwrap();
+    sites
+        .iter_mut()
+        .for_each(|site| site.writer.expiry_delay_ms = (site.now - earliest).saturating_sub(3000));
+    let lengths = |sites: &[Site]| Vec::from_iter(sites.iter().map(|site| site.stream.len()));
+    // A site can answer another site's writes with corrections of its own.
+    let is_quiet = |_| {
+        let before = lengths(sites);
+        for (to, from) in (1..count).map(|other| (0, other)).chain((1..count).map(|other| (other, 0))) {
+            let (to, from) = pair(sites, to, from);
+            let behind = if by_copies { from.slots() } else { to.receive(&from.stream) };
+            to.merge(from, behind);
+        }
+        lengths(sites) == before
+    };
+    assert!((0..10).any(is_quiet), "the sites never stop writing");
     sites.windows(2).for_each(|both| both[0].assert_same(&both[1], "after healing"));
 }

@@ -2,11 +2,12 @@
 
 use std::borrow::Cow;
 
+use kv_crdt::note::Note;
 use kv_crdt::{Admission, Atom, Context, Delta, Dot, Edit, Kind, Malformed, Update, Wire};
 
 use super::key::Key;
 use super::stored::{Name, is_dump, shared};
-use super::{deferred, eviction, staging, strings};
+use super::{deferred, eviction, flush, staging, strings};
 use crate::command::row::{self, Merge};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event, Flags};
 use crate::keyspace::{At, Keyspace, Layer};
@@ -92,9 +93,12 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
     let Ok(update) = Update::decode(update) else { return staging::apply(ctx, key, update) };
     let active = ctx.keyspace.active_mut();
     match update {
-        Update::Delta(delta) => match delta.pending() {
-            Some(pending) => active.set_pending(delta.slot, pending),
-            None => apply_delta(ctx, Name { db: delta.db, key }, delta, None)?,
+        Update::Delta(delta) => match (delta.pending(), delta.note().filter(|_| delta.span.is_none())) {
+            (Some(pending), _) => active.set_pending(delta.slot, pending),
+            (_, Some(Note::Upgraded(is_upgraded))) => active.is_upgraded = is_upgraded,
+            (_, Some(Note::Leave)) => ctx.keyspace.deactivate(),
+            (_, Some(Note::Flush(db, dot))) => flush::apply(ctx.keyspace, db, dot, true),
+            _ => apply_delta(ctx, Name { db: delta.db, key }, delta, None)?,
         },
         Update::Context(slot, context) => active.set_context(slot, context),
         Update::Absent(slot, absent) => active.set_absent(slot, absent),
@@ -102,10 +106,11 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
         Update::CaughtUp(first, last, are) => active.set_caught_up(first, last, are),
         Update::Eviction(slot, db, atoms) => {
             check(ctx.keyspace, db)?;
+            let header = Name { db, key }.header(ctx.keyspace).0;
             if ctx.keyspace.delete(At { db, now: ctx.now }, key, true) && ctx.keyspace.notes_touched() {
                 ctx.effects.note(db, key, Event::DEL);
             }
-            eviction::finish(ctx.keyspace, slot, Name { db, key }, &atoms);
+            eviction::finish(ctx.keyspace, slot, Name { db, key }, &header, &atoms);
         }
     }
     ctx.effects.changed(1);

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use kv_core::slot::Slot;
 use kv_crdt::chunk::pending_update;
 use kv_crdt::{
-    Absent, Atom, Change, Clear, Context, Delta, Dot, Merge, Missing, Place, Register, SlotCopy, Update, Wire,
+    Absent, Atom, Change, Clear, Context, Delta, Dot, Missing, Place, Register, SlotCopy, Update, Wire,
 };
 use smallvec::{SmallVec, smallvec};
 
@@ -227,13 +227,22 @@ pub fn copy_size(keyspace: &Keyspace, slot: Slot, base: &Context) -> usize {
 /// If the copy comes from a site with different key groups or more databases, or contains an undecodable
 /// value.
 pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, CommandError> {
+    merge_at(keyspace, copy, true)
+}
+
+/// Like [`merge`]. `evicts` says whether this site has an eviction policy.
+pub(super) fn merge_at(
+    keyspace: &Keyspace,
+    copy: &SlotCopy<'_>,
+    evicts: bool,
+) -> Result<Updates, CommandError> {
     let (mut own, mut out) = (context(keyspace, copy.slot), Updates::default());
     if !copy.fits(&own) || own.covers_all(&copy.context) {
         return Ok(out);
     }
-    let (mut walk, mut join) = (Walk::default(), Join::new(copy, &own));
+    let (mut walk, mut join) = (Walk::default(), Join::new(keyspace, copy, &own, evicts));
     while walk.step(keyspace, copy.slot, |_, name, place, register| join.visit(name, &place, &register)) {}
-    let Joined { changes, learnt, mut unshared } = join.finish(keyspace, &[])?;
+    let Joined { changes, learnt, mut unshared } = join.finish(&[])?;
     let mut patch = Patch::new(copy.slot, &mut out);
     for ((db, key, place), change) in changes {
         patch.add(Name { db, key: &key }, &place, change.removes, change.adds);
@@ -258,9 +267,9 @@ pub fn grows_by_merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> bool {
         key.len() + place.name.len() + Dot::BYTES + atom.bytes().len()
     };
     let own = context(keyspace, copy.slot);
-    let (mut walk, mut merge, mut removed) = (Walk::default(), Merge::new(copy, &own), 0);
+    let (mut walk, mut join, mut removed) = (Walk::default(), Join::new(keyspace, copy, &own, false), 0);
     let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
-        let mut goes = |atom: &Atom<'_>| merge.removes(name.db, name.key, place.kind, atom);
+        let mut goes = |atom: &Atom<'_>| join.removes(name, place.kind, atom);
         if register.atoms().iter().any(&mut goes) {
             let atoms = with_bytes(keyspace, name, &place, register).filter(goes);
             removed += atoms.map(|atom| size(name.key, &place, &atom)).sum::<usize>();
@@ -281,9 +290,7 @@ pub fn purge(keyspace: &Keyspace, slot: Slot) -> Updates {
     for db in 0..keyspace.databases() {
         let keys = |layer| keyspace.iter_slot(keyspace.stored(layer, db), slot).take(KEYS);
         for name in keys(Layer::Headers).map(|entry| Name { db, key: entry.key }) {
-            let header = name.header(keyspace).0;
-            let mut seen = header.seen;
-            header.whole.atoms().iter().chain(header.expiry.atoms()).for_each(|atom| seen.add(atom.dot));
+            let seen = name.header(keyspace).0.all_dots();
             patch.begin(name);
             patch.delta.clear = Some(Clear { seen, spared: None });
         }

@@ -55,7 +55,15 @@ pub(super) fn record(
     for change in &mut delta.changes {
         let register = match change.place.kind {
             Kind::Expiry => {
-                key_level.extend(uncovered(&change.removes, Extent::Expiry));
+                // A record also removes its origin's earlier atoms, which this master must therefore remove too.
+                let removals = uncovered(&change.removes, Extent::Expiry);
+                let is_removed =
+                    |atom: &Atom<'_>| removals.iter().any(|it| it.removes(Kind::Expiry, true, atom));
+                let atoms = name.header(keyspace).0.expiry.into_atoms();
+                let more: Vec<_> =
+                    atoms.filter(|atom| is_removed(atom) && !change.removes.contains(&atom.dot)).collect();
+                change.removes.extend(more.iter().map(|atom| atom.dot));
+                key_level.extend(removals);
                 continue;
             }
             Kind::Whole => whole,

@@ -1,10 +1,14 @@
-//! Evicts strings from the local site only. See [`kv_crdt::Absent`] for the rules.
+//! Evicts keys from the local site only. See [`kv_crdt::Absent`] for the rules.
 
 use kv_core::slot::Slot;
-use kv_crdt::{Context, Update, Wire, is_evictable};
+use kv_crdt::lifetime::{Record, rank};
+use kv_crdt::{Atom, Cause, Change, Context, Delta, Place, Update, Wire, is_evictable};
 
-use super::Site;
+use super::copy::removal;
+use super::key::Key;
 use super::stored::{Header, Name};
+use super::{Site, is_upgraded};
+use crate::command::Ctx;
 use crate::keyspace::{Active, Keyspace, Layer, Policy, Pool};
 
 /// Maximum number of sampling rounds before eviction gives up because too few keys are evictable.
@@ -17,11 +21,37 @@ pub(super) fn evicted(keyspace: &Keyspace, slot: Slot) -> Option<&Context> {
 }
 
 /// Removes the metadata that remains after an evicted key's entry has been deleted.
-pub(super) fn finish(keyspace: &mut Keyspace, slot: Slot, name: Name<'_>, atoms: &Context) {
-    if name.entry(keyspace, Layer::Headers).is_some() {
-        name.remove(keyspace, Layer::Headers);
+pub(super) fn finish(keyspace: &mut Keyspace, slot: Slot, name: Name<'_>, header: &Header, atoms: &Context) {
+    for layer in [Layer::Headers, Layer::Elements] {
+        if name.entry(keyspace, layer).is_some() {
+            name.remove(keyspace, layer);
+        }
     }
-    keyspace.active_mut().add_absent(slot, |absent| absent.add_eviction(atoms, name.db, name.key));
+    let Name { db, key } = name;
+    if !is_upgraded(keyspace) {
+        return keyspace.active_mut().add_absent(slot, |absent| absent.add_eviction(atoms, db, key));
+    }
+    let is_overwrite = |atom: &Atom<'_>| atom.is_value() && rank(atom) == atom.dot;
+    keyspace.active_mut().add_absent(slot, |absent| {
+        absent.evicted.join(atoms);
+        for atom in header.whole.atoms() {
+            let cause = if is_overwrite(atom) { Cause::Replaced } else { Cause::Changed };
+            absent.add_cause(cause, atom.dot, db, key);
+        }
+        header.seen.last_dots().iter().for_each(|dot| absent.add_cause(Cause::Changed, *dot, db, key));
+    });
+}
+
+/// Whether a key may be evicted, regardless of the policy.
+fn may_evict(keyspace: &Keyspace, name: Name<'_>, header: &Header) -> bool {
+    if is_upgraded(keyspace) {
+        // A chunked merge that is delivering the key would send the creation record again, but not the elements.
+        let context = keyspace.active().and_then(|active| active.context(keyspace.groups().slot(name.key)));
+        return header.lifetime().creations().all(|(dot, _)| context.is_some_and(|it| it.covers(dot)));
+    }
+    name.entry(keyspace, Layer::Keys).and_then(|entry| entry.value.string()).is_some_and(is_evictable)
+        && header.whole.is_evictable()
+        && !header.has_elements()
 }
 
 /// Drops the [tombstones](kv_crdt::Tombstone) older than the Unix time `before_ms`, then the oldest remaining
@@ -68,22 +98,43 @@ impl Site {
     /// Evicts a key if its type and the policy allow it. Returns whether the key was evicted.
     pub fn evict_key(&mut self, keyspace: &mut Keyspace, policy: Policy, db: usize, key: &[u8]) -> bool {
         let name = Name { db, key };
-        let (header, entry) = (name.header(keyspace).0, name.entry(keyspace, Layer::Keys));
-        let is_evicted = entry.and_then(|entry| entry.value.string()).is_some_and(is_evictable)
-            && header.whole.is_evictable()
-            && !header.has_elements()
-            && keyspace.evict_key(policy, db, key);
+        let header = name.header(keyspace).0;
+        let is_evicted = may_evict(keyspace, name, &header) && keyspace.evict_key(policy, db, key);
         if is_evicted {
             self.note_eviction(keyspace, name, &header);
         }
         is_evicted
     }
 
+    /// Evicts the part of a key that arrived after the rest was evicted. Returns whether that part was visible.
+    ///
+    /// TTL writes stay until they are [swept](Site::sweep_expiries): if this site has expired the key, they prove to
+    /// the other sites that it did so without knowing of them.
+    pub(super) fn evict_remainder(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>) -> bool {
+        let (header, slot) = (name.header(ctx.keyspace).0, ctx.keyspace.groups().slot(name.key));
+        let was_visible = ctx.keyspace.evict_key(Policy::ANY, name.db, name.key);
+        if !was_visible && header.kinds().next().is_some() {
+            return false;
+        }
+        self.note_eviction(ctx.keyspace, name, &header);
+        let ttls = header.lifetime().records().filter(|(_, record)| matches!(record, Record::Ttl { .. }));
+        let change =
+            Change { adds: ttls.map(|(atom, _)| atom.clone()).collect(), ..removal(Place::EXPIRY, []) };
+        if !change.adds.is_empty() {
+            let delta = Delta { changes: [change].into(), ..Delta::local(slot, name.db) };
+            self.written.push(name.key, |out| delta.write_update(out));
+            let mut key = Key::open(ctx.keyspace, name, slot, ctx.now);
+            key.apply(ctx.keyspace, delta);
+            key.close(ctx.keyspace);
+        }
+        was_visible
+    }
+
     /// Evicts the atoms of a key whose entry has already been removed.
     pub(super) fn note_eviction(&mut self, keyspace: &mut Keyspace, name: Name<'_>, header: &Header) {
-        let atoms = header.whole.atoms().iter().chain(header.expiry.atoms()).map(|atom| atom.dot).collect();
+        let atoms = header.all_dots();
         let slot = keyspace.groups().slot(name.key);
-        finish(keyspace, slot, name, &atoms);
+        finish(keyspace, slot, name, header, &atoms);
         self.written.push(name.key, |out| Update::Eviction(slot, name.db, atoms).write(out));
     }
 }

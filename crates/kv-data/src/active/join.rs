@@ -3,12 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_crdt::deferred::DeferredRemoval;
-use kv_crdt::{Absent, Change, Context, Dot, Malformed, Merge, Missing, Place, Register, SlotCopy};
+use kv_crdt::lifetime::Record;
+use kv_crdt::{
+    Absent, Atom, Change, Context, Dot, Doubt, Kind, Malformed, Merge, Missing, Place, Register, SlotCopy,
+};
 
 use super::apply::check_payload;
 use super::copy::removal;
-use super::deferred;
 use super::stored::Name;
+use super::{deferred, is_upgraded};
 use crate::command::CommandError;
 use crate::keyspace::Keyspace;
 
@@ -17,6 +20,10 @@ use crate::keyspace::Keyspace;
 type Changes = BTreeMap<(usize, Vec<u8>, Place<'static>), Change<'static>>;
 
 pub(super) struct Join<'c> {
+    keyspace: &'c Keyspace,
+    evicts: bool,
+    /// The earliest creation record of each key among the copy's atoms, if the sender has evicted any key.
+    created: BTreeMap<(usize, &'c [u8]), u64>,
     copy: &'c SlotCopy<'c>,
     own: &'c Context,
     merge: Merge<'c>,
@@ -34,8 +41,46 @@ pub(super) struct Joined {
 }
 
 impl<'c> Join<'c> {
-    pub(super) fn new(copy: &'c SlotCopy<'c>, own: &'c Context) -> Self {
-        Self { copy, own, merge: Merge::new(copy, own), changes: Changes::new(), uncovered: BTreeSet::new() }
+    /// `evicts` says whether this site has an eviction policy.
+    pub(super) fn new(
+        keyspace: &'c Keyspace,
+        copy: &'c SlotCopy<'c>,
+        own: &'c Context,
+        evicts: bool,
+    ) -> Self {
+        let mut created = BTreeMap::new();
+        for it in
+            copy.missing.iter().filter(|it| it.place.kind == Kind::Expiry && !copy.absent.evicted.is_empty())
+        {
+            if let Some(Record::Creation { since }) = Record::of(&it.atom) {
+                let earliest = created.entry((it.db, &*it.key)).or_insert(since);
+                *earliest = since.min(*earliest);
+            }
+        }
+        let (changes, uncovered) = Default::default();
+        Self { keyspace, evicts, created, copy, own, merge: Merge::new(copy, own), changes, uncovered }
+    }
+
+    /// Whether the merge removes a local atom.
+    pub(super) fn removes(&mut self, name: Name<'_>, kind: Kind, atom: &Atom<'_>) -> bool {
+        let (copy, is_upgraded) = (self.copy, is_upgraded(self.keyspace));
+        if !copy.lacks(atom.dot) || !copy.absent.evicted.covers(atom.dot) {
+            return copy.lacks(atom.dot);
+        }
+        let header = name.header(self.keyspace).0;
+        if !is_upgraded && header.lifetime().creations().next().is_none() {
+            return self.merge.removes(name.db, name.key, kind, atom);
+        }
+        let starts = header.lifetime().creations().chain(header.whole.winner().map(|atom| (atom.dot, 0)));
+        let shared = starts.filter(|(dot, _)| copy.live.binary_search(dot).is_ok()).map(|(_, since)| since);
+        let complete_since =
+            shared.chain(self.created.get(&(name.db, name.key)).copied()).min().unwrap_or(u64::MAX);
+        self.merge.removes_despite(
+            Doubt { complete_since, may_evict: self.evicts },
+            (name.db, name.key),
+            kind,
+            atom,
+        )
     }
 
     fn change(&mut self, name: Name<'_>, place: &Place<'_>) -> &mut Change<'static> {
@@ -47,7 +92,7 @@ impl<'c> Join<'c> {
     pub(super) fn visit(&mut self, name: Name<'_>, place: &Place<'_>, register: &Register<'_>) {
         for atom in register.atoms() {
             let is_needed = DeferredRemoval::of(atom).is_some_and(|removal| !self.own.covers(removal.last));
-            if !is_needed && self.merge.removes(name.db, name.key, place.kind, atom) {
+            if !is_needed && self.removes(name, place.kind, atom) {
                 self.change(name, place).removes.push(atom.dot);
             } else if !self.own.covers(atom.dot) {
                 self.uncovered.insert(atom.dot);
@@ -56,8 +101,8 @@ impl<'c> Join<'c> {
     }
 
     /// `omitted` lists the atoms that the copy contains without their bytes.
-    pub(super) fn finish(mut self, keyspace: &Keyspace, omitted: &[Dot]) -> Result<Joined, CommandError> {
-        let copy = self.copy;
+    pub(super) fn finish(mut self, omitted: &[Dot]) -> Result<Joined, CommandError> {
+        let (keyspace, copy) = (self.keyspace, self.copy);
         for Missing { db, key, place, atom } in copy.adds(self.own) {
             let name = Name { db: *db, key };
             if *db >= keyspace.databases() || keyspace.groups().slot(key) != copy.slot {

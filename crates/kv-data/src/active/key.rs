@@ -3,12 +3,15 @@
 use std::borrow::Cow;
 
 use kv_core::slot::Slot;
+use kv_crdt::note::Note;
 use kv_crdt::protocol::Conflict;
-use kv_crdt::{Atom, Change, Clear, Content, Delta, Dot, Kind, Place, Register, Shown};
+use kv_crdt::{Atom, Cause, Change, Clear, Content, Delta, Dot, Kind, Place, Register, Shown};
 
 use super::MOST_CONFLICTS;
 use super::copy::{removal, with_bytes};
+use super::eviction::evicted;
 use super::stored::{Header, Name, fill, parse, shared, shown};
+use crate::command::Ctx;
 use crate::keyspace::{At, Expire, Keyspace, Layer};
 use crate::rdb::payload::restore;
 use crate::value::{Hash, Set, ZSet};
@@ -38,6 +41,8 @@ pub(super) struct Key<'k> {
     pub staged: Option<Dot>,
     /// Whether a command has already updated the visible value, so that only the atoms need to change.
     pub is_done: bool,
+    /// The note for the updates that are emitted for this key.
+    pub note: Option<Note>,
     /// The previous value, if the command was an increment.
     pub before: Option<Vec<u8>>,
     /// `Some` if the whole-value register has changed. Holds the dot of the last value added to it, if any.
@@ -66,6 +71,7 @@ impl<'k> Key<'k> {
             shared,
             staged: None,
             is_done: false,
+            note: None,
             before: None,
             whole_change: None,
             has_gained: false,
@@ -74,9 +80,22 @@ impl<'k> Key<'k> {
         }
     }
 
+    /// Opens a key whose visible value already is, or is about to be, what the emitted updates describe.
+    pub(super) fn for_upkeep(ctx: &Ctx<'_>, name: Name<'k>) -> Self {
+        Self {
+            is_done: true,
+            ..Self::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now)
+        }
+    }
+
     /// Applies a delta to the key's CRDT state, and records the write in the slot's version vector.
     pub(super) fn apply(&mut self, keyspace: &mut Keyspace, delta: Delta<'_>) {
-        let (before, is_removal) = (self.kind, delta.is_removal());
+        let (before, cause) = (self.kind, tombstone(&delta));
+        if cause == Some(Cause::Expired) {
+            self.note_outdated(keyspace);
+        }
+        let is_element = |change: &Change<'_>| !matches!(change.place.kind, Kind::Whole | Kind::Expiry);
+        let changes_elements = delta.changes.iter().any(is_element);
         let clashes = self.header.kinds().count().max(1);
         if let Some(clear) = &delta.clear {
             self.clear(keyspace, clear);
@@ -100,11 +119,29 @@ impl<'k> Key<'k> {
             self.note_conflict(keyspace, None, true, kind != before);
         }
         if let Some(span) = &delta.span {
-            keyspace.active_mut().add_write(
-                self.slot,
-                span.last,
-                is_removal.then_some((self.name.db, self.name.key)),
-            );
+            if changes_elements && super::is_upgraded(keyspace) {
+                // If the key is evicted, other sites must learn that removed elements are out of date too.
+                self.header.seen.add(span.last);
+            }
+            let (active, Name { db, key }) = (keyspace.active_mut(), self.name);
+            active.add_write(self.slot, span.last);
+            if let Some(cause) = cause {
+                active.add_absent(self.slot, |absent| absent.add_cause(cause, span.last, db, key));
+            }
+        }
+    }
+
+    /// Records the writes that determined when the key expired. A site that has missed them could otherwise take the
+    /// key for evicted, and keep an older value.
+    fn note_outdated(&self, keyspace: &mut Keyspace) {
+        if evicted(keyspace, self.slot).is_some() {
+            let writes = self.header.lifetime().ttl_writes().map(|(atom, _)| atom);
+            let atoms = writes.chain(self.header.whole.winner());
+            keyspace.active_mut().add_absent(self.slot, |absent| {
+                atoms.for_each(|atom| {
+                    absent.add_cause(Cause::Outdated, atom.dot, self.name.db, self.name.key)
+                });
+            });
         }
     }
 
@@ -237,6 +274,9 @@ impl<'k> Key<'k> {
         added: Option<Dot>,
     ) {
         let (new, has_rivals) = (shared(register), register.values().nth(1).is_some());
+        if has_rivals {
+            keyspace.active_mut().rivals += 1;
+        }
         if let Some(old) = old.filter(|old| new != Some(*old) || has_rivals) {
             fill(register, old, || self.bytes_at(keyspace, place).into());
         }
@@ -343,7 +383,7 @@ impl<'k> Key<'k> {
             .collect()
     }
 
-    fn note_conflict(
+    pub(super) fn note_conflict(
         &self,
         keyspace: &mut Keyspace,
         element: Option<&[u8]>,
@@ -385,6 +425,17 @@ impl<'k> Key<'k> {
             self.header.seen = Default::default();
         }
         self.name.store_header(keyspace, &self.header, self.was_stored);
+    }
+}
+
+/// The tombstone that a write leaves, if any.
+fn tombstone(delta: &Delta<'_>) -> Option<Cause> {
+    let adds_record =
+        |change: &Change<'_>| change.place.kind == Kind::Expiry && change.adds.iter().any(Atom::is_value);
+    match delta.note() {
+        Some(Note::Expired(_)) => Some(Cause::Expired),
+        Some(Note::Cleanup) => None,
+        _ => (delta.is_removal() && !delta.changes.iter().any(adds_record)).then_some(Cause::Deleted),
     }
 }
 

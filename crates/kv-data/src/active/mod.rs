@@ -5,15 +5,21 @@
 //! and other sites all process updates through [`apply`].
 
 mod apply;
+mod arrivals;
 mod copy;
 mod deferred;
 mod eviction;
+mod expiry;
+mod flush;
+mod incoming;
 mod join;
 mod key;
 mod large;
 mod migration;
 mod receiver;
+mod records;
 mod removed;
+mod rescue;
 mod sender;
 mod staging;
 mod stored;
@@ -31,10 +37,14 @@ use kv_crdt::chunk::pending_update;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
 #[doc(hidden)]
-pub use {copy::copy_size, migration::Migration, receiver::Receiver, receiver::Target, sender::Sender};
+pub use {copy::copy_size, migration::Migration, receiver::Receiver, sender::Sender};
+#[doc(hidden)]
+pub use {
+    expiry::TOLERATED_SKEW_MS, flush::flushed_by, incoming::Target, incoming::receive, incoming::receive_copy,
+};
 
 use crate::command::CommandError;
-use crate::keyspace::{Keyspace, Layer};
+use crate::keyspace::{Keyspace, Layer, Policy};
 
 /// Maximum number of conflicts that a node retains, and their retention time in milliseconds.
 const MOST_CONFLICTS: usize = 1000;
@@ -56,8 +66,22 @@ pub struct Site {
     /// Updates that have been applied locally. The caller appends them to the replication stream and then
     /// clears them.
     pub written: Updates,
+    /// The [ID](kv_crdt::lifetime::site_id) of this site.
+    #[doc(hidden)]
+    pub id: u32,
+    #[doc(hidden)]
+    pub policy: Option<Policy>,
+    /// How long expired keys stay hidden before they are removed, because this site's clock is ahead.
+    #[doc(hidden)]
+    pub expiry_delay_ms: u64,
+    /// Whether some site may not have received this site's earlier expirations yet.
+    #[doc(hidden)]
+    pub is_catching_up: bool,
+    rescues: Vec<rescue::Rescue>,
     resets: upkeep::Cursor,
     expiries: upkeep::Cursor,
+    /// For whole values and for elements.
+    losers: [upkeep::Cursor; 2],
     removed: Option<removed::Cursor>,
 }
 
@@ -133,6 +157,15 @@ impl Updates {
 #[must_use]
 pub fn context(keyspace: &Keyspace, slot: Slot) -> Context {
     keyspace.active().and_then(|active| active.context(slot)).cloned().unwrap_or_default()
+}
+
+/// Whether all sites run a release that understands [notes](kv_crdt::note) and [records](kv_crdt::lifetime). Until
+/// then, this site writes, expires and evicts as the earlier releases do.
+#[doc(hidden)]
+#[inline]
+#[must_use]
+pub fn is_upgraded(keyspace: &Keyspace) -> bool {
+    keyspace.active().is_some_and(|active| active.is_upgraded)
 }
 
 fn pending(keyspace: &Keyspace, slot: Slot) -> Context {

@@ -2,31 +2,17 @@
 
 use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, Location, Request, Staging, pending_update};
-use kv_crdt::{Absent, Clear, Context, Delta, Dot, Kind, Malformed, Update, Wire};
+use kv_crdt::{Absent, Clear, Context, Delta, Dot, Kind, Malformed, SlotCopy, Update, Wire};
 
 use super::apply::check;
+use super::arrivals::Arrivals;
 use super::copy::{Patch, Walk};
+use super::incoming::{Target, prepare_forwarded, prepare_merge};
 use super::join::{Join, Joined};
 use super::stored::{Name, shared};
-use super::{Updates, context, interrupted, pending, staging};
+use super::{Updates, context, interrupted, is_upgraded, pending, staging};
 use crate::command::{CommandError, CommandResult};
 use crate::keyspace::Keyspace;
-
-/// The master that a [`Receiver`] merges into.
-pub trait Target {
-    /// The master's data.
-    fn keyspace(&self) -> &Keyspace;
-
-    /// Applies and replicates an update.
-    ///
-    /// # Errors
-    /// If the update is invalid.
-    fn apply(&mut self, key: &[u8], update: &[u8]) -> CommandResult;
-
-    /// # Errors
-    /// If the slot cannot grow by `bytes`.
-    fn check_memory(&mut self, slot: Slot, bytes: usize) -> CommandResult;
-}
 
 /// The state of one merge at the master that is behind. Only one merge into a slot may run at a time.
 #[derive(Debug, Default)]
@@ -113,16 +99,19 @@ impl Receiver {
         }
         self.extend_pending(target, &chunk.copy.context)?;
         self.extend_pending(target, &chunk.pending)?;
+        chunk.scope.iter().try_for_each(|(at, _)| self.check_key(target.keyspace(), at.db, &at.key))?;
+        let keys = || chunk.scope.iter().filter(|(at, _)| at.is_key_level());
+        prepare_merge(target, &chunk.copy, keys().map(|(at, _)| Name::of(at)))?;
         for (key, update) in &chunk.updates {
             self.apply_forwarded(target, &own, key, update)?;
         }
-        for (at, kinds) in &chunk.scope {
-            self.check_key(target.keyspace(), at.db, &at.key)?;
-            if at.is_key_level() {
-                self.clear_replaced(target, Name::of(at), kinds, &chunk.copy.context)?;
-            }
+        own = context(target.keyspace(), self.slot);
+        for (at, kinds) in keys() {
+            self.clear_replaced(target, Name::of(at), kinds, &chunk.copy)?;
         }
         self.join(target, &own, chunk)?;
+        // Corrections are local writes, which extend the context.
+        own = context(target.keyspace(), self.slot);
 
         let is_answered = self.walk.is_none() && self.resend.is_empty() && self.received >= self.awaited;
         let Some(absent) = chunk.end.as_ref().filter(|_| is_answered) else { return Ok(false) };
@@ -190,6 +179,9 @@ impl Receiver {
         if delta.edit.is_some() && super::grows(update) {
             self.check_memory(target, update.len())?;
         }
+        if delta.note().is_some() {
+            prepare_forwarded(target, Name { db: delta.db, key }, &delta)?;
+        }
         let header = Name { db: delta.db, key }.header(target.keyspace()).0;
         let applies = match delta.edit.as_ref().zip(delta.whole_value()) {
             Some((edit, value)) => shared(&header.whole) == Some(edit.base) && !own.covers(value.dot),
@@ -204,11 +196,25 @@ impl Receiver {
         target: &mut dyn Target,
         name: Name<'_>,
         kinds: &[Kind],
-        sender: &Context,
+        sender: &SlotCopy<'_>,
     ) -> CommandResult {
         let header = name.header(target.keyspace()).0;
         let is_replaced = header.kinds().all(|kind| kind == Kind::Whole || !kinds.contains(&kind));
-        if !header.has_elements() || !is_replaced || !sender.covers_all(&header.seen) {
+        // If this site had the collection before the merge, `Join` must decide whether the sender merely evicted it.
+        let own = context(target.keyspace(), self.slot);
+        let may_be_evicted = header
+            .lifetime()
+            .creations()
+            .map(|(dot, since)| own.covers(dot) || since == 0)
+            .max()
+            .unwrap_or(true)
+            && (is_upgraded(target.keyspace()) || header.lifetime().creations().next().is_some())
+            && !sender.absent.evicted.is_empty();
+        if !header.has_elements()
+            || !is_replaced
+            || may_be_evicted
+            || !sender.context.covers_all(&header.seen)
+        {
             return Ok(());
         }
         let clear = Some(Clear { seen: header.seen, spared: Some(Kind::Whole) });
@@ -216,13 +222,14 @@ impl Receiver {
     }
 
     fn join(&mut self, target: &mut dyn Target, own: &Context, chunk: &Chunk<'_>) -> CommandResult {
-        let (keyspace, mut join) = (target.keyspace(), Join::new(&chunk.copy, own));
+        let keyspace = target.keyspace();
+        let mut join = Join::new(keyspace, &chunk.copy, own, target.site().0.policy.is_some());
         for (at, _) in &chunk.scope {
             for (place, register) in Name::of(at).registers(keyspace, &at.place) {
                 join.visit(Name::of(at), &place, &register);
             }
         }
-        let Joined { changes, mut learnt, unshared } = join.finish(keyspace, &chunk.omitted)?;
+        let Joined { changes, mut learnt, unshared } = join.finish(&chunk.omitted)?;
         let (mut updates, mut commits) = (Updates::default(), Vec::new());
         let (mut patch, mut added, mut removed) = (Patch::new(self.slot, &mut updates), 0, 0);
         for ((db, key, place), change) in changes {
@@ -244,17 +251,22 @@ impl Receiver {
         patch.end();
         self.check_memory(target, added.saturating_sub(removed))?;
         self.extend_pending(target, &unshared)?;
+        let mut arrivals = Arrivals::new(target, true);
+        let all = commits.iter().map(|(key, update)| (&**key, &**update)).chain(updates.iter());
+        all.for_each(|(key, update)| arrivals.add_update(target.keyspace(), key, update));
         commits.iter().try_for_each(|(key, update)| target.apply(key, update))?;
         updates.iter().try_for_each(|(key, update)| target.apply(key, update))?;
         for unused in chunk.copy.missing.iter().filter(|it| chunk.staged.contains(&it.atom.dot)) {
             target.apply(&unused.key, &Staging::Reset(0).encode(self.slot, unused.db))?;
         }
-        if removed == 0 {
-            return Ok(());
+        if removed > 0 {
+            // Some of the removals may be evictions. The rest of the metadata is added with the last chunk.
+            let covered = |dot: &Dot| Dot { time: dot.time.min(own.time_of(dot.origin)), ..*dot };
+            learnt.evicted =
+                learnt.evicted.last_dots().iter().map(covered).filter(|dot| dot.time > 0).collect();
+            self.add_absent(target, learnt)?;
         }
-        // Some of the removals may be evictions. The rest of the metadata is added with the last chunk.
-        let covered = |dot: &Dot| Dot { time: dot.time.min(own.time_of(dot.origin)), ..*dot };
-        learnt.evicted = learnt.evicted.last_dots().iter().map(covered).filter(|dot| dot.time > 0).collect();
-        self.add_absent(target, learnt)
+        arrivals.settle(target);
+        Ok(())
     }
 }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, KeyUpdate, Location, Request, Staging};
+use kv_crdt::note::Note;
 use kv_crdt::{Atom, Clear, Context, Delta, Dot, Kind, Missing, Place, Update, Wire};
 
 use super::apply::check;
@@ -114,7 +115,9 @@ impl Sender {
         if let Some(Clear { seen, spared }) = delta.clear.clone() {
             // The key-level atoms are sent together with their successors.
             let clear = Some(Clear { seen, spared: spared.or(Some(Kind::Whole)) });
-            self.forward(key, &Delta { clear, ..Delta::local(self.slot, delta.db) });
+            let expired = delta.note().filter(|note| matches!(note, Note::Expired(_)));
+            let changes = expired.map(Note::change).into_iter().collect();
+            self.forward(key, &Delta { clear, changes, ..Delta::local(self.slot, delta.db) });
             self.mark(at.clone());
         }
         if let Some((edit, value)) = delta.edit.as_ref().zip(delta.whole_value())

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 
 use kv_crdt::chunk::Location;
+use kv_crdt::lifetime::Lifetime;
 use kv_crdt::{Atom, Content, Context, Dot, Kind, Malformed, Place, Reader, Register, Wire};
 
 use crate::keyspace::{At, Expire, Keyspace, Layer, ResidentEntry};
@@ -104,6 +105,17 @@ impl Header {
     /// The data types for which the key has live data. Clients see only the first type.
     pub(super) fn kinds(&self) -> impl Iterator<Item = Kind> {
         Kind::VALUES.into_iter().filter(|kind| self.is_live(*kind))
+    }
+
+    pub(super) const fn lifetime(&self) -> Lifetime<'_, 'static, 'static> {
+        Lifetime { whole: &self.whole, ttl: &self.expiry }
+    }
+
+    /// A version vector that covers all of the key's atoms except counter resets.
+    pub(super) fn all_dots(&self) -> Context {
+        let atoms =
+            self.whole.atoms().iter().chain(self.expiry.atoms()).filter(|atom| atom.reset().is_none());
+        atoms.map(|atom| atom.dot).chain(self.seen.last_dots().iter().copied()).collect()
     }
 
     pub(super) fn has_elements(&self) -> bool {

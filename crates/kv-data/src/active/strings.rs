@@ -61,7 +61,7 @@ impl Site {
                 };
                 is_covered = old.iter().all(covers)
                     && write.evicted.is_none_or(|it| it.last_dots().iter().all(covers));
-                active.add_write(slot, dot, None);
+                active.add_write(slot, dot);
                 dot
             });
         if !is_covered
@@ -102,7 +102,7 @@ pub(super) fn apply(keyspace: &mut Keyspace, name: Name<'_>, delta: &Delta<'_>, 
         let at = At { db: name.db, now };
         keyspace.aside(false, |keyspace| keyspace.set_str(at, name.key, bytes, Expire::time(*expire_at)));
         keyspace.stamp(name.db, name.key, position, |_, _, _| *dot);
-        keyspace.active_mut().add_write(delta.slot, span.last, None);
+        keyspace.active_mut().add_write(delta.slot, span.last);
         return true;
     }
     false

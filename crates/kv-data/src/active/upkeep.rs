@@ -10,9 +10,12 @@ use super::copy::{Walk, removal};
 use super::eviction::evicted;
 use super::key::Key;
 use super::stored::Name;
-use super::{Site, Updates, context, deferred, pending, staging};
+use super::{Site, Updates, context, deferred, is_upgraded, pending, staging};
 use crate::command::Ctx;
 use crate::keyspace::{ExpiryMode, ExpirySearch, Keyspace, Layer};
+
+/// How long an orphaned TTL is kept at most, in milliseconds.
+const ORPHAN_MS: u64 = 24 * 3600 * 1000;
 
 /// The position at which the scan of a layer resumes.
 #[derive(Debug, Default)]
@@ -106,17 +109,25 @@ impl Site {
             .sum()
     }
 
-    /// Removes a batch of orphaned TTLs, whose keys have no other atoms, and returns the number removed. A
-    /// TTL is kept until the writes of all sites have been received up to its expiry time, because it must
-    /// apply to elements still in flight. If the key may have been evicted locally, the TTL is evicted too.
+    /// Removes a batch of orphaned TTLs, whose keys have no other atoms, and returns the number removed. A TTL is
+    /// kept until it has elapsed, because the key may still be alive at another site. If the key may have been
+    /// evicted locally, the TTL is evicted too.
     pub fn sweep_expiries(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet, budget: usize) -> usize {
-        let (keyspace, heard, now) = (&*ctx.keyspace, self.heard_ms, ctx.now);
+        let (keyspace, heard, now) = (&*ctx.keyspace, self.heard_ms, self.now(ctx.now));
         let has_evicted =
             |keyspace: &Keyspace, key: &[u8]| evicted(keyspace, keyspace.groups().slot(key)).is_some();
         let is_spent = |name: Name<'_>, expiry: &Register<'_>| {
+            if name.entry(keyspace, Layer::Keys).is_some() {
+                return false;
+            }
             let time = kv_crdt::expiry(&Register::default(), expiry);
-            name.entry(keyspace, Layer::Keys).is_none()
-                && (time < heard || (time > now && has_evicted(keyspace, name.key)))
+            if !is_upgraded(keyspace) {
+                return time < heard || (time > now.clock && has_evicted(keyspace, name.key));
+            }
+            let is_old = |atom: &Atom<'_>| atom.dot.unix_ms().saturating_add(ORPHAN_MS) < heard;
+            (1..now.cutoff).contains(&time)
+                || (!self.is_catching_up
+                    && (has_evicted(keyspace, name.key) || expiry.atoms().iter().all(is_old)))
         };
         let found = self.expiries.find(keyspace, Layer::Headers, slots, budget, is_spent);
         for (db, key, _) in &found {
@@ -127,6 +138,28 @@ impl Site {
             } else {
                 self.remove_expired(ctx, name, false);
             }
+        }
+        found.len()
+    }
+
+    /// Removes a batch of values that have lost a conflict, and returns the number of registers that had any. This is
+    /// needed if the master that wrote the winner has been replaced.
+    #[doc(hidden)]
+    pub fn sweep_losers(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet, budget: usize) -> usize {
+        if self.is_catching_up || !is_upgraded(ctx.keyspace) {
+            return 0;
+        }
+        let (keyspace, [of_keys, of_elements]) = (&*ctx.keyspace, &mut self.losers);
+        let has_losers = |register: &Register<'_>| {
+            register.values().nth(1).is_some() && register.values().all(|atom| !atom.is_dump())
+        };
+        let mut found = of_keys.find(keyspace, Layer::Headers, slots, budget, |name, _| {
+            has_losers(&name.header(keyspace).0.whole)
+        });
+        found.iter_mut().for_each(|(_, _, place)| *place = Place::WHOLE);
+        found.extend(of_elements.find(keyspace, Layer::Elements, slots, budget, |_, it| has_losers(it)));
+        for (db, key, place) in &found {
+            self.free_losers(ctx, Name { db: *db, key }, std::slice::from_ref(place), |_| true);
         }
         found.len()
     }

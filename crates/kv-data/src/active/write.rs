@@ -2,17 +2,20 @@
 
 use std::borrow::Cow;
 
+use kv_crdt::lifetime::Record;
+use kv_crdt::note::Note;
 use kv_crdt::{
-    Amount, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place, Register, Update,
-    Wire,
+    Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place, Register,
+    Update, Wire,
 };
 use smallvec::SmallVec;
 
+use super::copy::removal;
 use super::eviction::evicted;
 use super::key::Key;
 use super::removed::MOST_COUNTERS;
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
-use super::{Site, deferred};
+use super::{Site, deferred, is_upgraded};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
 use crate::keyspace::{Expire, ExpiryMode, Keyspace, Layer};
@@ -41,6 +44,9 @@ pub(super) struct Dots {
     postpones_resets: bool,
     /// Whether the update only deletes records that are no longer needed.
     pub is_cleanup: bool,
+    pub note: Option<Note>,
+    /// Whether the site has an eviction policy.
+    pub evicts: bool,
 }
 
 impl Dots {
@@ -52,7 +58,7 @@ impl Dots {
     /// Returns the change that writes `content` to a register, or clears the register if `content` is `None`. Returns
     /// `None` if there is nothing to remove.
     #[inline]
-    fn write<'a>(
+    pub(super) fn write<'a>(
         &mut self,
         old: &Register<'_>,
         place: Place<'a>,
@@ -103,6 +109,11 @@ pub(super) fn ends_any_value(merge: Merge, args: Args<'_>) -> bool {
         Merge::Set => !crate::command::strings::set_compares(args),
         _ => false,
     }
+}
+
+/// Whether other sites may have elements of a key that this site evicted before a client created the key again.
+fn may_be_incomplete(keyspace: &Keyspace, key: &Key<'_>) -> bool {
+    is_upgraded(keyspace) && evicted(keyspace, key.slot).is_some() && key.kind != Some(Kind::Whole)
 }
 
 /// Builds the error for a command that is unavailable at all active-active sites.
@@ -239,6 +250,9 @@ impl Site {
         args: Args<'_>,
     ) -> CommandResult {
         self.check(details, args)?;
+        if matches!(merge, Merge::Whole) && keys.indices(args).next().is_none() && args.len() <= 2 {
+            return self.flush(ctx, (!matches!(details.scope, Scope::AllDatabases)).then_some(ctx.db), args);
+        }
         let mut names = written(ctx.db, (keys, details), args);
         names.retain(|name| name.db < ctx.keyspace.databases());
         self.check_types(ctx, merge, (keys, args), &names)?;
@@ -280,6 +294,11 @@ impl Site {
             let (name, count) = (key.name, self.written.len());
             let kind = name.entry(ctx.keyspace, Layer::Keys).map(|entry| kind_of(entry.value));
             match (merge, named.map(|named| named.how)) {
+                (Merge::Elements(_) | Merge::Taken, _)
+                    if kind.is_none() && key.kind.is_some() && may_be_incomplete(ctx.keyspace, key) =>
+                {
+                    self.remove_last_elements(ctx, key);
+                }
                 _ if kind.is_none() && key.kind.is_some() => self.replace(ctx, key, None),
                 // The key may have been evicted here but still exist at other sites.
                 _ if kind.is_none()
@@ -330,17 +349,23 @@ impl Site {
         outcome
     }
 
-    /// Removes an expired key. If `is_early`, other sites may have added elements before the expiry time. The
-    /// TTL is then kept, so that those elements expire too.
+    /// Removes a key that has a TTL, or an orphaned TTL. If `is_early`, other sites may have added elements before
+    /// the expiry time. Sites that are not upgraded then need the TTL, so that those elements expire too.
     pub(super) fn remove_expired(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, is_early: bool) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
-        let (at, mode) = (crate::keyspace::At { db: name.db, now: ctx.now }, ctx.keyspace.expiry_mode());
+        let (at, mode) = (crate::keyspace::At { db: name.db, now: u64::MAX }, ctx.keyspace.expiry_mode());
         ctx.keyspace.set_expiry_mode(ExpiryMode::Delete);
         ctx.keyspace.expire_if_due(at, name.key);
         ctx.keyspace.set_expiry_mode(mode);
         if name.entry(ctx.keyspace, Layer::Keys).is_none() {
             key.is_done = true;
-            if is_early && key.header.expiry.is_live() {
+            let time = key.header.lifetime().expiry();
+            key.note = is_upgraded(ctx.keyspace).then_some(if time == 0 {
+                Note::Cleanup
+            } else {
+                Note::Expired(time)
+            });
+            if is_early && key.note.is_none() && key.header.expiry.is_live() {
                 self.emit(ctx, &mut key, |keyspace, key, dots, delta, _| {
                     dots.clear(keyspace, key, Some(Kind::Expiry), delta);
                     delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, None));
@@ -369,6 +394,8 @@ impl Site {
             last: None,
             postpones_resets: false,
             is_cleanup: false,
+            note: key.note,
+            evicts: self.policy.is_some(),
         };
         let (slot, db) = (key.slot, key.name.db);
         let mut delta = Delta { slot, span: None, db, clear: None, changes: SmallVec::new(), edit: None };
@@ -383,6 +410,7 @@ impl Site {
                 dots.next()
             });
         }
+        delta.changes.extend(dots.note.map(Note::change));
         delta.span = Some(context.span(dots.last.unwrap_or_else(|| dots.next())));
         let bytes = self.written.push(key.name.key, |out| delta.write_update(out));
         drop(delta);
@@ -398,6 +426,7 @@ impl Site {
     /// are sent instead of the value's bytes.
     pub(super) fn replace(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>, edit: Option<Edit<'_>>) {
         let mut names: Vec<Box<[u8]>> = Vec::new();
+        let (site, is_upgraded) = (self.id, is_upgraded(ctx.keyspace));
         self.emit(ctx, key, |keyspace, key, dots, delta, _| {
             let entry = key.name.entry(keyspace, Layer::Keys);
             let whole = entry.filter(|entry| kind_of(entry.value) == Kind::Whole).map(|entry| {
@@ -408,15 +437,23 @@ impl Site {
                     expire_at: entry.expire_at,
                 }
             });
-            let expiry = entry.filter(|entry| whole.is_none() && entry.expire_at != 0);
             dots.clear(keyspace, key, None, delta);
-            clear_evicted(keyspace, delta);
+            let linked = entry.filter(|entry| is_upgraded && is_dump(entry.value));
+            let owner = key.header.lifetime().records().find(|(_, record)| *record == Record::Owner { site });
+            let owner = owner.map(|(atom, _)| atom.dot).filter(|_| linked.is_some() && delta.clear.is_none());
+            if owner.is_none() {
+                clear_evicted(keyspace, delta);
+            }
+            let mut records = removal(Place::EXPIRY, key.header.expiry.atoms().iter().map(|atom| atom.dot));
+            if let Some(entry) = linked {
+                dots.link(site, entry.expire_at, owner, &mut records);
+            }
+            let is_collection = whole.is_none();
             delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, whole));
-            delta.changes.extend(dots.write(
-                &key.header.expiry,
-                Place::EXPIRY,
-                expiry.map(|it| Content::Expiry(it.expire_at)),
-            ));
+            if let Some(entry) = entry.filter(|entry| is_collection && !is_upgraded && entry.expire_at != 0) {
+                records.adds.push(Atom { dot: dots.next(), content: Content::Expiry(entry.expire_at) });
+            }
+            delta.changes.extend(Some(records).filter(|it| !it.adds.is_empty() || !it.removes.is_empty()));
             delta.edit = edit;
             match entry.map(|entry| entry.value) {
                 Some(ValueRef::Hash(hash)) => names.extend(hash.iter().map(|(field, _)| (*field).into())),
@@ -426,6 +463,27 @@ impl Site {
             }
         });
         names.chunks(MOST_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
+        let has_ttl = key.name.entry(ctx.keyspace, Layer::Keys).is_some_and(|entry| entry.expire_at != 0);
+        if is_upgraded && has_ttl && !names.is_empty() {
+            self.write_expiry(ctx, key);
+        }
+    }
+
+    /// Removes a collection's elements by name. Deleting the whole key would also remove the elements that only other
+    /// sites still have.
+    fn remove_last_elements(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
+        let mut places = key.name.places(ctx.keyspace, Layer::Elements, |_, _| true);
+        while !places.is_empty() {
+            let batch = places.split_off(places.len().saturating_sub(MOST_ELEMENTS));
+            self.emit(ctx, key, |keyspace, key, dots, delta, _| {
+                for place in batch {
+                    delta.changes.extend(dots.write(&key.name.element(keyspace, &place), place, None));
+                }
+                if places.is_empty() {
+                    delta.changes.extend(dots.write(&key.header.expiry, Place::EXPIRY, None));
+                }
+            });
+        }
     }
 
     /// Removes invisible state that a client would not expect to resurface later: hidden values of other data types,
@@ -433,6 +491,15 @@ impl Site {
     fn tidy(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         if key.header.kinds().nth(1).is_some() {
             self.emit(ctx, key, |keyspace, key, dots, delta, _| dots.clear(keyspace, key, key.kind, delta));
+        } else if key.kind.is_none() && is_upgraded(ctx.keyspace) {
+            // The new creation record makes the remaining TTL writes ineffective.
+            self.emit(ctx, key, |_, key, dots, delta, _| {
+                let stale =
+                    key.header.lifetime().records().filter(|(_, it)| !matches!(it, Record::Ttl { .. }));
+                let change = removal(Place::EXPIRY, stale.map(|(atom, _)| atom.dot));
+                delta.changes.extend(Some(change).filter(|it| !it.removes.is_empty()));
+                dots.note = Some(Note::Cleanup);
+            });
         } else if key.kind.is_none() {
             self.emit(ctx, key, |keyspace, key, dots, delta, _| {
                 clear_evicted(keyspace, delta);
@@ -454,6 +521,7 @@ impl Site {
     fn emit_elements(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>, names: &[impl AsRef<[u8]>]) {
         self.emit(ctx, key, |keyspace, key, dots, delta, _| {
             let Some(entry) = key.name.entry(keyspace, Layer::Keys) else { return };
+            dots.describe(keyspace, key, delta);
             for name in names {
                 let place = Place::new(kind_of(entry.value), name.as_ref());
                 let content = shown(entry.value, &place).map(Content::value);
@@ -465,8 +533,19 @@ impl Site {
     fn write_expiry(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         self.tidy(ctx, key);
         self.emit(ctx, key, |keyspace, key, dots, delta, _| {
-            let time = key.name.entry(keyspace, Layer::Keys).map(|entry| Content::Expiry(entry.expire_at));
-            delta.changes.extend(dots.write(&key.header.expiry, Place::EXPIRY, time));
+            let Some(time) = key.name.entry(keyspace, Layer::Keys).map(|entry| entry.expire_at) else {
+                return;
+            };
+            if is_upgraded(keyspace) {
+                dots.describe(keyspace, key, delta);
+                dots.write_ttl(key, time, delta);
+            } else {
+                delta.changes.extend(dots.write(
+                    &key.header.expiry,
+                    Place::EXPIRY,
+                    Some(Content::Expiry(time)),
+                ));
+            }
         });
     }
 
@@ -485,6 +564,7 @@ impl Site {
             let Some(entry) = key.name.entry(keyspace, Layer::Keys) else { return };
             let Some(result) = shown(entry.value, &place) else { return };
             let is_whole = place.kind == Kind::Whole;
+            dots.describe(keyspace, key, delta);
             let mut register =
                 if is_whole { key.header.whole.clone() } else { key.name.element(keyspace, &place) };
             if let Some(dot) = shared(&register) {

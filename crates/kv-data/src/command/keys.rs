@@ -44,13 +44,13 @@ crate::commands! { DataHandler, Generic;
         acl: [KEYSPACE], proxy: Forward, merge: Conditional,
         summary: "Moves a key from the selected database to the specified one.", usage: "key db", since: "1.0.0",
         complexity: "O(1) for a collection. O(N) for a string, where N is its length in bytes.";
-    "flushdb" -1 [WRITE] => flushdb, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(First), merge: Never(NO_KEYS),
+    "flushdb" -1 [WRITE] => flushdb, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(First), merge: Whole,
         summary: "Deletes every key in the selected database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
         complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.",
         tips: "request_policy:all_shards response_policy:all_succeeded",
         history: ["4.0.0" "New option: ASYNC.", "6.2.0" "New option: SYNC."];
     "flushall" -1 [WRITE] => flushall, keys: None, scope: AllDatabases, acl: [KEYSPACE DANGEROUS],
-        proxy: Masters(First), merge: Never(NO_KEYS),
+        proxy: Masters(First), merge: Whole,
         summary: "Deletes every key in every database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
         complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.",
         tips: "request_policy:all_shards response_policy:all_succeeded",
@@ -241,7 +241,7 @@ fn move_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 /// Whether FLUSHALL or FLUSHDB frees the memory on a separate thread.
-fn flushes_lazily(ctx: &Ctx<'_>, args: Args<'_>) -> Result<bool, CommandError> {
+pub(crate) fn flushes_lazily(ctx: &Ctx<'_>, args: Args<'_>) -> Result<bool, CommandError> {
     match args.len() {
         1 => Ok(ctx.keyspace.lazily().user_flush),
         2 if args.is(1, "ASYNC") => Ok(true),

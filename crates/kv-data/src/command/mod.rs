@@ -24,7 +24,7 @@ pub mod glob;
 mod hashes;
 pub mod help;
 mod hyperloglog;
-mod keys;
+pub(crate) mod keys;
 mod lcs;
 mod lists;
 mod long_reply;

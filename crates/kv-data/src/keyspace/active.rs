@@ -53,6 +53,9 @@ impl Layer {
 /// overwrite that entry with the second one.
 pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot, Slot)>);
 
+/// An empty range of slots that stands for [`Active::is_upgraded`] in a snapshot. Earlier releases ignore it.
+const UPGRADED: (Slot, Slot) = (1, 0);
+
 /// The location at which an entry was found. The entry may have moved since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position(Address, Place);
@@ -70,6 +73,10 @@ pub(crate) struct Active {
     forgotten_ms: u64,
     /// See [`kv_crdt::Update::CaughtUp`].
     pub(crate) caught_up: SlotSet,
+    /// See [`crate::active::is_upgraded`].
+    pub(crate) is_upgraded: bool,
+    /// Counts the changes that left several values in one register.
+    pub(crate) rivals: u64,
     pub(crate) clock: Clock,
     /// This node's writer ID, or `None` until the first write.
     pub(crate) origin: Option<Origin>,
@@ -149,7 +156,10 @@ impl Active {
             }
             (slot, (known.context.clone(), known.absent.as_deref().cloned())).write(out);
         }
-        Vec::from_iter(self.caught_up.ranges().iter().map(|range| (range.first, range.last))).write(out);
+        let mut ranges =
+            Vec::from_iter(self.caught_up.ranges().iter().map(|range| (range.first, range.last)));
+        ranges.extend(self.is_upgraded.then_some(UPGRADED));
+        ranges.write(out);
     }
 
     pub(crate) fn set_caught_up(&mut self, first: Slot, last: Slot, are: bool) {
@@ -176,10 +186,9 @@ impl Active {
         }
     }
 
-    /// Records the last dot of a write. For a [removal](kv_crdt::Delta::is_removal), `removed` holds the
-    /// database and key.
+    /// Records the last dot of a write.
     #[inline]
-    pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot, removed: Option<(usize, &[u8])>) {
+    pub(crate) fn add_write(&mut self, slot: Slot, dot: Dot) {
         self.clock.observe(dot.time);
         let is_own = self.origin == Some(dot.origin);
         self.extend_to(slot);
@@ -191,9 +200,6 @@ impl Active {
                 context.add(dot)
             }
             self.memory += size_of_val(context.last_dots());
-        }
-        if let Some((db, key)) = removed {
-            self.add_absent(slot, |absent| absent.add_tombstone(dot, db, key));
         }
     }
 
@@ -211,33 +217,35 @@ impl Active {
         self.tombstones * size_of::<Tombstone>()
     }
 
-    /// Drops tombstones older than the Unix time `before_ms`. Does nothing if the cutoff is unchanged since
-    /// the last call.
+    /// Drops tombstones older than the Unix time `before_ms`, except those of flushes. Does nothing if the cutoff
+    /// is unchanged since the last call.
     pub(crate) fn expire_tombstones(&mut self, before_ms: u64) {
         if std::mem::replace(&mut self.forgotten_ms, before_ms) != before_ms {
-            self.forget(|dot| dot.unix_ms() < before_ms);
+            self.forget(|it| it.dot().unix_ms() < before_ms && !it.is_flush());
         }
     }
 
-    /// If tombstones use more than `most_bytes`, drops the oldest across all slots until they use about 7/8
+    /// If tombstones use more than `most_bytes`, drops the least important across all slots until they use about 7/8
     /// of the limit.
     pub(crate) fn limit_tombstones(&mut self, most_bytes: usize) {
         let most = most_bytes / size_of::<Tombstone>();
         while self.tombstones > most {
             let (all, step) =
                 (self.slots.iter().flat_map(Known::tombstones), self.tombstones.div_ceil(SAMPLES));
-            let mut samples: Vec<_> = all.step_by(step).map(|it| it.dot()).collect();
+            let mut samples: Vec<_> = all.step_by(step).map(|it| it.priority()).collect();
             samples.sort_unstable();
             let Some(&last) = samples.iter().rev().take((most - most / 8) / step + 1).next_back() else {
                 return;
             };
-            self.forget(|dot| dot <= last);
+            self.forget(|it| it.priority() <= last);
         }
     }
 
-    fn forget(&mut self, is_old: impl Fn(Dot) -> bool) {
+    fn forget(&mut self, is_old: impl Fn(Tombstone) -> bool) {
         for slot in (0..SLOT_COUNT).take(self.slots.len()) {
-            self.change(slot, |known| known.absent.iter_mut().for_each(|absent| absent.forget(&is_old)));
+            self.change(slot, |known| {
+                known.absent.iter_mut().for_each(|absent| absent.forget_where(&is_old))
+            });
         }
     }
 
@@ -265,6 +273,7 @@ impl Active {
 
     /// The reverse of [`Active::write_slots`].
     pub(crate) fn load_slots(&mut self, (slots, caught_up): StoredSlots) {
+        self.is_upgraded = caught_up.contains(&UPGRADED);
         caught_up.into_iter().for_each(|(first, last)| self.set_caught_up(first, last, true));
         let mut slots = slots.into_iter().peekable();
         while let Some((slot, (context, absent))) = slots.next() {
@@ -298,6 +307,20 @@ impl Keyspace {
             self.dbs.resize_with(self.databases * Layer::COUNT, || None);
             self.active = Some(Box::default());
         }
+    }
+
+    /// Drops all CRDT state, and keeps the data that clients see.
+    pub(crate) fn deactivate(&mut self) {
+        (self.databases..self.dbs.len()).for_each(|db| self.flush(db, true));
+        for (db, slot) in (0..self.databases).flat_map(|db| (0..SLOT_COUNT).map(move |slot| (db, slot))) {
+            let (mut cursor, mut keys) = (Some(0).filter(|_| self.slot_len(db, slot) > 0), Vec::new());
+            while let Some(from) = cursor {
+                let next = self.scan_slot_entries(db, slot, from, |entry| keys.push(entry.key.to_vec()));
+                keys.drain(..).for_each(|key| self.set_dot(db, &key, None));
+                cursor = Some(next).filter(|next| *next != 0);
+            }
+        }
+        self.active = None;
     }
 
     /// The number of databases in a snapshot. Databases beyond [`Keyspace::databases`] are hidden.

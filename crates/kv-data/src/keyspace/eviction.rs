@@ -32,6 +32,9 @@ pub enum By {
 }
 
 impl Policy {
+    /// Allows any key to be evicted.
+    pub(crate) const ANY: Self = Self { volatile: false, by: By::Chance };
+
     /// The policy with this name, or `None` for `noeviction`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
@@ -179,7 +182,8 @@ impl Keyspace {
             else {
                 continue;
             };
-            if self.is_active() && !entry.value.resident_string().is_some_and(kv_crdt::is_evictable) {
+            let evicts_only_strings = self.active().is_some_and(|active| !active.is_upgraded);
+            if evicts_only_strings && !entry.value.resident_string().is_some_and(kv_crdt::is_evictable) {
                 continue;
             }
             let idleness = match policy.by {

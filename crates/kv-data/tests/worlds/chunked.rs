@@ -8,10 +8,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use fastrand::Rng;
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::{Chunk, Request, Staging};
-use kv_crdt::{Admission, Atom, Clear, Context, Dot, Kind, SlotCopy, Update, Wire};
+use kv_crdt::lifetime::Record;
+use kv_crdt::note::Note;
+use kv_crdt::{Admission, Atom, Clear, Context, Delta, Dot, Kind, SlotCopy, Update, Wire};
 use kv_data::active::{self, Migration, Receiver, Sender, Target};
-use kv_data::command::{Args, CommandResult, ROWS};
-use kv_data::keyspace::Keyspace;
+use kv_data::command::{Args, CommandResult, Ctx, ROWS};
+use kv_data::keyspace::{Keyspace, Policy};
 use kv_data::rdb::{self, AuxFields, Finisher, Format, RdbWriter};
 
 use crate::sites::{KEYS, Key, Master, Updates, key_of, number};
@@ -65,6 +67,16 @@ impl Target for Transaction<'_> {
         Ok(())
     }
 
+    fn site(&self) -> (&active::Site, u64) {
+        (&self.0.site, 1)
+    }
+
+    fn write(&mut self, work: &mut dyn FnMut(&mut active::Site, &mut Ctx<'_>)) {
+        self.1.extend(self.0.with(1, false, work).0);
+    }
+
+    fn note_eviction(&mut self, _: usize, _: &[u8]) {}
+
     fn check_memory(&mut self, _: Slot, _: usize) -> CommandResult {
         Ok(())
     }
@@ -75,6 +87,7 @@ impl Site {
         let (stream, senders, incoming, deleted) = Default::default();
         let mut node = Node::new(seed);
         node.site.heard_ms = 0;
+        node.site.policy = Policy::named("allkeys-random");
         Self { node, stream, senders, incoming, deleted }
     }
 
@@ -125,6 +138,7 @@ struct World {
     now: u64,
     loses_writes: bool,
     evicts: bool,
+    is_upgraded: bool,
     added: Vec<(Key, Kind, Atom<'static>)>,
     removed: BTreeSet<Dot>,
     clears: Vec<(Key, Clear)>,
@@ -135,7 +149,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
         let groups = &COMMANDS[..if random.u8(..4) == 0 { 8 } else { 6 }];
-        Self {
+        let mut world = Self {
             sites: (0..random.usize(2..=4)).map(|_| Site::new(random.u64(..))).collect(),
             commands: (0..random.usize(1..=4))
                 .flat_map(|_| groups[random.usize(..groups.len())])
@@ -144,9 +158,13 @@ impl World {
             now: 1_800_000_000_000,
             loses_writes: random.u8(..3) == 0,
             evicts: random.u8(..5) == 0,
+            is_upgraded: random.u8(..4) > 0,
             random,
             ..Self::default()
-        }
+        };
+        let note = Note::Upgraded(world.is_upgraded).to_update();
+        world.sites.iter_mut().for_each(|site| site.apply(vec![(0, note.clone())]));
+        world
     }
 
     fn count(&mut self, event: &'static str) {
@@ -201,8 +219,17 @@ impl World {
         if deleted.iter().any(|dot| !context.covers(*dot)) {
             self.count("deferred removal");
         }
-        for (key, update) in &updates {
-            let Ok(Update::Delta(delta)) = Update::decode(update) else { panic!("a write is a delta") };
+        self.enter(&updates);
+        self.sites[site].record(updates.clone());
+        updates
+    }
+
+    /// Enters the writes among `updates` in the ledger.
+    fn enter(&mut self, updates: &Updates) {
+        for (key, update) in updates {
+            let Ok(Update::Delta(delta @ Delta { span: Some(_), .. })) = Update::decode(update) else {
+                continue;
+            };
             self.clears.extend(delta.clear.map(|clear| (*key, clear)));
             for change in delta.changes {
                 self.removed.extend(change.removes);
@@ -210,8 +237,6 @@ impl World {
                     .extend(change.adds.into_iter().map(|it| (*key, change.place.kind, it.into_owned())));
             }
         }
-        self.sites[site].record(updates.clone());
-        updates
     }
 
     fn sweep(&mut self, site: usize) {
@@ -255,7 +280,8 @@ impl World {
             let updates = target.1;
             let commits =
                 updates.iter().any(|it| matches!(Staging::decode(&it.1), Ok((_, Staging::Commit(..)))));
-            own.record(updates);
+            own.record(updates.clone());
+            self.enter(&updates);
             if commits {
                 self.count("staged value");
             }
@@ -311,7 +337,8 @@ impl World {
 
     fn replace(&mut self, site: usize, mut next: Site) {
         let old = &mut self.sites[site];
-        assert!(next.dots() == old.dots() && next.contents() == old.contents(), "the new master differs");
+        assert_eq!(next.dots(), old.dots(), "the new master has other atoms");
+        assert!(next.contents() == old.contents(), "the new master has other values");
         next.deleted = std::mem::take(&mut old.deleted);
         *old = next;
     }
@@ -355,7 +382,8 @@ impl World {
             }
         }
         let mut next = Site::new(self.random.u64(..));
-        next.apply([sent, listed(&out)].concat());
+        let upgraded = vec![(0, Note::Upgraded(self.is_upgraded).to_update())];
+        next.apply([upgraded, sent, listed(&out)].concat());
         self.replace(site, next);
     }
 
@@ -389,8 +417,14 @@ impl World {
             atom.reset().is_none() && !is_cleared && !self.removed.contains(&atom.dot)
         };
         let live: BTreeSet<_> = self.added.iter().filter(is_live).map(|it| it.2.dot).collect();
-        let is_evictable = |it: &&(_, _, _)| self.evicts && matches!(it.1, Kind::Whole | Kind::Expiry);
+        let is_evictable =
+            |it: &&(_, _, _)| self.evicts && (self.is_upgraded || matches!(it.1, Kind::Whole | Kind::Expiry));
         let optional: BTreeSet<_> = self.added.iter().filter(is_evictable).map(|it| it.2.dot).collect();
+        // The deferred removal of a TTL also removes its origin's earlier records. The next write restores them.
+        let is_lifetime_record = |it: &&(_, _, Atom<'_>)| {
+            it.1 == Kind::Expiry && !matches!(Record::of(&it.2), Some(Record::Ttl { .. }))
+        };
+        let records: BTreeSet<_> = self.added.iter().filter(is_lifetime_record).map(|it| it.2.dot).collect();
         let first = (self.sites[0].dots(), self.sites[0].contents());
         for site in &mut self.sites {
             let dots = site.dots();
@@ -398,7 +432,7 @@ impl World {
             assert!(self.evicts || site.contents() == first.1, "the sites have different values");
             if !self.loses_writes {
                 assert_eq!(&dots - &live, BTreeSet::new(), "removed atoms are present");
-                assert_eq!(&(&live - &optional) - &dots, BTreeSet::new(), "atoms are lost");
+                assert_eq!(&(&(&live - &optional) - &records) - &dots, BTreeSet::new(), "atoms are lost");
                 let is_record =
                     |it: &kv_crdt::Missing<'_>| kv_crdt::deferred::DeferredRemoval::of(&it.atom).is_some();
                 assert!(!site.node.atoms(SLOT).iter().any(is_record), "a deferred removal is kept");

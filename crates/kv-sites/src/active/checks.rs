@@ -56,6 +56,11 @@ pub(super) fn reached<'a>(own: &[State], followers: impl Iterator<Item = &'a Pro
     least.filter(|_| slots == SlotSet::all())
 }
 
+/// Combines the answers of all peer shards to `SITESYNC UPGRADED`. `None` stands for an unknown answer.
+pub(super) fn are_upgraded(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
+    answers.min_by_key(|answer| (*answer != Some(false), answer.is_some())).unwrap_or(Some(true))
+}
+
 /// The last observed state of a master's function libraries.
 #[derive(Debug, Default)]
 pub(super) struct Libraries {
@@ -158,6 +163,13 @@ mod tests {
         assert_eq!(both, Some(Reached { asked, now_ms: 60 }));
         assert_eq!(reached(&own, followers.iter().skip(1)), None);
         assert_eq!(reached(&[State { term: "u".into(), ..own[0].clone() }], followers.iter()), None);
+    }
+
+    #[test]
+    fn one_old_shard_decides_and_an_unknown_one_leaves_the_answer_open() {
+        assert_eq!(are_upgraded([Some(true), None, Some(false)].into_iter()), Some(false));
+        assert_eq!(are_upgraded([Some(true), None].into_iter()), None);
+        assert_eq!(are_upgraded([Some(true), Some(true)].into_iter()), Some(true));
     }
 
     #[test]

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use super::backoff::Backoff;
 use super::checks::{self, Reached};
 use super::chunked::ChunkedMerge;
+use super::merge::is_unsupported;
 use super::route::{Target, sort};
 use super::{Source, command};
 use crate::error::{Error, Result};
@@ -123,6 +124,11 @@ impl Follower {
     async fn begin(&mut self) -> Result<Option<Run>> {
         let source: State = self.master.status().await?;
         self.source.may_evict.fetch_or(source.may_evict, Relaxed);
+        let is_upgraded = match self.master.check_upgraded().await {
+            Err(error) if is_unsupported(&error) => false,
+            outcome => outcome.map(|()| true)?,
+        };
+        lock(&self.source.upgraded).insert(self.shard, is_upgraded);
         let shares = |master: &&State| !master.status.slots.is_disjoint(&source.status.slots);
         let own: Vec<_> = self.source.own().iter().filter(shares).cloned().collect();
         let target = |master: &State| Target {

@@ -27,7 +27,7 @@ const LONG: usize = 4 << 20;
 const CHUNKED_TURN: Duration = Duration::from_millis(200);
 
 /// Whether a master rejected a request because its release does not have the subcommand.
-fn is_unsupported(error: &Error) -> bool {
+pub(super) fn is_unsupported(error: &Error) -> bool {
     matches!(error, Error::Node { why, .. } if why.starts_with("ERR syntax error"))
         || error.problem().reason == "PeerTooOld"
 }

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use kv_client::Nodes;
 use kv_core::sites::{PeerObservations, PeerReport, SiteReport};
-use kv_crdt::protocol::{Heard, State};
+use kv_crdt::protocol::{self, Heard, State};
 use kv_data::rdb::payload::dump_libraries;
 use kv_wire::Command;
 use tokio::sync::watch;
@@ -56,6 +56,8 @@ struct Source {
     progress: Mutex<BTreeMap<u16, Progress>>,
     /// The local masters' terms when they last received the libraries that they need from this peer.
     offered: Mutex<BTreeMap<u16, String>>,
+    /// Each peer shard's last answer to `SITESYNC UPGRADED`.
+    upgraded: Mutex<BTreeMap<u16, bool>>,
     /// Whether any of the peer's masters last reported that it may evict keys.
     may_evict: AtomicBool,
     /// The sites whose copies are preferred if this peer may evict.
@@ -68,6 +70,13 @@ struct Source {
 impl Source {
     fn own(&self) -> Arc<[State]> {
         Arc::clone(&self.own.borrow())
+    }
+
+    /// Whether all of the peer's masters are upgraded, if that is known.
+    fn is_upgraded(&self) -> Option<bool> {
+        let shards = Some(self.link.peer.shards()).filter(|shards| !shards.is_empty())?;
+        let answers = lock(&self.upgraded);
+        checks::are_upgraded(shards.iter().map(|shard| answers.get(shard).copied()))
     }
 
     fn name(&self) -> &String {
@@ -86,12 +95,13 @@ fn command(master: &LocalMaster, word: &str, state: &State) -> Command {
 pub(super) async fn run(nodes: Arc<Nodes>, links: Vec<Arc<Link>>, reports: Reports) {
     let (publish, unpacking, chunked) = (watch::Sender::default(), Arc::default(), Arc::default());
     let source = |link| {
-        let (progress, offered, may_evict, preferred) = Default::default();
+        let (progress, offered, upgraded, may_evict, preferred) = Default::default();
         Arc::new(Source {
             link,
             own: publish.subscribe(),
             progress,
             offered,
+            upgraded,
             may_evict,
             preferred,
             unpacking: Arc::clone(&unpacking),
@@ -146,7 +156,8 @@ async fn poll_local(
         let is_awaited = heard.sites.len() == sources.len() && own.iter().any(|master| master.awaits_peers);
         if is_awaited || told.elapsed() >= PROGRESS_INTERVAL {
             told = Instant::now();
-            let failure = tell(&mut masters, &own, &heard).await.err();
+            let are_upgraded = checks::are_upgraded(sources.iter().map(|source| source.is_upgraded()));
+            let failure = tell(&mut masters, &own, &protocol::Progress { heard, are_upgraded }).await.err();
             problems.note(Component::Orders, failure.as_ref());
         }
         let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
@@ -158,7 +169,7 @@ async fn poll_local(
     }
 }
 
-async fn tell(masters: &mut LocalMasters, own: &[State], heard: &Heard) -> Result<()> {
+async fn tell(masters: &mut LocalMasters, own: &[State], heard: &protocol::Progress) -> Result<()> {
     let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
         let mut command =
             command(master, "HEARD", own.iter().find(|one| one.status.shard == *shard && one.is_active)?);

@@ -117,6 +117,8 @@ pub struct Client {
     pub follows_redirects: bool,
     /// The replica sent `REPLCONF capa kv-staging`, so it can apply the staging updates of a chunked merge.
     pub(crate) can_stage: bool,
+    /// Whether the replication handshake shows that the client is a `kv-node` of any cluster.
+    pub(crate) is_node: bool,
     /// The client sent `HELLO ... PROXY`. Script errors are marked as such, `CONFIG SET` applies to the
     /// cluster, and scripts must not mistake one shard for the whole dataset.
     pub(crate) is_proxy: bool,
@@ -249,6 +251,7 @@ impl Client {
             knows_cluster: false,
             follows_redirects: false,
             can_stage: false,
+            is_node: false,
             is_proxy: false,
             listens_elsewhere: false,
             crosses_slots: false,

@@ -68,6 +68,9 @@ impl Server {
         self.keyspace.note_touched(self.tells_events());
         let mut settings = self.settings_for(origin);
         let is_merged = matches!(origin, Origin::Client(_)) && self.keyspace.is_active();
+        if is_merged && spec.flags.contains(Flags::WRITE) && spec.name.starts_with("flush") {
+            self.prepare_site_flush()?;
+        }
         let void = &mut self.execution.void;
         let (db, start, reply) = match origin {
             Origin::Client(key) => {

@@ -436,9 +436,12 @@ impl Server {
     #[cold]
     pub(in crate::server) fn memory_refusal(&self) -> CommandError {
         let refusal = out_of_memory();
-        if self.keyspace.is_active() && self.tunables.eviction_policy.is_some() {
+        if self.keyspace.is_active()
+            && self.tunables.eviction_policy.is_some()
+            && !kv_data::active::is_upgraded(&self.keyspace)
+        {
             return CommandError::text(format!(
-                "{refusal} An active-active site evicts only strings that are not numbers."
+                "{refusal} Until all sites are upgraded, an active-active site evicts only non-numeric strings."
             ));
         }
         refusal

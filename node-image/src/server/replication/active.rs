@@ -6,26 +6,29 @@ use std::time::{Duration, Instant};
 use kv_core::directive::Settings;
 use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
 use kv_core::slot::SlotSet;
-use kv_crdt::protocol::{COMMAND, Heard};
+use kv_crdt::lifetime::site_id;
+use kv_crdt::note::Note;
+use kv_crdt::protocol::COMMAND;
 use kv_data::active::{self, Site, Updates};
 use kv_data::command::row::Details;
 
 use super::Replication;
 use super::merges::Merges;
+use super::progress::PeersProgress;
 use super::reader::Purpose;
-use crate::command::{Args, CommandResult, CommandSpec, Ctx, DataHandler, table};
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Ctx, DataHandler, table};
 use crate::keyspace::{ExpirySearch, Keyspace};
+use crate::memory::budget;
 use crate::notice;
 use crate::resp::{Protocol, Reply};
 use crate::server::storage::Storage;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Routing, Server};
 
-/// How long expired keys, tombstones and removal records are retained for an unreachable site, in
-/// milliseconds.
+/// How long tombstones and removal records are retained for an unreachable site, in milliseconds.
 const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
 
-/// Retention time for expired keys when memory is low. A site that is in sync lags by less than this.
+/// Retention time for expired keys when memory is low, until all sites are upgraded.
 const SHORT_WAIT_MS: u64 = 5000;
 
 /// Divisor of `maxmemory` that gives the memory limit for removal records. Without `maxmemory`, the limit is
@@ -46,7 +49,8 @@ const SWEEP: usize = 100;
 const SWEEP_TIME: Duration = Duration::from_millis(2);
 const URGENT_SWEEP_TIME: Duration = Duration::from_millis(25);
 
-/// Time budget per cycle for writing the removal records of large deleted collections.
+/// Time budget per cycle for writing the removal records of large deleted collections, and for rewriting large
+/// collections that another site has expired.
 const RESET_TIME: Duration = Duration::from_millis(10);
 
 /// A node's view of the active-active sites.
@@ -56,7 +60,12 @@ pub(crate) struct ActiveActive {
     /// The operator has configured this site as active-active.
     pub(super) is_wished: bool,
     pub(super) peers: Vec<String>,
-    pub(super) heard: Heard,
+    pub(super) peers_progress: PeersProgress,
+    /// Whether this node has switched an empty keyspace to active-active mode, so that no data was written by an
+    /// earlier release.
+    is_new: bool,
+    /// Whether the shard has replicated from `spec.source`, which may be an active-active site.
+    had_source: bool,
     pub(super) merged_slots: u64,
     pub(crate) merges: Merges,
     /// The last write command, cached to avoid most command table lookups.
@@ -85,6 +94,7 @@ impl ActiveActive {
         let is_primary = settings.text(primary) == settings.text(site);
         self.writer.primary = (!is_primary).then(|| settings.text(primary).to_owned());
         self.writer.awaits_primary = false;
+        self.writer.id = site_id(settings.text(site));
     }
 
     /// Whether this site has heard from all its peers. An empty site without peers may be replacing a lost
@@ -92,13 +102,13 @@ impl ActiveActive {
     fn has_heard_all(&self, has_keys: bool) -> bool {
         match self.peers.as_slice() {
             [] => self.is_wished && has_keys,
-            peers => peers.iter().all(|peer| self.heard.sites.contains_key(peer)),
+            peers => peers.iter().all(|peer| self.peers_progress.heard_ms(peer).is_some()),
         }
     }
 
     /// The time up to which this site has received the writes of all other sites, or 0 if unknown.
     pub(super) fn heard_ms(&self, now: u64) -> u64 {
-        let times = self.peers.iter().map(|peer| self.heard.sites.get(peer).copied().unwrap_or(0));
+        let times = self.peers.iter().map(|peer| self.peers_progress.heard_ms(peer).unwrap_or(0));
         times.min().unwrap_or(if self.writer.awaits_primary { 0 } else { now })
     }
 
@@ -126,11 +136,12 @@ impl ActiveActive {
 impl Replication {
     /// Switches an empty keyspace to active-active mode if the site is configured for it. Replicas switch
     /// through the replication stream.
-    fn activate_keyspace(&self, keyspace: &mut Keyspace, storage: &Storage) {
+    fn activate_keyspace(&mut self, keyspace: &mut Keyspace, storage: &Storage) {
         let leads = self.link.is_none() && storage.loading().is_none();
         if self.active.is_enabled() && leads && !keyspace.is_active() && keyspace.is_empty() {
             notice!("This node belongs to an active-active site");
             keyspace.activate();
+            self.active.is_new = true;
         }
     }
 
@@ -145,7 +156,7 @@ impl Replication {
     ) {
         self.activate_keyspace(keyspace, storage);
         // Earlier progress may refer to other slots, or to data lost in a failover.
-        self.active.heard = Heard::default();
+        self.active.peers_progress.reset();
         self.active.review_caught_up(keyspace, routing);
         if self.active.is_enabled() && self.reader.peers.is_empty() {
             // After a failover the peers need a moment to find this node.
@@ -169,6 +180,7 @@ impl Server {
         self.replication.reader.peers.retain(|peer, _| self.replication.active.peers.contains(peer));
         self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
         self.replication.active.review_caught_up(&self.keyspace, &self.routing);
+        self.review_upgrade();
         self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
         self.review_waiting();
     }
@@ -185,6 +197,62 @@ impl Server {
             self.take_updates(Cause::Client, &updates);
         }
         self.replication.active.review_caught_up(&self.keyspace, &self.routing);
+    }
+
+    /// Records in the data whether all sites are [upgraded](active::is_upgraded), so that a restart during a network
+    /// partition does not change the rules.
+    pub(super) fn review_upgrade(&mut self) {
+        let sites = &self.replication.active;
+        let is_assumed = sites.is_new || (sites.is_wished && sites.peers.is_empty());
+        let Some(wanted) = sites.peers_progress.are_upgraded.or(is_assumed.then_some(true)) else { return };
+        if self.keyspace.is_active()
+            && wanted != active::is_upgraded(&self.keyspace)
+            && (!wanted || self.are_replicas_upgraded())
+            && self.may_originate()
+        {
+            notice!(
+                "{}",
+                if wanted { "All sites run a current release" } else { "A site runs an earlier release" }
+            );
+            _ = self.take_update(Cause::Client, b"", &Note::Upgraded(wanted).to_update());
+        }
+    }
+
+    /// Turns the data that an ordinary cluster has taken over from a site into ordinary data. Returns whether it did.
+    fn leave_adopted_site(&mut self) -> bool {
+        let has_source = self.routing.config().is_some_and(|config| config.source.is_some());
+        let sites = &self.replication.active;
+        let leaves = sites.had_source
+            && !has_source
+            && !sites.is_wished
+            && self.may_originate()
+            && self.are_replicas_upgraded();
+        if leaves {
+            notice!("The data was taken over from an active-active site: discarding the site's metadata");
+            _ = self.take_update(Cause::Client, b"", &Note::Leave.to_update());
+        }
+        leaves
+    }
+
+    pub(super) fn are_replicas_upgraded(&self) -> bool {
+        self.clients.feeds().all(|(replica, _)| replica.can_stage)
+    }
+
+    /// Called before `FLUSHDB` or `FLUSHALL`. Fails if the flush would not reach all of this shard's data.
+    #[cold]
+    pub(in crate::server) fn prepare_site_flush(&mut self) -> CommandResult {
+        if self.shard.moves.is_exporting() || !self.shard.moves.imports().is_empty() {
+            return Err(CommandError::text(
+                "TRYAGAIN An active-active site cannot be flushed during a slot migration",
+            ));
+        }
+        if !self.are_replicas_upgraded() {
+            return Err(CommandError::text(
+                "TRYAGAIN An active-active site cannot be flushed while a replica runs an earlier release",
+            ));
+        }
+        self.replication.active.merges.abort_all();
+        Ok(())
     }
 
     /// Appends the updates produced by this master's writes to the replication stream.
@@ -218,23 +286,16 @@ impl Server {
         Ok(())
     }
 
-    /// Evicts a key that another site has written, and that [may have lost](active::may_have_lost) a conflict with an
-    /// evicted value.
-    pub(super) fn evict_again(&mut self, db: usize, key: &[u8]) {
-        if let Some(policy) = self.tunables.eviction_policy
-            && self.replication.active.writer.evict_key(&mut self.keyspace, policy, db, key)
-        {
-            self.note_eviction(db, key);
-        }
-    }
-
     /// Applies locally generated updates, which cannot fail.
     pub(in crate::server) fn take_updates(&mut self, cause: Cause, updates: &Updates) {
         updates.iter().for_each(|(key, update)| _ = self.take_update(cause, key, update));
     }
 
     /// Runs a maintenance task on this shard's slots and replicates its changes.
-    fn upkeep<R>(&mut self, work: impl FnOnce(&mut Site, &mut Ctx<'_>, &SlotSet) -> R) -> Option<R> {
+    pub(super) fn upkeep<R>(
+        &mut self,
+        work: impl FnOnce(&mut Site, &mut Ctx<'_>, &SlotSet) -> R,
+    ) -> Option<R> {
         if !self.may_originate() {
             return None;
         }
@@ -248,7 +309,7 @@ impl Server {
             keyspace: &mut self.keyspace,
             db: 0,
             now: self.clock.unix_ms,
-            reply: Reply::new(&mut void, Protocol::Resp2),
+            reply: Reply::new(&mut void, Protocol::Resp2).budgeted(budget::check_incoming, false),
             effects: &mut effects,
             random: &mut self.random,
             settings: &self.settings,
@@ -260,15 +321,23 @@ impl Server {
         Some(result)
     }
 
-    /// Removes a batch of expired keys. Another site may have extended a key's TTL, so the key is only hidden
-    /// until the writes of all sites have been received up to its expiry time.
+    /// Removes a batch of expired keys. Sites that are not upgraded would lose a key whose TTL they have extended, so
+    /// the key is then only hidden until the writes of all sites have been received up to its expiry time.
     pub(in crate::server) fn expire_with_sites(&mut self, budget: usize) -> ExpirySearch {
         let is_short = self
             .storage
             .memory_limit(&self.tunables)
             .is_some_and(|limit| self.footprint().counted() > limit - limit / PART_FOR_RESETS);
         let least = if is_short { self.clock.unix_ms.saturating_sub(SHORT_WAIT_MS) } else { 0 };
-        let found = self.upkeep(|site, ctx, slots| site.expire(ctx, slots, site.heard_ms.max(least), budget));
+        let found = self.upkeep(|site, ctx, slots| {
+            let is_upgraded = active::is_upgraded(ctx.keyspace);
+            let before = if is_upgraded {
+                ctx.now.saturating_sub(site.expiry_delay_ms)
+            } else {
+                site.heard_ms.max(least)
+            };
+            site.expire(ctx, slots, before, budget)
+        });
         found.unwrap_or(ExpirySearch { round: true, ..ExpirySearch::default() })
     }
 
@@ -276,10 +345,17 @@ impl Server {
     /// limit.
     pub(in crate::server) fn tend_active_site(&mut self) {
         self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
-        if !self.keyspace.is_active() {
+        self.replication.active.had_source |=
+            self.routing.config().is_some_and(|config| config.source.is_some());
+        if !self.keyspace.is_active() || self.leave_adopted_site() {
             return;
         }
         self.mark_caught_up();
+        self.review_upgrade();
+        let (sites, now) = (&mut self.replication.active, self.clock.instant);
+        sites.writer.expiry_delay_ms = sites.peers_progress.expiry_delay_ms(now);
+        sites.writer.is_catching_up =
+            sites.peers.iter().any(|peer| sites.peers_progress.is_catching_up(peer, now));
         if self.replication.link.is_some() {
             self.replication.active.writer.discard_removed(&mut self.keyspace);
         }
@@ -293,6 +369,7 @@ impl Server {
         }
         let began = Instant::now();
         while began.elapsed() < RESET_TIME && self.upkeep(Site::reset_removed) == Some(true) {}
+        while began.elapsed() < 2 * RESET_TIME && self.upkeep(Site::continue_rescue) == Some(true) {}
         let oldest = self.clock.unix_ms.saturating_sub(LONGEST_WAIT_MS);
         let room = self
             .storage
@@ -310,7 +387,9 @@ impl Server {
             let is_urgent = active::resets_memory(&self.keyspace) as u64 > most;
             let (before, time) = if is_urgent { (u64::MAX, URGENT_SWEEP_TIME) } else { (oldest, SWEEP_TIME) };
             let removed = self.upkeep(|site, ctx, slots| {
-                site.sweep_resets(ctx, slots, before, SWEEP) + site.sweep_expiries(ctx, slots, SWEEP)
+                site.sweep_resets(ctx, slots, before, SWEEP)
+                    + site.sweep_expiries(ctx, slots, SWEEP)
+                    + site.sweep_losers(ctx, slots, SWEEP)
             });
             if removed.unwrap_or(0) == 0 || began.elapsed() >= time {
                 break;

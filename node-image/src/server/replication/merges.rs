@@ -71,6 +71,12 @@ impl Merges {
         }
     }
 
+    /// Drops all merges. Their replicators start them again.
+    pub(super) fn abort_all(&mut self) {
+        self.senders.clear();
+        self.receivers.clear();
+    }
+
     /// Must be called for every update that the master has applied.
     #[inline]
     pub(super) fn observe(&mut self, keyspace: &Keyspace, key: &[u8], update: &[u8]) {

@@ -11,6 +11,7 @@ mod following;
 mod heartbeat;
 mod merges;
 pub(crate) mod peers;
+mod progress;
 pub(crate) mod reader;
 mod reader_snapshot;
 mod requests;

@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use kv_core::control::digest;
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
-use kv_crdt::protocol::{COMMAND, Heard, State};
+use kv_crdt::protocol::{COMMAND, Progress, State};
 use kv_crdt::{Admission, Context, Reader, SlotCopy, Update, Wire};
-use kv_data::active::{self, Receiver, Target};
+use kv_data::active::{self, Receiver, Site, Target};
 
 use super::merges::{MESSAGE_BYTES, needs_chunks};
 use super::reader::Purpose;
 use super::sites::PART_BEYOND;
-use crate::command::{Args, CommandError, CommandResult, change_libraries};
+use crate::command::{Args, CommandError, CommandResult, Ctx, change_libraries};
 use crate::keyspace::Keyspace;
 use crate::memory::budget;
 use crate::resp::encode;
@@ -204,18 +204,14 @@ impl Server {
                 if growing.contains(slot) {
                     return Ok(());
                 }
-                let is_behind = match active::admit(&server.keyspace, key, update)? {
-                    Admission::Known => false,
-                    Admission::Behind => true,
-                    Admission::Apply => server
-                        .take_peer_update(key, update)
-                        .inspect_err(|why| {
-                            warning!(
-                                "Failed to apply a write from another site, so its slot will be merged \
-                                 again: {why}"
-                            )
-                        })
-                        .is_err(),
+                let is_behind = match active::receive(&mut MergeTarget(server), key, update) {
+                    Ok(admission) => admission == Admission::Behind,
+                    Err(why) => {
+                        // Only a malformed update fails the whole request.
+                        active::admit(&server.keyspace, key, update)?;
+                        warning!("Failed to apply a write from another site, so its slot will be merged again: {why}");
+                        true
+                    }
                 };
                 if is_behind {
                     behind.insert(slot);
@@ -225,13 +221,6 @@ impl Server {
         });
         self.keyspace.forget();
         outcome.map(|()| behind)
-    }
-
-    fn take_peer_update(&mut self, key: &[u8], update: &[u8]) -> Result<(), String> {
-        let doubtful = active::may_have_lost(&self.keyspace, key, update);
-        self.take_update(Cause::Client, key, update)?;
-        doubtful.into_iter().for_each(|db| self.evict_again(db, key));
-        Ok(())
     }
 
     /// `KV SITE WANTED`.
@@ -258,22 +247,18 @@ impl Server {
                     "STALE this shard has lost writes since the copy was requested",
                 ));
             }
-            let updates = active::merge(&self.keyspace, &copy)?;
-            self.replication.active.merged_slots += u64::from(!updates.is_empty());
-            let doubt = |(key, update)| Some((active::may_have_lost(&self.keyspace, key, update)?, key));
-            let doubtful: Vec<_> = updates.iter().filter_map(doubt).collect();
-            self.atomically(|server| {
-                server.take_updates(Cause::Client, &updates);
-                doubtful.iter().for_each(|(db, key)| server.evict_again(*db, key));
-            });
+            let mut outcome = Ok(false);
+            self.atomically(|server| outcome = active::receive_copy(&mut MergeTarget(server), &copy));
+            self.replication.active.merged_slots += u64::from(outcome?);
         }
         Ok(())
     }
 
     /// `KV SITE HEARD`.
-    pub(crate) fn note_heard(&mut self, term: &str, heard: Heard) -> CommandResult {
+    pub(crate) fn note_heard(&mut self, term: &str, progress: Progress) -> CommandResult {
         self.check_term(term)?;
-        self.replication.active.heard = heard;
+        self.replication.active.peers_progress.update(progress, self.clock);
+        self.review_upgrade();
         self.mark_caught_up();
         Ok(())
     }
@@ -307,7 +292,7 @@ fn no_memory(slot: Slot, needed: usize, available: u64) -> CommandError {
     ))
 }
 
-/// Handles the local replicator's requests for chunked merges.
+/// Applies other sites' data, and handles the local replicator's requests for chunked merges.
 pub(crate) struct MergeTarget<'a>(pub &'a mut Server);
 
 impl MergeTarget<'_> {
@@ -322,7 +307,7 @@ impl MergeTarget<'_> {
     pub(crate) fn begin(&mut self, term: &str, id: u64, slot: Slot) -> CommandResult {
         self.0.check_term(term)?;
         self.check_slot(slot)?;
-        let can_stage = self.0.clients.feeds().all(|(replica, _)| replica.can_stage);
+        let can_stage = self.0.are_replicas_upgraded();
         self.0.replication.active.merges.enter_term(term);
         self.put(id, slot, Receiver::new(slot, can_stage));
         Ok(())
@@ -379,7 +364,19 @@ impl Target for MergeTarget<'_> {
 
     fn apply(&mut self, key: &[u8], update: &[u8]) -> CommandResult {
         let failed = |why| CommandError::text(format!("ERR the other site's data cannot be applied: {why}"));
-        self.0.take_peer_update(key, update).map_err(failed)
+        self.0.take_update(Cause::Client, key, update).map_err(failed)
+    }
+
+    fn site(&self) -> (&Site, u64) {
+        (&self.0.replication.active.writer, self.0.clock.unix_ms)
+    }
+
+    fn write(&mut self, work: &mut dyn FnMut(&mut Site, &mut Ctx<'_>)) {
+        self.0.upkeep(|site, ctx, _| work(site, ctx));
+    }
+
+    fn note_eviction(&mut self, db: usize, key: &[u8]) {
+        self.0.note_eviction(db, key);
     }
 
     fn check_memory(&mut self, slot: Slot, bytes: usize) -> CommandResult {

@@ -198,6 +198,7 @@ impl Server {
         self.keyspace.set_lazily(self.tunables.lazily);
         self.keyspace.set_dialect(self.tunables.dialect);
         self.keyspace.tune(self.tunables.data);
+        self.replication.active.writer.policy = self.tunables.eviction_policy;
         self.storage.eviction.pool = crate::keyspace::Pool::default();
         self.storage.eviction.reached = self.footprint().counted();
         self.storage.compaction.ceiling = None; // until the next memory check

@@ -1,0 +1,70 @@
+//! Annotations on deltas. A note is encoded as a change that adds and removes nothing, so earlier releases
+//! ignore it.
+
+use crate::{Change, Delta, Dot, Kind, Malformed, Place, Reader, Wire};
+
+/// Says why a delta was written. Times are Unix milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Note {
+    /// The delta removes atoms because they expired at this time.
+    Expired(u64),
+    /// The delta removes atoms without deleting the key.
+    Cleanup,
+    /// The delta changes elements of a key that has this expiry time at the writing site.
+    ExpiresAt(u64),
+    /// Flushes one database, or all of them. Not sent to other sites.
+    Flush(Option<usize>, Dot),
+    /// Sets whether all sites run a release that understands notes and [records](crate::lifetime). Not sent to
+    /// other sites.
+    Upgraded(bool),
+    /// Turns the data into that of an ordinary cluster. Not sent to other sites.
+    Leave,
+}
+
+impl Note {
+    #[must_use]
+    pub fn change<'a>(self) -> Change<'a> {
+        let name = match self {
+            Self::Expired(time) => (0_usize, time).encode(),
+            Self::Cleanup => 1_usize.encode(),
+            Self::ExpiresAt(time) => (2_usize, time).encode(),
+            Self::Flush(db, dot) => (3_usize, (db, dot)).encode(),
+            Self::Upgraded(is_upgraded) => (4_usize, is_upgraded).encode(),
+            Self::Leave => 5_usize.encode(),
+        };
+        Change {
+            place: Place::new(Kind::Expiry, name),
+            removes: Default::default(),
+            adds: Default::default(),
+        }
+    }
+
+    /// Encodes an update that consists of this note only.
+    #[must_use]
+    pub fn to_update(self) -> Vec<u8> {
+        Delta { changes: [self.change()].into(), ..Delta::local(0, 0) }.to_update()
+    }
+
+    fn read(from: &mut Reader<'_>) -> Result<Self, Malformed> {
+        Ok(match from.read::<usize>()? {
+            0 => Self::Expired(from.read()?),
+            1 => Self::Cleanup,
+            2 => Self::ExpiresAt(from.read()?),
+            3 => Self::Flush(from.read()?, from.read()?),
+            4 => Self::Upgraded(from.read()?),
+            5 => Self::Leave,
+            _ => return Err(Malformed),
+        })
+    }
+}
+
+impl Delta<'_> {
+    /// The delta's note, which is its last change.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn note(&self) -> Option<Note> {
+        let place = &self.changes.last().filter(|change| change.place.kind == Kind::Expiry)?.place;
+        Note::read(&mut Reader(&place.name)).ok()
+    }
+}

@@ -1,0 +1,140 @@
+//! Applies the writes and slot copies of other sites on a master.
+//!
+//! Merging atoms makes the sites converge, but does not always give the result that clients expect. The master
+//! therefore checks each key [before](super::expiry) and [after](super::arrivals) it changes, and corrects it with
+//! ordinary writes, which replicate like any other.
+
+use kv_core::slot::Slot;
+use kv_crdt::{Admission, Delta, Merge, SlotCopy, Update, Wire};
+
+use super::arrivals::Arrivals;
+use super::expiry::{Preparation, before_delta, before_merge};
+use super::stored::{Name, is_dump};
+use super::{Site, admit, context, is_upgraded};
+use crate::command::{CommandError, CommandResult, Ctx};
+use crate::keyspace::{Keyspace, Layer};
+
+/// The master that receives another site's data.
+pub trait Target {
+    /// The master's data.
+    fn keyspace(&self) -> &Keyspace;
+
+    /// The master's write state, and the Unix time in milliseconds.
+    fn site(&self) -> (&Site, u64);
+
+    /// Applies and replicates an update.
+    ///
+    /// # Errors
+    /// If the update is invalid.
+    fn apply(&mut self, key: &[u8], update: &[u8]) -> CommandResult;
+
+    /// Runs `work` and replicates what it has [written](Site::written).
+    fn write(&mut self, work: &mut dyn FnMut(&mut Site, &mut Ctx<'_>));
+
+    /// Reports that a [write](Target::write) has evicted a key.
+    fn note_eviction(&mut self, db: usize, key: &[u8]);
+
+    /// # Errors
+    /// If the slot cannot grow by `bytes`.
+    fn check_memory(&mut self, slot: Slot, bytes: usize) -> CommandResult;
+}
+
+/// Returns false if the other site's changes must wait.
+fn prepare(target: &mut dyn Target, name: Name<'_>, preparation: Preparation) -> bool {
+    let mut is_ready = true;
+    target.write(&mut |site, ctx| match preparation {
+        Preparation::Expire => site.remove_expired(ctx, name, false),
+        Preparation::Rescue => {
+            let is_mergeable = name.entry(ctx.keyspace, Layer::Keys).is_some_and(|it| !is_dump(it.value));
+            is_ready = !(is_mergeable || site.is_primary()) || site.rescue(ctx, name);
+        }
+    });
+    is_ready
+}
+
+/// Applies an update from another site's stream if it is [admitted](admit). The resulting updates must be
+/// replicated as one transaction.
+///
+/// # Errors
+/// If the update is malformed, or one of its commands fails.
+pub fn receive(target: &mut dyn Target, key: &[u8], update: &[u8]) -> Result<Admission, CommandError> {
+    let admission = admit(target.keyspace(), key, update)?;
+    if admission != Admission::Apply {
+        return Ok(admission);
+    }
+    let Update::Delta(delta) = Update::decode(update)? else { return Ok(Admission::Behind) };
+    let (name, (site, clock)) = (Name { db: delta.db, key }, target.site());
+    let mut header = name.header(target.keyspace()).0;
+    if (is_upgraded(target.keyspace()) || delta.note().is_some())
+        && let Some(preparation) = before_delta(&header, &delta, site.now(clock))
+    {
+        // The preparation may have removed the value that an edit applies to.
+        if !prepare(target, name, preparation) || admit(target.keyspace(), key, update)? != Admission::Apply {
+            return Ok(Admission::Behind);
+        }
+        header = name.header(target.keyspace()).0;
+    }
+    let mut arrivals = Arrivals::new(target, false);
+    arrivals.add(target.keyspace(), name, &header, &delta);
+    target.apply(key, update)?;
+    arrivals.settle(target);
+    Ok(Admission::Apply)
+}
+
+/// Prepares keys for merging `copy`.
+///
+/// # Errors
+/// If the merge must be retried later.
+pub(super) fn prepare_merge<'k>(
+    target: &mut dyn Target,
+    copy: &SlotCopy<'_>,
+    names: impl Iterator<Item = Name<'k>>,
+) -> CommandResult {
+    if !is_upgraded(target.keyspace()) {
+        return Ok(());
+    }
+    let (merge, (site, clock)) = (Merge::new(copy, &context(target.keyspace(), copy.slot)), target.site());
+    let (now, mut is_ready) = (site.now(clock), true);
+    for name in names {
+        let header = name.header(target.keyspace()).0;
+        is_ready &=
+            before_merge((name, &header), (copy, &merge), now).is_none_or(|it| prepare(target, name, it));
+    }
+    check_ready(is_ready)
+}
+
+/// Like [`prepare_merge`], for a write that the sender of a chunked merge forwards.
+pub(super) fn prepare_forwarded(target: &mut dyn Target, name: Name<'_>, delta: &Delta<'_>) -> CommandResult {
+    let (site, clock) = target.site();
+    let preparation = before_delta(&name.header(target.keyspace()).0, delta, site.now(clock));
+    check_ready(preparation.is_none_or(|it| prepare(target, name, it)))
+}
+
+fn check_ready(is_ready: bool) -> CommandResult {
+    let busy = "TRYAGAIN a large key that another site has expired is still being rewritten";
+    if is_ready { Ok(()) } else { Err(CommandError::text(busy)) }
+}
+
+/// Merges a slot copy, and returns whether it contained anything new. The resulting updates must be replicated as
+/// one transaction.
+///
+/// # Errors
+/// Like [`merge`](super::merge), and if the merge must be retried later.
+pub fn receive_copy(target: &mut dyn Target, copy: &SlotCopy<'_>) -> Result<bool, CommandError> {
+    let (keyspace, own) = (target.keyspace(), context(target.keyspace(), copy.slot));
+    if !copy.fits(&own) || own.covers_all(&copy.context) {
+        return Ok(false);
+    }
+    let may_have_ttl = |db| {
+        let entries = keyspace.iter_slot(db, copy.slot).filter_map(|entry| entry.resident());
+        entries.filter(|it| it.expire_at != 0 || it.dot().is_none()).map(move |it| (db, it.key.to_vec()))
+    };
+    let keys: Vec<_> = (0..keyspace.databases()).flat_map(may_have_ttl).collect();
+    prepare_merge(target, copy, keys.iter().map(|(db, key)| Name { db: *db, key }))?;
+    let updates = super::copy::merge_at(target.keyspace(), copy, target.site().0.policy.is_some())?;
+    let mut arrivals = Arrivals::new(target, true);
+    updates.iter().for_each(|(key, update)| arrivals.add_update(target.keyspace(), key, update));
+    updates.iter().try_for_each(|(key, update)| target.apply(key, update))?;
+    arrivals.settle(target);
+    Ok(true)
+}

@@ -1,0 +1,140 @@
+//! Keeps a key alive although another site has expired it without knowing of a longer TTL.
+//!
+//! That site's removal applies everywhere, like any other write. Before applying it, this site writes the key's
+//! current contents again under new dots, which the removal does not cover. The rewritten values keep their
+//! [rank](kv_crdt::lifetime::rank), so they lose against any value that a client wrote later.
+
+use kv_core::slot::SlotSet;
+use kv_crdt::lifetime::{Record, rank, rewritten};
+use kv_crdt::note::Note;
+use kv_crdt::{Content, Dot, Kind, Place, Register};
+
+use super::Site;
+use super::copy::removal;
+use super::key::Key;
+use super::stored::{Name, is_dump, shown};
+use crate::command::Ctx;
+use crate::keyspace::Layer;
+
+/// A collection with more batches of elements than this is rewritten in the background.
+const MOST_BATCHES: usize = 8;
+
+/// The number of copies of a whole value that exist while it is rewritten and replicated.
+const COPIES: usize = 3;
+
+/// The progress of rewriting a collection.
+#[derive(Debug)]
+pub(super) struct Rescue {
+    db: usize,
+    key: Vec<u8>,
+    cursor: Option<u64>,
+    /// The new [`Record::Creation`], once it has been written. All older atoms must be rewritten.
+    creation: Option<Dot>,
+}
+
+/// The time of the last client write that is part of a register's value. If several sites rewrite a counter, the one
+/// with the latest increment therefore wins.
+fn last_write(register: &Register<'_>) -> u64 {
+    let counts = register.atoms().iter().filter(|atom| atom.count().is_some());
+    counts.chain(register.winner()).map(|atom| rank(atom).time).max().unwrap_or(0)
+}
+
+impl Site {
+    /// Rewrites a key. Returns false if that has not finished, in which case the removal must wait.
+    pub(super) fn rescue(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>) -> bool {
+        if self.rescues.iter().any(|it| (it.db, &*it.key) == (name.db, name.key)) {
+            return false;
+        }
+        let mut key = Key::for_upkeep(ctx, name);
+        if key.kind == Some(Kind::Whole) {
+            return self.rewrite_whole(ctx, &mut key);
+        }
+        let mut rescue = Rescue { db: name.db, key: name.key.to_vec(), cursor: Some(0), creation: None };
+        let is_done = (0..MOST_BATCHES).any(|_| self.rewrite_batch(ctx, &mut rescue));
+        self.rescues.extend((!is_done).then_some(rescue));
+        is_done
+    }
+
+    /// Rewrites the next batch of a large collection. Returns false if there was nothing to do.
+    #[doc(hidden)]
+    pub fn continue_rescue(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet) -> bool {
+        let Some(mut rescue) = self.rescues.pop() else { return false };
+        if slots.contains(ctx.keyspace.groups().slot(&rescue.key)) && !self.rewrite_batch(ctx, &mut rescue) {
+            self.rescues.push(rescue);
+        }
+        true
+    }
+
+    fn rewrite_whole(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) -> bool {
+        let bytes = key.name.visible_bytes(ctx.keyspace, &Place::WHOLE);
+        if ctx.reply.ensure(COPIES * bytes).is_err() {
+            return false;
+        }
+        let site = self.id;
+        self.emit(ctx, key, |keyspace, key, dots, delta, _| {
+            let Some(entry) = key.name.entry(keyspace, Layer::Keys) else { return };
+            let (since, is_dump) = (key.header.lifetime().since().max(1), is_dump(entry.value));
+            let mut records = removal(Place::EXPIRY, key.header.expiry.atoms().iter().map(|atom| atom.dot));
+            if is_dump {
+                dots.link(site, entry.expire_at, None, &mut records);
+            }
+            let value = rewritten(
+                shown(entry.value, &Place::WHOLE).unwrap_or_default(),
+                is_dump,
+                last_write(&key.header.whole),
+            );
+            delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, Some(value)));
+            records.adds.push(Record::Ttl { since }.atom(dots.next(), entry.expire_at));
+            delta.changes.push(records);
+        });
+        key.close(ctx.keyspace);
+        true
+    }
+
+    /// Returns whether the whole collection has been rewritten.
+    ///
+    /// The new creation record goes first, because sites that evict keys discard elements without one. The old
+    /// record goes last, so that a new master starts over if this one fails.
+    fn rewrite_batch(&mut self, ctx: &mut Ctx<'_>, rescue: &mut Rescue) -> bool {
+        let name = Name { db: rescue.db, key: &rescue.key };
+        let (mut key, creation) = (Key::for_upkeep(ctx, name), &mut rescue.creation);
+        key.note = Some(Note::Cleanup);
+        let before = creation.map_or(u64::MAX, |dot| dot.time);
+        let is_old = |kind, register: &Register<'_>| {
+            let runs = register.atoms().iter().filter_map(|atom| Some(atom.count()?.run));
+            let mut times = runs.chain(register.winner().map(|atom| atom.dot.time));
+            key.kind == Some(kind) && times.any(|time| time < before)
+        };
+        let places = name.next_places(ctx.keyspace, &mut rescue.cursor, is_old);
+        let is_done = places.is_none() || rescue.cursor.is_none();
+        let mut places = places.unwrap_or_default();
+        places.sort_unstable();
+        places.dedup();
+        self.emit(ctx, &mut key, |keyspace, key, dots, delta, _| {
+            let Some(entry) = name.entry(keyspace, Layer::Keys) else { return };
+            let (lifetime, mut records) = (key.header.lifetime(), removal(Place::EXPIRY, []));
+            if creation.is_none() && !places.is_empty() {
+                let since = lifetime.since().max(1);
+                records.removes.extend(lifetime.ttl_writes().map(|(atom, _)| atom.dot));
+                records
+                    .adds
+                    .push(Record::Creation { since }.atom(*creation.insert(dots.next()), entry.expire_at));
+                records.adds.push(Record::Ttl { since }.atom(dots.next(), entry.expire_at));
+            }
+            if let Some(new) = creation.filter(|_| is_done) {
+                records.removes.extend(lifetime.creations().map(|(dot, _)| dot).filter(|dot| *dot < new));
+            }
+            for place in places {
+                let register = name.element(keyspace, &place);
+                let value = shown(entry.value, &place).map(|bytes| match place.kind {
+                    Kind::Set => Content::value(bytes),
+                    _ => rewritten(bytes, false, last_write(&register)),
+                });
+                delta.changes.extend(dots.write(&register, place, value));
+            }
+            delta.changes.extend(Some(records).filter(|it| !it.adds.is_empty() || !it.removes.is_empty()));
+        });
+        key.close(ctx.keyspace);
+        is_done
+    }
+}

@@ -1,0 +1,93 @@
+//! Tests that real nodes expire keys on time during a partition, without destroying what the other site has kept.
+
+use crate::large::{merge, wait_for_replica};
+use crate::link::Master;
+use crate::nodes::{run, site};
+use crate::site::{Site, heal};
+use crate::support::{eventually, until};
+
+const KEYS: [&str; 5] = ["{t}string", "{t}counter", "{t}hash", "{t}list", "{t}gone"];
+
+#[test]
+fn a_key_that_one_site_has_expired_comes_back_from_the_site_that_extended_it() {
+    for way in ["stream", "merge", "chunks"] {
+        let (eu, us) = (site("eu", &[], 1), site("us", &[], 0));
+        let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+        run(a.0, "SET {t}string v; INCRBY {t}counter 5; HSET {t}hash f v; RPUSH {t}list a; SET {t}gone v");
+        let start = a.state().status.head.end;
+        b.catch_up(a);
+        let from = b.state().status.head.end;
+        KEYS.iter().for_each(|key| _ = run(a.0, &format!("PEXPIRE {key} 1500")));
+        b.follow(a, start);
+        KEYS[..4].iter().for_each(|key| _ = run(a.0, &format!("PERSIST {key}")));
+        run(a.0, "INCR {t}counter; HSET {t}hash g w");
+        until("the keys expire without news from the other site", || b.0.info("expired_keys") == "5");
+        match way {
+            "stream" => assert!(a.follow(b, from).is_empty()),
+            "merge" => _ = a.catch_up(b),
+            _ => _ = merge(a, b, |_| true).unwrap(),
+        }
+        b.catch_up(a);
+        a.catch_up(b);
+        for node in [a.0, b.0] {
+            let values: (String, u8, Option<u8>) = node.run(&["MGET", KEYS[0], KEYS[1], KEYS[4]]).unwrap();
+            assert_eq!(values, ("v".into(), 6, None), "{way}");
+            let numbers = [["HLEN", KEYS[2]], ["LLEN", KEYS[3]], ["TTL", KEYS[2]]]
+                .map(|it| node.run::<i8>(&it).unwrap());
+            assert_eq!(numbers, [2, 1, -1], "{way}");
+        }
+        until("the abandoned key has expired once", || a.0.info("expired_keys") == "1");
+        wait_for_replica(a.0, &eu.nodes[1]);
+        assert_eq!(run(&eu.nodes[1], "READONLY; HLEN {t}hash"), run(a.0, "HLEN {t}hash"), "{way}");
+        assert_eq!(eu.nodes[1].report().keys, 4, "{way}");
+    }
+}
+
+#[test]
+fn a_large_collection_is_rewritten_in_the_background_before_the_expiration_applies() {
+    let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    let () =
+        a.0.run(&["EVAL", "for i = 1, 10000 do redis.call('HSET', KEYS[1], i, i) end", "1", "{t}"]).unwrap();
+    b.catch_up(a);
+    let start = b.state().status.head.end;
+    run(a.0, "PEXPIRE {t} 99999999");
+    run(b.0, "PEXPIRE {t} 1");
+    until("the key expires", || b.0.report().keys == 0);
+    assert!(!a.follow(b, start).is_empty(), "the removal waits");
+    eventually("the merge succeeds", || merge(a, b, |_| true).ok());
+    merge(b, a, |_| true).unwrap();
+    assert_eq!([a, b].map(|site| site.0.run::<u32>(&["HLEN", "{t}"]).unwrap()), [10_000; 2]);
+}
+
+#[test]
+fn a_site_whose_clock_is_ahead_does_not_expire_keys_at_the_other_site() {
+    for by_copies in [false, true] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run("SET s v EX 1800; HSET h f v; EXPIRE h 1800");
+        heal(&mut sites, false);
+        sites[1].now += 3_600_000;
+        sites[1].tidy(u64::MAX);
+        heal(&mut sites, by_copies);
+        assert_eq!(
+            [sites[0].run("GET s"), sites[0].run("HGET h f"), sites[0].run("TTL h")],
+            ["v", "v", ":1800"]
+        );
+    }
+}
+
+#[test]
+fn a_field_that_arrives_after_its_key_has_expired_or_was_deleted_gets_the_ttl() {
+    for (removal, wait_ms, expected) in [("DEL none", 5000, ":-2"), ("DEL k", 0, ":2")] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run("HSET k f v; EXPIRE k 2");
+        heal(&mut sites, false);
+        sites[0].run("HSET k g w");
+        let [writer, reader] = &mut sites;
+        reader.run(removal);
+        reader.now += wait_ms;
+        reader.tidy(u64::MAX);
+        reader.receive(&writer.stream);
+        assert_eq!(reader.run("TTL k"), expected);
+    }
+}
