@@ -112,7 +112,7 @@ impl Compaction {
         }
         if !node.is_snapshotting {
             self.free_before_snapshot = now.free;
-        } else if node.is_replica && now.is_too_full_for_snapshot(self.free_before_snapshot) {
+        } else if self.endangers_node(node, &now) {
             now = self.free_snapshot_memory(node);
         }
         let (counted, for_replicas) = (
@@ -125,12 +125,18 @@ impl Compaction {
         self.due = if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(STEP as u64, 4 << 20) };
     }
 
-    /// Aborts the running snapshot unless a purge frees enough memory. A replica cannot reject writes, and its master
-    /// does not know how much memory the snapshot needs. A master rejects writes instead, and keeps its snapshots.
+    /// Whether the running snapshot could get the process OOM-killed. A replica cannot reject writes, and its master
+    /// does not know how much memory the snapshot needs. A master rejects writes first, but deletions and expirations
+    /// still make the snapshot copy pages.
+    fn endangers_node(&self, node: &Context<'_>, now: &Reading) -> bool {
+        now.is_too_full_for_snapshot(self.free_before_snapshot) && (node.is_replica || now.is_exhausted())
+    }
+
+    /// Aborts the running snapshot unless a purge frees enough memory.
     fn free_snapshot_memory(&mut self, node: &mut Context<'_>) -> Reading {
         memory::give_back();
         let now = self.read_memory(node);
-        if !now.is_too_full_for_snapshot(self.free_before_snapshot) {
+        if !self.endangers_node(node, &now) {
             return now;
         }
         if node.log.file().is_walking() {
