@@ -25,17 +25,17 @@ pub(crate) struct Write<'a> {
 }
 
 impl<'a> Write<'a> {
-    pub(super) fn keys(self) -> impl Iterator<Item = &'a [u8]> {
-        /// If the command is a flush, returns its database, or `None` for all databases.
-        pub(super) fn flushed(self) -> Option<Option<usize>> {
-            match self.row.spec.name {
-                "flushall" => Some(None),
-                "flushdb" => Some(Some(self.db)),
-                "crdt" if self.args.at(1).is_empty() => kv_data::active::flushed_by(self.args.at(2)),
-                _ => None,
-            }
+    /// If the command is a flush, returns its database, or `None` for all databases.
+    pub(super) fn flushed(self) -> Option<Option<usize>> {
+        match self.row.spec.name {
+            "flushall" => Some(None),
+            "flushdb" => Some(Some(self.db)),
+            "crdt" if self.args.at(1).is_empty() => kv_data::active::flushed_by(self.args.at(2)),
+            _ => None,
         }
+    }
 
+    pub(super) fn keys(self) -> impl Iterator<Item = &'a [u8]> {
         self.row.spec.keys.indices(self.args).map(move |index| self.args.at(index))
     }
 

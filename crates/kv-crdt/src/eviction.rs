@@ -14,6 +14,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::lifetime::Record;
 use crate::{Amount, Atom, Change, Content, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
 
 /// A slot's metadata about evicted and removed atoms.
@@ -295,7 +296,13 @@ impl<'c> Merge<'c> {
             return true;
         }
         let [deleted, changed, outdated, _] = self.missed(db, key);
-        let unknown = if doubt.may_evict { changed.max(self.learnt.forgotten.latest()) } else { 0 };
+        // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
+        let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
+        let unknown = match (doubt.may_evict, is_creation) {
+            (true, _) => changed.max(self.learnt.forgotten.latest()),
+            (false, true) => changed,
+            (false, false) => 0,
+        };
         let may_be_dead = atom.dot.time < deleted.max(outdated).max(unknown);
         if may_be_dead && (is_whole_value || matches!(atom.content, Content::Expiry(_))) {
             // If the atom is actually live, this is an eviction, and a third site may still have the value
@@ -310,6 +317,14 @@ impl<'c> Merge<'c> {
         let [deleted, changed, outdated, expired, flushed, all_flushed] =
             hashes_of(db, key).map(|hash| self.missed.get(&hash).copied().unwrap_or(0));
         [deleted.max(flushed).max(all_flushed), changed, outdated, expired]
+    }
+
+    /// Whether the sender may have evicted a TTL write, and is not known to have replaced it with one that expired.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_have_evicted_ttl(&self, db: usize, key: &[u8], dot: Dot) -> bool {
+        let [_, _, outdated, _] = self.missed(db, key);
+        self.learnt.evicted.covers(dot) && outdated < dot.time
     }
 
     /// If the sender may have expired the atoms that a key had at the hybrid time `after`, returns the latest

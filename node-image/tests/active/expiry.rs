@@ -77,17 +77,14 @@ fn a_site_whose_clock_is_ahead_does_not_expire_keys_at_the_other_site() {
 }
 
 #[test]
-fn a_field_that_arrives_after_its_key_has_expired_or_was_deleted_gets_the_ttl() {
-    for (removal, wait_ms, expected) in [("DEL none", 5000, ":-2"), ("DEL k", 0, ":2")] {
-        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
-        sites[0].run("HSET k f v; EXPIRE k 2");
-        heal(&mut sites, false);
-        sites[0].run("HSET k g w");
-        let [writer, reader] = &mut sites;
-        reader.run(removal);
-        reader.now += wait_ms;
-        reader.tidy(u64::MAX);
-        reader.receive(&writer.stream);
-        assert_eq!(reader.run("TTL k"), expected);
-    }
+fn a_field_that_arrives_after_its_key_has_expired_is_never_visible() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("HSET k f v; EXPIRE k 2");
+    heal(&mut sites, false);
+    let [writer, reader] = &mut sites;
+    writer.run("HSET k g w");
+    reader.now += 5000;
+    reader.tidy(u64::MAX);
+    reader.receive(&writer.stream);
+    assert_eq!(reader.run("EXISTS k"), ":0");
 }

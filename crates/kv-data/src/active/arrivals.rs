@@ -35,6 +35,8 @@ struct Arrival {
     /// The hybrid times of the key's start and of its latest atom, or 0 if the key was missing or had expired.
     start: u64,
     latest: u64,
+    /// The key's expiry time, or 0.
+    expire_at: u64,
     /// The added key-level atoms.
     added: SmallVec<[Dot; 2]>,
     /// The registers with an added value.
@@ -86,7 +88,14 @@ impl Arrivals {
             let (start, latest) =
                 if is_live { (lifetime.since(), header.all_dots().latest()) } else { (0, 0) };
             let had_creation = lifetime.creations().next().is_some();
-            Arrival { was_missing, had_creation, start, latest, ..Arrival::default() }
+            Arrival {
+                was_missing,
+                had_creation,
+                start,
+                latest,
+                expire_at: if was_missing { 0 } else { lifetime.expiry() },
+                ..Arrival::default()
+            }
         });
         for change in &delta.changes {
             if matches!(change.place.kind, Kind::Whole | Kind::Expiry) {
@@ -162,7 +171,7 @@ impl Arrivals {
         is_incomplete && is_upgraded(ctx.keyspace) && site.evict_remainder(ctx, name)
     }
 
-    /// Separates data that has expired from later writes, and gives late writes the TTL that they were made under.
+    /// Separates data that has expired from later writes, and keeps the TTL of elements that outlive their key.
     fn apply_ttl(&self, site: &mut Site, ctx: &mut Ctx<'_>, name: Name<'_>, arrival: &Arrival) {
         let header = name.header(ctx.keyspace).0;
         if let Some(ended) =
@@ -170,18 +179,22 @@ impl Arrivals {
         {
             return site.remove_ended(ctx, name, ended);
         }
-        let Some((time, written)) = arrival.expected.filter(|_| header.kinds().next().is_some()) else {
-            return;
-        };
-        let (has_elapsed, end) = (time < self.now.cutoff, Dot::last_time_at(time).max(written));
-        let is_remainder = arrival.was_missing && header.lifetime().periods().next().is_none();
-        if has_elapsed && (is_remainder || arrival.start > end) {
-            site.remove_ended(ctx, name, (time, end));
-        } else if is_remainder && header.has_elements() {
+        let has_ttl = header.lifetime().periods().next().is_some();
+        if let Some((time, written)) = arrival.expected.filter(|(time, _)| *time < self.now.cutoff) {
+            let end = Dot::last_time_at(time).max(written);
+            if header.kinds().next().is_some() && ((arrival.was_missing && !has_ttl) || arrival.start > end) {
+                site.remove_ended(ctx, name, (time, end));
+            }
+        } else if arrival.expire_at != 0
+            && !has_ttl
+            && header.has_elements()
+            && header.lifetime().start().time == 0
+        {
+            // These elements have survived a concurrent deletion, which removed the TTL.
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
             site.emit(ctx, &mut key, |_, _, dots, delta, _| {
                 let mut change = removal(Place::EXPIRY, []);
-                change.adds.push(Record::Ttl { since: 0 }.atom(dots.next(), time));
+                change.adds.push(Record::Ttl { since: 0 }.atom(dots.next(), arrival.expire_at));
                 delta.changes.push(change);
             });
             key.close(ctx.keyspace);

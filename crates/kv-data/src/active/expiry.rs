@@ -85,7 +85,9 @@ pub(super) fn before_merge(
     if lacking.is_none() && !(is_certain && has_unknown_start(header)) {
         return None;
     }
-    // The expiration has removed every TTL write that it knew of. The sender may have replaced an unknown one since.
+    // The expiration has removed every TTL write that it knew of. The sender may have evicted or replaced
+    // an unknown one since.
+    let is_evicted = |dot| is_certain && merge.may_have_evicted_ttl(name.db, name.key, dot);
     let is_replaced = || {
         let of_key = copy
             .missing
@@ -95,7 +97,9 @@ pub(super) fn before_merge(
             .filter_map(|it| Record::of(&it.atom))
             .any(|it| matches!(it, Record::Ttl { since } if since <= time))
     };
-    if lifetime.ttl_writes().any(|(atom, since)| since <= time && (!copy.lacks(atom.dot) || is_replaced())) {
+    if lifetime.ttl_writes().any(|(atom, since)| {
+        since <= time && (!copy.lacks(atom.dot) || is_evicted(atom.dot) || is_replaced())
+    }) {
         return Some(Preparation::Rescue);
     }
     // If the key's own TTL had elapsed by the sender's clock, that clock is ahead.

@@ -441,7 +441,8 @@ impl Site {
             let linked = entry.filter(|entry| is_upgraded && is_dump(entry.value));
             let owner = key.header.lifetime().records().find(|(_, record)| *record == Record::Owner { site });
             let owner = owner.map(|(atom, _)| atom.dot).filter(|_| linked.is_some() && delta.clear.is_none());
-            if owner.is_none() {
+            // An expiration must not remove evicted atoms, which may belong to a later key with the same name.
+            if owner.is_none() && key.note.is_none() {
                 clear_evicted(keyspace, delta);
             }
             let mut records = removal(Place::EXPIRY, key.header.expiry.atoms().iter().map(|atom| atom.dot));

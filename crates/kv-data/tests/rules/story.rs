@@ -54,6 +54,7 @@ struct Generation {
     created: Context,
     is_evicted: bool,
     predates_flush: bool,
+    has_lost_increments: bool,
     /// The numbers that were written when a site deleted the key. Afterwards, clients only extend its TTL.
     deleted: Option<u64>,
 }
@@ -143,7 +144,7 @@ impl Story {
                 current.from_all |= number;
                 current.from_home |= if site == current.home { number } else { 0 };
             }
-            10.. if current.home_expiry != u64::MAX => {
+            10.. if current.last_expiry != u64::MAX => {
                 let time = self.extend(world, site, now);
                 current.last_expiry = current.last_expiry.max(time);
                 current.home_expiry = if site == current.home { time } else { current.home_expiry };
@@ -229,6 +230,7 @@ impl Story {
             || is_flushed
             || (world.evicts(current.home) && current.is_evicted && may_have_changed);
         current.is_abandoned = true;
+        current.has_lost_increments |= is_rewritten_twice;
         world.check(is_excused, LOST, &(&self.key, &shown, current))
     }
 
@@ -256,7 +258,8 @@ impl Story {
             let is_whole = numbers & first != 0 || self.kind == Type::String;
             // If every site has evicted or expired the key, a site cannot always tell that later writes belong to it.
             let is_nowhere = current.is_evicted && (has_expired || world.is_mixed());
-            let is_removed = current.predates_flush || current.deleted.is_some();
+            let is_removed =
+                current.has_lost_increments || current.predates_flush || current.deleted.is_some();
             world.check(is_whole || is_nowhere || is_removed, INCOMPLETE, details)?;
         }
         let is_undisturbed = !has_expired && !world.has_evicted && current.deleted.is_none();

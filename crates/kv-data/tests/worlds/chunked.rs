@@ -425,13 +425,20 @@ impl World {
             it.1 == Kind::Expiry && !matches!(Record::of(&it.2), Some(Record::Ttl { .. }))
         };
         let records: BTreeSet<_> = self.added.iter().filter(is_lifetime_record).map(|it| it.2.dot).collect();
+        // If a site evicts a key and creates it again, a merge cannot tell which older elements it has removed since.
+        let is_recreated = |(key, _, atom): &&(Key, Kind, Atom<'_>)| {
+            let mut later =
+                self.added.iter().filter(|it| (it.0, it.1) == (*key, Kind::Expiry) && it.2.dot > atom.dot);
+            self.evicts && later.any(|it| matches!(Record::of(&it.2), Some(Record::Creation { since: 1.. })))
+        };
+        let doubtful: BTreeSet<_> = self.added.iter().filter(is_recreated).map(|it| it.2.dot).collect();
         let first = (self.sites[0].dots(), self.sites[0].contents());
         for site in &mut self.sites {
             let dots = site.dots();
             assert_eq!(&dots - &optional, &first.0 - &optional, "the sites have different atoms");
             assert!(self.evicts || site.contents() == first.1, "the sites have different values");
             if !self.loses_writes {
-                assert_eq!(&dots - &live, BTreeSet::new(), "removed atoms are present");
+                assert_eq!(&(&dots - &live) - &doubtful, BTreeSet::new(), "removed atoms are present");
                 assert_eq!(&(&(&live - &optional) - &records) - &dots, BTreeSet::new(), "atoms are lost");
                 let is_record =
                     |it: &kv_crdt::Missing<'_>| kv_crdt::deferred::DeferredRemoval::of(&it.atom).is_some();
