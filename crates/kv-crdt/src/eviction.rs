@@ -39,6 +39,9 @@ pub struct Tombstone {
     pub(crate) key: u32,
 }
 
+/// Searching more of a slot's tombstones for each key that arrives would take too long.
+const MOST_SEARCHED: usize = 4096;
+
 /// Marks a tombstone that is purged before the others. The flag is not encoded.
 const MINOR: u64 = 1 << 63;
 
@@ -49,7 +52,7 @@ pub enum Cause {
     Deleted,
     /// A whole value was evicted, which may have replaced an older one.
     Replaced,
-    /// A collection or counter was evicted after this write.
+    /// This write changed a collection or counter that was then evicted, or set a value that then expired.
     Changed,
     /// This write set a value or a TTL, which has since expired.
     Outdated,
@@ -118,6 +121,9 @@ impl Absent {
     pub fn extend(&mut self, more: &Self) {
         self.evicted.join(&more.evicted);
         self.forgotten.join(&more.forgotten);
+        for flush in more.tombstones.iter().filter(|it| it.is_flush()) {
+            self.tombstones.retain(|old| old.key != flush.key || old.dot() > flush.dot());
+        }
         self.reserve(more.tombstones.len());
         self.tombstones.extend(&more.tombstones);
     }
@@ -148,14 +154,22 @@ impl Absent {
     #[doc(hidden)]
     #[must_use]
     pub fn may_have_evicted_after(&self, dot: Dot, db: usize, key: &[u8]) -> bool {
-        /// Searching more tombstones for each merged key would take too long.
-        const MOST_SEARCHED: usize = 4096;
         let (is_later, key) =
             (|context: &Context| context.last_dots().iter().any(|it| *it > dot), hash_of(db, key));
         is_later(&self.evicted)
             && (is_later(&self.forgotten)
                 || self.tombstones.len() > MOST_SEARCHED
                 || self.tombstones.iter().any(|it| it.key == key && it.dot() > dot))
+    }
+
+    /// Whether `key` is known to have been deleted, and not evicted since.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn was_deleted_last(&self, db: usize, key: &[u8]) -> bool {
+        let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MOST_SEARCHED));
+        let of_key = recent.filter(|it| it.key == key || it.key == Cause::Changed.hash(key));
+        let last = of_key.max_by_key(|it| it.dot());
+        last.is_some_and(|it| it.key == key && (self.forgotten.latest()..MINOR).contains(&it.time))
     }
 
     /// Records a flush of one database, or all of them, in place of earlier ones.
@@ -317,6 +331,14 @@ impl<'c> Merge<'c> {
         let [deleted, changed, outdated, expired, flushed, all_flushed] =
             hashes_of(db, key).map(|hash| self.missed.get(&hash).copied().unwrap_or(0));
         [deleted.max(flushed).max(all_flushed), changed, outdated, expired]
+    }
+
+    /// Whether the slot has missed a [`Cause::Changed`] write to `key` that is later than this hybrid time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn was_changed_after(&self, db: usize, key: &[u8], time: u64) -> bool {
+        let [_, changed, _, _] = self.missed(db, key);
+        changed > time
     }
 
     /// Whether the sender may have evicted a TTL write, and is not known to have replaced it with one that expired.

@@ -55,6 +55,23 @@ impl Record {
     }
 }
 
+/// A TTL write that is written again under a new dot, but keeps the hybrid time at which it was `written`.
+#[must_use]
+pub fn rewritten_ttl(since: u64, written: u64, dot: Dot, expire_at: u64) -> Atom<'static> {
+    let mut atom = Record::Ttl { since }.atom(dot, expire_at);
+    if let Content::Value { bytes, .. } = &mut atom.content {
+        written.write(bytes.to_mut());
+    }
+    atom
+}
+
+/// When a client made a TTL write.
+#[must_use]
+pub fn written(ttl: &Atom<'_>) -> Dot {
+    let from = &mut Reader(ttl.bytes());
+    Dot { time: Record::read(from, ttl.dot).and_then(|_| from.read()).unwrap_or(ttl.dot.time), ..ttl.dot }
+}
+
 /// Marks a value's `expire_at` as a [`rank`]. Real expiry times fit in an `i64`.
 const REWRITTEN: u64 = 1 << 63;
 
@@ -122,8 +139,8 @@ impl<'r, 'w, 'a> Lifetime<'r, 'w, 'a> {
     #[must_use]
     pub fn start(self) -> Dot {
         let created = || Dot { time: self.creations().map(|(_, since)| since).min().unwrap_or(0), origin: 0 };
-        let written = |value: &Atom<'_>| if rank(value) == value.dot { value.dot } else { Dot::default() };
-        self.whole.winner().map_or_else(created, written)
+        let replaced = |value: &Atom<'_>| if rank(value) == value.dot { value.dot } else { Dot::default() };
+        self.whole.winner().map_or_else(created, replaced)
     }
 
     /// The time of the key's [start](Self::start), or else the time that its TTL writes record.
@@ -137,7 +154,7 @@ impl<'r, 'w, 'a> Lifetime<'r, 'w, 'a> {
     pub fn ttl_writes(self) -> impl Iterator<Item = (&'r Atom<'a>, u64)> {
         let start = self.start();
         self.records().filter_map(move |(atom, record)| match record {
-            Record::Ttl { since } if atom.dot > start => Some((atom, since)),
+            Record::Ttl { since } if written(atom) > start => Some((atom, since)),
             _ => None,
         })
     }

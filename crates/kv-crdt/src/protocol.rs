@@ -90,6 +90,10 @@ pub struct Progress {
     pub heard: Heard,
     /// Whether all masters of all peers have answered `SITESYNC UPGRADED`, if that is known.
     pub are_upgraded: Option<bool>,
+    /// Whether all peers are known to have an eviction policy.
+    pub all_evict: bool,
+    /// The current Unix time in milliseconds according to the peer whose clock is furthest behind.
+    pub earliest_clock_ms: Option<u64>,
 }
 
 /// A write that lost to a concurrent write.

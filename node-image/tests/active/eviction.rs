@@ -196,3 +196,26 @@ fn a_site_that_has_evicted_a_key_leaves_its_time_to_live_to_the_others() {
     assert_eq!(sites[1].run("EXPIRETIME {k}a"), ":4000000000");
     assert!(!kv_data::active::has_hidden(&sites[0].keyspace, sites[0].keyspace.groups().slot(b"k")));
 }
+
+#[test]
+fn a_member_that_survives_the_emptying_of_its_set_stays_at_an_evicting_site() {
+    for (policy, by_copies) in [("allkeys-lru", false), ("allkeys-lru", true), ("volatile-lru", false)] {
+        let mut sites = evicted();
+        sites[0].writer.policy = Policy::named(policy);
+        sites[1].run("SADD {k}online first");
+        send(&mut sites, 0, false);
+        sites[0].run("SREM {k}online first");
+        sites[1].run("SADD {k}online second");
+        send(&mut sites, 0, by_copies);
+        send(&mut sites, 1, by_copies);
+        assert_eq!(sites.map(|mut site| site.run("SMEMBERS {k}online")), ["*[second]"; 2], "{policy}");
+    }
+}
+
+#[test]
+fn the_primary_keeps_its_lists_for_a_site_without_a_policy() {
+    let mut site = Site::new(0, 1);
+    site.writer.has_lossless_peer = true;
+    site.run("RPUSH list a; HSET hash f v");
+    assert!(!site.evict(b"list") && site.evict(b"hash"));
+}

@@ -88,3 +88,23 @@ fn a_field_that_arrives_after_its_key_has_expired_is_never_visible() {
     reader.receive(&writer.stream);
     assert_eq!(reader.run("EXISTS k"), ":0");
 }
+
+#[test]
+fn a_later_set_replaces_an_extended_key_together_with_its_ttl() {
+    // The first `SET` follows the old key's expiration. The second precedes it, and expires too.
+    for (before_ms, after_ms, expected) in [(5000, 0, ["new", ":60"]), (100, 70_000, ["$-1", ":-2"])] {
+        for by_copies in [false, true] {
+            let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+            sites[0].run("SET k old EX 4");
+            heal(&mut sites, false);
+            sites[1].run("PERSIST k");
+            for (wait_ms, line) in [(before_ms, "SET k new EX 60"), (after_ms, "DEL none")] {
+                sites.iter_mut().for_each(|site| site.now += wait_ms);
+                sites[0].tidy(u64::MAX);
+                sites[0].run(line);
+            }
+            heal(&mut sites, by_copies);
+            assert_eq!(["GET k", "TTL k"].map(|line| sites[1].run(line)), expected, "by copies: {by_copies}");
+        }
+    }
+}

@@ -38,3 +38,14 @@ fn a_flush_removes_the_keys_that_its_site_has_evicted() {
     to.merge(from, behind);
     assert!(to.keyspace.is_empty());
 }
+
+#[test]
+fn repeated_flushes_leave_one_tombstone_per_slot() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    for _ in 0..3 {
+        sites[0].run("SET k v; FLUSHALL");
+        heal(&mut sites, false);
+    }
+    let [first, second] = sites.map(|site| kv_data::active::tombstones_memory(&site.keyspace));
+    assert_eq!((first, second), (16, 16));
+}

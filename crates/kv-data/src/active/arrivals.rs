@@ -154,8 +154,8 @@ impl Arrivals {
             return false;
         };
         let header = name.header(ctx.keyspace).0;
+        let absent = ctx.keyspace.active().and_then(|active| active.absent(slot));
         if let Some(value) = header.whole.winner() {
-            let absent = ctx.keyspace.active().and_then(|active| active.absent(slot));
             let may_have_lost = arrival.was_missing
                 && absent.is_some_and(|it| it.may_have_evicted_after(value.dot, name.db, name.key));
             return may_have_lost && site.evict_key(ctx.keyspace, policy, name.db, name.key);
@@ -168,7 +168,14 @@ impl Arrivals {
             }
             (_, false) => self.is_merge && arrival.had_creation && creations.peek().is_none(),
         };
-        is_incomplete && is_upgraded(ctx.keyspace) && site.evict_remainder(ctx, name)
+        // Elements that have survived a concurrent deletion are the whole key, and so is a key that the policy spares.
+        let has_ttl = arrival.expected.is_some() || arrival.expire_at != 0 || header.lifetime().expiry() != 0;
+        let is_exempt = || {
+            header.kinds().next().is_some()
+                && ((policy.volatile && !has_ttl)
+                    || absent.is_some_and(|it| it.was_deleted_last(name.db, name.key)))
+        };
+        is_incomplete && !is_exempt() && is_upgraded(ctx.keyspace) && site.evict_remainder(ctx, name)
     }
 
     /// Separates data that has expired from later writes, and keeps the TTL of elements that outlive their key.

@@ -99,7 +99,11 @@ impl Site {
     pub fn evict_key(&mut self, keyspace: &mut Keyspace, policy: Policy, db: usize, key: &[u8]) -> bool {
         let name = Name { db, key };
         let header = name.header(keyspace).0;
-        let is_evicted = may_evict(keyspace, name, &header) && keyspace.evict_key(policy, db, key);
+        // The primary's next write to an evicted list or stream would replace the value at all sites.
+        let is_needed =
+            self.has_lossless_peer && self.primary.is_none() && header.whole.values().any(Atom::is_dump);
+        let is_evicted =
+            !is_needed && may_evict(keyspace, name, &header) && keyspace.evict_key(policy, db, key);
         if is_evicted {
             self.note_eviction(keyspace, name, &header);
         }

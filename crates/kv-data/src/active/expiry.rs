@@ -2,7 +2,7 @@
 //!
 //! Each site expires keys by its own clock, and replicates the removal. No site waits for another.
 
-use kv_crdt::lifetime::{Record, expire_at, outlives};
+use kv_crdt::lifetime::{Record, expire_at, outlives, written};
 use kv_crdt::note::Note;
 use kv_crdt::{Atom, Clear, Context, Delta, Dot, Kind, Merge, Place, Register, SlotCopy};
 
@@ -83,6 +83,14 @@ pub(super) fn before_merge(
     let lacking = bases(header).filter(|dot| copy.lacks(*dot)).min();
     let (time, is_certain) = merge.expired(name.db, name.key, lacking.map_or(0, |dot| dot.time))?;
     if lacking.is_none() && !(is_certain && has_unknown_start(header)) {
+        return None;
+    }
+    let is_overwritten = |ttl: &Atom<'_>| {
+        header.whole.is_live()
+            && !header.whole.has_counts()
+            && merge.was_changed_after(name.db, name.key, written(ttl).time)
+    };
+    if lifetime.ttl_writes().next().is_some() && lifetime.ttl_writes().all(|(atom, _)| is_overwritten(atom)) {
         return None;
     }
     // The expiration has removed every TTL write that it knew of. The sender may have evicted or replaced

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use kv_core::slot::Slot;
+use kv_crdt::lifetime::rank;
 use kv_crdt::note::Note;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Atom, Cause, Change, Clear, Content, Delta, Dot, Kind, Place, Register, Shown};
@@ -131,18 +132,18 @@ impl<'k> Key<'k> {
         }
     }
 
-    /// Records the writes that determined when the key expired. A site that has missed them could otherwise take the
-    /// key for evicted, and keep an older value.
+    /// Records the writes that determined an expired key's value and expiry time. A site that has missed them could
+    /// otherwise keep or rescue an older value.
     fn note_outdated(&self, keyspace: &mut Keyspace) {
-        if evicted(keyspace, self.slot).is_some() {
-            let writes = self.header.lifetime().ttl_writes().map(|(atom, _)| atom);
-            let atoms = writes.chain(self.header.whole.winner());
-            keyspace.active_mut().add_absent(self.slot, |absent| {
-                atoms.for_each(|atom| {
-                    absent.add_cause(Cause::Outdated, atom.dot, self.name.db, self.name.key)
-                });
-            });
-        }
+        let (has_evicted, Name { db, key }) = (evicted(keyspace, self.slot).is_some(), self.name);
+        let value = self.header.whole.winner().filter(|atom| rank(atom) == atom.dot);
+        let ttls = self.header.lifetime().ttl_writes().map(|(atom, _)| atom);
+        keyspace.active_mut().add_absent(self.slot, |absent| {
+            value.into_iter().for_each(|atom| absent.add_cause(Cause::Changed, atom.dot, db, key));
+            for atom in ttls.chain(value).filter(|_| has_evicted) {
+                absent.add_cause(Cause::Outdated, atom.dot, db, key);
+            }
+        });
     }
 
     fn change_whole(&mut self, mut change: Change<'_>) {

@@ -71,6 +71,9 @@ pub struct Site {
     pub id: u32,
     #[doc(hidden)]
     pub policy: Option<Policy>,
+    /// Whether some peer may have no eviction policy.
+    #[doc(hidden)]
+    pub has_lossless_peer: bool,
     /// How long expired keys stay hidden before they are removed, because this site's clock is ahead.
     #[doc(hidden)]
     pub expiry_delay_ms: u64,

@@ -5,7 +5,7 @@
 //! [rank](kv_crdt::lifetime::rank), so they lose against any value that a client wrote later.
 
 use kv_core::slot::SlotSet;
-use kv_crdt::lifetime::{Record, rank, rewritten};
+use kv_crdt::lifetime::{Record, rank, rewritten, rewritten_ttl, written};
 use kv_crdt::note::Note;
 use kv_crdt::{Content, Dot, Kind, Place, Register};
 
@@ -84,7 +84,14 @@ impl Site {
                 last_write(&key.header.whole),
             );
             delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, Some(value)));
-            records.adds.push(Record::Ttl { since }.atom(dots.next(), entry.expire_at));
+            // The TTL must not apply to a value that a client has set since.
+            let ttls = key.header.lifetime().ttl_writes().map(|(atom, _)| written(atom).time);
+            records.adds.push(rewritten_ttl(
+                since,
+                ttls.max().unwrap_or(since),
+                dots.next(),
+                entry.expire_at,
+            ));
             delta.changes.push(records);
         });
         key.close(ctx.keyspace);

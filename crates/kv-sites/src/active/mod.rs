@@ -39,7 +39,7 @@ use crate::error::{Error, Result};
 use crate::local::{LocalMaster, json};
 use crate::masters::{Followers, LocalMasters, PeerMasters, is_whole};
 use crate::problems::{Component, Problems};
-use crate::{Link, Reports, lock};
+use crate::{Link, Reports, lock, unix_ms};
 
 /// Poll intervals for the local masters and for a peer's masters.
 const PERIODS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_millis(500));
@@ -157,7 +157,12 @@ async fn poll_local(
         if is_awaited || told.elapsed() >= PROGRESS_INTERVAL {
             told = Instant::now();
             let are_upgraded = checks::are_upgraded(sources.iter().map(|source| source.is_upgraded()));
-            let failure = tell(&mut masters, &own, &protocol::Progress { heard, are_upgraded }).await.err();
+            let all_evict = sources.iter().all(|source| source.may_evict.load(Relaxed));
+            let clocks =
+                sources.iter().map(|source| unix_ms().saturating_add_signed(source.link.clock_skew().1));
+            let progress =
+                protocol::Progress { heard, are_upgraded, all_evict, earliest_clock_ms: clocks.min() };
+            let failure = tell(&mut masters, &own, &progress).await.err();
             problems.note(Component::Orders, failure.as_ref());
         }
         let conflicts = Some(own.iter().map(|master| master.conflicts).sum());

@@ -353,7 +353,8 @@ impl Server {
         self.mark_caught_up();
         self.review_upgrade();
         let (sites, now) = (&mut self.replication.active, self.clock.instant);
-        sites.writer.expiry_delay_ms = sites.peers_progress.expiry_delay_ms(now);
+        sites.writer.expiry_delay_ms = sites.peers_progress.expiry_delay_ms;
+        sites.writer.has_lossless_peer = !sites.peers.is_empty() && !sites.peers_progress.all_evict;
         sites.writer.is_catching_up =
             sites.peers.iter().any(|peer| sites.peers_progress.is_catching_up(peer, now));
         if self.replication.link.is_some() {

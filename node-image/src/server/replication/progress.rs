@@ -14,8 +14,7 @@ const SILENCE: Duration = Duration::from_secs(10);
 /// After this time in contact, a peer is assumed to have received this site's earlier writes too.
 const CATCH_UP_TIME: Duration = Duration::from_secs(60);
 
-/// How far a peer's clock may appear to be behind before expirations are delayed, in milliseconds. The estimate
-/// includes the replication lag.
+/// How far the local clock may be ahead of a peer's before expirations are delayed, in milliseconds.
 const IGNORED_SKEW_MS: u64 = TOLERATED_SKEW_MS - 2000;
 
 #[derive(Debug, Default)]
@@ -23,15 +22,17 @@ pub(super) struct PeersProgress {
     peers: BTreeMap<String, Peer>,
     /// Whether all peers are [upgraded](kv_data::active::is_upgraded), if that is known.
     pub(super) are_upgraded: Option<bool>,
+    pub(super) all_evict: bool,
+    /// See [`Site::expiry_delay_ms`](kv_data::active::Site::expiry_delay_ms).
+    pub(super) expiry_delay_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Peer {
     /// The time up to which this site has the peer's writes, by the peer's clock.
     heard_ms: u64,
-    /// When `heard_ms` last advanced, and how far the local clock was ahead of it then.
+    /// When `heard_ms` last advanced.
     advanced: Instant,
-    behind_ms: u64,
     in_contact_since: Instant,
 }
 
@@ -43,13 +44,15 @@ impl PeersProgress {
             let new = Peer {
                 heard_ms,
                 advanced: now,
-                behind_ms: clock.unix_ms.saturating_sub(heard_ms),
                 in_contact_since: in_contact.map_or(now, |old| old.in_contact_since),
             };
             (name, old.copied().filter(|old| old.heard_ms == heard_ms).unwrap_or(new))
         };
         self.peers = progress.heard.sites.into_iter().map(update).collect();
         self.are_upgraded = progress.are_upgraded.or(self.are_upgraded);
+        self.all_evict = progress.all_evict;
+        let lead_ms = progress.earliest_clock_ms.map_or(0, |earliest| clock.unix_ms.saturating_sub(earliest));
+        self.expiry_delay_ms = lead_ms.saturating_sub(IGNORED_SKEW_MS);
     }
 
     /// Forgets how far this site has caught up.
@@ -60,12 +63,6 @@ impl PeersProgress {
     /// The time up to which this site has a peer's writes.
     pub(super) fn heard_ms(&self, peer: &str) -> Option<u64> {
         Some(self.peers.get(peer)?.heard_ms)
-    }
-
-    /// See [`Site::expiry_delay_ms`](kv_data::active::Site::expiry_delay_ms).
-    pub(super) fn expiry_delay_ms(&self, now: Instant) -> u64 {
-        let in_contact = self.peers.values().filter(|peer| now < peer.advanced + SILENCE);
-        in_contact.map(|peer| peer.behind_ms.saturating_sub(IGNORED_SKEW_MS)).max().unwrap_or(0)
     }
 
     /// Whether a peer may not have received this site's earlier writes.
