@@ -311,3 +311,14 @@ fn the_docs_name_each_command_that_writes() {
         );
     }
 }
+
+#[test]
+fn the_data_of_a_site_that_was_taken_over_becomes_ordinary_data() {
+    let mut site = Site::new(0, 1);
+    site.run("SET s v; HSET h f v; EXPIRE h 100; INCR n; RPUSH l a");
+    let before = site.contents();
+    site.apply(b"", &kv_crdt::note::Note::Leave.to_update());
+    site.restart();
+    assert!(!site.keyspace.is_active());
+    assert_eq!(site.contents(), before);
+}

@@ -1,5 +1,6 @@
 //! Local clusters as active-active sites.
 
+mod caches;
 mod changes;
 mod faults;
 mod load;
