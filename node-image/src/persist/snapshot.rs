@@ -36,7 +36,8 @@ const STEP: Duration = Duration::from_millis(1);
 /// Output is queued in pieces of about this many bytes.
 const PIECE: usize = 64 * 1024;
 
-/// Maximum number of queued bytes that are delivered at a time.
+/// Maximum number of queued bytes that are delivered at a time, or fewer in a small container. Each delivery is
+/// copied several times.
 const DELIVERY: usize = 512 * 1024;
 
 /// While this many values are waiting to be serialised incrementally, values below [`LONG`] bytes are serialised at
@@ -195,12 +196,13 @@ impl Walker {
         keyspace: &mut Keyspace,
         budget: usize,
     ) -> Result<(Piece, bool), Aborted> {
-        let is_short = lock(&self.0).output.len() < budget.clamp(1, DELIVERY);
+        let delivery = budget::buffer_size(DELIVERY);
+        let is_short = lock(&self.0).output.len() < budget.clamp(1, delivery);
         if is_short {
-            self.step(keyspace, budget.min(DELIVERY))?;
+            self.step(keyspace, budget.min(delivery))?;
         }
         let mut walk = lock(&self.0);
-        let piece = walk.pop(DELIVERY);
+        let piece = walk.pop(delivery);
         Ok((piece, walk.state? && walk.output.len() == 0))
     }
 

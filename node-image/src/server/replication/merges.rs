@@ -127,7 +127,8 @@ impl Merges {
         self.most_backlog =
             budget::process_limit().map_or(usize::MAX, |limit| limit / 16).clamp(4 << 20, 256 << 20);
         let mut sender = earlier.map_or_else(|| Sender::new(&request, directory), |merge| merge.state);
-        let chunk = sender.answer(keyspace, request, MESSAGE_BYTES, budget::check_incoming)?;
+        let chunk =
+            sender.answer(keyspace, request, budget::buffer_size(MESSAGE_BYTES), budget::check_incoming)?;
         self.senders.insert(name, Merge { id, state: sender, used: now });
         Ok(chunk)
     }

@@ -21,7 +21,7 @@ use crate::server::write_log::Log;
 use crate::server::{Cause, Pauses, Refusal, Routing, Server};
 use crate::warning;
 
-/// Size and time limits after which no more slots are added to a reply.
+/// Size and time limits after which no more slots are added to a reply. Small containers scale the size down.
 const COPY_BYTES: usize = 1024 * 1024;
 const COPY_TIME: Duration = Duration::from_millis(2);
 
@@ -46,7 +46,7 @@ pub(crate) fn context_page(keyspace: &Keyspace, own: &SlotSet, first: u64) -> (O
     let (mut next, mut out) = (None, Vec::new());
     let slots = own.iter().filter(|slot| u64::from(*slot) >= first);
     for (slot, context) in contexts(keyspace, slots).filter(|(_, context)| !context.is_empty()) {
-        if out.len() >= COPY_BYTES {
+        if out.len() >= budget::buffer_size(COPY_BYTES) {
             next = Some(slot);
             break;
         }
@@ -89,7 +89,7 @@ pub(crate) fn copy_slots(
             break;
         }
         covered.insert(slot);
-        if out.len() >= COPY_BYTES || began.elapsed() >= COPY_TIME {
+        if out.len() >= budget::buffer_size(COPY_BYTES) || began.elapsed() >= COPY_TIME {
             break;
         }
     }
@@ -316,7 +316,7 @@ impl MergeTarget<'_> {
     /// `KV SITE REQUEST`.
     pub(crate) fn request(&mut self, term: &str, id: u64) -> Result<Vec<u8>, CommandError> {
         let (slot, mut receiver) = self.take(term, id)?;
-        let request = receiver.request(&self.0.keyspace, MESSAGE_BYTES);
+        let request = receiver.request(&self.0.keyspace, budget::buffer_size(MESSAGE_BYTES));
         self.put(id, slot, receiver);
         Ok(request.encode())
     }
