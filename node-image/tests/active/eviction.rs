@@ -219,3 +219,28 @@ fn the_primary_keeps_its_lists_for_a_site_without_a_policy() {
     site.run("RPUSH list a; HSET hash f v");
     assert!(!site.evict(b"list") && site.evict(b"hash"));
 }
+
+#[test]
+fn a_site_without_a_policy_keeps_its_members_and_ttl_whatever_the_evicting_site_does_next() {
+    let histories = [
+        ["SADD k x; SREM k x", "SADD k y", "SADD k z"],
+        ["DEL none", "SADD k y", "SADD k z"],
+        ["DEL none", "DEL none", "SADD k z"],
+    ];
+    for (number, [here, there, last]) in histories.into_iter().enumerate() {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].writer.policy = Policy::named("volatile-lru");
+        sites[1].run("SADD k a b; EXPIREAT k 4000000000");
+        heal(&mut sites, false);
+        sites[0].run(if number == 2 { "SADD k changed" } else { "DEL none" });
+        assert!(sites[0].evict(b"k"));
+        sites[0].run(here);
+        send(&mut sites, 1, number == 2);
+        sites[1].run(there);
+        send(&mut sites, 0, true);
+        sites[0].run(last);
+        send(&mut sites, 1, true);
+        assert_eq!(sites[1].run("SMISMEMBER k a b z"), "*[:1, :1, :1]", "{number}");
+        assert_eq!(sites[1].run("EXPIRETIME k"), ":4000000000", "{number}");
+    }
+}

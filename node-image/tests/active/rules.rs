@@ -47,6 +47,7 @@ fn writes_that_did_not_know_of_each_other() {
         ("HSET k f 1 g 1", "HSET k f 2 h 2", "HSET k f 3; HDEL k g", "HMGET k f g h", "*[3, $-1, 2]"),
         ("HSET k f 1 g 1", "HSET k g 2", "DEL k", "HGETALL k", "*[g, 2]"),
         ("HSET k f 1; EXPIREAT k 4000000001", "HSET k g 2", "DEL k", "EXPIRETIME k", ":4000000001"),
+        ("HSET k f 1; EXPIRE k 100", "HSET k g 2", "DEL k; HSET k x 1", "TTL k", ":-1"),
         ("HINCRBY k f 10", "HINCRBY k f 1", "HINCRBY k f 2", "HGET k f", "13"),
         ("HINCRBY k f 10", "HINCRBY k f 1", "DEL k", "HGET k f", "1"),
         ("SADD k a b", "SADD k a", "SREM k a b", "SMEMBERS k", "*[a]"),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_crdt::chunk::Staging;
-use kv_crdt::lifetime::Record;
+use kv_crdt::lifetime::{Record, rewritten_ttl, written};
 use kv_crdt::note::Note;
 use kv_crdt::{Atom, Delta, Dot, Kind, Place, Update, Wire};
 use smallvec::SmallVec;
@@ -35,8 +35,8 @@ struct Arrival {
     /// The hybrid times of the key's start and of its latest atom, or 0 if the key was missing or had expired.
     start: u64,
     latest: u64,
-    /// The key's expiry time, or 0.
-    expire_at: u64,
+    /// The key's expiry time, and the hybrid time of its latest TTL write, if it had one.
+    ttl: Option<(u64, u64)>,
     /// The added key-level atoms.
     added: SmallVec<[Dot; 2]>,
     /// The registers with an added value.
@@ -87,13 +87,14 @@ impl Arrivals {
             let is_live = !was_missing && !(1..self.now.cutoff).contains(&lifetime.expiry());
             let (start, latest) =
                 if is_live { (lifetime.since(), header.all_dots().latest()) } else { (0, 0) };
+            let last_ttl = lifetime.ttl_writes().map(|(atom, _)| written(atom).time).max();
             let had_creation = lifetime.creations().next().is_some();
             Arrival {
                 was_missing,
                 had_creation,
                 start,
                 latest,
-                expire_at: if was_missing { 0 } else { lifetime.expiry() },
+                ttl: last_ttl.filter(|_| !was_missing).map(|time| (lifetime.expiry(), time)),
                 ..Arrival::default()
             }
         });
@@ -168,12 +169,9 @@ impl Arrivals {
             }
             (_, false) => self.is_merge && arrival.had_creation && creations.peek().is_none(),
         };
-        // Elements that have survived a concurrent deletion are the whole key, and so is a key that the policy spares.
-        let has_ttl = arrival.expected.is_some() || arrival.expire_at != 0 || header.lifetime().expiry() != 0;
+        // Elements that have survived a concurrent deletion are the whole key.
         let is_exempt = || {
-            header.kinds().next().is_some()
-                && ((policy.volatile && !has_ttl)
-                    || absent.is_some_and(|it| it.was_deleted_last(name.db, name.key)))
+            header.kinds().next().is_some() && absent.is_some_and(|it| it.was_deleted_last(name.db, name.key))
         };
         is_incomplete && !is_exempt() && is_upgraded(ctx.keyspace) && site.evict_remainder(ctx, name)
     }
@@ -186,22 +184,32 @@ impl Arrivals {
         {
             return site.remove_ended(ctx, name, ended);
         }
-        let has_ttl = header.lifetime().periods().next().is_some();
+        let (lifetime, has_ttl) = (header.lifetime(), header.lifetime().periods().next().is_some());
         if let Some((time, written)) = arrival.expected.filter(|(time, _)| *time < self.now.cutoff) {
             let end = Dot::last_time_at(time).max(written);
             if header.kinds().next().is_some() && ((arrival.was_missing && !has_ttl) || arrival.start > end) {
                 site.remove_ended(ctx, name, (time, end));
             }
-        } else if arrival.expire_at != 0
-            && !has_ttl
-            && header.has_elements()
-            && header.lifetime().start().time == 0
-        {
-            // These elements have survived a concurrent deletion, which removed the TTL.
+            return;
+        }
+        let ttl = arrival.ttl.or(arrival.expected.filter(|_| arrival.was_missing));
+        let Some((time, then)) = ttl.filter(|_| header.has_elements() && !header.whole.is_live()) else {
+            return;
+        };
+        // The elements have survived a concurrent deletion, which removed the TTL. The TTL keeps its time, so that it
+        // does not apply to a key that was created after the deletion.
+        let is_removed = time != 0 && !has_ttl && lifetime.start().time == 0;
+        // Another site has evicted the key and created it again, which must not cancel the TTL here.
+        let is_cancelled = !arrival.had_creation
+            && arrival.start != 0
+            && then < lifetime.start().time
+            && header.expiry.atoms().iter().any(|atom| written(atom).time == then);
+        if is_removed || is_cancelled {
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
             site.emit(ctx, &mut key, |_, _, dots, delta, _| {
-                let mut change = removal(Place::EXPIRY, []);
-                change.adds.push(Record::Ttl { since: 0 }.atom(dots.next(), arrival.expire_at));
+                let (dot, mut change) = (dots.next(), removal(Place::EXPIRY, []));
+                let (since, written) = if is_removed { (0, then) } else { (arrival.start, dot.time) };
+                change.adds.push(rewritten_ttl(since, written, dot, time));
                 delta.changes.push(change);
             });
             key.close(ctx.keyspace);

@@ -22,8 +22,8 @@ impl Dots {
         if !is_new && key.kind != Some(Kind::Whole) && entry.expire_at != 0 {
             self.note = Some(Note::ExpiresAt(entry.expire_at));
         }
-        // A site without an eviction policy keeps incomplete keys, and must not declare them complete.
-        let may_be_incomplete = !is_new && !self.evicts && evicted(keyspace, key.slot).is_some();
+        // Declaring an incomplete key complete would make other sites remove the missing elements.
+        let may_be_incomplete = !is_new && evicted(keyspace, key.slot).is_some();
         let has_start =
             key.header.whole.winner().is_some() || key.header.lifetime().creations().next().is_some();
         if !has_start && !may_be_incomplete {

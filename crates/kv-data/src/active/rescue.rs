@@ -126,7 +126,13 @@ impl Site {
                 records
                     .adds
                     .push(Record::Creation { since }.atom(*creation.insert(dots.next()), entry.expire_at));
-                records.adds.push(Record::Ttl { since }.atom(dots.next(), entry.expire_at));
+                let ttls = lifetime.ttl_writes().map(|(atom, _)| written(atom).time);
+                records.adds.push(rewritten_ttl(
+                    since,
+                    ttls.fold(since + 1, u64::max),
+                    dots.next(),
+                    entry.expire_at,
+                ));
             }
             if let Some(new) = creation.filter(|_| is_done) {
                 records.removes.extend(lifetime.creations().map(|(dot, _)| dot).filter(|dot| *dot < new));

@@ -45,8 +45,6 @@ pub(super) struct Dots {
     /// Whether the update only deletes records that are no longer needed.
     pub is_cleanup: bool,
     pub note: Option<Note>,
-    /// Whether the site has an eviction policy.
-    pub evicts: bool,
 }
 
 impl Dots {
@@ -395,7 +393,6 @@ impl Site {
             postpones_resets: false,
             is_cleanup: false,
             note: key.note,
-            evicts: self.policy.is_some(),
         };
         let (slot, db) = (key.slot, key.name.db);
         let mut delta = Delta { slot, span: None, db, clear: None, changes: SmallVec::new(), edit: None };

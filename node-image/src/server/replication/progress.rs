@@ -50,7 +50,8 @@ impl PeersProgress {
         };
         self.peers = progress.heard.sites.into_iter().map(update).collect();
         self.are_upgraded = progress.are_upgraded.or(self.are_upgraded);
-        self.all_evict = progress.all_evict;
+        // A replicator that has not reached every peer since it started does not know their policies.
+        self.all_evict = progress.are_upgraded.map_or(self.all_evict, |_| progress.all_evict);
         let lead_ms = progress.earliest_clock_ms.map_or(0, |earliest| clock.unix_ms.saturating_sub(earliest));
         self.expiry_delay_ms = lead_ms.saturating_sub(IGNORED_SKEW_MS);
     }
