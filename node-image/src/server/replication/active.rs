@@ -23,7 +23,7 @@ use crate::notice;
 use crate::resp::{Protocol, Reply};
 use crate::server::storage::Storage;
 use crate::server::write_log::Log;
-use crate::server::{Cause, Routing, Server};
+use crate::server::{Cause, Clients, Routing, Server};
 
 /// How long tombstones and removal records are retained for an unreachable site, in milliseconds.
 const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
@@ -122,6 +122,13 @@ impl ActiveActive {
         self.merged_slots
     }
 
+    /// Whether this is an ordinary cluster that has stopped replicating from `spec.source`. Must be called periodically.
+    fn has_taken_over(&mut self, routing: &Routing) -> bool {
+        let has_source = routing.config().is_some_and(|config| config.source.is_some());
+        self.had_source |= has_source;
+        self.had_source && !has_source && !self.is_wished
+    }
+
     fn review_caught_up(&mut self, keyspace: &Keyspace, routing: &Routing) {
         self.writer.awaits_peers = !self.peers.is_empty() && slots_to_catch_up(keyspace, routing).is_some();
     }
@@ -163,6 +170,11 @@ impl Replication {
             self.reader.keep(Purpose::Site, log.history().backlog.start(), now);
         }
     }
+}
+
+/// Whether all connected replicas understand the updates of the current release.
+pub(super) fn are_replicas_upgraded(clients: &Clients) -> bool {
+    clients.feeds().all(|(replica, _)| replica.can_stage)
 }
 
 /// The slots of this shard, unless they have all [caught up](kv_crdt::Update::CaughtUp).
@@ -207,7 +219,7 @@ impl Server {
         let Some(wanted) = sites.peers_progress.are_upgraded.or(is_assumed.then_some(true)) else { return };
         if self.keyspace.is_active()
             && wanted != active::is_upgraded(&self.keyspace)
-            && (!wanted || self.are_replicas_upgraded())
+            && (!wanted || are_replicas_upgraded(&self.clients))
             && self.may_originate()
         {
             notice!(
@@ -218,26 +230,6 @@ impl Server {
         }
     }
 
-    /// Turns the data that an ordinary cluster has taken over from a site into ordinary data. Returns whether it did.
-    fn leave_adopted_site(&mut self) -> bool {
-        let has_source = self.routing.config().is_some_and(|config| config.source.is_some());
-        let sites = &self.replication.active;
-        let leaves = sites.had_source
-            && !has_source
-            && !sites.is_wished
-            && self.may_originate()
-            && self.are_replicas_upgraded();
-        if leaves {
-            notice!("The data was taken over from an active-active site: discarding the site's metadata");
-            _ = self.take_update(Cause::Client, b"", &Note::Leave.to_update());
-        }
-        leaves
-    }
-
-    pub(super) fn are_replicas_upgraded(&self) -> bool {
-        self.clients.feeds().all(|(replica, _)| replica.can_stage)
-    }
-
     /// Called before `FLUSHDB` or `FLUSHALL`. Fails if the flush would not reach all of this shard's data.
     #[cold]
     pub(in crate::server) fn prepare_site_flush(&mut self) -> CommandResult {
@@ -246,7 +238,7 @@ impl Server {
                 "TRYAGAIN An active-active site cannot be flushed during a slot migration",
             ));
         }
-        if !self.are_replicas_upgraded() {
+        if !are_replicas_upgraded(&self.clients) {
             return Err(CommandError::text(
                 "TRYAGAIN An active-active site cannot be flushed while a replica runs an earlier release",
             ));
@@ -345,9 +337,13 @@ impl Server {
     /// limit.
     pub(in crate::server) fn tend_active_site(&mut self) {
         self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
-        self.replication.active.had_source |=
-            self.routing.config().is_some_and(|config| config.source.is_some());
-        if !self.keyspace.is_active() || self.leave_adopted_site() {
+        let has_taken_over = self.replication.active.has_taken_over(&self.routing);
+        if !self.keyspace.is_active() {
+            return;
+        }
+        if has_taken_over && self.may_originate() && are_replicas_upgraded(&self.clients) {
+            notice!("The data was taken over from an active-active site: discarding the site's metadata");
+            _ = self.take_update(Cause::Client, b"", &Note::Leave.to_update());
             return;
         }
         self.mark_caught_up();

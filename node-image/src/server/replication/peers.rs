@@ -307,7 +307,7 @@ impl MergeTarget<'_> {
     pub(crate) fn begin(&mut self, term: &str, id: u64, slot: Slot) -> CommandResult {
         self.0.check_term(term)?;
         self.check_slot(slot)?;
-        let can_stage = self.0.are_replicas_upgraded();
+        let can_stage = super::active::are_replicas_upgraded(&self.0.clients);
         self.0.replication.active.merges.enter_term(term);
         self.put(id, slot, Receiver::new(slot, can_stage));
         Ok(())
