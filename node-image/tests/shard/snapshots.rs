@@ -143,8 +143,18 @@ fn a_stalled_snapshot_does_not_keep_replaced_data_in_memory() {
 
 #[test]
 fn saving_does_not_copy_a_huge_element() {
+    save_huge_elements(&["HSET big field", "SADD big", "ZADD big 1", "RPUSH big"]);
+}
+
+/// Needs an optimised build: a debug node's peak is either 24 or 39 MB, depending on timing.
+#[test]
+fn saving_does_not_copy_a_huge_stream_entry_at_scale() {
+    save_huge_elements(&["XADD big * field"]);
+}
+
+fn save_huge_elements(commands: &[&str]) {
     let element = "e".repeat(20 << 20);
-    for command in ["HSET big field", "SADD big", "ZADD big 1", "RPUSH big", "XADD big * field"] {
+    for command in commands {
         let mut node = node(&[]);
         let () = node.run(&command.split(' ').chain([&*element]).collect::<Vec<_>>()).unwrap();
         until("the request has been freed", || node.resident() < 28 * MB);
