@@ -93,7 +93,7 @@ impl Tombstone {
         (if self.time >= MINOR { 0 } else { 1 + u8::from(self.is_flush()) }, self.dot())
     }
 
-    /// Whether the tombstone probably stands for a flush. The answer affects only when it is purged.
+    /// Whether the tombstone stands for a flush. About one key in four million has a hash that looks the same.
     #[doc(hidden)]
     #[must_use]
     pub fn is_flush(self) -> bool {
@@ -326,7 +326,8 @@ impl<'c> Merge<'c> {
         may_be_dead
     }
 
-    /// The times of the latest missed writes to a key, or 0, for the last four [`Cause`]s. Flushes count as the first.
+    /// The times of the latest missed writes to a key, or 0, in the order deleted (or replaced or flushed),
+    /// changed, outdated and expired.
     fn missed(&self, db: usize, key: &[u8]) -> [u64; 4] {
         let [deleted, changed, outdated, expired, flushed, all_flushed] =
             hashes_of(db, key).map(|hash| self.missed.get(&hash).copied().unwrap_or(0));

@@ -142,7 +142,6 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     }
     if let Some(client) = server.clients.get_mut(key).filter(|_| args.is(1, "capa")) {
         client.can_stage |= (2..args.len()).any(|index| args.is(index, "kv-staging"));
-        client.is_node |= client.can_stage;
     }
     let Some(feed) = server.clients.make_replica(key, now) else { return Ok(()) };
     for index in (1..args.len()).step_by(2) {

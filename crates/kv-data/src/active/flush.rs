@@ -1,7 +1,8 @@
 //! `FLUSHDB` and `FLUSHALL` at an active-active site.
 //!
 //! A flush drops the local keys, and adds a dot to the version vector of every slot. The other sites then find that
-//! they are behind, and merging each slot removes exactly the atoms that this site had seen.
+//! they are behind, and merging each slot removes the atoms that this site had seen. An older atom that this site
+//! receives later and then evicts or expires is removed too.
 
 use kv_core::slot::SLOT_COUNT;
 use kv_crdt::note::Note;

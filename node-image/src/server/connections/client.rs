@@ -117,7 +117,7 @@ pub struct Client {
     pub follows_redirects: bool,
     /// The replica sent `REPLCONF capa kv-staging`, so it can apply the staging updates of a chunked merge.
     pub(crate) can_stage: bool,
-    /// Whether the replication handshake shows that the client is a `kv-node` of any cluster.
+    /// The client sent `REPLCONF kv-lineage`, as every `kv-node` does that replicates from outside its shard.
     pub(crate) is_node: bool,
     /// The client sent `HELLO ... PROXY`. Script errors are marked as such, `CONFIG SET` applies to the
     /// cluster, and scripts must not mistake one shard for the whole dataset.
