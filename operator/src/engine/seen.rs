@@ -319,8 +319,11 @@ impl Seen {
     fn replace(&mut self, mut report: Box<NodeReport>, digest: Option<String>) -> (Option<bool>, bool) {
         let old = self.report.as_deref();
         let same_life = old.is_some_and(|old| old.run_id == report.run_id);
-        // Replies to concurrent requests may arrive out of order.
-        if same_life && old.is_some_and(|old| old.uptime_ms > report.uptime_ms) {
+        // Replies to concurrent requests may arrive out of order, even if they were sent in the same millisecond.
+        let order = |report: &NodeReport| {
+            (report.uptime_ms, report.promised, report.config.as_ref().map(|config| config.epoch))
+        };
+        if same_life && old.is_some_and(|old| order(old) > order(&report)) {
             return (None, true);
         }
         let news = old.is_none_or(|old| matters(old, &report));
@@ -468,6 +471,20 @@ pub(super) mod tests {
         assert_eq!(seen.report.as_deref(), Some(&changed));
         // The node has restarted.
         assert!(seen.record(Ok(NodeReport { run_id: "s".into(), ..report(1) }.into())));
+    }
+
+    #[tokio::test]
+    async fn a_late_report_from_the_same_millisecond_does_not_undo_a_promise_or_a_configuration() {
+        let promised = NodeReport { promised: Epoch(2), ..report(1) };
+        let config =
+            ShardConfig::new(ClusterUid("u".into()), 0, Epoch(2), promised.id, Vec::new(), SlotSet::all());
+        let accepted = NodeReport { config: Some(config), ..promised.clone() };
+        for (older, newer) in [(report(1), promised.clone()), (promised, accepted)] {
+            let mut seen = Seen::new(Instant::now(), None);
+            seen.record(Ok(newer.clone().into()));
+            assert!(!seen.record(Ok(older.into())));
+            assert_eq!(seen.report.as_deref(), Some(&newer));
+        }
     }
 
     #[tokio::test]
