@@ -92,16 +92,11 @@ fn a_stalled_reader_is_disconnected_before_a_write_is_refused() {
             let mut reader = begin(Wire::connect(node), "HGETALL k");
             let evicted = node.info("evicted_clients");
             Wire::connect(node).run(first);
-            let (mut writer, padding) = (Wire::connect(node), "x".repeat(VALUE_BYTES));
-            let mut write = |n| !writer.run(&format!("HSET k {n} {n}{padding}")).starts_with('-');
-            let refused = (0..COUNT).find(|n| !write(*n));
+            fill(node, "HSET k # @");
             if has_spare_memory {
-                assert_eq!(refused, None);
                 until("the reader is evicted", || node.info("evicted_clients") != evicted);
             }
             assert_eq!(reader.read_lengths(), None);
-            // The reader's old data is freed in the background, and writes can be refused until then.
-            (refused.unwrap_or(COUNT)..COUNT).for_each(|n| until("the write succeeds", || write(n)));
         }
     }
 }

@@ -201,9 +201,11 @@ impl<C: Cursor> Snapshot for Handle<C> {
 impl<C: Cursor> Drop for Handle<C> {
     fn drop(&mut self) {
         let Shared { dropped, cursors, .. } = &mut *lock(&self.shared);
-        cursors.remove(&self.id);
-        if let Some(collection) = dropped.take_if(|_| cursors.is_empty()) {
-            // If the thread cannot be spawned, the collection is freed here.
+        let budget = cursors.remove(&self.id).and_then(Result::ok).map(|(_, saved)| saved.budget);
+        let Some((collection, bytes)) = dropped.take_if(|_| cursors.is_empty()) else { return };
+        // If memory is short, the collection is freed here, because the next write needs its space. The same happens if
+        // the thread cannot be spawned.
+        if budget.is_some_and(|budget| budget(CHECK_EVERY, bytes).is_ok()) {
             let _ = std::thread::Builder::new().name("kv-lazy-free".into()).spawn(move || drop(collection));
         }
     }
