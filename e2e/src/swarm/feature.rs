@@ -84,7 +84,7 @@ pub(super) const RECOVERIES: [Feature; 4] =
 pub type Features = BTreeSet<Feature>;
 
 /// Pairs that the product rejects, or after which it waits for a decision by the user.
-const CONFLICTS: [(Feature, Feature); 9] = [
+const CONFLICTS: [(Feature, Feature); 8] = [
     (Feature::ShardRestore, Feature::Standby),
     (Feature::ShardRestore, Feature::SiteSwitchover),
     (Feature::KeyRestore, Feature::ActiveActive),
@@ -92,7 +92,6 @@ const CONFLICTS: [(Feature, Feature); 9] = [
     (Feature::Tiering, Feature::ActiveActive),
     (Feature::Standby, Feature::ActiveActive),
     (Feature::SiteSwitchover, Feature::ActiveActive),
-    (Feature::ActiveActive, Feature::Flush),
     (Feature::Quorum, Feature::SemiSync),
 ];
 

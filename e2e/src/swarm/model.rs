@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use super::data::{Content, Item, Key};
+use super::data::{Content, EXPIRATION, Item, Key};
 
 /// How far a busy node's cached clock may be from ours when it decides whether a key has expired.
 const EXPIRY_SLACK: u64 = 2_000_000;
@@ -74,8 +74,8 @@ impl Model {
     }
 
     /// Like [`Model::write`], for `FLUSHDB`.
-    pub fn flush(&mut self, db: u8, now: u64) -> usize {
-        let index = self.begin(None, None, now);
+    pub fn flush(&mut self, db: u8, site: Option<usize>, now: u64) -> usize {
+        let index = self.begin(None, site, now);
         self.flushes.entry(db).or_default().push(index);
         index
     }
@@ -110,7 +110,12 @@ impl Model {
     /// The writes that can determine an item's content at some time in `period`.
     fn candidates(&self, item: &Item, period: &Range<u64>) -> Vec<Event> {
         let mut all = vec![Event::observed(None, 0)];
-        all.extend(self.events(self.items.get(item)).chain(self.events(self.flushes.get(&item.key.db))));
+        // An element that survives an active-active flush keeps the key's TTL.
+        let flushes = self.events(self.flushes.get(&item.key.db)).map(|flush| match flush.site {
+            Some(_) if item.element == EXPIRATION => Event { outcome: Outcome::Unknown, ..flush },
+            _ => flush,
+        });
+        all.extend(self.events(self.items.get(item)).chain(flushes));
         let is_durable = |event: &Event| {
             event.outcome == Outcome::Acknowledged
                 && !self.lossy.iter().any(|lossy| lossy.contains(&event.completed))
@@ -269,7 +274,7 @@ mod tests {
     fn a_flush_empties_only_its_database() {
         for (db, expected) in [(0, 0), (1, 1)] {
             let mut model = written(&[Acknowledged]);
-            let index = model.flush(db, 20);
+            let index = model.flush(db, None, 20);
             model.complete(index, Acknowledged, 25);
             assert_eq!(allowed(&model, 30), [expected]);
         }

@@ -116,7 +116,9 @@ impl<'a> Workload<'a> {
 
     pub async fn flush(&self, endpoint: &Endpoint, db: u8) -> Result<()> {
         let mut client = Client::new(endpoint, self.route());
-        let index = self.model.borrow_mut().flush(db, now());
+        // An active-active flush runs at the first site, and need not remove the writes of the second.
+        let site = self.plan.has(Feature::ActiveActive).then_some(0);
+        let index = self.model.borrow_mut().flush(db, site, now());
         eventually("FLUSHDB", async || {
             for port in client.discover()? {
                 client.ask::<()>(port, db, &["FLUSHDB"]).await?;
