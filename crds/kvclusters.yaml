@@ -1729,7 +1729,7 @@ spec:
                           pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                           type: string
                         secretRef:
-                          description: "A Secret in the same namespace with credentials for the peer: `password`, and `username` unless it is the default user. The user must be allowed to run SITESYNC."
+                          description: "A Secret in the same namespace with credentials for the peer: `password`, and `username` unless it is the default user. The user must be allowed to run SITESYNC. `tls.crt` and `tls.key` are presented as a client certificate, which can replace the password."
                           properties:
                             name:
                               description: Name of the Secret.
@@ -1758,6 +1758,22 @@ spec:
                     maxLength: 63
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                     type: string
+                  resources:
+                    description: "Compute resources for the cross-site replicator's container. Default: spec.backup.resources, or the same defaults as for that field. Local clusters ignore this field."
+                    properties:
+                      limits:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: "Resource limits, such as `memory: 1Gi`."
+                        maxProperties: 32
+                        type: object
+                      requests:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        maxProperties: 32
+                        type: object
+                    type: object
                   self:
                     description: The name of this site.
                     maxLength: 63
@@ -2925,10 +2941,8 @@ spec:
           rule: "!(has(oldSelf.spec.sites) && oldSelf.spec.sites.mode == 'ActiveActive') || ((has(self.spec.keyGroups) && size(self.spec.keyGroups) > 0) && (has(oldSelf.spec.keyGroups) && size(oldSelf.spec.keyGroups) > 0) ? self.spec.keyGroups == oldSelf.spec.keyGroups : (has(self.spec.keyGroups) && size(self.spec.keyGroups) > 0) == (has(oldSelf.spec.keyGroups) && size(oldSelf.spec.keyGroups) > 0))"
         - message: spec.config.databases cannot be changed with spec.sites.mode ActiveActive
           rule: "!(has(oldSelf.spec.sites) && oldSelf.spec.sites.mode == 'ActiveActive') || ((has(self.spec.config) && 'databases' in self.spec.config) && (has(oldSelf.spec.config) && 'databases' in oldSelf.spec.config) ? self.spec.config['databases'] == oldSelf.spec.config['databases'] : (has(self.spec.config) && 'databases' in self.spec.config) == (has(oldSelf.spec.config) && 'databases' in oldSelf.spec.config))"
-        - message: spec.restore cannot be used with spec.sites.mode ActiveActive
-          rule: "!(has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') || !has(self.spec.restore)"
-        - message: spec.source cannot be used with spec.sites.mode ActiveActive
-          rule: "!(has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') || !has(self.spec.source)"
+        - message: "spec.restore.policy must be Required with spec.sites.mode ActiveActive: a lost site gets its data from the other sites"
+          rule: "!(has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') || !has(self.spec.restore) || !((has(self.spec.restore.policy) && self.spec.restore.policy == 'IfArchiveExists'))"
         - message: spec.storage.tiering cannot be used with spec.sites.mode ActiveActive
           rule: "!(has(self.spec.sites) && self.spec.sites.mode == 'ActiveActive') || !has(self.spec.storage) || !has(self.spec.storage.tiering)"
     served: true

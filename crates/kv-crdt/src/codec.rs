@@ -394,7 +394,7 @@ impl Update<'_> {
     }
 
     /// Reads the routing information from the start of an encoded update. Returns `None` if the update is
-    /// local to its site.
+    /// local to its site, or has been omitted.
     #[must_use]
     pub fn route(bytes: &[u8]) -> Option<Route> {
         let mut from = Reader(bytes);
@@ -402,7 +402,7 @@ impl Update<'_> {
         let origin = match tag {
             STRING => Some(string::read_dots(&mut from).ok()?.0.last.origin),
             DELTA => Some(from.read::<Option<Span>>().ok()??.last.origin),
-            ABSENT | MORE_ABSENT | EVICTION | CAUGHT_UP => return None,
+            ABSENT | MORE_ABSENT | EVICTION | CAUGHT_UP | crate::protocol::OMITTED => return None,
             _ => None,
         };
         Some(Route { slot, origin })

@@ -172,6 +172,15 @@ impl Absent {
         last.is_some_and(|it| it.key == key && (self.forgotten.latest()..MINOR).contains(&it.time))
     }
 
+    /// The hybrid time at which `key` was removed because it had expired, if no client has deleted it since.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expired_last(&self, db: usize, key: &[u8]) -> Option<u64> {
+        let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MOST_SEARCHED));
+        let of_key = recent.filter(|it| it.key == key || it.key == Cause::Expired.hash(key));
+        of_key.max_by_key(|it| it.dot()).filter(|it| it.key != key).map(|it| it.dot().time)
+    }
+
     /// Records a flush of one database, or all of them, in place of earlier ones.
     #[doc(hidden)]
     pub fn add_flush(&mut self, dot: Dot, db: Option<usize>) {

@@ -19,6 +19,10 @@ pub enum Note {
     Upgraded(bool),
     /// Turns the data into that of an ordinary cluster. Not sent to other sites.
     Leave,
+    /// Sets whether the data has keys from an ordinary cluster that have no atoms yet. Not sent to other sites.
+    Converting(bool),
+    /// The delta adds atoms without bytes to a key from an ordinary cluster, whose value stays as it is.
+    Converted,
 }
 
 impl Note {
@@ -31,6 +35,8 @@ impl Note {
             Self::Flush(db, dot) => (3_usize, (db, dot)).encode(),
             Self::Upgraded(is_upgraded) => (4_usize, is_upgraded).encode(),
             Self::Leave => 5_usize.encode(),
+            Self::Converting(is_converting) => (6_usize, is_converting).encode(),
+            Self::Converted => 7_usize.encode(),
         };
         Change {
             place: Place::new(Kind::Expiry, name),
@@ -53,6 +59,8 @@ impl Note {
             3 => Self::Flush(from.read()?, from.read()?),
             4 => Self::Upgraded(from.read()?),
             5 => Self::Leave,
+            6 => Self::Converting(from.read()?),
+            7 => Self::Converted,
             _ => return Err(Malformed),
         })
     }

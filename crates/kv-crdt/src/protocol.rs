@@ -9,7 +9,7 @@
 //! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | the same as for a [standby](kv_core::sites) |
 //! | `SITESYNC STATE uid shard` | a [`State`] |
 //! | `SITESYNC UPGRADED uid shard` | an empty string; releases that do not understand [notes](crate::note) reply with an error |
-//! | `SITESYNC UPDATES uid shard site replid offset kept` | a [`State`], and confirmed bytes of the stream starting at `offset` |
+//! | `SITESYNC UPDATES uid shard site replid offset kept [omission]` | a [`State`], and confirmed bytes of the stream starting at `offset`; only upgraded sites accept an `Omission` |
 //! | `SITESYNC CONTEXTS uid shard site first` | a [`State`], the next slot to request (if any), and commands with the [contexts](crate::Update::Context) from slot `first` up to that slot |
 //! | `SITESYNC COPY uid shard site wanted` | a prefix of the wanted slots, and their [copies](crate::SlotCopy) |
 //! | `SITESYNC COPYSMALL uid shard site wanted` | like `COPY`, but also lists the slots that were skipped because they need a chunked merge |
@@ -21,6 +21,8 @@
 //! |---|---|
 //! | `KV SITE STATE uid shard` | a [`State`] |
 //! | `KV SITE UPDATE uid shard term key update ...` | the slots that are behind; the other updates are applied in one transaction |
+//! | `KV SITE PREFIX uid shard term key update ...` | like `UPDATE`, but stops at the first update whose slot is behind |
+//! | `KV SITE CONVERT uid shard flag` | why the shard's keys cannot be replicated yet, if so; the flag says whether the other sites are empty, which starts the conversion |
 //! | `KV SITE WANTED uid shard term slots` | the argument for `COPY` |
 //! | `KV SITE MERGE uid shard term copies` | `OK` |
 //! | `KV SITE LARGE uid shard term slots` | those of the slots that need a chunked merge |
@@ -42,6 +44,10 @@ use crate::Origin;
 /// The name of the command that carries an [`Update`](crate::Update) in a stream.
 pub const COMMAND: &str = "CRDT";
 
+/// The byte that replaces the key and the update of an [omitted](Omission) write. No update starts with it.
+#[doc(hidden)]
+pub const OMITTED: u8 = 0xff;
+
 /// Maximum number of sites.
 pub const MOST_SITES: usize = 5;
 
@@ -54,7 +60,8 @@ pub struct State {
     pub status: Status,
     /// The names of the other sites.
     pub peers: Vec<String>,
-    /// False if the shard already had keys when active-active mode was enabled. It then does not participate.
+    /// False while the shard has keys from before active-active mode was enabled that have not been converted. It then
+    /// does not participate.
     pub is_active: bool,
     /// Whether some slots have not [caught up](crate::Update::CaughtUp) with the peers, in which case
     /// non-mergeable writes are rejected.
@@ -94,6 +101,16 @@ pub struct Progress {
     pub all_evict: bool,
     /// The current Unix time in milliseconds according to the peer whose clock is furthest behind.
     pub earliest_clock_ms: Option<u64>,
+}
+
+/// The writes that a site does not want in a stream, because they are its own or it receives them directly. It must not
+/// change in the middle of a command.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Omission {
+    /// The offset of a command at or before the requested offset.
+    pub boundary: u64,
+    pub origins: Vec<Origin>,
 }
 
 /// A write that lost to a concurrent write.

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::io::ErrorKind;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use kv_core::backup::stream::SnapshotStart;
 use kv_core::sites::{Masters, PIECE, PeerSettings};
 use kv_core::slot::{Slot, SlotSet};
 use kv_core::users::{DEFAULT, Table};
-use kv_crdt::protocol::State;
+use kv_crdt::protocol::{Omission, State};
 use kv_tls::{Authorities, Purpose, Servers};
 use kv_wire::client::{self, Client, Options};
 use kv_wire::{Command, Reply};
@@ -23,6 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 
 use crate::Link;
 use crate::error::{Error, Result};
@@ -137,7 +139,22 @@ impl Peer {
         }
     }
 
-    /// Builds the TLS configuration. Like the password, the CA file is reread for every connection.
+    /// The client certificate in the Secret named by `secretRef`, if it has one.
+    fn certificate(&self) -> Result<Option<CertifiedKey>> {
+        let entry = |name: &str| std::fs::read(self.settings.secret_dir.join(name));
+        let unusable = |why: &dyn Display| {
+            let what = "needs a matching tls.crt and tls.key in the Secret named by secretRef";
+            self.error(INVALID_SECRET, format_args!("{what}: {why}"))
+        };
+        let certificate = match entry("tls.crt") {
+            Err(why) if why.kind() == ErrorKind::NotFound => return Ok(None),
+            file => file.and_then(|file| kv_tls::text(&file)).map_err(|why| unusable(&why))?,
+        };
+        let key = entry("tls.key").and_then(|file| kv_tls::text(&file)).map_err(|why| unusable(&why))?;
+        kv_tls::key_pair(&certificate, &key).map(Some).map_err(|why| unusable(&why))
+    }
+
+    /// Builds the TLS configuration. Like the password, the files are reread for every connection.
     fn tls(&self) -> Result<Option<(Arc<ClientConfig>, ServerName<'static>)>> {
         let Some(path) = &self.settings.ca_file else { return Ok(None) };
         let wrong = |why: &dyn Display| {
@@ -154,7 +171,11 @@ impl Peer {
         let config =
             builder.map_err(|why| wrong(&why))?.dangerous().with_custom_certificate_verifier(verifier);
         let name = ServerName::try_from(self.settings.host.clone()).map_err(|why| wrong(&why))?;
-        Ok(Some((Arc::new(config.with_no_client_auth()), name)))
+        let config = match self.certificate()? {
+            Some(pair) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair))),
+            None => config.with_no_client_auth(),
+        };
+        Ok(Some((Arc::new(config), name)))
     }
 
     async fn connect(&self, address: &Address) -> Result<Client> {
@@ -165,13 +186,22 @@ impl Peer {
                 format_args!("needs a password entry in the Secret named by secretRef: {why}"),
             )
         };
-        let password = kv_tls::binary_password(&entry("password").map_err(lacks)?);
+        let tls = self.tls()?;
+        // The peer can take the user from the client certificate.
+        let has_certificate =
+            tls.as_ref().is_some_and(|(config, _)| config.client_auth_cert_resolver.has_certs());
+        let password = match entry("password") {
+            Err(why) if why.kind() == ErrorKind::NotFound && has_certificate => None,
+            file => Some(kv_tls::binary_password(&file.map_err(lacks)?)),
+        };
         let user =
             entry("username").and_then(|file| kv_tls::password(&file)).unwrap_or_else(|_| DEFAULT.to_owned());
-        let options = Options { tls: self.tls()?, timeout: TIMEOUT, most_bytes: MAX_REPLY_BYTES };
+        let options = Options { tls, timeout: TIMEOUT, most_bytes: MAX_REPLY_BYTES };
         let failed = |error| self.explain(address, &error);
         let client = Client::connect((address.0.as_str(), address.1), options).await.map_err(failed)?;
-        client.log_in(&user, &password, TIMEOUT).await.map_err(failed)?;
+        if let Some(password) = password {
+            client.log_in(&user, &password, TIMEOUT).await.map_err(failed)?;
+        }
         Ok(client)
     }
 
@@ -347,10 +377,10 @@ impl PeerMaster {
 
     /// Reads consecutive pieces of the stream, enough to reach `confirmed`. Each piece comes with the
     /// master's state. The master retains its stream from offset `kept`. An active-active site passes its
-    /// name as `site`.
+    /// name, and the writes that it does not want, as `site`.
     pub(crate) async fn read<T: MasterState>(
         &mut self,
-        site: Option<&str>,
+        site: Option<(&str, Option<&Omission>)>,
         (replid, offset): (&str, u64),
         kept: u64,
         confirmed: u64,
@@ -358,8 +388,11 @@ impl PeerMaster {
         let count = (confirmed.saturating_sub(offset) / PIECE as u64 + 1).min(IN_FLIGHT as u64);
         let read = |index: u64| {
             let mut command =
-                site.map_or_else(|| self.command("READ"), |site| self.command_of("UPDATES", site));
+                site.map_or_else(|| self.command("READ"), |(site, _)| self.command_of("UPDATES", site));
             command.arg(replid).arg(offset + index * PIECE as u64).arg(kept);
+            if let Some((_, Some(omission))) = site {
+                command.bytes(&json(omission));
+            }
             command
         };
         let (commands, mut pieces) = ((0..count).map(read).collect::<Vec<_>>(), Vec::new());

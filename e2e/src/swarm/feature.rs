@@ -84,10 +84,9 @@ pub(super) const RECOVERIES: [Feature; 4] =
 pub type Features = BTreeSet<Feature>;
 
 /// Pairs that the product rejects, or after which it waits for a decision by the user.
-const CONFLICTS: [(Feature, Feature); 8] = [
+const CONFLICTS: [(Feature, Feature); 7] = [
     (Feature::ShardRestore, Feature::Standby),
     (Feature::ShardRestore, Feature::SiteSwitchover),
-    (Feature::KeyRestore, Feature::ActiveActive),
     (Feature::ShardRestore, Feature::ActiveActive),
     (Feature::Tiering, Feature::ActiveActive),
     (Feature::Standby, Feature::ActiveActive),

@@ -24,7 +24,7 @@ impl Secrets for Folder {
     }
 }
 
-fn with_secrets(cluster: Value, secrets: &[(&str, &Value)]) -> Value {
+pub fn with_secrets(cluster: Value, secrets: &[(&str, &Value)]) -> Value {
     let secret = |(name, values): &(&str, &Value)| json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": values});
     json!({"apiVersion": "v1", "kind": "List", "items": secrets.iter().map(secret).chain([cluster]).collect::<Vec<_>>()})
 }
@@ -102,7 +102,7 @@ async fn a_cluster_moves_to_tls_and_back_without_a_refused_request() -> Result<(
 }
 
 /// Creates Secrets for a server and for a client named `app`, both issued by one new CA.
-fn issue() -> [Value; 2] {
+pub fn issue() -> [Value; 2] {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();

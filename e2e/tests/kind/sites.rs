@@ -254,7 +254,7 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
 }
 
 /// Changes to an active-active cluster that the API server must reject, with the expected error text.
-fn forbidden_changes() -> [(&'static str, Value, &'static str); 8] {
+fn forbidden_changes() -> [(&'static str, Value, &'static str); 7] {
     let alone = |own: &str| json!({"self": own, "mode": "ActiveActive", "primary": "eu", "peers": []});
     let peer = json!({"name": "us", "address": "us.example:6379", "secretRef": {"name": "us"}});
     [
@@ -269,10 +269,9 @@ fn forbidden_changes() -> [(&'static str, Value, &'static str); 8] {
         ("config", json!({"databases": "4"}), "spec.config.databases cannot be changed with"),
         (
             "restore",
-            json!({"store": {"url": "s3://backups/kv"}, "cluster": "old"}),
-            "spec.restore cannot be used with",
+            json!({"policy": "IfArchiveExists", "store": {"url": "s3://backups/kv"}}),
+            "spec.restore.policy must be Required with",
         ),
-        ("source", json!({"host": "old.example"}), "spec.source cannot be used with"),
         (
             "storage",
             json!({"volume": {"size": "1Gi"}, "tiering": {}}),

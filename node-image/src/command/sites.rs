@@ -14,6 +14,7 @@ use super::stream::json;
 use super::{Args, CommandError, CommandResult};
 use crate::persist::rdb::payload::dump_libraries;
 use crate::resp::Reply;
+use crate::server::replication::conversion::Conversion;
 use crate::server::replication::peers::{MergeTarget, context_page, copy_slots};
 use crate::server::replication::site_batches::deletions;
 use crate::server::{ClientKey, Server, ServerHandler};
@@ -61,7 +62,7 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
     let is_for_active = match name {
         b"state" | b"updates" | b"contexts" | b"copy" | b"conflicts" | b"update" | b"wanted" | b"merge"
         | b"heard" | b"functions" | b"copysmall" | b"chunk" | b"large" | b"begin" | b"request"
-        | b"upgraded" => true,
+        | b"upgraded" | b"prefix" | b"convert" => true,
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
         b"effects" | b"stage" | b"commit" | b"purge" => false,
         _ => return Ok(()),
@@ -88,9 +89,10 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     let text = match (name.as_slice(), args.len()) {
         (b"state", 4) => json(&server.active_state()?)?,
         (b"upgraded", 4) => Vec::new(),
-        (b"updates", 8) => {
+        (b"updates", 8 | 9) => {
+            let omission = (args.len() == 9).then(|| parse(args.at(8), "omission")).transpose()?;
             let from = (args.text(5)?, unsigned(args, 6)?);
-            let (state, bytes) = server.updates_for(args.text(4)?, from, unsigned(args, 7)?)?;
+            let (state, bytes) = server.updates_for(args.text(4)?, from, unsigned(args, 7)?, omission)?;
             return reply_with_bytes(&mut server.reply(key), &state, &bytes, UPDATES_LEVEL);
         }
         (b"contexts", 6) => {
@@ -175,7 +177,10 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
         }
         (b"status", 5) => json(&server.site_status()?)?,
         (b"state", 5) => json(&server.active_state()?)?,
-        (b"update", 6..) => json(&server.take_peer_updates(args.text(5)?, args.from(6))?)?,
+        (b"update" | b"prefix", 6..) => {
+            json(&server.take_peer_updates(args.text(5)?, args.from(6), name == b"prefix")?)?
+        }
+        (b"convert", 6) => json(&Conversion(server).start(parse(args.at(5), "flag")?)?)?,
         (b"wanted", 7) => server.wanted(args.text(5)?, &parse(args.at(6), "slots")?)?,
         (b"large", 7) => json(&MergeTarget(server).large(args.text(5)?, &parse(args.at(6), "slots")?)?)?,
         (b"request", 7) => MergeTarget(server).request(args.text(5)?, unsigned(args, 6)?)?,

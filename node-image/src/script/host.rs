@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::machine::{Machine, Program};
 use super::{Call, Given, Purpose, ScriptFlags, Terms};
-use crate::command::{CommandError, CommandResult};
+use crate::command::{CommandError, CommandResult, CommandSpec};
 
 /// The environment that a script runs in.
 pub(crate) trait Host {
@@ -32,6 +32,12 @@ pub(crate) struct Ready {
 }
 
 impl Ready {
+    /// The commands that the script names in its source. A function's result does not cover the helpers that are
+    /// defined outside of it.
+    pub(crate) fn named_commands(&self) -> Rc<[&'static CommandSpec]> {
+        self.machine.commands(self.program)
+    }
+
     /// Runs the script and writes its reply to `out`, which must be empty. Fails if the script raised an
     /// error or was stopped.
     pub(crate) fn run(

@@ -1,6 +1,7 @@
 //! The Lua VM (`Machine`), which compiles and runs scripts.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Instant;
 
@@ -13,7 +14,7 @@ use super::problem::{Chunk, describe, failure, message, text_of};
 use super::raw::{Frame, Item, Runner};
 use super::values::{Writer, push_strings};
 use super::{Given, Host, Terms, json, library};
-use crate::command::{CommandError, CommandResult};
+use crate::command::{CommandError, CommandResult, CommandSpec, table};
 use crate::memory::budget;
 use crate::resp::{Protocol, Reply};
 
@@ -22,7 +23,7 @@ const TABLE: usize = 40;
 
 /// A handle to a compiled script or library function. It is an index into a Lua table, because Rust can only
 /// hold a limited number of Lua values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Program(i32);
 
 #[derive(Debug)]
@@ -40,6 +41,8 @@ pub(super) struct Machine {
     made: Cell<i32>,
     /// Freed program indices, available for reuse.
     free: RefCell<Vec<i32>>,
+    /// The results of [`Machine::commands`].
+    commands: RefCell<BTreeMap<Program, Rc<[&'static CommandSpec]>>>,
     limits: Rc<Limits>,
     json: json::Chosen,
 }
@@ -68,8 +71,8 @@ impl Machine {
         // call this handler.
         let describe = lua.create_function(|lua, raised: Value| Ok([describe(lua, &raised)]))?;
         let runner = Runner::new(&lua, programs.clone(), seen.clone(), describe)?;
-        let (made, free) = Default::default();
-        Ok(Self { lua, host, seen, runner, clear, programs, made, free, limits, json })
+        let (made, free, commands) = Default::default();
+        Ok(Self { lua, host, seen, runner, clear, programs, made, free, commands, limits, json })
     }
 
     pub(super) fn memory(&self) -> usize {
@@ -125,7 +128,19 @@ impl Machine {
         Ok(Program(number))
     }
 
+    /// The commands whose names are among a program's string constants.
+    pub(super) fn commands(&self, program: Program) -> Rc<[&'static CommandSpec]> {
+        let find = || {
+            let bytecode =
+                self.programs.raw_get::<Function>(program.0).map(|it| it.dump(true)).unwrap_or_default();
+            let found = super::constants::strings(&bytecode).filter_map(table::lookup);
+            found.map(|spec| (spec.name, spec)).collect::<BTreeMap<_, _>>().into_values().collect()
+        };
+        Rc::clone(self.commands.borrow_mut().entry(program).or_insert_with(find))
+    }
+
     pub(super) fn forget(&self, program: Program) {
+        self.commands.borrow_mut().remove(&program);
         // Removing an entry does not allocate.
         let _ = self.programs.raw_set(program.0, Value::Nil);
         self.free.borrow_mut().push(program.0);

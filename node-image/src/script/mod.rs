@@ -6,6 +6,7 @@
 mod arguments;
 mod bits;
 mod call;
+mod constants;
 mod functions;
 mod header;
 mod host;

@@ -4,6 +4,7 @@
 
 #[path = "../commands/mod.rs"]
 mod commands;
+mod conversion;
 mod eviction;
 mod expiry;
 mod flush;

@@ -39,10 +39,10 @@ fn get(node: &Process, key: &str) -> Option<String> {
 }
 
 /// Creates keys of all types, including counter elements.
-const FILL: &str = "SET s v; SET t v EX 10000; INCRBY n 5; HSET h f v g w; HINCRBY h n 2; SADD e a b; ZADD z 1.5 m; EXPIRE z 10000; \
+pub const FILL: &str = "SET s v; SET t v EX 10000; INCRBY n 5; HSET h f v g w; HINCRBY h n 2; SADD e a b; ZADD z 1.5 m; EXPIRE z 10000; \
                     RPUSH l a b; XADD x 1-1 f v; SET gone v; DEL gone; SELECT 9; SET s nine; INCR n";
 
-const DATABASES: [&str; 2] = ["--cluster-databases", "16"];
+pub const DATABASES: [&str; 2] = ["--cluster-databases", "16"];
 
 #[test]
 fn writes_of_clients_scripts_and_transactions_go_both_ways_once() {
@@ -120,6 +120,37 @@ fn refusals_name_their_cause_and_change_nothing() {
     assert!(run(plain.master(), "SET k v; CRDT k x").contains("internal command"));
     join(plain.master(), "eu");
     assert!(!Master(plain.master(), 0).state().is_active, "it has a key that no other site would get");
+}
+
+#[test]
+fn a_script_that_needs_the_primary_fails_before_its_first_write() {
+    const TAKE: &str =
+        "local call = redis.call local job = call('ZPOPMIN', KEYS[1]) return call('rpush', KEYS[2], job[1])";
+    let library = format!(
+        "#!lua name=jobs\nredis.register_function('take', function(KEYS) {TAKE} end) \
+         redis.register_function('add', function(KEYS) return redis.call('ZADD', KEYS[1], 2, 'next') end)"
+    );
+    let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+    let _: String = eu.master().run(&["FUNCTION", "LOAD", &library]).unwrap();
+    let (master, payload) =
+        (Master(us.master(), 0), eu.master().run::<Vec<u8>>(&["FUNCTION", "DUMP"]).unwrap());
+    master.ask::<()>("KV SITE FUNCTIONS", &[master.state().term.as_bytes(), &payload]).unwrap();
+    let call = |node: &Process, [command, code]: [&str; 2]| {
+        node.run::<u8>(&[command, code, "2", "{q}due", "{q}jobs"])
+    };
+    for script in [["EVAL", TAKE], ["FCALL", "take"]] {
+        [eu.master(), us.master()].iter().for_each(|node| _ = run(node, "ZADD {q}due 1 job"));
+        let error = call(us.master(), script).unwrap_err();
+        assert!(error.code() == Some("WRONGSITE") && error.to_string().contains("uses RPUSH"), "{error}");
+        assert_eq!(run(us.master(), "ZCARD {q}due"), ":1");
+        call(eu.master(), script).unwrap();
+    }
+    let reads = "if redis.call('ZCARD', KEYS[1]) > 5 then redis.call('LPOP', KEYS[2]) end return 1";
+    let comments =
+        "-- no 'LPUSH'\nreturn type(KEYS) ~= 'function' and redis.call('SADD', '{q}seen', 'lpushed')";
+    for script in [["EVAL", reads], ["EVAL", comments], ["FCALL", "add"]] {
+        assert_eq!(call(us.master(), script), Ok(1), "{script:?}");
+    }
 }
 
 #[test]

@@ -22,6 +22,8 @@ pub type Content = BTreeMap<(usize, Vec<u8>), Item>;
 /// Reads a server's entire dataset.
 pub fn content(server: &Process) -> Content {
     let mut connection = server.connect();
+    // Needed for the replica of a shard. Other servers reject the command.
+    _ = redis::cmd("READONLY").exec(&mut connection);
     let mut content = Content::new();
     for db in DATABASES {
         let () = redis::cmd("SELECT").arg(db).query(&mut connection).unwrap();

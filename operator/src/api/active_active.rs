@@ -6,10 +6,14 @@ use kv_core::sites::Mode;
 #[cfg(feature = "kubernetes")]
 use serde_json::{Value, json};
 
+use super::backup::Policy;
 use super::validate::{Findings, InvalidField};
 use super::{KvClusterSpec, Sites};
 
 const EXCLUDED: &str = "cannot be used with spec.sites.mode ActiveActive";
+const POLICY: &str = "spec.restore.policy";
+const NO_POLICY: &str =
+    "must be Required with spec.sites.mode ActiveActive: a lost site gets its data from the other sites";
 const FIXED: &str = "cannot be changed with spec.sites.mode ActiveActive";
 const FIXED_MODE: &str = "cannot be changed to or from ActiveActive after creation: create another KvCluster. To run a site on \
      its own, set `peers: []`";
@@ -39,8 +43,14 @@ pub(super) fn root_rules() -> impl Iterator<Item = Value> {
         ),
         ("spec.keyGroups", FIXED, stays(&has_groups, "spec.keyGroups")),
         ("spec.config.databases", FIXED, stays(&has_databases, "spec.config['databases']")),
-        ("spec.restore", EXCLUDED, format!("!{is} || !has(self.spec.restore)")),
-        ("spec.source", EXCLUDED, format!("!{is} || !has(self.spec.source)")),
+        (
+            POLICY,
+            NO_POLICY,
+            format!(
+                "!{is} || !has(self.spec.restore) || !({})",
+                super::backup::is_optional("self.spec.restore")
+            ),
+        ),
         (
             "spec.storage.tiering",
             EXCLUDED,
@@ -52,15 +62,10 @@ pub(super) fn root_rules() -> impl Iterator<Item = Value> {
 
 impl Findings {
     pub(super) fn active_active(&mut self, spec: &KvClusterSpec) {
-        if sites(spec).is_none() {
-            return;
-        }
-        for (field, is_there) in [
-            ("spec.restore", spec.restore.is_some()),
-            ("spec.source", spec.source.is_some()),
-            ("spec.storage.tiering", spec.has_tiering()),
-        ] {
-            self.require(!is_there, field, || EXCLUDED.to_owned());
+        if sites(spec).is_some() {
+            let is_required = spec.restore.as_ref().is_none_or(|restore| restore.policy == Policy::Required);
+            self.require(is_required, POLICY, || NO_POLICY.to_owned());
+            self.require(!spec.has_tiering(), "spec.storage.tiering", || EXCLUDED.to_owned());
         }
     }
 }
@@ -100,15 +105,19 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_merge_is_refused() {
-        assert!(cluster(&format!("{ALONE}, config: {{maxmemory-policy: allkeys-lru}}")).validate().is_ok());
-        for (more, field) in [
-            ("restore: {store: {url: 'file:///b'}, cluster: a}", "spec.restore"),
-            ("source: {host: old.example}", "spec.source"),
-            ("storage: {volume: {size: 1Gi}, tiering: {}}, config: {maxmemory: 1gb}", "spec.storage.tiering"),
+    fn tiering_and_automatic_restores_are_refused() {
+        for more in [
+            "config: {maxmemory-policy: allkeys-lru}",
+            "restore: {store: {url: 'file:///b'}, cluster: a}",
+            "source: {host: old.example}",
         ] {
-            let found = cluster(&format!("{ALONE}, {more}")).validate().unwrap_err();
-            assert!(fields(&found).contains(&field), "{found:?}");
+            assert_eq!(cluster(&format!("{ALONE}, {more}")).validate().err(), None);
+        }
+        for (more, field) in [
+            ("storage: {volume: {size: 1Gi}, tiering: {}}, config: {maxmemory: 1gb}", "spec.storage.tiering"),
+            ("backup: {store: {url: 'file:///b'}}, restore: {policy: IfArchiveExists}", POLICY),
+        ] {
+            assert_eq!(fields(&cluster(&format!("{ALONE}, {more}")).validate().unwrap_err()), [field]);
         }
     }
 

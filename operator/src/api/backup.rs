@@ -62,7 +62,7 @@ pub(crate) struct Backup {
     pub env: Vec<EnvVar>,
 }
 
-/// Compute resources for the `kv-backup` container.
+/// Compute resources for a container that runs `kv-backup`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct BackupResources {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -75,15 +75,17 @@ pub(crate) struct BackupResources {
 impl Eq for BackupResources {}
 
 impl BackupResources {
-    fn schema() -> Value {
+    const DESCRIPTION: &str = "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi \
+         memory, or the namespace's LimitRange defaults. Local clusters ignore this field.";
+
+    pub(super) fn schema(description: &str) -> Value {
         let quantities = |description: &str| {
             let mut schema = super::schema::quantities(&mut schemars::SchemaGenerator::default());
             schema.insert("description".to_owned(), description.into());
             schema
         };
         json!({
-            "description": "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi \
-                 memory, or the namespace's LimitRange defaults. Local clusters ignore this field.",
+            "description": description,
             "type": "object",
             "properties": {
                 "limits": quantities("Resource limits, such as `memory: 1Gi`."),
@@ -177,7 +179,7 @@ impl Policy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RestoreSpec {
     #[serde(default, skip_serializing_if = "Policy::is_required")]
-    policy: Policy,
+    pub(super) policy: Policy,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     store: Option<Store>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -336,7 +338,7 @@ impl Backup {
                      verifies it and discards the result. If unset, no drills run."),
                 "encryption": Encryption::schema("Encrypts data before it is written to the store. Nothing can be restored without the \
                      key."),
-                "resources": BackupResources::schema(),
+                "resources": BackupResources::schema(BackupResources::DESCRIPTION),
                 "scratch": Scratch::schema(Self::FIELD),
                 "env": EnvVar::schema(Self::FIELD),
             },
@@ -393,7 +395,7 @@ impl RestoreSpec {
                 },
                 "encryption": Encryption::schema("Keys for decrypting the backups. Default with IfArchiveExists: \
                      spec.backup.encryption."),
-                "resources": BackupResources::schema(),
+                "resources": BackupResources::schema(BackupResources::DESCRIPTION),
                 "scratch": Scratch::schema(Self::FIELD),
                 "env": EnvVar::schema(Self::FIELD),
             },
@@ -419,7 +421,7 @@ impl RestoreSpec {
 }
 
 /// A CEL expression for whether the `spec.restore` at `path` has the policy `IfArchiveExists`.
-fn is_optional(path: &str) -> String {
+pub(super) fn is_optional(path: &str) -> String {
     format!("(has({path}.policy) && {path}.policy == 'IfArchiveExists')")
 }
 
@@ -471,8 +473,12 @@ impl Findings {
         if let Some(drill) = &backup.drill {
             self.times("spec.backup.drill", drill);
         }
-        if let Some(BackupResources { limits, requests }) = &backup.resources {
-            self.resources("spec.backup.resources", limits, requests);
+        self.backup_resources(Backup::FIELD, backup.resources.as_ref());
+    }
+
+    pub(super) fn backup_resources(&mut self, parent: &str, resources: Option<&BackupResources>) {
+        if let Some(BackupResources { limits, requests }) = resources {
+            self.resources(&format!("{parent}.resources"), limits, requests);
         }
     }
 
@@ -498,9 +504,7 @@ impl Findings {
             restore;
         self.env(RestoreSpec::FIELD, env);
         self.scratch(RestoreSpec::FIELD, scratch.as_ref());
-        if let Some(BackupResources { limits, requests }) = resources {
-            self.resources("spec.restore.resources", limits, requests);
-        }
+        self.backup_resources(RestoreSpec::FIELD, resources.as_ref());
         self.require(spec.source.is_none(), RestoreSpec::FIELD, || NO_SOURCE.to_owned());
         self.require(backup.is_none() || time.is_none(), RestoreSpec::FIELD, || ONE_MOMENT.to_owned());
         let store = store.as_ref();

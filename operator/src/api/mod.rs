@@ -65,11 +65,12 @@ mod validate;
 pub use kv_core::plan::{MoveState, NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
 
 pub(crate) use active_active::active_active_refusals;
-pub(crate) use backup::{
-    Backup, HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORABLE, RESTORED, Restore, RestoreSpec, Stream,
-};
 #[cfg(feature = "kubernetes")]
-pub(crate) use backup::{BackupResources, Scratch};
+pub(crate) use backup::Scratch;
+pub(crate) use backup::{
+    Backup, BackupResources, HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORABLE, RESTORED, Restore,
+    RestoreSpec, Stream,
+};
 pub(crate) use document::keys_without_value;
 pub(crate) use document::read;
 pub use document::{ReadError, is_cluster, objects, secrets};

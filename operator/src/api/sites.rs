@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::SecretRef;
+use super::backup::BackupResources;
 use super::validate::Findings;
 
 /// Condition type that reports whether the standby has caught up with the primary, or an active-active site
@@ -38,6 +39,8 @@ pub(crate) struct Sites {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force_epoch: Option<u64>,
     pub peers: Vec<SitePeer>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<BackupResources>,
 }
 
 /// A peer site.
@@ -104,7 +107,8 @@ impl Sites {
                     "pattern": r"^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$",
                 },
                 "secretRef": secret("A Secret in the same namespace with credentials for the peer: `password`, and \
-                     `username` unless it is the default user. The user must be allowed to run SITESYNC."),
+                     `username` unless it is the default user. The user must be allowed to run SITESYNC. `tls.crt` and \
+                     `tls.key` are presented as a client certificate, which can replace the password."),
                 "caSecretRef": secret("A Secret whose `ca.crt` contains the CAs for verifying the peer's certificate. The \
                      certificate must be valid for the host in `address`. If unset, TLS is not used."),
             },
@@ -146,6 +150,9 @@ impl Sites {
                     "x-kubernetes-list-map-keys": ["name"],
                     "items": peer,
                 },
+                "resources": BackupResources::schema("Compute resources for the cross-site replicator's container. \
+                     Default: spec.backup.resources, or the same defaults as for that field. Local clusters ignore \
+                     this field."),
             },
             "x-kubernetes-validations": [
                 { "rule": "self.peers.all(peer, peer.name != self.self)", "message": format!("the name of a peer {OTHER_NAME}") },
@@ -163,6 +170,7 @@ impl Sites {
 impl Findings {
     pub(super) fn sites(&mut self, sites: &Sites) {
         self.site_name("spec.sites.self", &sites.own);
+        self.backup_resources("spec.sites", sites.resources.as_ref());
         // An active-active site may be created before the addresses of the others are known.
         if sites.peers.is_empty() {
             self.site_name("spec.sites.primary", &sites.primary);

@@ -164,6 +164,8 @@ impl<P: Provider> BackupHost for Adapter<P> {
             Err(why) => self.0.note_backups(Err(why)),
         }
     }
+
+    fn note_sites(&self, _: Option<&kv_core::sites::SiteReport>) {}
 }
 
 impl<P: Provider> TlsProvider for Adapter<P> {

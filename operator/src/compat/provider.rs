@@ -324,6 +324,8 @@ macro_rules! impl_provider {
                     Ok(current) => BackupHost::note_backups(self, Ok(&current)),
                     Err(why) => BackupHost::note_backups(self, Err(why)),
                 }
+                let current: Option<kv_archive::Report> = report.ok().map(same_json);
+                BackupHost::note_sites(self, current.as_ref().and_then(|current| current.sites.as_ref()));
             }
         }
     };

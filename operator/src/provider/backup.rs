@@ -9,8 +9,8 @@ use kv_core::sites::{LinkSettings, Mode, PeerSettings};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
-    Backup, Encryption, EnvVar, KvCluster, KvClusterSpec, Restore, SitePeer, Sites, Store, Stream,
-    WantedState,
+    Backup, BackupResources, Encryption, EnvVar, KvCluster, KvClusterSpec, Restore, SitePeer, Sites, Store,
+    Stream, WantedState,
 };
 use crate::restore::{self, Record};
 
@@ -71,6 +71,9 @@ pub(crate) struct BackupWork {
     /// switchover needs no restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub link: Option<(Mode, Vec<SitePeer>)>,
+    /// `spec.sites.resources`, or else `spec.backup.resources`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicator_resources: Option<BackupResources>,
 }
 
 /// The part of the configuration that depends on where `kv-backup` runs. See [`Settings`] for the
@@ -105,7 +108,11 @@ impl BackupWork {
         let backup =
             cluster.spec.backup.clone().filter(|_| restore.as_ref().is_none_or(Restore::is_optional));
         let link = cluster.spec.sites.clone().map(|sites| (sites.mode, sites.peers));
-        let work = Self { cluster: cluster.metadata.name.clone().unwrap_or_default(), backup, restore, link };
+        let of_backup = || cluster.spec.backup.as_ref()?.resources.clone();
+        let replicator_resources =
+            cluster.spec.sites.as_ref().and_then(|sites| sites.resources.clone().or_else(of_backup));
+        let cluster = cluster.metadata.name.clone().unwrap_or_default();
+        let work = Self { cluster, backup, restore, link, replicator_resources };
         (work.backup.is_some() || work.restore.is_some() || work.link.is_some()).then_some(work)
     }
 
@@ -115,9 +122,18 @@ impl BackupWork {
         backup.chain(self.restore.iter().map(|restore| (&restore.store, restore.encryption.as_ref())))
     }
 
-    /// Returns the container resources that the spec sets for `kv-backup`.
+    /// Whether the cross-site replicator needs a second container, because the first one backs up or restores.
     #[cfg(feature = "kubernetes")]
-    pub(crate) fn resources(&self) -> Option<&crate::api::BackupResources> {
+    pub(crate) fn has_separate_replicator(&self) -> bool {
+        self.link.is_some() && self.stores().next().is_some()
+    }
+
+    /// Returns the resources that the spec sets for the first container.
+    #[cfg(feature = "kubernetes")]
+    pub(crate) fn resources(&self) -> Option<&BackupResources> {
+        if self.stores().next().is_none() {
+            return self.replicator_resources.as_ref();
+        }
         let of_restore = self.restore.as_ref().and_then(|restore| restore.resources.as_ref());
         of_restore.or(self.backup.as_ref().and_then(|backup| backup.resources.as_ref()))
     }
@@ -241,4 +257,6 @@ pub struct SightedBackup {
     pub(crate) source: Option<(String, u16)>,
     /// If `kv-backup` is failing to run, a message that names the object and says what to do.
     pub(crate) problem: Option<String>,
+    /// The cross-site replicator, if it runs in a separate process.
+    pub(crate) replicator: Option<Box<Self>>,
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use kv_archive::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Template, Vote, Workload};
+use kv_core::sites::SiteReport;
 use kv_core::source::Source;
 
 use super::tenure::Tenure;
@@ -207,4 +208,7 @@ pub(crate) trait BackupHost {
     /// Called about once a second with the report from `kv-backup`, or the error from fetching it. Not called
     /// for clusters without `kv-backup`. Must not block.
     fn note_backups(&self, report: Result<&Report, &str>);
+
+    /// Like [`BackupHost::note_backups`], for the cross-site replicator. `None` if it has not answered.
+    fn note_sites(&self, report: Option<&SiteReport>);
 }

@@ -237,7 +237,10 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[
             ("InSync", "Replication has caught up."),
             ("Connecting", "The cross-site replicator is starting or connecting to a peer."),
-            ("Copying", "A full resync is in progress."),
+            (
+                "Copying",
+                "A full resync is in progress, or existing keys are being converted for active-active mode.",
+            ),
             ("SwitchingOver", "The primary and standby are exchanging roles."),
             ("StandbyBehind", "The standby is lagging behind the primary."),
             ("SiteBehind", "This active-active site is lagging behind a peer."),
@@ -263,7 +266,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("PrimaryDiffers", "The sites disagree on `spec.sites.primary`."),
             ("KeyGroupsDiffer", "The sites disagree on `spec.keyGroups`."),
             ("DatabasesDiffer", "The sites have different numbers of databases."),
-            ("NotEmpty", "A joining site has keys that would be deleted or cannot be merged."),
+            ("NotEmpty", "A joining site has keys that would be deleted or cannot be converted."),
             ("TwoPrimaries", "Both sites are accepting writes and have different data (split-brain)."),
             ("TooFewReplicas", "A site switchover is waiting for a master's replicas to connect."),
             ("Unrelated", "The other site has unrelated data or has lost its data."),

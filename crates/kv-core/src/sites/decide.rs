@@ -91,8 +91,8 @@ pub enum Hindrance {
     PeersDiffer(String, String, String),
     /// An active-active site has keys from when it was an ordinary cluster.
     #[error(
-        "{0} has keys from before it was active-active, which cannot be merged; recreate its KvCluster \
-         with empty volumes"
+        "{0} has keys from before it was active-active, which have not been converted yet; see the \
+         SitesInSync condition of that site"
     )]
     NotActive(String),
 }

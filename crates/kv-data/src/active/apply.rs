@@ -79,7 +79,7 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
         pending.zip(delta.span.as_ref()).is_some_and(|(pending, span)| pending.covers(span.last))
     };
     Ok(match delta.admit(own(delta.slot)) {
-        Admission::Apply if is_pending() => Admission::Behind,
+        Admission::Apply if is_pending() || delta.note() == Some(Note::Converted) => Admission::Behind,
         Admission::Apply if delta.edit.as_ref().map_or_else(is_unreadable, lacks_base) => Admission::Behind,
         admission => admission,
     })
@@ -96,6 +96,7 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
         Update::Delta(delta) => match (delta.pending(), delta.note().filter(|_| delta.span.is_none())) {
             (Some(pending), _) => active.set_pending(delta.slot, pending),
             (_, Some(Note::Upgraded(is_upgraded))) => active.is_upgraded = is_upgraded,
+            (_, Some(Note::Converting(is_converting))) => active.is_converting = is_converting,
             (_, Some(Note::Leave)) => ctx.keyspace.deactivate(),
             (_, Some(Note::Flush(db, dot))) => flush::apply(ctx.keyspace, db, dot, true),
             _ => apply_delta(ctx, Name { db: delta.db, key }, delta, None)?,
@@ -153,7 +154,7 @@ fn change_key(ctx: &mut Ctx<'_>, name: Name<'_>, mut delta: Delta<'_>, staged: O
         Some(_) => {
             delta.changes.iter_mut().for_each(|change| change.adds.retain(|atom| atom.reset().is_some()))
         }
-        None => {}
+        None => open.is_done = delta.note() == Some(Note::Converted),
     }
     let before = open.kind;
     open.apply(ctx.keyspace, delta);

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::copy::removal;
 use super::eviction::evicted;
-use super::expiry::{Now, ended_before};
+use super::expiry::{Ended, Now, ended_before};
 use super::incoming::Target;
 use super::key::Key;
 use super::stored::{Header, Name};
@@ -58,6 +58,20 @@ fn is_plain(keyspace: &Keyspace, header: &Header, delta: &Delta<'_>) -> bool {
     }) && header.expiry.atoms().is_empty()
         && !header.has_elements()
         && header.whole.atoms().iter().all(|atom| change.removes.contains(&atom.dot))
+}
+
+/// Finds elements or increments that a merge has delivered after the rest of their key had expired here. Unlike a
+/// streamed write, they do not say when they expire.
+fn late_part(keyspace: &Keyspace, name: Name<'_>, header: &Header, arrival: &Arrival) -> Option<Ended> {
+    let lifetime = header.lifetime();
+    let is_part = header.kinds().next().is_some()
+        && header.whole.winner().is_none()
+        && lifetime.creations().next().is_none();
+    if !arrival.was_missing || !is_part || lifetime.periods().next().is_some() {
+        return None;
+    }
+    let end = keyspace.active()?.absent(keyspace.groups().slot(name.key))?.expired_last(name.db, name.key)?;
+    Some((Dot { time: end, origin: 0 }.unix_ms(), end))
 }
 
 impl Arrivals {
@@ -191,6 +205,11 @@ impl Arrivals {
                 site.remove_ended(ctx, name, (time, end));
             }
             return;
+        }
+        if self.is_merge
+            && let Some(ended) = late_part(ctx.keyspace, name, &header, arrival)
+        {
+            return site.remove_ended(ctx, name, ended);
         }
         let ttl = arrival.ttl.or(arrival.expected.filter(|_| arrival.was_missing));
         let Some((time, then)) = ttl.filter(|_| header.has_elements() && !header.whole.is_live()) else {

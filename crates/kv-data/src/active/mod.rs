@@ -6,6 +6,7 @@
 
 mod apply;
 mod arrivals;
+mod conversion;
 mod copy;
 mod deferred;
 mod eviction;
@@ -37,7 +38,9 @@ use kv_crdt::chunk::pending_update;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
 #[doc(hidden)]
-pub use {copy::copy_size, migration::Migration, receiver::Receiver, sender::Sender};
+pub use {
+    conversion::is_converting, copy::copy_size, migration::Migration, receiver::Receiver, sender::Sender,
+};
 #[doc(hidden)]
 pub use {
     expiry::TOLERATED_SKEW_MS, flush::flushed_by, incoming::Target, incoming::receive, incoming::receive_copy,
@@ -80,6 +83,7 @@ pub struct Site {
     /// Whether some site may not have received this site's earlier expirations yet.
     #[doc(hidden)]
     pub is_catching_up: bool,
+    conversion: conversion::Conversion,
     rescues: Vec<rescue::Rescue>,
     resets: upkeep::Cursor,
     expiries: upkeep::Cursor,

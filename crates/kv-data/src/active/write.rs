@@ -15,7 +15,7 @@ use super::eviction::evicted;
 use super::key::Key;
 use super::removed::MOST_COUNTERS;
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
-use super::{Site, deferred, is_upgraded};
+use super::{Site, deferred, is_converting, is_upgraded};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
 use crate::keyspace::{Expire, ExpiryMode, Keyspace, Layer};
@@ -258,6 +258,7 @@ impl Site {
         let elements =
             || named.into_iter().flat_map(|named| args.from(named.first).iter().step_by(named.step));
         let mut open: SmallVec<[(Key<'_>, Before); 1]> = SmallVec::new();
+        let unconverted = self.prepare_unconverted(ctx, merge, &names)?;
         for name in names {
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
             let expire_at = kv_crdt::expiry(&key.header.whole, &key.header.expiry);
@@ -291,6 +292,9 @@ impl Site {
             key.is_done = true;
             let (name, count) = (key.name, self.written.len());
             let kind = name.entry(ctx.keyspace, Layer::Keys).map(|entry| kind_of(entry.value));
+            if (is_dirty || kind.is_none()) && unconverted.contains(&(name.db, name.key)) {
+                self.remove_unconverted(ctx.keyspace, key);
+            }
             match (merge, named.map(|named| named.how)) {
                 (Merge::Elements(_) | Merge::Taken, _)
                     if kind.is_none() && key.kind.is_some() && may_be_incomplete(ctx.keyspace, key) =>
@@ -356,6 +360,9 @@ impl Site {
         ctx.keyspace.expire_if_due(at, name.key);
         ctx.keyspace.set_expiry_mode(mode);
         if name.entry(ctx.keyspace, Layer::Keys).is_none() {
+            if key.kind.is_none() && is_converting(ctx.keyspace) {
+                self.remove_unconverted(ctx.keyspace, &key);
+            }
             key.is_done = true;
             let time = key.header.lifetime().expiry();
             key.note = is_upgraded(ctx.keyspace).then_some(if time == 0 {

@@ -56,6 +56,9 @@ pub(crate) type StoredSlots = (Vec<(Slot, (Context, Option<Absent>))>, Vec<(Slot
 /// An empty range of slots that stands for [`Active::is_upgraded`] in a snapshot. Earlier releases ignore it.
 const UPGRADED: (Slot, Slot) = (1, 0);
 
+/// Like [`UPGRADED`], for [`Active::is_converting`].
+const CONVERTING: (Slot, Slot) = (2, 0);
+
 /// The location at which an entry was found. The entry may have moved since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Position(Address, Place);
@@ -75,6 +78,8 @@ pub(crate) struct Active {
     pub(crate) caught_up: SlotSet,
     /// See [`crate::active::is_upgraded`].
     pub(crate) is_upgraded: bool,
+    /// See [`crate::active::is_converting`].
+    pub(crate) is_converting: bool,
     /// Counts the changes that left several values in one register.
     pub(crate) rivals: u64,
     pub(crate) clock: Clock,
@@ -159,6 +164,7 @@ impl Active {
         let mut ranges =
             Vec::from_iter(self.caught_up.ranges().iter().map(|range| (range.first, range.last)));
         ranges.extend(self.is_upgraded.then_some(UPGRADED));
+        ranges.extend(self.is_converting.then_some(CONVERTING));
         ranges.write(out);
     }
 
@@ -274,6 +280,7 @@ impl Active {
     /// The reverse of [`Active::write_slots`].
     pub(crate) fn load_slots(&mut self, (slots, caught_up): StoredSlots) {
         self.is_upgraded = caught_up.contains(&UPGRADED);
+        self.is_converting = caught_up.contains(&CONVERTING);
         caught_up.into_iter().for_each(|(first, last)| self.set_caught_up(first, last, true));
         let mut slots = slots.into_iter().peekable();
         while let Some((slot, (context, absent))) = slots.next() {
@@ -299,8 +306,7 @@ impl Keyspace {
         self.active.is_some()
     }
 
-    /// Enables active-active mode. The keyspace should be empty, because existing keys would not be
-    /// replicated to other sites.
+    /// Enables active-active mode. Existing keys are not replicated to other sites unless they are converted.
     #[cold]
     pub fn activate(&mut self) {
         if self.active.is_none() {

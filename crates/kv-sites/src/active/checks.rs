@@ -7,6 +7,7 @@ use std::time::Instant;
 use kv_core::control::digest;
 use kv_core::sites::{Hindrance, Status, check_peer};
 use kv_core::slot::SlotSet;
+use kv_crdt::Origin;
 use kv_crdt::protocol::State;
 
 use crate::masters::is_whole;
@@ -30,6 +31,8 @@ pub(super) struct Progress {
     /// The slots in that sample, and the terms of the local masters that received them.
     pub slots: SlotSet,
     pub terms: BTreeMap<u16, String>,
+    /// The origin of the peer master's own writes.
+    pub origin: Option<Origin>,
 }
 
 /// Returns each master's term, keyed by shard.

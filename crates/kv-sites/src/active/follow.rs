@@ -13,13 +13,15 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use kv_core::sites::PIECE;
 use kv_core::slot::SlotSet;
-use kv_crdt::protocol::State;
+use kv_crdt::protocol::{Omission, State};
+use kv_wire::Command;
 use tokio::time::sleep;
 
 use super::backoff::Backoff;
 use super::checks::{self, Reached};
 use super::chunked::ChunkedMerge;
 use super::merge::is_unsupported;
+use super::relay::{self, Omitted};
 use super::route::{Target, sort};
 use super::{Source, command};
 use crate::error::{Error, Result};
@@ -34,8 +36,8 @@ use crate::units::Units;
 const RETRY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 
 /// How much of the stream a new run rereads, in time or bytes (whichever is reached first). A local failover
-/// may have lost those updates.
-const TRAIL: Duration = Duration::from_secs(2);
+/// may have lost those updates, and the peer may have omitted some that never arrived directly.
+const TRAIL: Duration = Duration::from_secs(4);
 const TRAIL_BYTES: u64 = 4 << 20;
 
 /// How often the contexts are compared within a run.
@@ -62,6 +64,17 @@ pub(super) struct Follower {
     /// migration.
     trail: Samples<(Instant, u64)>,
     rest: Duration,
+    /// Until this time, the peer relays the writes of third sites even if they also arrive directly.
+    relays_until: Instant,
+}
+
+#[derive(PartialEq, Eq)]
+enum Delivery {
+    Done,
+    /// The stream cannot be read any further.
+    TooLong,
+    /// The writes depend on omitted writes that have not arrived.
+    Blocked,
 }
 
 /// State that stays valid until a master changes.
@@ -81,6 +94,8 @@ pub(super) struct Run {
     pub depth: usize,
     /// Number of slots merged since all slots were last up to date.
     pub merged: usize,
+    /// `None` if the source's release cannot omit writes.
+    omitted: Option<Omitted>,
 }
 
 /// Replicates a shard forever.
@@ -99,6 +114,7 @@ pub(super) async fn run(source: Arc<Source>, shard: u16) {
         position: None,
         trail: Samples::default(),
         rest: RETRY.0,
+        relays_until: Instant::now(),
     };
     loop {
         let outcome = match follower.begin().await {
@@ -140,6 +156,7 @@ impl Follower {
             lock(&self.source.progress).remove(&self.shard);
         }
         let fits = targets.iter().map(|one| one.slots.len()).sum::<usize>() == source.status.slots.len()
+            && !self.source.awaits_conversion.load(Relaxed)
             && checks::check(&own, std::slice::from_ref(&source), self.source.name()).is_ok();
         let Some(site) = own.first().filter(|_| fits).map(|master| master.status.wish.site.clone()) else {
             return Ok(None);
@@ -170,6 +187,7 @@ impl Follower {
             width: super::merge::WIDTHS.1,
             depth: 1,
             merged: 0,
+            omitted: is_upgraded.then(Omitted::default),
         }))
     }
 
@@ -183,16 +201,33 @@ impl Follower {
         // The next slot whose context to request, and fetched contexts waiting for the stream to reach their
         // offset.
         let (mut next_context, mut contexts) = (Some(0), None);
-        let mut compared = None::<Instant>;
+        let (mut compared, mut reviewed) = (None::<Instant>, None::<Instant>);
         while checks::has_terms(&self.source.own(), &terms) {
+            self.note_origins(&mut run);
+            if reviewed.is_none_or(|at| at.elapsed() >= relay::REVIEW_INTERVAL) {
+                let wanted = self.to_omit(&run, compared.is_some());
+                if run.omitted.as_ref().is_some_and(|omitted| omitted.is_outdated_by(&wanted)) {
+                    return Ok(());
+                }
+                if units.waiting() == 0 {
+                    (run.omitted, reviewed) = (run.omitted.map(|_| wanted), Some(Instant::now()));
+                }
+            }
+            let omission =
+                run.omitted.as_ref().map(|it| Omission { boundary: applied, origins: it.origins() });
+            let reader = (run.site.as_str(), omission.as_ref().filter(|it| !it.origins.is_empty()));
             let (asked, mut offset, mut length) = (Instant::now(), applied + units.waiting(), 0);
-            let pieces =
-                self.master.read::<State>(Some(&run.site), (&replid, offset), kept, confirmed).await?;
+            let pieces = self.master.read::<State>(Some(reader), (&replid, offset), kept, confirmed).await?;
             for (state, bytes) in pieces {
                 if !run.is_source(&state) || !state.status.head.continues(&replid, offset) {
                     return Ok(());
                 }
-                if !self.deliver(&mut run, &mut units, &bytes).await? {
+                run.source.origin = state.origin;
+                let delivery = self.deliver(&mut run, &mut units, &bytes).await?;
+                if delivery == Delivery::Blocked {
+                    return Ok(());
+                }
+                if delivery == Delivery::TooLong {
                     tracing::info!(
                         "sites: skipping a long transaction from {} and merging its slots instead",
                         self.source.name()
@@ -230,7 +265,9 @@ impl Follower {
                 let mut units = Units::default();
                 // Keep batches small, because each one blocks the master's clients.
                 for piece in bytes.chunks(PIECE / 4) {
-                    self.deliver(&mut run, &mut units, piece).await?;
+                    if self.deliver(&mut run, &mut units, piece).await? == Delivery::Blocked {
+                        return Ok(());
+                    }
                 }
                 if next_context.is_none() {
                     compared = Some(Instant::now());
@@ -267,51 +304,85 @@ impl Follower {
     fn show(&self, run: &Run, terms: &BTreeMap<u16, String>, behind: usize, reached: Option<Reached>) {
         let mut all = lock(&self.source.progress);
         let progress = all.entry(self.shard).or_default();
-        progress.behind = behind;
+        (progress.behind, progress.origin) = (behind, run.source.origin);
         if reached.is_some() {
             (progress.reached, progress.slots, progress.terms) =
                 (reached, run.source.status.slots.clone(), terms.clone());
         }
     }
 
-    /// Sends the updates in `bytes` to the local masters. Returns false if the stream cannot be read any
-    /// further.
-    async fn deliver(&mut self, run: &mut Run, units: &mut Units, bytes: &[u8]) -> Result<bool> {
-        // A master has no origin until its first write.
+    /// Updates the origins of the local masters. A master has none until its first write.
+    fn note_origins(&self, run: &mut Run) {
         for (state, target) in run.own.iter().zip(&mut run.targets) {
             let is_it = |now: &&State| (now.status.shard, &now.term) == (state.status.shard, &state.term);
             target.origin = self.source.own().iter().find(is_it).and_then(|now| now.origin);
         }
-        let mut batches: Vec<_> = run
-            .own
-            .iter()
-            .map(|state| (command(self.own.of(state.status.shard), "UPDATE", state), 0))
-            .collect();
-        let goes_on = sort(units, bytes, &run.targets, |index, key, update| {
+    }
+
+    /// The writes that the source need not send. Those of third sites are omitted only while no slot is behind.
+    fn to_omit(&self, run: &Run, has_compared: bool) -> Omitted {
+        let now = Instant::now();
+        let is_in_sync = has_compared && run.behind.iter().all(SlotSet::is_empty) && now >= self.relays_until;
+        let third_sites = self.source.third_sites.iter().filter(|_| is_in_sync);
+        let direct = third_sites
+            .flat_map(|site| relay::direct_origins(lock(site).values(), &run.source.status.slots, now));
+        Omitted {
+            own: run.targets.iter().filter_map(|target| target.origin).collect(),
+            direct: direct.collect(),
+        }
+    }
+
+    /// Sends the updates in `bytes` to the local masters.
+    async fn deliver(&mut self, run: &mut Run, units: &mut Units, bytes: &[u8]) -> Result<Delivery> {
+        let direct = run.omitted.as_ref().map_or(&[][..], |omitted| &omitted.direct);
+        let word = if direct.is_empty() { "UPDATE" } else { "PREFIX" };
+        let mut batches: Vec<_> =
+            run.own.iter().map(|state| (command(self.own.of(state.status.shard), word, state), 0)).collect();
+        let goes_on = sort(units, bytes, (&run.targets, direct), |index, key, update| {
             if let Some((batch, length)) = batches.get_mut(index) {
                 batch.bytes(key).bytes(update);
                 *length += key.len() + update.len();
             }
         });
-        let (own, batches) = (&run.own, &batches);
+        if direct.is_empty() {
+            for (index, slots) in self.send(&run.own, &batches).await? {
+                if let Some(behind) = run.behind.get_mut(index) {
+                    *behind = slots.union(behind);
+                }
+            }
+        } else if !self.send_in_causal_order(&run.own, &batches).await? {
+            self.relays_until = Instant::now() + relay::RELAY_TIME;
+            return Ok(Delivery::Blocked);
+        }
+        Ok(if goes_on { Delivery::Done } else { Delivery::TooLong })
+    }
+
+    /// Sends each master its batch. Returns each master's index and the slots that are behind.
+    async fn send(&mut self, own: &[State], batches: &[(Command, usize)]) -> Result<Vec<(usize, SlotSet)>> {
         let deliveries = self.own.all.iter_mut().filter_map(|(shard, master)| {
             let index = own.iter().position(|state| state.status.shard == *shard)?;
             let (batch, length) = batches.get(index).filter(|(_, length)| *length > 0)?;
             Some(async move {
-                (
-                    index,
-                    master
-                        .offer(batch, *length, |link, reply| link.parse::<SlotSet>(reply.value().bytes()))
-                        .await,
-                )
+                let behind =
+                    master.offer(batch, *length, |link, reply| link.parse(reply.value().bytes())).await;
+                behind.map(|slots| (index, slots))
             })
         });
-        for (index, slots) in join_all(deliveries).await {
-            if let Some(behind) = run.behind.get_mut(index) {
-                *behind = slots?.union(behind);
+        join_all(deliveries).await.into_iter().collect()
+    }
+
+    /// Repeats the batches until the masters have applied them completely. Returns false if that takes too long, or if
+    /// a master's release cannot do it.
+    async fn send_in_causal_order(&mut self, own: &[State], batches: &[(Command, usize)]) -> Result<bool> {
+        let began = Instant::now();
+        loop {
+            match self.send(own, batches).await {
+                Ok(behind) if behind.iter().all(|(_, slots)| slots.is_empty()) => return Ok(true),
+                Ok(_) if began.elapsed() < relay::MOST_WAIT => sleep(PAUSES.0).await,
+                Err(error) if !is_unsupported(&error) => return Err(error),
+                _ => return Ok(false),
             }
         }
-        Ok(goes_on)
     }
 }
 

@@ -8,6 +8,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `follow`, `route` | turning a shard's stream into batches of updates for the local shards |
+//! | `relay` | which writes a peer omits from its stream |
 //! | `merge`, `chunked`, `order`, `backoff` | repairing lagging slots from copies, preferring sites that do not evict; retrying failed slots |
 //! | `checks` | compatibility checks and replication progress |
 
@@ -17,6 +18,7 @@ mod chunked;
 mod follow;
 mod merge;
 mod order;
+mod relay;
 mod route;
 
 use std::collections::BTreeMap;
@@ -47,13 +49,22 @@ const PERIODS: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 /// How often to send replication progress to the local masters.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The progress of each shard of a peer site.
+type SiteProgress = Arc<Mutex<BTreeMap<u16, Progress>>>;
+
 /// A peer site, and the state that its tasks share with the local site's task.
 struct Source {
     link: Arc<Link>,
     /// The latest state of each local master that replied.
     own: watch::Receiver<Arc<[State]>>,
-    /// Progress per peer shard.
-    progress: Mutex<BTreeMap<u16, Progress>>,
+    progress: SiteProgress,
+    /// The progress of the other peers.
+    third_sites: Vec<SiteProgress>,
+    /// Whether the peer's masters last reported that they have no keys.
+    is_empty: AtomicBool,
+    /// Whether some of the peer's masters have keys to convert. The others are not replicated meanwhile, because a
+    /// conversion starts only while this site is empty.
+    awaits_conversion: AtomicBool,
     /// The local masters' terms when they last received the libraries that they need from this peer.
     offered: Mutex<BTreeMap<u16, String>>,
     /// Each peer shard's last answer to `SITESYNC UPGRADED`.
@@ -94,12 +105,16 @@ fn command(master: &LocalMaster, word: &str, state: &State) -> Command {
 /// Runs the replicator forever.
 pub(super) async fn run(nodes: Arc<Nodes>, links: Vec<Arc<Link>>, reports: Reports) {
     let (publish, unpacking, chunked) = (watch::Sender::default(), Arc::default(), Arc::default());
-    let source = |link| {
-        let (progress, offered, upgraded, may_evict, preferred) = Default::default();
+    let all: Vec<SiteProgress> = links.iter().map(|_| Arc::default()).collect();
+    let source = |(link, progress): (_, &SiteProgress)| {
+        let (is_empty, awaits_conversion, offered, upgraded, may_evict, preferred) = Default::default();
         Arc::new(Source {
             link,
             own: publish.subscribe(),
-            progress,
+            progress: Arc::clone(progress),
+            third_sites: all.iter().filter(|other| !Arc::ptr_eq(other, progress)).cloned().collect(),
+            is_empty,
+            awaits_conversion,
             offered,
             upgraded,
             may_evict,
@@ -108,7 +123,7 @@ pub(super) async fn run(nodes: Arc<Nodes>, links: Vec<Arc<Link>>, reports: Repor
             chunked: Arc::clone(&chunked),
         })
     };
-    let sources: Vec<_> = links.into_iter().map(source).collect();
+    let sources: Vec<_> = links.into_iter().zip(&all).map(source).collect();
     let reading =
         sources.iter().map(async |source| tokio::join!(read(source), source.link.peer.follow_masters()));
     tokio::join!(poll_local(&reports, LocalMasters::new(nodes), &publish, &sources), join_all(reading));
@@ -127,7 +142,11 @@ async fn poll_local(
     loop {
         let own: Arc<[State]> = masters.ask(&problems).await.into();
         publish.send_replace(Arc::clone(&own));
-        problems.note(Component::Sites, checks::check_active(&own).err().map(Error::from).as_ref());
+        if is_whole(&own) {
+            let are_peers_empty = sources.iter().all(|source| source.is_empty.load(Relaxed));
+            problems
+                .note(Component::Sites, convert(&mut masters, &own, are_peers_empty).await.err().as_ref());
+        }
         let (mut peers, mut heard) = (BTreeMap::new(), Heard::default());
         for source in sources {
             let (name, progress) = (source.name(), lock(&source.progress));
@@ -174,6 +193,23 @@ async fn poll_local(
     }
 }
 
+/// Asks the masters that have keys from an ordinary cluster to convert them. Fails until all have done so.
+async fn convert(masters: &mut LocalMasters, own: &[State], are_peers_empty: bool) -> Result<()> {
+    let mut outcome = Ok(());
+    for state in own.iter().filter(|state| !state.is_active && !state.status.slots.is_empty()) {
+        let master = masters.of(state.status.shard);
+        let mut command = master.command("CONVERT");
+        command.arg(are_peers_empty);
+        let answer = match master.offer(&command, 0, |link, reply| link.parse(reply.value().bytes())).await {
+            Ok(problem) => Option::map_or(problem, Ok(()), |problem| Err(Error::Sites(problem))),
+            Err(error) if merge::is_unsupported(&error) => checks::check_active(own).map_err(Error::from),
+            Err(error) => Err(error),
+        };
+        outcome = outcome.and(answer);
+    }
+    outcome
+}
+
 async fn tell(masters: &mut LocalMasters, own: &[State], heard: &protocol::Progress) -> Result<()> {
     let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
         let mut command =
@@ -193,7 +229,9 @@ async fn read(source: &Arc<Source>) {
         let peer: Vec<State> = theirs.ask().await;
         if !peer.is_empty() {
             source.may_evict.store(peer.iter().any(|master| master.may_evict), Relaxed);
+            source.awaits_conversion.store(checks::check_active(&peer).is_err(), Relaxed);
         }
+        source.is_empty.store(is_whole(&peer) && peer.iter().all(|master| master.status.keys == 0), Relaxed);
         let own = source.own();
         let fits = checks::check(&own, &peer, source.name());
         let hindrance = fits.clone().and_then(|()| checks::check_specs(&own, &peer)).err();

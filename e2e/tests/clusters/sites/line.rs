@@ -2,6 +2,7 @@
 //! that the site advertises are also rewritten to go through relays.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ pub struct Line {
     entry: watch::Sender<u16>,
     /// The relay port for each node port. Key 0 is the relay for the site's address.
     relays: Mutex<BTreeMap<u16, u16>>,
+    bytes: AtomicUsize,
 }
 
 impl Line {
@@ -30,6 +32,7 @@ impl Line {
             is_cut: watch::Sender::new(false),
             entry: watch::Sender::new(0),
             relays: Mutex::default(),
+            bytes: AtomicUsize::default(),
         })
     }
 
@@ -43,6 +46,11 @@ impl Line {
 
     pub fn cut(&self, is_cut: bool) {
         self.is_cut.send_replace(is_cut);
+    }
+
+    /// The traffic so far, in both directions.
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
     }
 
     fn relay(self: &Arc<Self>, port: u16) -> u16 {
@@ -84,6 +92,7 @@ impl Line {
         let read = async move {
             let mut room = vec![0; 1 << 18];
             while let Ok(length @ 1..) = from.read(&mut room).await {
+                self.bytes.fetch_add(length, Ordering::Relaxed);
                 _ = post.send((Instant::now() + self.delay, self.translate(&room[..length])));
             }
         };

@@ -1,6 +1,7 @@
 //! Tests two local clusters as primary and standby. The `active` module tests active-active sites.
 
 mod active;
+mod certificates;
 mod changes;
 mod large;
 mod ledger;

@@ -8,9 +8,13 @@ use std::sync::LazyLock;
 use kv_core::backup::keys::{Answer, Counts, Job, NAMESPACE, REFUSED};
 use kv_core::id::ClusterUid;
 use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
+use kv_data::rdb::payload;
+use kv_data::value::ValueRef;
 
-use crate::command::{Args, CommandError, CommandResult, Flags, table};
+use super::run::Origin;
+use crate::command::{Args, CommandError, CommandResult, Flags, Handler, table};
 use crate::keyspace::{At, Stored};
+use crate::memory::budget;
 use crate::server::gate::verdict::Verdict;
 use crate::server::replication::sites::{commands, has_lagging_replica};
 use crate::server::{Cause, ClientKey, Refusal, Route, Server, Side};
@@ -92,8 +96,13 @@ impl<'a> KeyRestore<'a> {
 
     fn check_job(&self) -> CommandResult {
         let Server { keyspace, routing, replication, .. } = &*self.server;
-        if keyspace.is_active() || replication.site.is_standby() {
-            return Err(refused("keys cannot be restored at a standby or active-active site"));
+        if replication.site.is_standby()
+            || (keyspace.is_active() && replication.active.writer.primary.is_some())
+        {
+            return Err(refused("keys can be restored only at the primary site"));
+        }
+        if keyspace.is_active() && !replication.active.writer.is_primary() {
+            return Err(CommandError::text("TRYAGAIN this shard must first sync with all sites"));
         }
         routing.check_groups_agreed(keyspace)?;
         match routing.groups().groups == self.job.groups {
@@ -155,12 +164,53 @@ impl<'a> KeyRestore<'a> {
     }
 
     fn execute(&mut self, db: usize, words: &[&[u8]]) -> CommandResult {
-        self.server.execute_silently(db, Args::new(words)).map_err(|why| {
+        let outcome = if self.server.keyspace.is_active() {
+            self.execute_at_site(db, Args::new(words)).map_err(|error| error.to_string())
+        } else {
+            let outcome = self.server.execute_silently(db, Args::new(words));
+            outcome.map(|()| self.server.replicate(Cause::Client, db, words))
+        };
+        outcome.map_err(|why| {
             crate::warning!("A key cannot be restored: {why}");
             refused("a key cannot be restored; see this node's log for details")
-        })?;
-        self.server.replicate(Cause::Client, db, words);
+        })
+    }
+
+    /// Runs a command as a write that reaches the other active-active sites.
+    fn execute_at_site(&mut self, db: usize, args: Args<'_>) -> CommandResult {
+        let spec = table::lookup(args.at(0)).ok_or(CommandError::Syntax)?;
+        let Handler::Data(handler) = spec.handler else { return Err(CommandError::Syntax) };
+        spec.check(args)?;
+        self.server.run_data(Origin::SiteRestore { db }, (spec, handler), args).map(drop)
+    }
+
+    /// Fails if an active-active site would reject one of the commands after it has deleted the existing key.
+    fn check_field_ttls(&self, bytes: &[u8]) -> CommandResult {
+        let has_ttls = |args: Args<'_>| {
+            let restored = args.is(0, "restore").then(|| payload::restore(args.at(3)).ok()).flatten();
+            let value = restored.as_ref().map(|restored| ValueRef::from(&restored.value));
+            args.is(0, "hpexpireat")
+                || matches!(value, Some(ValueRef::Hash(hash)) if hash.first_expiry() != 0)
+        };
+        if self.server.keyspace.is_active()
+            && commands(bytes)?.iter().any(|(words, _)| has_ttls(Args::new(words)))
+        {
+            return Err(refused(
+                "an active-active site does not support the field TTLs of a hash; exclude that key",
+            ));
+        }
         Ok(())
+    }
+
+    /// At an active-active site, each renaming of a staged value sends all of it through the replication stream.
+    fn check_rename_memory(&self, staged: &[u8]) -> CommandResult {
+        /// The copies of the value in two updates, in the stream and in the AOF buffer.
+        const COPIES: usize = 4;
+        let (keyspace, db) = (&self.server.keyspace, self.internal_db());
+        let entry = keyspace.peek_entry(self.at(db), staged).filter(|_| keyspace.is_active());
+        let Some(value) = entry.and_then(|entry| entry.value.resident()) else { return Ok(()) };
+        let bytes = value.memory() + kv_data::active::hidden_memory(keyspace, db, staged);
+        budget::check_incoming(COPIES * bytes, 0).map_err(|shortfall| refused(CommandError::from(shortfall)))
     }
 
     /// Runs commands on `key` instead of the key that they name. If one fails, the incomplete value is deleted.
@@ -201,6 +251,7 @@ impl<'a> KeyRestore<'a> {
             return Ok(Answer::Paused);
         }
         let (db, staged) = (self.internal_db(), self.internal_key(slot, STAGED)?);
+        self.check_field_ttls(commands)?;
         let present = self.token(&staged);
         if token != 0 && token != present {
             return Ok(Answer::NeedsValue);
@@ -261,10 +312,12 @@ impl<'a> KeyRestore<'a> {
         } else if !self.job.replaces && self.exists(db, key) {
             counts.existing += 1;
         } else {
+            self.check_field_ttls(commands)?;
             if token != 0 {
                 if token != self.token(&staged) {
                     return Ok(Answer::NeedsValue);
                 }
+                self.check_rename_memory(&staged)?;
                 if db != internal {
                     self.execute(internal, &[b"MOVE", &staged, db.to_string().as_bytes()])?;
                 }

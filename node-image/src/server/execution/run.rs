@@ -19,6 +19,8 @@ pub(in crate::server) enum Origin {
     /// Previously accepted writes from the upstream, the AOF or a slot migration. There is no reply, and the
     /// caller propagates the command. A forced command ignores the memory budget.
     Stream { db: usize, is_forced: bool },
+    /// A write of a key restore at an active-active site. There is no reply, and the updates are replicated.
+    SiteRestore { db: usize },
 }
 
 impl Origin {
@@ -27,12 +29,14 @@ impl Origin {
     fn loading(self, clients: &Clients) -> Option<(usize, Loading)> {
         let db = match self {
             Self::Client(key) => clients.get(key)?.db,
-            Self::Stream { db, .. } => db,
+            Self::Stream { db, .. } | Self::SiteRestore { db } => db,
         };
         let loading = match self {
             Self::Client(key) if clients.is_executing(key) => Loading::Checked(budget::check),
             Self::Client(_) => Loading::Streamed,
-            Self::Stream { is_forced: false, .. } => Loading::Checked(budget::check_incoming),
+            Self::Stream { is_forced: false, .. } | Self::SiteRestore { .. } => {
+                Loading::Checked(budget::check_incoming)
+            }
             Self::Stream { .. } => Loading::Forced,
         };
         Some((db, loading))
@@ -67,7 +71,7 @@ impl Server {
         }
         self.keyspace.note_touched(self.tells_events());
         let mut settings = self.settings_for(origin);
-        let is_merged = matches!(origin, Origin::Client(_)) && self.keyspace.is_active();
+        let is_merged = !matches!(origin, Origin::Stream { .. }) && self.keyspace.is_active();
         if is_merged && spec.flags.contains(Flags::WRITE) && spec.name.starts_with("flush") {
             self.prepare_site_flush()?;
         }
@@ -87,6 +91,9 @@ impl Server {
             Origin::Stream { db, is_forced } => {
                 let reply = unheard(void, Protocol::Resp2);
                 (db, 0, if is_forced { reply } else { reply.budgeted(budget::check_incoming, false) })
+            }
+            Origin::SiteRestore { db } => {
+                (db, 0, unheard(void, Protocol::Resp2).budgeted(budget::check_incoming, false))
             }
         };
         let ctx = &mut Ctx {
@@ -146,6 +153,9 @@ impl Server {
                 self.replicate_effects(db, args.all());
             }
             self.clients.note_written(&self.log, key, before);
+        } else if is_merged {
+            self.replicate_written(Cause::Client);
+            self.replicate_expired(None);
         }
         self.execution.effects.clear();
         if is_tiered {
@@ -197,7 +207,7 @@ impl Server {
                 Settings { cluster_enabled: settings.cluster_enabled && !is_one_server(), ..settings }
             }
             // A write that was already accepted must be applied regardless of this node's current limits.
-            Origin::Stream { .. } => {
+            Origin::Stream { .. } | Origin::SiteRestore { .. } => {
                 Settings { max_bulk: usize::MAX, cluster_enabled: false, obeys: true, ..settings }
             }
         }

@@ -142,6 +142,8 @@ struct Run<'a> {
     slot: Option<Slot>,
     /// The error from a command that was rejected because of the node's state.
     refusal: Option<String>,
+    /// The error for any change to the data, if the script cannot finish at this active-active site.
+    wrong_site: Option<String>,
     /// In cluster mode, the first key that the script declared or, failing that, used. For proxy clients, a
     /// declared empty key is ignored.
     first_key: Option<Cow<'a, [u8]>>,
@@ -274,6 +276,8 @@ impl Server {
         reads_only: bool,
     ) -> CommandResult {
         let rules = self.rules(script.flags, reads_only)?;
+        let wrong_site =
+            if self.keyspace.is_active() { self.replication.active.refusal_of_script(script) } else { None };
         heed_signals();
         self.confine(key, given.0);
         let most = longest_script(&self.routing, &self.shared.heartbeats, &self.tunables);
@@ -303,6 +307,7 @@ impl Server {
                 written_bytes: 0,
                 slot: None,
                 refusal: None,
+                wrong_site,
                 noted: None,
                 first_key: first_key.map(|key| Cow::Borrowed(*key)),
             };
@@ -468,6 +473,10 @@ impl Run<'_> {
         }
         // A script that has begun to write is not stopped halfway because of the node's state.
         let changes = spec.flags.contains(Flags::WRITE);
+        if let Some(error) = self.wrong_site.as_ref().filter(|_| changes) {
+            self.refusal = Some(error.clone());
+            return Err(CommandError::text(error.clone()));
+        }
         if !(changes && self.changed) {
             if spec.flags.contains(Flags::DENYOOM) && !self.rules.roomy {
                 return Err(server.memory_refusal());

@@ -10,9 +10,10 @@ use kv_crdt::lifetime::site_id;
 use kv_crdt::note::Note;
 use kv_crdt::protocol::COMMAND;
 use kv_data::active::{self, Site, Updates};
-use kv_data::command::row::Details;
+use kv_data::command::row::{Details, Merge};
 
 use super::Replication;
+use super::conversion::Conversion;
 use super::merges::Merges;
 use super::progress::PeersProgress;
 use super::reader::Purpose;
@@ -21,6 +22,7 @@ use crate::keyspace::{ExpirySearch, Keyspace};
 use crate::memory::budget;
 use crate::notice;
 use crate::resp::{Protocol, Reply};
+use crate::script::Ready;
 use crate::server::storage::Storage;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Routing, Server};
@@ -133,6 +135,16 @@ impl ActiveActive {
         self.writer.awaits_peers = !self.peers.is_empty() && slots_to_catch_up(keyspace, routing).is_some();
     }
 
+    /// The error for the first write of a script that names a command that only the primary site may run.
+    #[cold]
+    pub(in crate::server) fn refusal_of_script(&self, script: &Ready) -> Option<String> {
+        let commands = (!self.writer.is_primary()).then(|| script.named_commands())?;
+        let is_for_primary = |spec| matches!(table::details(spec).merge, Some(Merge::Primary));
+        let spec = commands.iter().find(|spec| spec.has_keys() && is_for_primary(spec))?;
+        let error = self.check_merge(spec, Args::new(&[])).err()?;
+        Some(format!("{error} (the script uses {})", spec.name.to_ascii_uppercase()))
+    }
+
     /// Fails if this write is not allowed at this active-active site, regardless of what its keys contain.
     #[cold]
     pub(in crate::server) fn check_merge(&self, spec: &CommandSpec, args: Args<'_>) -> CommandResult {
@@ -143,8 +155,9 @@ impl ActiveActive {
 impl Replication {
     /// Switches an empty keyspace to active-active mode if the site is configured for it. Replicas switch
     /// through the replication stream.
-    fn activate_keyspace(&mut self, keyspace: &mut Keyspace, storage: &Storage) {
-        let leads = self.link.is_none() && storage.loading().is_none();
+    fn activate_keyspace(&mut self, keyspace: &mut Keyspace, routing: &Routing, storage: &Storage) {
+        let has_source = routing.config().is_some_and(|config| config.source.is_some());
+        let leads = self.link.is_none() && storage.loading().is_none() && !has_source;
         if self.active.is_enabled() && leads && !keyspace.is_active() && keyspace.is_empty() {
             notice!("This node belongs to an active-active site");
             keyspace.activate();
@@ -161,7 +174,8 @@ impl Replication {
         storage: &Storage,
         now: Instant,
     ) {
-        self.activate_keyspace(keyspace, storage);
+        self.activate_keyspace(keyspace, routing, storage);
+        self.active.writer.restart_conversion();
         // Earlier progress may refer to other slots, or to data lost in a failover.
         self.active.peers_progress.reset();
         self.active.review_caught_up(keyspace, routing);
@@ -190,7 +204,7 @@ impl Server {
         self.mark_caught_up();
         self.replication.active.take_wish(&self.config.settings);
         self.replication.reader.peers.retain(|peer, _| self.replication.active.peers.contains(peer));
-        self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
+        self.replication.activate_keyspace(&mut self.keyspace, &self.routing, &self.storage);
         self.replication.active.review_caught_up(&self.keyspace, &self.routing);
         self.review_upgrade();
         self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
@@ -336,7 +350,7 @@ impl Server {
     /// Called periodically to discard removal records that no site needs, or that exceed the age or memory
     /// limit.
     pub(in crate::server) fn tend_active_site(&mut self) {
-        self.replication.activate_keyspace(&mut self.keyspace, &self.storage);
+        self.replication.activate_keyspace(&mut self.keyspace, &self.routing, &self.storage);
         let has_taken_over = self.replication.active.has_taken_over(&self.routing);
         if !self.keyspace.is_active() {
             return;
@@ -346,6 +360,7 @@ impl Server {
             _ = self.take_update(Cause::Client, b"", &Note::Leave.to_update());
             return;
         }
+        Conversion(self).step();
         self.mark_caught_up();
         self.review_upgrade();
         let (sites, now) = (&mut self.replication.active, self.clock.instant);

@@ -4,12 +4,14 @@
 
 mod active;
 mod adoption;
+pub(crate) mod conversion;
 mod crowding;
 pub mod failover;
 mod feeding;
 mod following;
 mod heartbeat;
 mod merges;
+mod omission;
 pub(crate) mod peers;
 mod progress;
 pub(crate) mod reader;

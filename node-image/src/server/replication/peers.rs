@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kv_core::control::digest;
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
-use kv_crdt::protocol::{COMMAND, Progress, State};
+use kv_crdt::protocol::{COMMAND, Omission, Progress, State};
 use kv_crdt::{Admission, Context, Reader, SlotCopy, Update, Wire};
 use kv_data::active::{self, Receiver, Site, Target};
 
@@ -39,6 +39,11 @@ const WARMED: usize = 32;
 fn term(log: &Log, routing: &Routing) -> Result<String, Refusal> {
     let config = routing.config().ok_or(Refusal::NotMaster)?;
     Ok(digest(format!("{} {} {}", log.history().replid, config.epoch, config.slots).as_bytes()))
+}
+
+/// Whether the shard can exchange data with other sites.
+fn takes_part(keyspace: &Keyspace) -> bool {
+    keyspace.is_active() && !active::is_converting(keyspace)
 }
 
 /// `SITESYNC CONTEXTS`. Also returns the slot to continue from, unless this is the last page.
@@ -110,7 +115,7 @@ impl Server {
         Ok(State {
             status,
             peers: sites.peers.clone(),
-            is_active: self.keyspace.is_active(),
+            is_active: takes_part(&self.keyspace),
             awaits_peers: sites.writer.awaits_peers,
             may_evict: self.tunables.eviction_policy.is_some(),
             term,
@@ -136,9 +141,10 @@ impl Server {
         peer: &str,
         from: (&str, u64),
         kept: u64,
+        omission: Option<Omission>,
     ) -> Result<(State, Vec<u8>), CommandError> {
         let state = self.state_for(peer)?;
-        let bytes = self.replication.reader.read_for_peer(
+        let mut bytes = self.replication.reader.read_for_peer(
             &self.keyspace,
             peer,
             (self.log.history(), &state.status.head),
@@ -146,6 +152,14 @@ impl Server {
             kept,
             self.clock.instant,
         );
+        if let Some(omission) = omission.filter(|_| !bytes.is_empty()) {
+            self.replication.reader.omit(
+                &self.log.history().backlog,
+                peer,
+                (from.1, &mut bytes),
+                &omission,
+            )?;
+        }
         Ok((state, bytes))
     }
 }
@@ -164,9 +178,9 @@ impl Server {
         if self::term(&self.log, &self.routing)? != term {
             return Err(CommandError::text("STALE this shard's master or slots have changed"));
         }
-        if !self.keyspace.is_active() {
+        if !takes_part(&self.keyspace) {
             return Err(CommandError::text(
-                "ERR this shard already had keys when active-active mode was enabled",
+                "ERR this shard's keys have not been converted for active-active replication",
             ));
         }
         if !self.may_originate() || self.unmanaged.neighbours.may_be_replaced() {
@@ -180,8 +194,14 @@ impl Server {
     /// `KV SITE UPDATE`, with alternating keys and updates. Returns the slots that are behind.
     ///
     /// When memory is full, the node skips the slots that would grow, reports them as behind and applies the
-    /// rest, so deletions still get through.
-    pub(crate) fn take_peer_updates(&mut self, term: &str, words: &[&[u8]]) -> Result<SlotSet, CommandError> {
+    /// rest, so deletions still get through. For `KV SITE PREFIX` (`stops`), nothing is applied after the first
+    /// update whose slot is behind.
+    pub(crate) fn take_peer_updates(
+        &mut self,
+        term: &str,
+        words: &[&[u8]],
+        stops: bool,
+    ) -> Result<SlotSet, CommandError> {
         self.check_term(term)?;
         let (pairs, []) = words.as_chunks::<2>() else { return Err(CommandError::Syntax) };
         let slots = pairs.iter().map(|[_, update]| Update::slot(update).ok_or(kv_crdt::Malformed));
@@ -201,7 +221,7 @@ impl Server {
                 if at % WARMED == 0 {
                     server.keyspace.warm(0, pairs.iter().skip(at).take(WARMED).map(|[key, _]| *key));
                 }
-                if growing.contains(slot) {
+                if growing.contains(slot) || (stops && !behind.is_empty()) {
                     return Ok(());
                 }
                 let is_behind = match active::receive(&mut MergeTarget(server), key, update) {

@@ -12,11 +12,13 @@ use kv_core::control::{DataState, NodeState};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::sites::PIECE;
+use kv_crdt::protocol::Omission;
 
-use crate::command::CommandError;
+use super::omission::omit;
+use crate::command::{CommandError, CommandResult};
 use crate::config::Tunables;
 use crate::keyspace::Keyspace;
-use crate::replication::History;
+use crate::replication::{Backlog, History};
 use crate::server::gate::durability::Durability;
 use crate::server::shard::lease::Lease;
 use crate::server::storage::shortage::Shortage;
@@ -57,6 +59,8 @@ pub(crate) struct Reader {
     for_site: Option<Wanted>,
     /// The last request from each active-active peer site.
     pub(super) peers: BTreeMap<String, Wanted>,
+    /// For each peer site, the offset of the last command in the previous piece, to avoid parsing from further back.
+    boundaries: BTreeMap<String, u64>,
     /// The offset up to which replicas were asked to acknowledge the stream.
     asked: u64,
     /// When a read first found this master without replicas.
@@ -163,6 +167,23 @@ impl Reader {
         let first = first_to_keep(head.end, keyspace).max(head.start);
         self.note_peer(peer, first, now);
         bytes
+    }
+
+    /// Omits the writes that `peer` does not want from a piece of the stream that starts at `offset`.
+    pub(super) fn omit(
+        &mut self,
+        backlog: &Backlog,
+        peer: &str,
+        (offset, piece): (u64, &mut [u8]),
+        omission: &Omission,
+    ) -> CommandResult {
+        self.boundaries.retain(|peer, _| self.peers.contains_key(peer));
+        let known = self.boundaries.get(peer).filter(|known| (omission.boundary..=offset).contains(known));
+        let boundary = known.copied().or((omission.boundary <= offset).then_some(omission.boundary));
+        let next = boundary.and_then(|boundary| omit(backlog, boundary, (offset, piece), &omission.origins));
+        let next = next.ok_or(CommandError::text("STALE the backlog has no command at that offset"))?;
+        self.boundaries.insert(peer.to_owned(), next);
+        Ok(())
     }
 
     /// The offset up to which the stream would survive a failover. No data counts as confirmed until the current

@@ -275,7 +275,12 @@ impl Site {
     /// Fails if a slot migration cannot start now. The standby relies on a demoted shard keeping its slots,
     /// so that none of them becomes writable again. Also, slots that migrated in now would be assigned the
     /// failback position regardless of their keys.
-    pub(in crate::server) fn check_migration(&self) -> CommandResult {
+    pub(in crate::server) fn check_migration(&self, keyspace: &Keyspace) -> CommandResult {
+        if kv_data::active::is_converting(keyspace) {
+            return Err(CommandError::text(
+                "TRYAGAIN the keys are being converted for active-active replication",
+            ));
+        }
         match self.record().map(|record| record.stage.role) {
             Some(SiteRole::Demoted) => Err(CommandError::text("TRYAGAIN the sites are switching over")),
             _ => Ok(()),

@@ -162,12 +162,15 @@ fn is_forbidden(error: &kube::Error) -> bool {
 fn log(pod: &Pod, container: &str) -> Log {
     let mut containers = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     Log {
-        name: pod.name_any(),
+        name: pod.name_any() + if container == names::REPLICATOR { REPLICATOR_SUFFIX } else { "" },
         container: Some((pod.namespace().unwrap_or_default(), container.to_owned())),
         is_operator: container == OPERATOR,
         has_previous: containers.any(|status| status.name == container && status.restart_count > 0),
     }
 }
+
+/// Distinguishes the log of the second container in the `kv-backup` pod.
+const REPLICATOR_SUFFIX: &str = ".replicator";
 
 impl Reach for InNamespace {
     const LOOK_AGAIN: Duration = Duration::from_secs(2);
@@ -263,11 +266,14 @@ impl Reach for InNamespace {
             // Report an error if the cluster name is misspelled.
             self.manifest().await?;
         }
+        let replicators =
+            backups.iter().filter(|pod| pod.annotations().contains_key(names::REPLICATOR_CONFIG));
         Ok(nodes
             .iter()
             .map(|pod| log(pod, NODE))
             .chain(proxies.iter().map(|pod| log(pod, names::PROXY)))
             .chain(backups.iter().map(|pod| log(pod, names::BACKUP)))
+            .chain(replicators.map(|pod| log(pod, names::REPLICATOR)))
             .collect())
     }
 
@@ -290,7 +296,8 @@ impl Reach for InNamespace {
             timestamps: true,
             ..LogParams::default()
         };
-        let bytes = Box::pin(answer(self.pods_in(&namespace).log_stream(&log.name, &asked)).await?);
+        let pod = log.name.trim_end_matches(REPLICATOR_SUFFIX);
+        let bytes = Box::pin(answer(self.pods_in(&namespace).log_stream(pod, &asked)).await?);
         let lines = stream::try_unfold(bytes, |mut bytes| async move {
             let mut line = Vec::new();
             let length = bytes.read_until(b'\n', &mut line).await?;

@@ -37,8 +37,10 @@ const PATIENCE: Duration = Duration::from_secs(45);
 type Place = ((String, u16), String);
 
 /// The work that the engine requests from `kv-backup`.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct DesiredWork {
+    /// Whether the work is for the cross-site replicator's separate process, which only reports.
+    pub is_for_replicator: bool,
     pub backup: Option<Backup>,
     /// The ID of the restore in progress, and the restore request for `kv-backup`.
     pub restore: Option<(String, RestoreOrder)>,
@@ -141,6 +143,8 @@ async fn attend<P: Platform + 'static>(
     let (mut last, mut answered, mut ordered) = (Report::default(), Instant::now(), Instant::now());
     loop {
         let (wish, seen) = (wishes.borrow_and_update().clone(), provider.observe_backup());
+        let has_sites = wish.is_for_replicator || seen.replicator.is_none();
+        let seen = if wish.is_for_replicator { *seen.replicator.unwrap_or_default() } else { seen };
         let asked = Instant::now();
         let is_current = wish.restore.as_ref().is_none_or(|(id, _)| seen.restore_id.as_ref() == Some(id));
         let answer = match seen.address.filter(|_| is_current) {
@@ -154,14 +158,19 @@ async fn attend<P: Platform + 'static>(
             }
             None => Err(format!("{} is not running", super::PROGRAM)),
         };
+        if has_sites {
+            provider.note_sites(answer.as_ref().ok().and_then(|report| report.sites.as_ref()));
+        }
+        if !wish.is_for_replicator {
+            provider
+                .note_backups(answer.as_ref().map_err(|why| seen.problem.as_ref().unwrap_or(why).as_str()));
+        }
         let now = match answer {
             Ok(report) => {
-                provider.note_backups(Ok(&report));
                 (last, answered) = (report, Instant::now());
                 PollResult::Report(Box::new(in_context(gist(&last), &wish, seen.problem)))
             }
             Err(why) => {
-                provider.note_backups(Err(seen.problem.as_ref().unwrap_or(&why).as_str()));
                 // Discard the last report, because the next `kv-backup` process may use a different store.
                 last = Report::default();
                 seen.problem

@@ -97,6 +97,8 @@ pub(super) struct Backups {
     restoring: Option<Restoring>,
     partial: partial::Partial,
     attendant: Option<BackupTask>,
+    /// Polls the cross-site replicator if it is a separate process.
+    replicator: Option<BackupTask>,
     restorable: Restorable,
     in_sync: InSync,
     /// Since when the replicator has been needed without interruption.
@@ -225,6 +227,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     pub(super) fn tend_backups(&mut self, wanted: &DesiredState, observed: &Observed, plan: &mut Plan) {
         let is_awake = !self.reporter.lifecycle.stops_nodes();
         let heard = self.order_backups(is_awake);
+        let of_replicator = self.poll_replicator();
+        let of_sites = of_replicator.as_ref().unwrap_or(&heard);
         let mut findings = Findings::default();
         match self.backups.asked.backup.as_ref().filter(|_| is_awake).map(|backup| backup.stream) {
             None => self.backups.restorable = Restorable::default(),
@@ -240,13 +244,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             None => (self.backups.in_sync, self.backups.sites_since) = Default::default(),
             Some(sites) => {
                 let since = *self.backups.sites_since.get_or_insert_with(Instant::now);
-                let last = self
-                    .backups
-                    .attendant
-                    .as_ref()
-                    .map(|task| task.last_site_report(since))
-                    .unwrap_or_default();
-                let (condition, events) = self.backups.in_sync.look(&heard, last, sites);
+                let task = self.backups.replicator.as_ref().or(self.backups.attendant.as_ref());
+                let last = task.map(|task| task.last_site_report(since)).unwrap_or_default();
+                let (condition, events) = self.backups.in_sync.look(of_sites, last, sites);
                 findings.in_sync = Some(condition);
                 self.tell(events);
             }
@@ -281,7 +281,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         self.store_restore(due);
         findings.restored = self.tend_partial_restore(wanted, &heard, observed, plan).or(findings.restored);
-        findings.site_wait = self.steer_site_start(&heard, observed, plan);
+        findings.site_wait = self.steer_site_start(of_sites, observed, plan);
         self.reporter.backups = findings;
     }
 
@@ -318,6 +318,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             return PollResult::Nothing;
         }
         let wish = DesiredWork {
+            is_for_replicator: false,
             backup,
             restore,
             identity: self.backups.identity(),
@@ -329,6 +330,22 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             BackupTask::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)
         };
         self.backups.attendant.get_or_insert_with(start).pursue(&wish)
+    }
+
+    /// Like [`Self::order_backups`]. Returns `None` unless the cross-site replicator is a separate process.
+    fn poll_replicator(&mut self) -> Option<PollResult> {
+        let has_sites = self.backups.attendant.is_some() && self.site_mode().is_some();
+        if !has_sites || self.provider.observe_backup().replicator.is_none() {
+            self.backups.replicator = None;
+            return None;
+        }
+        let control_password = self.identity.control_password.clone();
+        let wish = DesiredWork { is_for_replicator: true, control_password, ..DesiredWork::default() };
+        let start = || {
+            let (dialer, wake) = (self.sight.prober.dialer.clone(), Arc::clone(&self.wake));
+            BackupTask::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)
+        };
+        Some(self.backups.replicator.get_or_insert_with(start).pursue(&wish))
     }
 
     /// Starts a job to persist the restore record, unless the KvCluster's annotation is already up to date.

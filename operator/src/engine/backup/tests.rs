@@ -36,13 +36,7 @@ fn failing(mut report: Report, part: &str) -> Report {
 #[test]
 fn schedules_go_on_from_the_last_backup_and_the_last_drill() {
     let spec = cluster("backup: {store: {url: 'file:///b'}, drill: {cron: '0 4 * * *'}}").spec;
-    let wish = DesiredWork {
-        backup: spec.backup,
-        restore: None,
-        identity: None,
-        partial: None,
-        control_password: String::new(),
-    };
+    let wish = DesiredWork { backup: spec.backup, ..DesiredWork::default() };
     let due = |report: &Report| {
         let orders = orders(&wish, report, Vec::new());
         (orders.backup_due_ms.map(|due| due / HOUR), orders.drill_due_ms.map(|due| due / HOUR))

@@ -27,6 +27,8 @@ const PROGRAM: Program = Program {
     memory_field: "resources.limits.memory in spec.backup or spec.restore",
 };
 
+const REPLICATOR: Program = Program { memory_field: "spec.sites.resources.limits.memory", ..PROGRAM };
+
 /// Seconds that a pod may wait for its volumes before the operator looks up the cause.
 const PATIENCE_SECONDS: i64 = 30;
 
@@ -42,9 +44,16 @@ pub(super) struct Backups {
     report: Option<(Arc<Report>, Instant)>,
     /// The error from the last attempt to fetch a report, if it failed.
     silence: Option<String>,
+    /// The cross-site replicator's latest report and when it was received, and whether the last request succeeded.
+    sites: (Option<(SiteReport, Instant)>, bool),
 }
 
 impl Backups {
+    pub(super) fn note_sites(&mut self, report: Option<&SiteReport>) {
+        let last = report.map(|report| (report.clone(), Instant::now())).or(self.sites.0.take());
+        self.sites = (last, report.is_some());
+    }
+
     pub(super) fn note(&mut self, report: Result<&Report, &str>) {
         self.silence = report.err().map(str::to_owned);
         if let Ok(report) = report {
@@ -151,9 +160,8 @@ impl KubernetesProvider {
     /// Returns `None` if `spec.sites` is unset, or while the cluster is hibernated.
     pub(crate) fn site_state(&self) -> Option<SiteState> {
         self.backup_work()?.link?;
-        let backups = lock(&self.backups);
-        let report = backups.report.as_ref().and_then(|(report, came)| Some((report.sites.clone()?, *came)));
-        Some(SiteState { answers: report.is_some() && backups.silence.is_none(), report })
+        let (report, answers) = lock(&self.backups).sites.clone();
+        Some(SiteState { report, answers })
     }
 
     /// Replaces the list of requested backups.
@@ -193,24 +201,46 @@ impl KubernetesProvider {
         let Some(pod) = self.backup_pod() else {
             let deployment = self.stores.deployments.get(&cluster.namespace, &name);
             let problem = deployment.as_deref().and_then(deployed::refusal);
-            return SightedBackup { source, problem, ..SightedBackup::default() };
+            let missing = SightedBackup { source, problem, ..SightedBackup::default() };
+            let is_separate = self.backup_work().is_some_and(|work| work.has_separate_replicator());
+            return SightedBackup { replicator: is_separate.then(|| Box::new(missing.clone())), ..missing };
         };
-        let container = deployed::container(&pod, names::BACKUP);
-        if view::presence(&pod, container) == Presence::Running {
+        let archives = self.backup_work().is_none_or(|work| work.stores().next().is_some());
+        let program = if archives { &PROGRAM } else { &REPLICATOR };
+        let mut seen = self.look_at_container(&pod, (names::BACKUP, names::CLIENT_PORT), program, now);
+        if seen.address.is_some() {
+            seen.restore_id = pod.annotations().get(names::RESTORE_ID).cloned();
+            seen.problem = eviction(&self.backup_pods());
+        }
+        let replicator = (names::REPLICATOR, names::REPLICATOR_PORT);
+        let is_separate = pod.annotations().contains_key(names::REPLICATOR_CONFIG);
+        let replicator =
+            is_separate.then(|| Box::new(self.look_at_container(&pod, replicator, &REPLICATOR, now)));
+        SightedBackup { source, replicator, ..seen }
+    }
+
+    /// The address of a container, or the reason why it is not running.
+    fn look_at_container(
+        &self,
+        pod: &Pod,
+        (name, port): (&str, u16),
+        program: &Program,
+        now: Timestamp,
+    ) -> SightedBackup {
+        let container = deployed::container(pod, name);
+        if view::presence(pod, container) == Presence::Running {
             let ip = pod.status.as_ref().and_then(|status| status.pod_ip.clone()).filter(|ip| !ip.is_empty());
-            let restore_id = pod.annotations().get(names::RESTORE_ID).cloned();
-            let address = ip.map(|ip| (ip, names::CLIENT_PORT));
-            return SightedBackup { address, restore_id, source, problem: eviction(&self.backup_pods()) };
+            return SightedBackup { address: ip.map(|ip| (ip, port)), ..SightedBackup::default() };
         }
         let told = || match self.inquiry.answers().remove(&self.backup_question(now)?)? {
             Answer::Wrong(why) => Some(why),
             Answer::Hidden => Some("it is not starting; see `kubectl describe pod`".to_owned()),
             Answer::Fine | Answer::Pulling => None,
         };
-        let why = container.and_then(|container| PROGRAM.trouble(container));
-        let why = why.or_else(|| deployed::no_machine(&pod, now)).or_else(told);
+        let why = container.and_then(|container| program.trouble(container));
+        let why = why.or_else(|| deployed::no_machine(pod, now)).or_else(told);
         let problem = why.map(|why| format!("pod {}: {why}", pod.name_any()));
-        SightedBackup { source, problem, ..SightedBackup::default() }
+        SightedBackup { problem, ..SightedBackup::default() }
     }
 }
 

@@ -37,6 +37,7 @@ use kube::Client;
 use kv_archive::Report;
 use kv_core::id::{ClusterUid, Epoch};
 use kv_core::plan::{Template, Vote, Workload};
+use kv_core::sites::SiteReport;
 use kv_core::source::Source;
 use tokio::sync::Semaphore;
 
@@ -491,6 +492,10 @@ impl BackupHost for KubernetesProvider {
 
     fn note_backups(&self, report: Result<&Report, &str>) {
         lock(&self.backups).note(report);
+    }
+
+    fn note_sites(&self, report: Option<&SiteReport>) {
+        lock(&self.backups).note_sites(report);
     }
 }
 

@@ -32,6 +32,11 @@ pub(crate) const BACKUP_OF: &str = "kvcluster.io/backup-of";
 /// Component label value and container name for `kv-backup`.
 pub(crate) const BACKUP: &str = "backup";
 
+/// The name and port of the second container in the `kv-backup` pod, and the annotation with its configuration.
+pub(crate) const REPLICATOR: &str = "replicator";
+pub(crate) const REPLICATOR_PORT: u16 = 6380;
+pub(crate) const REPLICATOR_CONFIG: &str = "kvcluster.io/replicator-config";
+
 /// Path of the `kv-backup` binary in the node image.
 pub(crate) const BACKUP_PROGRAM: &str = "/kv-backup";
 

@@ -9,6 +9,7 @@ use kv_archive::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
 use kv_core::shard::NodeAddress;
+use kv_core::sites::SiteReport;
 use kv_core::source::Source;
 use rustix::process::Signal;
 use tokio::sync::mpsc::UnboundedSender;
@@ -541,6 +542,8 @@ impl BackupHost for LocalProvider {
     fn note_backups(&self, report: Result<&Report, &str>) {
         report.iter().for_each(|report| backup::end_requests(&self.layout, report));
     }
+
+    fn note_sites(&self, _: Option<&SiteReport>) {}
 }
 
 impl LocalProvider {

@@ -3,8 +3,11 @@
 mod caches;
 mod changes;
 mod faults;
+mod imports;
+mod libraries;
 mod load;
 mod refusals;
+mod traffic;
 
 use self::load::Load;
 use super::*;
@@ -13,7 +16,6 @@ const ALL_NAMES: [&str; 3] = ["eu", "us", "ap"];
 const AP: usize = 2;
 
 /// Active-active sites. `eu` is their primary.
-#[derive(Default)]
 struct Mesh {
     sites: Vec<Site>,
     /// The simulated network links between sites, indexed as `lines[reader][source]`.
@@ -31,10 +33,14 @@ fn active_cluster(name: &str, size: Size, peers: &[Value], rest: &Value) -> Valu
 }
 
 impl Mesh {
+    fn without_sites() -> Self {
+        let lines = |_| ALL_NAMES.map(|_| Line::new(Duration::from_millis(2))).to_vec();
+        Self { lines: ALL_NAMES.map(lines).to_vec(), sites: Vec::new() }
+    }
+
     /// Starts sites with the extra spec fields in `rest`, and waits until all report that they are in sync.
     async fn of(sizes: &[Size], rest: &Value) -> Result<Self> {
-        let lines = |_| ALL_NAMES.map(|_| Line::new(Duration::from_millis(2))).to_vec();
-        let mut mesh = Self { lines: ALL_NAMES.map(lines).to_vec(), ..Self::default() };
+        let mut mesh = Self::without_sites();
         for size in sizes {
             mesh.start(*size, sizes.len(), rest).await?;
         }

@@ -431,7 +431,9 @@ impl Server {
         if given.is_some() {
             check_regrouped(&self.keyspace)
         } else {
-            self.routing.check_groups_agreed(&self.keyspace).and(self.replication.site.check_migration())
+            self.routing
+                .check_groups_agreed(&self.keyspace)
+                .and(self.replication.site.check_migration(&self.keyspace))
         }?;
         self.drop_exports("another export was requested");
         let name = random_hex(&mut self.random);

@@ -307,7 +307,7 @@ impl Server {
             config.shard == from && config.given.iter().any(|given| given.slots == slots)
         };
         if !self.routing.shards().any(has_given) {
-            self.replication.site.check_migration()?;
+            self.replication.site.check_migration(&self.keyspace)?;
         }
         let own = self.routing.config().is_some_and(|config| {
             !config.slots.is_disjoint(&slots)

@@ -24,7 +24,7 @@ use super::restored::{RESTORE_FAILS, Restored, of_masters};
 use crate::consent::VOLUMES_LOST;
 use crate::engine::jobs::Job;
 use crate::engine::{ClusterEngine, DesiredState};
-use crate::partial_restore::{Action, Phase, REQUEST, Request, STATUS, Status};
+use crate::partial_restore::{Action, Phase, REQUEST, Request, STATUS, Status, Subject};
 use crate::provider::Platform;
 use crate::provider::backup::Archiving;
 
@@ -40,16 +40,19 @@ pub(super) struct Partial {
 }
 
 /// Why this cluster cannot carry out a request that was made for the KvCluster `uid`.
-fn refusal(uid: &str, asked: &Archiving) -> Option<&'static str> {
+fn refusal(uid: &str, asked: &Archiving, is_for_keys: bool) -> Option<&'static str> {
     match &asked.sites {
         _ if asked.backup.is_none() => {
             Some("backups are not configured for this cluster: set spec.backup.store")
         }
         _ if uid != asked.uid => Some("the request was made for another KvCluster"),
-        Some(sites) if sites.mode == Mode::ActiveActive => Some(
-            "an active-active site cannot be restored in place; restore into a new KvCluster, and copy the keys from \
-             there",
+        Some(sites) if sites.mode == Mode::ActiveActive && !is_for_keys => Some(
+            "a shard of an active-active site gets its data back from the other sites; let it start empty, and restore \
+             keys that are still missing with --keys",
         ),
+        Some(sites) if sites.mode == Mode::ActiveActive && sites.own != sites.primary => {
+            Some("keys can be restored only at the primary site, from where they reach the other sites")
+        }
         Some(sites) if sites.own != sites.primary => {
             Some("this site is a standby, which gets all data from its primary; restore at the primary site")
         }
@@ -66,8 +69,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             let new = || Status { id: request.id.clone(), ..Status::default() };
             Progress { status: request.status(&annotations).unwrap_or_else(new), request }
         });
-        partial.refusal =
-            partial.progress.as_ref().and_then(|it| refusal(&it.request.uid, &self.backups.asked));
+        partial.refusal = partial.progress.as_ref().and_then(|Progress { request, .. }| {
+            refusal(&request.uid, &self.backups.asked, matches!(request.subject, Subject::Keys { .. }))
+        });
         if let Some(progress) = partial.progress.as_mut().filter(|_| partial.refusal.is_some()) {
             progress.request.action = Action::Cancel;
         }
@@ -95,7 +99,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Whether `restore` is a remedy for a lost shard.
     pub(in crate::engine) fn can_restore_in_place(&self) -> bool {
-        refusal(&self.backups.asked.uid, &self.backups.asked).is_none()
+        refusal(&self.backups.asked.uid, &self.backups.asked, false).is_none()
     }
 
     /// Adjusts the plan and stores the next status. Returns the Restored condition while a shard lacks its data

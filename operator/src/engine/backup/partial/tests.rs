@@ -91,13 +91,15 @@ fn an_older_kv_backup_fails_the_restore() {
 }
 
 #[test]
-fn only_a_site_that_is_the_sole_writer_can_be_restored() {
-    let refusal = |mode: &str, primary: &str| {
+fn only_the_primary_site_can_be_restored() {
+    let refusal = |mode: &str, primary: &str, is_for_keys| {
         let sites = json!({"self": "a", "mode": mode, "primary": primary, "peers": []});
         let asked = json!({"uid": "u", "backup": {"store": {"url": "file:///backups"}}, "sites": sites});
-        super::refusal("u", &serde_json::from_value(asked).unwrap())
+        super::refusal("u", &serde_json::from_value(asked).unwrap(), is_for_keys)
     };
-    assert_eq!(refusal("Standby", "a"), None);
-    assert!(refusal("Standby", "b").unwrap().contains("standby"));
-    assert!(refusal("ActiveActive", "a").unwrap().contains("active-active"));
+    assert_eq!(refusal("Standby", "a", false), None);
+    assert!(refusal("Standby", "b", true).unwrap().contains("standby"));
+    assert_eq!(refusal("ActiveActive", "a", true), None);
+    assert!(refusal("ActiveActive", "b", true).unwrap().contains("primary site"));
+    assert!(refusal("ActiveActive", "a", false).unwrap().contains("start empty"));
 }

@@ -1,4 +1,4 @@
-//! Builds the `kv-backup` objects for `spec.backup` and `spec.restore`.
+//! Builds the `kv-backup` objects for `spec.backup`, `spec.restore` and `spec.sites`.
 //!
 //! Like the proxies, the pod does not have the cluster label, and it mounts its configuration from an
 //! annotation.
@@ -13,15 +13,13 @@ use serde_json::{Value, json};
 use super::pod::{MAY_GO, TLS_FILE, container_security, pod_security};
 use super::proxy::shared;
 use super::{Built, DesiredCluster, Kind, merge, service_port};
-use crate::api::EnvVar;
-use crate::api::Stream;
+use crate::api::{BackupResources, EnvVar, Stream};
 use crate::provider::backup::{BackupPlace, BackupWork};
 use crate::provider::kubernetes::names;
 use crate::provider::kubernetes::secrets::CONTROL_KEY;
 
 /// The directory for operator-managed files, followed by the paths within it.
 const FOLDER: &str = "/etc/kv";
-const CONFIG_FILE: &str = "backup.json";
 const PASSWORD_FILE: &str = "control/control-password";
 
 /// Each Secret and PVC in the spec is mounted under one of these directories, by name.
@@ -42,6 +40,38 @@ const LOST_SECONDS: u32 = 10;
 /// Label that a pod needs to receive an Azure workload identity token.
 const AZURE_IDENTITY: &str = "azure.workload.identity/use";
 
+/// A container of the pod.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Role {
+    name: &'static str,
+    /// The name and number of its port.
+    port: (&'static str, u16),
+    /// The annotation with its configuration.
+    annotation: &'static str,
+}
+
+const MAIN: Role =
+    Role { name: names::BACKUP, port: ("client", names::CLIENT_PORT), annotation: names::BACKUP_CONFIG };
+const REPLICATOR: Role = Role {
+    name: names::REPLICATOR,
+    port: (names::REPLICATOR, names::REPLICATOR_PORT),
+    annotation: names::REPLICATOR_CONFIG,
+};
+
+impl Role {
+    fn all(work: &BackupWork) -> impl Iterator<Item = Self> {
+        std::iter::once(MAIN).chain(work.has_separate_replicator().then_some(REPLICATOR))
+    }
+
+    fn config_file(self) -> String {
+        format!("{}.json", self.name)
+    }
+
+    fn resources(self, work: &BackupWork) -> Option<&BackupResources> {
+        if self == REPLICATOR { work.replicator_resources.as_ref() } else { work.resources() }
+    }
+}
+
 impl DesiredCluster {
     /// Builds the `kv-backup` objects, in creation order.
     pub(super) fn backup_objects(&self, work: &BackupWork, operator_namespace: Option<&str>) -> Vec<Built> {
@@ -52,7 +82,7 @@ impl DesiredCluster {
             "clusterIP": "None",
             "publishNotReadyAddresses": true,
             "selector": selector,
-            "ports": [service_port("client", names::CLIENT_PORT, "client")],
+            "ports": Vec::from_iter(Role::all(work).map(|Role { port: (name, port), .. }| service_port(name, port, name))),
         });
         let deployment = json!({
             "replicas": 1,
@@ -78,11 +108,14 @@ impl DesiredCluster {
             "enableServiceLinks": false,
             "terminationGracePeriodSeconds": handover_seconds(work) + 5,
             "securityContext": pod_security(),
-            "containers": [self.backup_container(work, &mounts)],
+            "containers": Vec::from_iter(Role::all(work).map(|role| self.backup_container(work, role, &mounts))),
             "volumes": volumes,
         });
         self.place(&mut spec);
-        let mut annotations = json!({ names::BACKUP_CONFIG: self.backup_config(work), MAY_GO: SCRATCH.0 });
+        let mut annotations = json!({ MAY_GO: SCRATCH.0 });
+        for role in Role::all(work) {
+            names::merge(&mut annotations, json!({ role.annotation: self.backup_config(work, role) }));
+        }
         if let Some(id) = work.restore_id() {
             names::merge(&mut annotations, json!({ names::RESTORE_ID: id }));
         }
@@ -105,11 +138,11 @@ impl DesiredCluster {
         json!({ "metadata": metadata, "spec": spec })
     }
 
-    fn backup_config(&self, work: &BackupWork) -> String {
+    fn backup_config(&self, work: &BackupWork, role: Role) -> String {
         let port = names::CLIENT_PORT;
         let mut settings = work.settings(BackupPlace {
             uid: ClusterUid(self.uid.clone()),
-            listen: format!("[::]:{port}"),
+            listen: format!("[::]:{}", role.port.1),
             nodes: vec![format!("{}.{}.svc:{port}", names::nodes(&self.name), self.namespace)],
             password_file: Path::new(FOLDER).join(PASSWORD_FILE),
             tls_file: self.has_tls.then(|| Path::new(FOLDER).join(TLS_FILE)),
@@ -118,27 +151,31 @@ impl DesiredCluster {
             secret_dir: &|name| Path::new(SECRETS).join(name),
             claim_dir: &|name| Some(Path::new(CLAIMS).join(name)),
         });
+        if role == REPLICATOR {
+            (settings.backup, settings.restore) = (None, None);
+            settings.scratch.push(role.name);
+        } else if work.has_separate_replicator() {
+            settings.sites = None;
+        }
         if let Some(backup) = &mut settings.backup {
             backup.handover_ms = Some(1000 * handover_seconds(work));
         }
         serde_json::to_string(&settings).unwrap_or_default()
     }
 
-    fn backup_container(&self, work: &BackupWork, mounts: &[Value]) -> Value {
+    fn backup_container(&self, work: &BackupWork, role: Role, mounts: &[Value]) -> Value {
         let mut container = json!({
-            "name": names::BACKUP,
+            "name": role.name,
             "image": self.image,
             "imagePullPolicy": "IfNotPresent",
             "command": [names::BACKUP_PROGRAM],
-            "args": ["run", "--config", format!("{FOLDER}/{CONFIG_FILE}")],
+            "args": ["run", "--config", format!("{FOLDER}/{}", role.config_file())],
             "terminationMessagePolicy": "FallbackToLogsOnError",
-            "ports": [{ "name": "client", "containerPort": names::CLIENT_PORT, "protocol": "TCP" }],
-            // No liveness probe, because some network plugins also apply the NetworkPolicy to the kubelet.
-            "readinessProbe": { "tcpSocket": { "port": "client" }, "periodSeconds": 5 },
+            "ports": [{ "name": role.port.0, "containerPort": role.port.1, "protocol": "TCP" }],
             "securityContext": container_security(),
             "volumeMounts": mounts,
         });
-        let given = work.resources().map(|given| json!(given)).filter(|given| *given != json!({}));
+        let given = role.resources(work).map(|given| json!(given)).filter(|given| *given != json!({}));
         let limits_disk =
             given.as_ref().is_some_and(|given| given.pointer("/limits/ephemeral-storage").is_some());
         let default =
@@ -146,6 +183,12 @@ impl DesiredCluster {
         if let Some(resources) = given.or_else(default) {
             names::merge(&mut container, json!({ "resources": resources }));
         }
+        if role == REPLICATOR {
+            return container;
+        }
+        // No liveness probe, because some network plugins also apply the NetworkPolicy to the kubelet.
+        let probe = json!({ "tcpSocket": { "port": role.port.0 }, "periodSeconds": 5 });
+        names::merge(&mut container, json!({ "readinessProbe": probe }));
         let mut env: Vec<_> = work.env().iter().map(env_var).collect();
         // An emptyDir reports the host's free space, even though the pod is evicted at its own limit.
         if work.scratch().is_none() && work.stores().next().is_some() && (limits_disk || self.is_limited) {
@@ -161,12 +204,13 @@ impl DesiredCluster {
 
     /// Each volume, with its mount.
     fn backup_volumes(&self, work: &BackupWork) -> Vec<(Value, Value)> {
-        let annotation = format!("metadata.annotations['{}']", names::BACKUP_CONFIG);
-        let config =
-            json!({ "path": CONFIG_FILE, "fieldRef": { "apiVersion": "v1", "fieldPath": annotation } });
+        let config = |role: Role| {
+            let annotation = format!("metadata.annotations['{}']", role.annotation);
+            json!({ "path": role.config_file(), "fieldRef": { "apiVersion": "v1", "fieldPath": annotation } })
+        };
         let password = json!({ "key": CONTROL_KEY, "path": PASSWORD_FILE });
         let mut sources = vec![
-            json!({ "downwardAPI": { "items": [config] } }),
+            json!({ "downwardAPI": { "items": Vec::from_iter(Role::all(work).map(config)) } }),
             json!({ "secret": { "name": names::control(&self.name), "items": [password] } }),
         ];
         sources.extend(self.tls_source());

@@ -125,6 +125,41 @@ fn the_backup_pod_gets_a_scratch_volume_or_learns_its_disk_limit() {
 }
 
 #[test]
+fn the_replicator_has_its_own_container_and_resources() {
+    let pod = |more: &str, resources: &str| {
+        let peers = "[{name: us, address: 'us:1', secretRef: {name: us}}]";
+        let all = objects(&format!(
+            "{{shards: 1, sites: {{self: eu, primary: eu, peers: {peers}{resources}}}{more}}}"
+        ));
+        all.last().unwrap().object["spec"]["template"].clone()
+    };
+    let limits = |pod: &Value| {
+        let containers = pod["spec"]["containers"].as_array().unwrap().iter();
+        Vec::from_iter(
+            containers
+                .map(|it| format!("{} {}", it["name"], it["resources"]["limits"]["memory"]).replace('"', "")),
+        )
+    };
+    let backup = ", backup: {store: {url: 's3://b'}, resources: {limits: {memory: 1Gi}}}";
+    let own = ", resources: {limits: {memory: 2Gi}}";
+    assert_eq!(limits(&pod("", own)), ["backup 2Gi"]);
+    assert_eq!(limits(&pod(backup, "")), ["backup 1Gi", "replicator 1Gi"]);
+    let both = pod(backup, own);
+    assert_eq!(limits(&both), ["backup 1Gi", "replicator 2Gi"]);
+    let [main, replicator] = [names::BACKUP_CONFIG, names::REPLICATOR_CONFIG].map(|name| {
+        serde_json::from_str::<kv_archive::Settings>(both["metadata"]["annotations"][name].as_str().unwrap())
+            .unwrap()
+    });
+    assert!(
+        main.backup.is_some()
+            && main.sites.is_none()
+            && replicator.backup.is_none()
+            && replicator.sites.is_some()
+    );
+    assert!(main.listen != replicator.listen && main.scratch != replicator.scratch);
+}
+
+#[test]
 fn sites_add_only_the_link_and_a_switchover_changes_no_pod() {
     // Skip the ConfigMap, which stores a copy of the spec.
     let objects =
