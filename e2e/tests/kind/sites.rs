@@ -6,9 +6,9 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::ResourceExt;
-use kube::api::PostParams;
+use kube::api::{ListParams, PostParams};
 use kv_e2e::cluster::kind::absent::NoOperator;
 use kv_e2e::cluster::kind::{Kind, eventually};
 use kv_e2e::cluster::view::View;
@@ -356,4 +356,28 @@ async fn active_active_sites_both_take_writes_and_become_equal() -> Result<()> {
     assert_eq!([sites[0].pod_uids().await?, sites[1].pod_uids().await?], pods, "a node has restarted");
     drop(sites);
     common.end().await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_replicator_reports_from_its_own_container_while_backups_fail() -> Result<()> {
+    let kind = Kind::new("replicator").await?;
+    let entries = json!({"AWS_ACCESS_KEY_ID": "none", "AWS_SECRET_ACCESS_KEY": "none"});
+    let secret = serde_json::from_value(json!({"metadata": {"name": "store"}, "stringData": entries}));
+    kind.api::<Secret>().create(&PostParams::default(), &secret.unwrap()).await?;
+    let store = json!({"url": "s3://backups", "endpoint": "http://127.0.0.1:1", "credentials": {"secretRef": {"name": "store"}}});
+    let resources = json!({"limits": {"memory": "100Mi"}});
+    let sites =
+        json!({"self": "eu", "mode": "ActiveActive", "primary": "eu", "peers": [], "resources": resources});
+    // The backup container cannot start with this limit.
+    let backup = json!({"store": store, "resources": {"limits": {"memory": "1Mi"}}});
+    kind.apply(&patient_manifest(NAME, 1, 0, &json!({"tls": {}, "sites": sites, "backup": backup}))).await?;
+    let is_independent = |view: &View| {
+        view.holds("SitesInSync")
+            && view.condition("Restorable").is_some_and(|one| one.reason == "BackupNotRunning")
+    };
+    kind.wait("a replicator without a backup container", 2 * SETTLE_WITHIN, is_independent).await?;
+    let pods = kind.api::<Pod>().list(&ListParams::default().labels("kvcluster.io/backup-of")).await?;
+    let replicator = json!(pods.items[0].spec.as_ref().unwrap().containers[1]);
+    assert_eq!([&replicator["name"], &replicator["resources"]["limits"]["memory"]], ["replicator", "100Mi"]);
+    Ok(())
 }
