@@ -65,6 +65,10 @@ impl Plan {
         // A separate generator keeps the rest of each seed's plan independent of these features. They get two
         // chances, because few seeds allow them, and a full run must pair each with every other feature.
         draw_features(&mut features, RECOVERIES.repeat(2), &mut Rng::with_seed(!seed));
+        if features.contains(&Feature::ActiveActive) && features.contains(&Feature::HugeKey) {
+            // The master would refuse the restore, which needs several times the size of the key.
+            features.remove(&Feature::KeyRestore);
+        }
         Self {
             seed,
             shards: random.usize(1..=2),

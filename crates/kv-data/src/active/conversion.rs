@@ -29,7 +29,7 @@ const MOST_ELEMENTS: usize = 256;
 /// element's name.
 const ATOM_BYTES: usize = 128;
 
-/// A write does not wait for the conversion of more elements than this, which takes a few tenths of a second.
+/// A write does not wait for the conversion of a collection with more elements than this.
 const MOST_AWAITED: usize = 200_000;
 
 /// The position of the background conversion.
@@ -133,7 +133,9 @@ impl Site {
         }
         for &name in names {
             let Some(entry) = name.entry(ctx.keyspace, Layer::Keys) else { continue };
-            if !matches!(merge, Merge::Whole | Merge::Set) || entry.is_expired(ctx.now) {
+            if entry.is_expired(ctx.now) {
+                self.remove_expired(ctx, name, false);
+            } else if !matches!(merge, Merge::Whole | Merge::Set) {
                 self.convert(ctx, name)?;
             } else if name.header(ctx.keyspace).0.kinds().next().is_none() {
                 skipped.insert((name.db, name.key));
@@ -147,7 +149,7 @@ impl Site {
             return Ok(());
         };
         let (count, mut cursor) = (unconverted(ctx.keyspace, name), 0);
-        if count > MOST_AWAITED {
+        if count > 0 && kind_of(value) != Kind::Whole && value.elements() > MOST_AWAITED {
             let found = &mut self.conversion.found;
             if !found.iter().any(|(db, key, _)| (*db, key.as_slice()) == (name.db, name.key)) {
                 found.push((name.db, name.key.to_vec(), 0));

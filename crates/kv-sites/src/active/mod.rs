@@ -229,7 +229,10 @@ async fn read(source: &Arc<Source>) {
         let peer: Vec<State> = theirs.ask().await;
         if !peer.is_empty() {
             source.may_evict.store(peer.iter().any(|master| master.may_evict), Relaxed);
-            source.awaits_conversion.store(checks::check_active(&peer).is_err(), Relaxed);
+        }
+        let has_unconverted = checks::check_active(&peer).is_err();
+        if has_unconverted || is_whole(&peer) {
+            source.awaits_conversion.store(has_unconverted, Relaxed);
         }
         source.is_empty.store(is_whole(&peer) && peer.iter().all(|master| master.status.keys == 0), Relaxed);
         let own = source.own();

@@ -9,6 +9,7 @@ use kv_core::backup::keys::{Answer, Counts, Job, NAMESPACE, REFUSED};
 use kv_core::id::ClusterUid;
 use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
 use kv_data::rdb::payload;
+use kv_data::resp::Shortfall;
 use kv_data::value::ValueRef;
 
 use super::run::Origin;
@@ -210,7 +211,12 @@ impl<'a> KeyRestore<'a> {
         let entry = keyspace.peek_entry(self.at(db), staged).filter(|_| keyspace.is_active());
         let Some(value) = entry.and_then(|entry| entry.value.resident()) else { return Ok(()) };
         let bytes = value.memory() + kv_data::active::hidden_memory(keyspace, db, staged);
-        budget::check_incoming(COPIES * bytes, 0).map_err(|shortfall| refused(CommandError::from(shortfall)))
+        budget::check_incoming(COPIES * bytes, 0).map_err(|Shortfall { needed, available }| {
+            refused(format_args!(
+                "replicating a large key to the other sites needs {needed} bytes, but only {available} are available; \
+                 raise the memory limit, and run the restore again"
+            ))
+        })
     }
 
     /// Runs commands on `key` instead of the key that they name. If one fails, the incomplete value is deleted.

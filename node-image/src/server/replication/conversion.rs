@@ -12,13 +12,12 @@ use super::reader::Purpose;
 use super::sites::has_lagging_replica;
 use crate::command::CommandError;
 use crate::notice;
-use crate::server::storage::eviction::has_evictable_keys;
 use crate::server::{Cause, Server};
 
 /// Time budget per cycle.
 const TIME: Duration = Duration::from_millis(25);
 
-/// Divisor of `maxmemory` that gives the memory that the conversion leaves to clients, unless keys can be evicted.
+/// Divisor of `maxmemory` that gives the memory that the conversion leaves to clients, unless any key can be evicted.
 const PART_FOR_CLIENTS: u64 = 16;
 
 pub(crate) struct Conversion<'a>(pub &'a mut Server);
@@ -78,7 +77,8 @@ impl Conversion<'_> {
         let limit = server.storage.memory_limit(&server.tunables);
         let is_almost_full =
             limit.is_some_and(|limit| server.footprint().counted() > limit - limit / PART_FOR_CLIENTS);
-        server.out_of_memory() || (is_almost_full && !has_evictable_keys(&server.keyspace, &server.tunables))
+        let is_cache = server.tunables.eviction_policy.is_some_and(|policy| !policy.volatile);
+        server.out_of_memory() || (is_almost_full && !is_cache)
     }
 
     fn is_possible(&self) -> bool {

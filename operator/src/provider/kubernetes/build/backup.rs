@@ -67,6 +67,10 @@ impl Role {
         format!("{}.json", self.name)
     }
 
+    fn limits_disk(self, work: &BackupWork) -> bool {
+        json!(self.resources(work)).pointer("/limits/ephemeral-storage").is_some()
+    }
+
     fn resources(self, work: &BackupWork) -> Option<&BackupResources> {
         if self == REPLICATOR { work.replicator_resources.as_ref() } else { work.resources() }
     }
@@ -176,8 +180,6 @@ impl DesiredCluster {
             "volumeMounts": mounts,
         });
         let given = role.resources(work).map(|given| json!(given)).filter(|given| *given != json!({}));
-        let limits_disk =
-            given.as_ref().is_some_and(|given| given.pointer("/limits/ephemeral-storage").is_some());
         let default =
             || (!self.is_limited).then(|| json!({ "requests": { "cpu": "10m", "memory": MEMORY_REQUEST } }));
         if let Some(resources) = given.or_else(default) {
@@ -191,9 +193,14 @@ impl DesiredCluster {
         names::merge(&mut container, json!({ "readinessProbe": probe }));
         let mut env: Vec<_> = work.env().iter().map(env_var).collect();
         // An emptyDir reports the host's free space, even though the pod is evicted at its own limit.
-        if work.scratch().is_none() && work.stores().next().is_some() && (limits_disk || self.is_limited) {
-            let limit =
-                json!({ "resourceFieldRef": { "resource": "limits.ephemeral-storage", "divisor": "1" } });
+        let limited = Role::all(work).find(|role| role.limits_disk(work)).or(self.is_limited.then_some(MAIN));
+        if let Some(limited) = limited.filter(|_| work.scratch().is_none() && work.stores().next().is_some())
+        {
+            let mut field = json!({ "resource": "limits.ephemeral-storage", "divisor": "1" });
+            if limited != MAIN {
+                names::merge(&mut field, json!({ "containerName": limited.name }));
+            }
+            let limit = json!({ "resourceFieldRef": field });
             env.push(json!({ "name": "KV_SCRATCH_LIMIT", "valueFrom": limit }));
         }
         if !env.is_empty() {
