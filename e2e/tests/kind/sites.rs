@@ -360,7 +360,7 @@ async fn active_active_sites_both_take_writes_and_become_equal() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_replicator_reports_from_its_own_container_while_backups_fail() -> Result<()> {
-    let kind = Kind::new("replicator").await?;
+    let mut kind = Kind::new("replicator").await?;
     let entries = json!({"AWS_ACCESS_KEY_ID": "none", "AWS_SECRET_ACCESS_KEY": "none"});
     let secret = serde_json::from_value(json!({"metadata": {"name": "store"}, "stringData": entries}));
     kind.api::<Secret>().create(&PostParams::default(), &secret.unwrap()).await?;
