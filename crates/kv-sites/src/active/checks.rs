@@ -156,6 +156,7 @@ mod tests {
     fn a_site_is_heard_once_all_its_slots_are_and_until_an_own_master_changes() {
         let (own, asked) = ([master("eu", "us")], Instant::now());
         let follower = |shard, now_ms| Progress {
+            origin: None,
             reached: Some(Reached { asked, now_ms }),
             slots: even_share(shard, 2),
             terms: [(0, "t".to_owned())].into(),
