@@ -140,7 +140,7 @@ fn the_replicator_has_its_own_container_and_resources() {
                 .map(|it| format!("{} {}", it["name"], it["resources"]["limits"]["memory"]).replace('"', "")),
         )
     };
-    let backup = ", backup: {store: {url: 's3://b'}, resources: {limits: {memory: 1Gi}}}";
+    let backup = ", backup: {store: {url: 's3://b', credentials: {workloadIdentity: {}}}, resources: {limits: {memory: 1Gi}}}";
     let own = ", resources: {limits: {memory: 2Gi}}";
     assert_eq!(limits(&pod("", own)), ["backup 2Gi"]);
     assert_eq!(limits(&pod(backup, "")), ["backup 1Gi", "replicator 1Gi"]);
