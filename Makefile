@@ -105,6 +105,7 @@ test-long: ## Run every test at full size, including those on kind
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
+	SEEDS=1000000 cargo test --locked --release -p kv-data --test rules
 	$(MAKE) swarm SEED=1 SEEDS=100
 	scripts/test/memcheck
 	$(MAKE) deployed

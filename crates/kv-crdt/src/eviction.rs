@@ -121,9 +121,7 @@ impl Absent {
     pub fn extend(&mut self, more: &Self) {
         self.evicted.join(&more.evicted);
         self.forgotten.join(&more.forgotten);
-        for flush in more.tombstones.iter().filter(|it| it.is_flush()) {
-            self.tombstones.retain(|old| old.key != flush.key || old.dot() > flush.dot());
-        }
+        more.tombstones.iter().filter(|it| it.is_flush()).for_each(|it| self.drop_earlier_flushes(*it));
         self.reserve(more.tombstones.len());
         self.tombstones.extend(&more.tombstones);
     }
@@ -181,12 +179,36 @@ impl Absent {
         of_key.max_by_key(|it| it.dot()).filter(|it| it.key != key).map(|it| it.dot().time)
     }
 
-    /// Records a flush of one database, or all of them, in place of earlier ones.
+    /// Whether `key` has expired at some site after this hybrid time, and has not been deleted or flushed since that time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_expired_after(&self, time: u64, db: usize, key: &[u8]) -> bool {
+        let [deleted, _, _, expired, flushed, all_flushed] = hashes_of(db, key);
+        let later = || self.tombstones.iter().rev().take(MOST_SEARCHED).filter(|it| it.dot().time > time);
+        later().any(|it| it.key == expired)
+            && !later().any(|it| [deleted, flushed, all_flushed].contains(&it.key))
+    }
+
+    /// Records a flush of one database, or all of them.
     #[doc(hidden)]
     pub fn add_flush(&mut self, dot: Dot, db: Option<usize>) {
-        self.tombstones.retain(|it| it.key != flush_hash(db));
+        let flush = Tombstone::new(dot, flush_hash(db));
+        self.drop_earlier_flushes(flush);
         self.reserve(1);
-        self.tombstones.push(Tombstone::new(dot, flush_hash(db)));
+        self.tombstones.push(flush);
+    }
+
+    /// A site that has seen `flush` may still have missed an earlier flush by another writer, so a few of those stay.
+    fn drop_earlier_flushes(&mut self, flush: Tombstone) {
+        const KEPT: usize = 3;
+        self.tombstones
+            .retain(|it| (it.key, it.origin) != (flush.key, flush.origin) || it.dot() > flush.dot());
+        let mut others: Vec<_> =
+            self.tombstones.iter().filter(|it| it.key == flush.key).map(|it| it.dot()).collect();
+        others.sort_unstable();
+        if let Some(&last) = others.iter().nth_back(KEPT) {
+            self.forget_where(|it| it.key == flush.key && it.dot() <= last);
+        }
     }
 
     /// Records that these atoms of `key` were evicted.
@@ -343,20 +365,31 @@ impl<'c> Merge<'c> {
         [deleted.max(flushed).max(all_flushed), changed, outdated, expired]
     }
 
-    /// Whether the slot has missed a [`Cause::Changed`] write to `key` that is later than this hybrid time.
+    /// Whether the slot has missed a [`Cause::Changed`] write to `key` between this hybrid time and the key's expiration.
     #[doc(hidden)]
     #[must_use]
     pub fn was_changed_after(&self, db: usize, key: &[u8], time: u64) -> bool {
-        let [_, changed, _, _] = self.missed(db, key);
-        changed > time
+        let [_, changed, _, expired] = self.missed(db, key);
+        changed > time && (expired == 0 || changed < expired)
     }
 
-    /// Whether the sender may have evicted a TTL write, and is not known to have replaced it with one that expired.
+    /// Whether the slot has missed a deletion or flush of `key` that is later than this hybrid time.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn was_deleted_after(&self, db: usize, key: &[u8], time: u64) -> bool {
+        let ([latest, ..], [deleted, .., flushed, all_flushed]) = (self.missed(db, key), hashes_of(db, key));
+        // The latest write may also be a value.
+        let mut later = self.learnt.tombstones.iter().filter(|it| it.dot().time > time);
+        latest > time && later.any(|it| [deleted, flushed, all_flushed].contains(&it.key))
+    }
+
+    /// Whether the sender may have evicted a TTL write or its successor, and is not known to have replaced it with one
+    /// that expired.
     #[doc(hidden)]
     #[must_use]
     pub fn may_have_evicted_ttl(&self, db: usize, key: &[u8], dot: Dot) -> bool {
         let [_, _, outdated, _] = self.missed(db, key);
-        self.learnt.evicted.covers(dot) && outdated < dot.time
+        self.learnt.evicted.latest() >= dot.time && outdated < dot.time
     }
 
     /// If the sender may have expired the atoms that a key had at the hybrid time `after`, returns the latest

@@ -150,6 +150,13 @@ impl<'r, 'w, 'a> Lifetime<'r, 'w, 'a> {
         Some(self.start().time).filter(|time| *time != 0).unwrap_or_else(recorded)
     }
 
+    /// The dots of the creation records and the winning value that were written again to rescue the key.
+    pub fn rescues(self) -> impl Iterator<Item = Dot> {
+        let creations = self.creations().filter(|(dot, since)| (1..dot.time).contains(since));
+        let value = self.whole.winner().filter(|atom| rank(atom) != atom.dot);
+        creations.map(|(dot, _)| dot).chain(value.map(|atom| atom.dot))
+    }
+
     /// The TTL writes that are later than the key's [start](Self::start), each with its `since`.
     pub fn ttl_writes(self) -> impl Iterator<Item = (&'r Atom<'a>, u64)> {
         let start = self.start();

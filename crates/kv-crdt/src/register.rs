@@ -223,12 +223,13 @@ impl<'a> Register<'a> {
                 other.dot.origin == atom.dot.origin && (other.is_value() || run(other) == run(atom))
             })
         };
-        let counts =
-            self.0.iter().filter(is_current).filter_map(|atom| Some((atom.dot.origin, atom.count()?)));
-        Some(counts.fold(base, |sum, (origin, count)| {
+        let counts = self.0.iter().filter(is_current).filter_map(|atom| Some((atom.dot, atom.count()?)));
+        Some(counts.fold(base, |sum, (dot, count)| {
             let resets = self.0.iter().filter_map(Atom::reset);
-            let of_run = resets.filter(|reset| (reset.of.origin, reset.run) == (origin, count.run));
-            let removed = of_run.max_by_key(|reset| reset.of).map(|reset| reset.total);
+            let of_run = resets.filter(|reset| (reset.of.origin, reset.run) == (dot.origin, count.run));
+            // A site keeps an outdated subtotal if another site has evicted its successor.
+            let last = of_run.max_by_key(|reset| reset.of);
+            let removed = last.map(|reset| if reset.of > dot { count.total } else { reset.total });
             sum.plus(count.total.minus(removed.unwrap_or_default()))
         }))
     }

@@ -108,3 +108,41 @@ fn a_later_set_replaces_an_extended_key_together_with_its_ttl() {
         }
     }
 }
+
+#[test]
+fn the_later_fields_of_an_extended_key_stay_hidden_until_the_whole_key_is_back() {
+    for by_copies in [false, true] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run("HSET k f v; EXPIRE k 2");
+        heal(&mut sites, false);
+        let [writer, reader] = &mut sites;
+        writer.run("EXPIRE k 60; HSET k g w");
+        reader.writer.is_catching_up = true;
+        reader.now += 5000;
+        reader.tidy(u64::MAX);
+        if by_copies {
+            reader.merge(writer, writer.slots());
+        } else {
+            reader.receive(&writer.stream);
+        }
+        reader.tidy(u64::MAX);
+        assert_eq!([reader.run("PERSIST k"), reader.run("HLEN k")], [":0", ":0"], "by copies: {by_copies}");
+        assert_eq!(reader.successor(usize::MAX).run("HLEN k"), ":0", "a replica hides the field too");
+        reader.restart();
+        heal(&mut sites, by_copies);
+        assert_eq!(sites.each_mut().map(|site| site.run("HLEN k")), [":2", ":2"], "by copies: {by_copies}");
+    }
+}
+
+#[test]
+fn a_flush_removes_a_key_that_its_site_has_expired_and_the_other_site_has_extended() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("SET s v EX 2; HSET h f v; EXPIRE h 2");
+    heal(&mut sites, false);
+    sites[0].run("PERSIST s; PERSIST h");
+    sites[1].now += 5000;
+    sites[1].tidy(u64::MAX);
+    sites[1].run("FLUSHDB");
+    heal(&mut sites, false);
+    assert_eq!(sites.each_mut().map(|site| site.run("EXISTS s h")), [":0", ":0"]);
+}

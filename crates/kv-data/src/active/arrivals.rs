@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use kv_crdt::chunk::Staging;
-use kv_crdt::lifetime::{Record, rewritten_ttl, written};
+use kv_crdt::lifetime::{Record, expire_at, rewritten_ttl, written};
 use kv_crdt::note::Note;
 use kv_crdt::{Atom, Delta, Dot, Kind, Place, Update, Wire};
 use smallvec::SmallVec;
 
 use super::copy::removal;
 use super::eviction::evicted;
-use super::expiry::{Ended, Now, ended_before};
+use super::expiry::{Ended, Now, bases, ended_before};
 use super::incoming::Target;
 use super::key::Key;
 use super::stored::{Header, Name};
@@ -32,6 +32,8 @@ pub(super) struct Arrivals {
 struct Arrival {
     was_missing: bool,
     had_creation: bool,
+    /// The first of the key's [`bases`].
+    base: Option<Dot>,
     /// The hybrid times of the key's start and of its latest atom, or 0 if the key was missing or had expired.
     start: u64,
     latest: u64,
@@ -39,6 +41,8 @@ struct Arrival {
     ttl: Option<(u64, u64)>,
     /// The added key-level atoms.
     added: SmallVec<[Dot; 2]>,
+    /// The hybrid time of the earliest added element or increment.
+    oldest_part: Option<u64>,
     /// The registers with an added value.
     places: Vec<Place<'static>>,
     /// For a write to part of a key: the key's expiry time at the writing site, and the write's hybrid time.
@@ -62,16 +66,30 @@ fn is_plain(keyspace: &Keyspace, header: &Header, delta: &Delta<'_>) -> bool {
 
 /// Finds elements or increments that a merge has delivered after the rest of their key had expired here. Unlike a
 /// streamed write, they do not say when they expire.
-fn late_part(keyspace: &Keyspace, name: Name<'_>, header: &Header, arrival: &Arrival) -> Option<Ended> {
-    let lifetime = header.lifetime();
-    let is_part = header.kinds().next().is_some()
-        && header.whole.winner().is_none()
-        && lifetime.creations().next().is_none();
-    if !arrival.was_missing || !is_part || lifetime.periods().next().is_some() {
-        return None;
-    }
-    let end = keyspace.active()?.absent(keyspace.groups().slot(name.key))?.expired_last(name.db, name.key)?;
-    Some((Dot { time: end, origin: 0 }.unix_ms(), end))
+fn late_part(
+    keyspace: &Keyspace,
+    name: Name<'_>,
+    header: &Header,
+    arrival: &Arrival,
+    now: Now,
+) -> Option<Ended> {
+    let (lifetime, oldest) = (header.lifetime(), arrival.oldest_part?);
+    let absent = keyspace.active()?.absent(keyspace.groups().slot(name.key))?;
+    let end = if header.whole.winner().is_some() || lifetime.creations().next().is_some() {
+        // The key has been created again.
+        let is_extended = lifetime.records().any(|(atom, record)| {
+            matches!(record, Record::Ttl { since } if since <= oldest)
+                && expire_at(atom).is_some_and(|time| !(1..now.cutoff).contains(&time))
+        });
+        let has_ended =
+            oldest < lifetime.since() && !is_extended && absent.has_expired_after(oldest, name.db, name.key);
+        has_ended.then(|| lifetime.since() - 1)?
+    } else {
+        let has_no_ttl =
+            arrival.was_missing && header.kinds().next().is_some() && lifetime.periods().next().is_none();
+        has_no_ttl.then(|| absent.expired_last(name.db, name.key))??
+    };
+    Some((Dot { time: end, origin: 0 }.unix_ms().saturating_sub(1), end))
 }
 
 impl Arrivals {
@@ -106,6 +124,7 @@ impl Arrivals {
             Arrival {
                 was_missing,
                 had_creation,
+                base: bases(header).next(),
                 start,
                 latest,
                 ttl: last_ttl.filter(|_| !was_missing).map(|time| (lifetime.expiry(), time)),
@@ -116,6 +135,10 @@ impl Arrivals {
             if matches!(change.place.kind, Kind::Whole | Kind::Expiry) {
                 arrival.added.extend(change.adds.iter().map(|atom| atom.dot));
             }
+            let is_element = !matches!(change.place.kind, Kind::Whole | Kind::Expiry);
+            let parts =
+                change.adds.iter().filter(|atom| atom.count().is_some() || (is_element && atom.is_value()));
+            arrival.oldest_part = parts.map(|atom| atom.dot.time).chain(arrival.oldest_part).min();
             // A set member has no bytes to free.
             if !matches!(change.place.kind, Kind::Set | Kind::Expiry)
                 && change.adds.iter().any(Atom::is_value)
@@ -181,7 +204,7 @@ impl Arrivals {
             (_, true) => {
                 !creations.any(|(dot, since)| arrival.added.contains(&dot) && (since != 0 || self.is_merge))
             }
-            (_, false) => self.is_merge && arrival.had_creation && creations.peek().is_none(),
+            (_, false) => self.is_merge && arrival.base.is_some() && creations.peek().is_none(),
         };
         // Elements that have survived a concurrent deletion are the whole key.
         let is_exempt = || {
@@ -193,28 +216,33 @@ impl Arrivals {
     /// Separates data that has expired from later writes, and keeps the TTL of elements that outlive their key.
     fn apply_ttl(&self, site: &mut Site, ctx: &mut Ctx<'_>, name: Name<'_>, arrival: &Arrival) {
         let header = name.header(ctx.keyspace).0;
-        if let Some(ended) =
-            ended_before(&header, |dot| arrival.added.contains(&dot), arrival.latest, self.now)
-        {
+        let ended = ended_before(&header, |dot| arrival.added.contains(&dot), arrival.latest, self.now);
+        let late = self.is_merge.then(|| late_part(ctx.keyspace, name, &header, arrival, self.now)).flatten();
+        if let Some(ended) = ended.into_iter().chain(late).max_by_key(|(_, end)| *end) {
             return site.remove_ended(ctx, name, ended);
         }
         let (lifetime, has_ttl) = (header.lifetime(), header.lifetime().periods().next().is_some());
         if let Some((time, written)) = arrival.expected.filter(|(time, _)| *time < self.now.cutoff) {
             let end = Dot::last_time_at(time).max(written);
-            if header.kinds().next().is_some() && ((arrival.was_missing && !has_ttl) || arrival.start > end) {
+            let is_extended = lifetime.periods().any(|(since, _)| since <= end);
+            if header.kinds().next().is_some()
+                && ((arrival.was_missing && !is_extended) || arrival.start > end)
+            {
                 site.remove_ended(ctx, name, (time, end));
             }
             return;
         }
-        if self.is_merge
-            && let Some(ended) = late_part(ctx.keyspace, name, &header, arrival)
-        {
-            return site.remove_ended(ctx, name, ended);
-        }
         let ttl = arrival.ttl.or(arrival.expected.filter(|_| arrival.was_missing));
-        let Some((time, then)) = ttl.filter(|_| header.has_elements() && !header.whole.is_live()) else {
-            return;
-        };
+        let Some((time, then)) = ttl else { return };
+        let is_collection = header.has_elements() && !header.whole.is_live();
+        // Another site has replaced the TTL write, and evicted its own.
+        let is_lost = self.is_merge
+            && arrival.start != 0
+            && arrival.base.is_some()
+            && bases(&header).next() == arrival.base
+            && lifetime.expiry() != time
+            && lifetime.ttl_writes().all(|(atom, _)| !arrival.added.contains(&atom.dot))
+            && header.kinds().next().is_some();
         // The elements have survived a concurrent deletion, which removed the TTL. The TTL keeps its time, so that it
         // does not apply to a key that was created after the deletion.
         let is_removed = time != 0 && !has_ttl && lifetime.start().time == 0;
@@ -223,11 +251,15 @@ impl Arrivals {
             && arrival.start != 0
             && then < lifetime.start().time
             && header.expiry.atoms().iter().any(|atom| written(atom).time == then);
-        if is_removed || is_cancelled {
+        if is_lost || (is_collection && (is_removed || is_cancelled)) {
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
             site.emit(ctx, &mut key, |_, _, dots, delta, _| {
                 let (dot, mut change) = (dots.next(), removal(Place::EXPIRY, []));
-                let (since, written) = if is_removed { (0, then) } else { (arrival.start, dot.time) };
+                let (since, written) = match (is_lost, is_removed) {
+                    (true, _) => (arrival.start, then),
+                    (_, true) => (0, then),
+                    _ => (arrival.start, dot.time),
+                };
                 change.adds.push(rewritten_ttl(since, written, dot, time));
                 delta.changes.push(change);
             });

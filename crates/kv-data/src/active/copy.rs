@@ -243,6 +243,10 @@ pub(super) fn merge_at(
     let (mut walk, mut join) = (Walk::default(), Join::new(keyspace, copy, &own, evicts));
     while walk.step(keyspace, copy.slot, |_, name, place, register| join.visit(name, &place, &register)) {}
     let Joined { changes, learnt, mut unshared } = join.finish(&[])?;
+    // The tombstones go first, because they decide which of the arriving keys are hidden.
+    if learnt != Absent::default() {
+        out.push(b"", |out| Update::MoreAbsent(copy.slot, learnt).write(out));
+    }
     let mut patch = Patch::new(copy.slot, &mut out);
     for ((db, key, place), change) in changes {
         patch.add(Name { db, key: &key }, &place, change.removes, change.adds);
@@ -252,9 +256,6 @@ pub(super) fn merge_at(
     if !unshared.is_empty() {
         unshared.join(&pending(keyspace, copy.slot));
         out.push(b"", |out| out.extend(pending_update(copy.slot, &unshared)));
-    }
-    if learnt != Absent::default() {
-        out.push(b"", |out| Update::MoreAbsent(copy.slot, learnt).write(out));
     }
     out.push(b"", |out| Update::Context(copy.slot, own).write(out));
     Ok(out)

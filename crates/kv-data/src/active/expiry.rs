@@ -4,13 +4,15 @@
 
 use kv_crdt::lifetime::{Record, expire_at, outlives, written};
 use kv_crdt::note::Note;
-use kv_crdt::{Atom, Clear, Context, Delta, Dot, Kind, Merge, Place, Register, SlotCopy};
+use kv_crdt::{Atom, Cause, Clear, Context, Delta, Dot, Kind, Merge, Place, Register, SlotCopy};
 
 use super::Site;
-use super::key::Key;
+use super::eviction::evicted;
+use super::key::{Key, tombstone};
+use super::remainder::is_hidden;
 use super::stored::{Header, Name};
 use crate::command::Ctx;
-use crate::keyspace::Layer;
+use crate::keyspace::{Keyspace, Layer};
 
 /// Another site's expiration is accepted this long before the key expires by the local clock, in milliseconds.
 /// A site whose clock is further ahead must [delay](Site::expiry_delay_ms) its expirations.
@@ -22,6 +24,8 @@ pub(super) enum Preparation {
     Expire,
     /// See [`super::rescue`].
     Rescue,
+    /// The key was rescued without knowing that a client had deleted it.
+    Delete,
 }
 
 /// The local Unix time, and the time before which keys are removed.
@@ -32,45 +36,82 @@ pub(super) struct Now {
 }
 
 /// The dots of the atoms that only a removal of the whole key removes.
-fn bases(header: &Header) -> impl Iterator<Item = Dot> {
+pub(super) fn bases(header: &Header) -> impl Iterator<Item = Dot> {
     let creations = header.lifetime().creations().map(|(dot, _)| dot);
     creations.chain(header.whole.winner().map(|atom| atom.dot))
 }
 
-/// Whether the key was created by an earlier release, so that no atom shows whether a removal affects it. This is not
-/// true for what has arrived of a key after this site expired it, which only a site with the whole key may rescue.
-fn has_unknown_start(header: &Header) -> bool {
+/// Whether a key is visible although no atom shows whether a removal affects it. Such a key was created by an earlier
+/// release, or has lost its creation record because it missed a write that another site evicted.
+fn has_unknown_start(keyspace: &Keyspace, name: Name<'_>, header: &Header) -> bool {
     header.lifetime().since() == 0
+        || (bases(header).next().is_none()
+            && evicted(keyspace, keyspace.groups().slot(name.key)).is_some()
+            && !is_hidden(keyspace, name, header))
+}
+
+/// Whether a rescue has put the key out of reach of a removal, which `removes` only older atoms.
+fn has_escaped(header: &Header, removes: impl Fn(Dot) -> bool) -> bool {
+    let lifetime = header.lifetime();
+    lifetime.since() != 0 && lifetime.rescues().any(|dot| !removes(dot))
 }
 
 /// Prepares a key for a write from another site.
-pub(super) fn before_delta(header: &Header, delta: &Delta<'_>, now: Now) -> Option<Preparation> {
+pub(super) fn before_delta(
+    keyspace: &Keyspace,
+    (name, header): (Name<'_>, &Header),
+    delta: &Delta<'_>,
+    now: Now,
+) -> Option<Preparation> {
     header.kinds().next()?;
     let (lifetime, local) = (header.lifetime(), header.lifetime().expiry());
     let is_due = (1..now.cutoff).contains(&local);
+    let removes = |dot: Dot| {
+        delta.clear.as_ref().is_some_and(|clear| clear.seen.covers(dot))
+            || delta.changes.iter().any(|change| change.removes.contains(&dot))
+    };
     let Some(Note::Expired(remote)) = delta.note() else {
-        // A write that was made after the expiration creates a new key.
-        return (is_due && delta.span.as_ref()?.last.unix_ms() > local).then_some(Preparation::Expire);
+        let written = delta.span.as_ref()?.last;
+        if is_due {
+            // A write that was made after the expiration creates a new key.
+            return (written.unix_ms() > local).then_some(Preparation::Expire);
+        }
+        let is_deleted = || {
+            tombstone(delta) == Some(Cause::Deleted)
+                && delta.clear.as_ref().is_none_or(|clear| clear.spared.is_none())
+                && written.time > lifetime.since()
+        };
+        return (has_escaped(header, removes) && is_deleted()).then_some(Preparation::Delete);
     };
     let is_extended = outlives(local, remote);
     if is_due || (!is_extended && local <= now.clock + TOLERATED_SKEW_MS) {
         return Some(Preparation::Expire);
     }
-    let removes = |dot: Dot| {
-        delta.clear.as_ref().is_some_and(|clear| clear.seen.covers(dot))
-            || delta.changes.iter().any(|change| change.removes.contains(&dot))
+    // A site that had only part of the key has removed only elements or increments.
+    let removes_part = || {
+        let is_hit = |_, register: &Register<'_>| register.atoms().iter().any(|it| removes(it.dot));
+        let mut cursor = Some(0);
+        is_hit(Kind::Whole, &header.whole)
+            || std::iter::from_fn(|| name.next_places(keyspace, &mut cursor, is_hit))
+                .any(|places| !places.is_empty())
     };
-    let is_hit = bases(header).any(removes) || has_unknown_start(header);
+    let is_hit = || {
+        bases(header).any(removes)
+            || has_unknown_start(keyspace, name, header)
+            || (bases(header).next().is_some() && removes_part())
+    };
     // With clock skew, a key can be created at a hybrid time that is later than its expiry time.
     let was_alive = |(atom, since): (&Atom<'_>, u64)| {
-        since <= Dot::last_time_at(remote)
-            || bases(header).any(|base| removes(base) && base.time == since && base < atom.dot)
+        expire_at(atom).is_some_and(|time| outlives(time, remote))
+            && (since <= Dot::last_time_at(remote)
+                || bases(header).any(|base| removes(base) && base.time == since && base < atom.dot))
     };
-    (is_hit && (!is_extended || lifetime.ttl_writes().any(was_alive))).then_some(Preparation::Rescue)
+    ((!is_extended || lifetime.ttl_writes().any(was_alive)) && is_hit()).then_some(Preparation::Rescue)
 }
 
 /// Prepares a key for merging `copy`.
 pub(super) fn before_merge(
+    keyspace: &Keyspace,
     (name, header): (Name<'_>, &Header),
     (copy, merge): (&SlotCopy<'_>, &Merge<'_>),
     now: Now,
@@ -80,9 +121,14 @@ pub(super) fn before_merge(
     if (1..now.cutoff).contains(&local) {
         return Some(Preparation::Expire);
     }
+    if has_escaped(header, |dot| copy.lacks(dot))
+        && merge.was_deleted_after(name.db, name.key, lifetime.since())
+    {
+        return Some(Preparation::Delete);
+    }
     let lacking = bases(header).filter(|dot| copy.lacks(*dot)).min();
     let (time, is_certain) = merge.expired(name.db, name.key, lacking.map_or(0, |dot| dot.time))?;
-    if lacking.is_none() && !(is_certain && has_unknown_start(header)) {
+    if lacking.is_none() && !(is_certain && has_unknown_start(keyspace, name, header)) {
         return None;
     }
     let is_overwritten = |ttl: &Atom<'_>| {
@@ -119,8 +165,8 @@ pub(super) fn before_merge(
 /// A key's data that expired before the rest was written: the expiry time, and the hybrid time of its last atom.
 pub(super) type Ended = (u64, u64);
 
-/// Finds a newly arrived TTL that had elapsed before the write at the hybrid time `latest`, which was made
-/// without knowing of that TTL.
+/// Finds a newly arrived TTL that had elapsed before the key was created again, or before the write at the hybrid time
+/// `latest`, which was made without knowing of that TTL.
 pub(super) fn ended_before(
     header: &Header,
     is_new: impl Fn(Dot) -> bool,
@@ -128,9 +174,16 @@ pub(super) fn ended_before(
     now: Now,
 ) -> Option<Ended> {
     let lifetime = header.lifetime();
-    let is_ttl = |atom: &&Atom<'_>| matches!(Record::of(atom), Some(Record::Ttl { .. }));
-    let atoms = header.expiry.atoms().iter().filter(is_ttl).chain(header.whole.values());
-    let ended = atoms.filter(|atom| is_new(atom.dot)).filter_map(|atom| {
+    let starts =
+        lifetime.creations().map(|(_, since)| since).chain(lifetime.ttl_writes().map(|(_, since)| since));
+    let latest = starts.fold(latest, u64::max);
+    // A longer TTL of the same key may have arrived earlier, and may have elapsed too.
+    let has_arrived = |start| lifetime.ttl_writes().any(|(atom, since)| since == start && is_new(atom.dot));
+    let ttls = lifetime.records().filter_map(|(atom, record)| match record {
+        Record::Ttl { since } if is_new(atom.dot) || (since != 0 && has_arrived(since)) => Some(atom),
+        _ => None,
+    });
+    let ended = ttls.chain(header.whole.values().filter(|atom| is_new(atom.dot))).filter_map(|atom| {
         let time = expire_at(atom).filter(|time| (1..now.cutoff).contains(time))?;
         let end = Dot::last_time_at(time).max(atom.dot.time);
         let is_extended = lifetime.periods().any(|(since, until)| since <= end && outlives(until, time));

@@ -8,11 +8,10 @@ use kv_core::slot::SLOT_COUNT;
 use kv_crdt::note::Note;
 use kv_crdt::{Dot, Update, Wire};
 
-use super::key::Key;
 use super::stored::Name;
 use super::{Site, context, is_upgraded};
 use crate::command::{Args, CommandError, CommandResult, Ctx};
-use crate::keyspace::{At, Keyspace, Layer};
+use crate::keyspace::{Keyspace, Layer};
 
 /// Counters are deleted one by one until their updates reach this size.
 const MOST_COUNTER_BYTES: usize = 2 << 20;
@@ -84,10 +83,7 @@ impl Site {
                 if self.written.bytes.len() >= MOST_COUNTER_BYTES {
                     return;
                 }
-                let mut open = Key::for_upkeep(ctx, Name { db, key: &key });
-                ctx.keyspace.aside(false, |keyspace| keyspace.delete(At { db, now: 0 }, &key, true));
-                self.replace(ctx, &mut open, None);
-                open.close(ctx.keyspace);
+                self.delete(ctx, Name { db, key: &key });
             }
             from = slot + 1;
         }

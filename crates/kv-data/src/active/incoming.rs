@@ -42,11 +42,13 @@ pub trait Target {
 /// Returns false if the other site's changes must wait.
 fn prepare(target: &mut dyn Target, name: Name<'_>, preparation: Preparation) -> bool {
     let mut is_ready = true;
-    target.write(&mut |site, ctx| match preparation {
-        Preparation::Expire => site.remove_expired(ctx, name, false),
-        Preparation::Rescue => {
-            let is_mergeable = name.entry(ctx.keyspace, Layer::Keys).is_some_and(|it| !is_dump(it.value));
-            is_ready = !(is_mergeable || site.is_primary()) || site.rescue(ctx, name);
+    target.write(&mut |site, ctx| {
+        let is_mergeable = name.entry(ctx.keyspace, Layer::Keys).is_some_and(|it| !is_dump(it.value));
+        match preparation {
+            Preparation::Expire => site.remove_expired(ctx, name, false),
+            _ if !is_mergeable && !site.is_primary() => {}
+            Preparation::Rescue => is_ready = site.rescue(ctx, name),
+            Preparation::Delete => site.delete(ctx, name),
         }
     });
     is_ready
@@ -66,7 +68,7 @@ pub fn receive(target: &mut dyn Target, key: &[u8], update: &[u8]) -> Result<Adm
     let (name, (site, clock)) = (Name { db: delta.db, key }, target.site());
     let mut header = name.header(target.keyspace()).0;
     if (is_upgraded(target.keyspace()) || delta.note().is_some())
-        && let Some(preparation) = before_delta(&header, &delta, site.now(clock))
+        && let Some(preparation) = before_delta(target.keyspace(), (name, &header), &delta, site.now(clock))
     {
         // The preparation may have removed the value that an edit applies to.
         if !prepare(target, name, preparation) || admit(target.keyspace(), key, update)? != Admission::Apply {
@@ -97,8 +99,8 @@ pub(super) fn prepare_merge<'k>(
     let (now, mut is_ready) = (site.now(clock), true);
     for name in names {
         let header = name.header(target.keyspace()).0;
-        is_ready &=
-            before_merge((name, &header), (copy, &merge), now).is_none_or(|it| prepare(target, name, it));
+        is_ready &= before_merge(target.keyspace(), (name, &header), (copy, &merge), now)
+            .is_none_or(|it| prepare(target, name, it));
     }
     check_ready(is_ready)
 }
@@ -106,7 +108,8 @@ pub(super) fn prepare_merge<'k>(
 /// Like [`prepare_merge`], for a write that the sender of a chunked merge forwards.
 pub(super) fn prepare_forwarded(target: &mut dyn Target, name: Name<'_>, delta: &Delta<'_>) -> CommandResult {
     let (site, clock) = target.site();
-    let preparation = before_delta(&name.header(target.keyspace()).0, delta, site.now(clock));
+    let preparation =
+        before_delta(target.keyspace(), (name, &name.header(target.keyspace()).0), delta, site.now(clock));
     check_ready(preparation.is_none_or(|it| prepare(target, name, it)))
 }
 

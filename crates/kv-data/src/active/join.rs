@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_crdt::deferred::DeferredRemoval;
 use kv_crdt::lifetime::Record;
 use kv_crdt::{
-    Absent, Atom, Change, Context, Dot, Doubt, Kind, Malformed, Merge, Missing, Place, Register, SlotCopy,
+    Absent, Atom, Change, Context, Dot, Doubt, Kind, Malformed, Merge, Missing, Origin, Place, Register,
+    SlotCopy,
 };
 
 use super::apply::check_payload;
@@ -24,6 +25,8 @@ pub(super) struct Join<'c> {
     evicts: bool,
     /// The earliest creation record of each key among the copy's atoms, if the sender has evicted any key.
     created: BTreeMap<(usize, &'c [u8]), u64>,
+    /// The keys and writers of the increments among the copy's atoms, under the same condition.
+    counted: BTreeSet<(usize, &'c [u8], Origin)>,
     copy: &'c SlotCopy<'c>,
     own: &'c Context,
     merge: Merge<'c>,
@@ -48,17 +51,29 @@ impl<'c> Join<'c> {
         own: &'c Context,
         evicts: bool,
     ) -> Self {
-        let mut created = BTreeMap::new();
-        for it in
-            copy.missing.iter().filter(|it| it.place.kind == Kind::Expiry && !copy.absent.evicted.is_empty())
-        {
-            if let Some(Record::Creation { since }) = Record::of(&it.atom) {
+        let (mut created, mut counted) = (BTreeMap::new(), BTreeSet::new());
+        for it in copy.missing.iter().filter(|_| !copy.absent.evicted.is_empty()) {
+            if it.place.kind == Kind::Whole && it.atom.count().is_some() {
+                counted.insert((it.db, &*it.key, it.atom.dot.origin));
+            } else if it.place.kind == Kind::Expiry
+                && let Some(Record::Creation { since }) = Record::of(&it.atom)
+            {
                 let earliest = created.entry((it.db, &*it.key)).or_insert(since);
                 *earliest = since.min(*earliest);
             }
         }
         let (changes, uncovered) = Default::default();
-        Self { keyspace, evicts, created, copy, own, merge: Merge::new(copy, own), changes, uncovered }
+        Self {
+            keyspace,
+            evicts,
+            created,
+            counted,
+            copy,
+            own,
+            merge: Merge::new(copy, own),
+            changes,
+            uncovered,
+        }
     }
 
     /// Whether the merge removes a local atom.
@@ -71,7 +86,11 @@ impl<'c> Join<'c> {
         if !is_upgraded && header.lifetime().creations().next().is_none() {
             return self.merge.removes(name.db, name.key, kind, atom);
         }
-        let starts = header.lifetime().creations().chain(header.whole.winner().map(|atom| (atom.dot, 0)));
+        // A site that has missed an evicted increment keeps the counter's value, so the value proves nothing about
+        // increments. Only a later increment of the same writer does.
+        let is_continued = || self.counted.contains(&(name.db, name.key, atom.dot.origin));
+        let value = header.whole.winner().filter(|_| atom.count().is_none() || is_continued());
+        let starts = header.lifetime().creations().chain(value.map(|atom| (atom.dot, 0)));
         let shared = starts.filter(|(dot, _)| copy.live.binary_search(dot).is_ok()).map(|(_, since)| since);
         let complete_since =
             shared.chain(self.created.get(&(name.db, name.key)).copied()).min().unwrap_or(u64::MAX);

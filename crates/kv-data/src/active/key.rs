@@ -11,6 +11,7 @@ use kv_crdt::{Atom, Cause, Change, Clear, Content, Delta, Dot, Kind, Place, Regi
 use super::MOST_CONFLICTS;
 use super::copy::{removal, with_bytes};
 use super::eviction::evicted;
+use super::remainder;
 use super::stored::{Header, Name, fill, parse, shared, shown};
 use crate::command::Ctx;
 use crate::keyspace::{At, Expire, Keyspace, Layer};
@@ -33,6 +34,8 @@ pub(super) struct Key<'k> {
     pub header: Header,
     was_stored: bool,
     had_resets: bool,
+    /// Whether the key existed and was not a hidden [remainder].
+    was_visible: bool,
     notes_conflicts: bool,
     /// The data type that clients see for this key.
     pub kind: Option<Kind>,
@@ -64,6 +67,7 @@ impl<'k> Key<'k> {
             name,
             slot,
             now,
+            was_visible: kind.is_some() && !remainder::is_hidden(keyspace, name, &header),
             header,
             was_stored,
             had_resets,
@@ -407,7 +411,8 @@ impl<'k> Key<'k> {
     /// Writes the whole value, the TTL and the header.
     pub(super) fn close(&mut self, keyspace: &mut Keyspace) {
         let (at, key) = (At { db: self.name.db, now: self.now }, self.name.key);
-        let expire_at = kv_crdt::expiry(&self.header.whole, &self.header.expiry);
+        let expire_at =
+            remainder::entry_expiry(keyspace, (self.slot, self.name), &self.header, self.was_visible);
         if let Some(added) = self.whole_change {
             let mut whole = std::mem::take(&mut self.header.whole);
             self.follow(keyspace, &Place::WHOLE, &mut whole, self.shared, added);
@@ -430,7 +435,7 @@ impl<'k> Key<'k> {
 }
 
 /// The tombstone that a write leaves, if any.
-fn tombstone(delta: &Delta<'_>) -> Option<Cause> {
+pub(super) fn tombstone(delta: &Delta<'_>) -> Option<Cause> {
     let adds_record =
         |change: &Change<'_>| change.place.kind == Kind::Expiry && change.adds.iter().any(Atom::is_value);
     match delta.note() {

@@ -19,6 +19,7 @@ mod large;
 mod migration;
 mod receiver;
 mod records;
+mod remainder;
 mod removed;
 mod rescue;
 mod sender;

@@ -251,6 +251,14 @@ impl Receiver {
         patch.end();
         self.check_memory(target, added.saturating_sub(removed))?;
         self.extend_pending(target, &unshared)?;
+        if removed > 0 || !learnt.tombstones.is_empty() {
+            // Some of the removals may be evictions, and tombstones decide which of the arriving keys are hidden. The
+            // rest of the metadata is added with the last chunk.
+            let covered = |dot: &Dot| Dot { time: dot.time.min(own.time_of(dot.origin)), ..*dot };
+            learnt.evicted =
+                learnt.evicted.last_dots().iter().map(covered).filter(|dot| dot.time > 0).collect();
+            self.add_absent(target, learnt)?;
+        }
         let mut arrivals = Arrivals::new(target, true);
         let all = commits.iter().map(|(key, update)| (&**key, &**update)).chain(updates.iter());
         all.for_each(|(key, update)| arrivals.add_update(target.keyspace(), key, update));
@@ -258,13 +266,6 @@ impl Receiver {
         updates.iter().try_for_each(|(key, update)| target.apply(key, update))?;
         for unused in chunk.copy.missing.iter().filter(|it| chunk.staged.contains(&it.atom.dot)) {
             target.apply(&unused.key, &Staging::Reset(0).encode(self.slot, unused.db))?;
-        }
-        if removed > 0 {
-            // Some of the removals may be evictions. The rest of the metadata is added with the last chunk.
-            let covered = |dot: &Dot| Dot { time: dot.time.min(own.time_of(dot.origin)), ..*dot };
-            learnt.evicted =
-                learnt.evicted.last_dots().iter().map(covered).filter(|dot| dot.time > 0).collect();
-            self.add_absent(target, learnt)?;
         }
         arrivals.settle(target);
         Ok(())

@@ -4,13 +4,14 @@
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::pending_update;
 use kv_crdt::deferred::DeferredRemoval;
+use kv_crdt::note::Note;
 use kv_crdt::{Atom, Context, Dot, Kind, Place, Register, Update, Wire};
 
 use super::copy::{Walk, removal};
 use super::eviction::evicted;
 use super::key::Key;
 use super::stored::Name;
-use super::{Site, Updates, context, deferred, is_upgraded, pending, staging};
+use super::{Site, Updates, context, deferred, is_upgraded, pending, remainder, staging};
 use crate::command::Ctx;
 use crate::keyspace::{ExpiryMode, ExpirySearch, Keyspace, Layer};
 
@@ -76,11 +77,17 @@ impl Site {
         budget: usize,
     ) -> ExpirySearch {
         ctx.keyspace.set_expiry_mode(ExpiryMode::Delete);
-        let found = ctx.keyspace.expire_cycle(before_ms.min(ctx.now), budget);
+        let cutoff = before_ms.min(ctx.now);
+        let mut found = ctx.keyspace.expire_cycle(cutoff, budget);
         ctx.keyspace.set_expiry_mode(ExpiryMode::Hide);
         for (db, key) in std::mem::take(&mut ctx.keyspace.active_mut().due) {
-            if slots.contains(ctx.keyspace.groups().slot(&key)) {
-                self.remove_expired(ctx, Name { db, key: &key }, false);
+            let (slot, name) = (ctx.keyspace.groups().slot(&key), Name { db, key: &key });
+            if slots.contains(slot)
+                && !remainder::review(ctx.keyspace, (slot, name), cutoff, self.is_catching_up)
+            {
+                self.remove_expired(ctx, name, false);
+            } else {
+                found.expired = found.expired.saturating_sub(1);
             }
         }
         found
@@ -190,6 +197,7 @@ impl Site {
         let origin = *ctx.keyspace.active_mut().origin.get_or_insert_with(|| ctx.random.u32(..));
         let (context, mut count) = (context(ctx.keyspace, key.slot), 0);
         key.is_done = true;
+        key.note = is_upgraded(ctx.keyspace).then_some(Note::Cleanup);
         for (dot, record) in deferred::stored(ctx.keyspace, name, &place) {
             if context.covers(dot) && context.covers(record.last) {
                 // Repeat the removal for the nodes of earlier releases, which do not enforce the record.
@@ -207,7 +215,14 @@ impl Site {
             (context.covers(*dot) && !register.atoms().iter().any(is_record))
                 || dot.unix_ms() < self.heard_ms.min(before_ms)
         };
-        let removes: Vec<_> = register.spent_resets(origin, before_ms).filter(is_settled).collect();
+        // This site's run of increments may live on at other sites if it was evicted here.
+        let last_evicted = evicted(ctx.keyspace, key.slot).map_or(0, |it| it.time_of(origin));
+        let may_be_needed = |dot: &Dot| {
+            let mut resets = register.atoms().iter().filter(|atom| atom.dot == *dot).filter_map(Atom::reset);
+            dot.unix_ms() >= before_ms && resets.any(|reset| reset.of.time <= last_evicted)
+        };
+        let spent = register.spent_resets(origin, before_ms);
+        let removes: Vec<_> = spent.filter(|dot| is_settled(dot) && !may_be_needed(dot)).collect();
         count += removes.len();
         if !removes.is_empty() {
             self.emit(ctx, &mut key, |_, _, dots, delta, _| {

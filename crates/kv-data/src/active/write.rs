@@ -15,10 +15,10 @@ use super::eviction::evicted;
 use super::key::Key;
 use super::removed::MOST_COUNTERS;
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
-use super::{Site, deferred, is_converting, is_upgraded};
+use super::{Site, deferred, is_converting, is_upgraded, remainder};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
-use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
-use crate::keyspace::{Expire, ExpiryMode, Keyspace, Layer};
+use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, KeySpec};
+use crate::keyspace::{At, Expire, ExpiryMode, Keyspace, Layer};
 use crate::rdb::payload::restore;
 use crate::value::ValueRef;
 
@@ -254,6 +254,10 @@ impl Site {
         let mut names = written(ctx.db, (keys, details), args);
         names.retain(|name| name.db < ctx.keyspace.databases());
         self.check_types(ctx, merge, (keys, args), &names)?;
+        if matches!(merge, Merge::Expiry) {
+            // The handler finds no key, and the remainder stays hidden.
+            names.retain(|name| !remainder::is_hidden(ctx.keyspace, *name, &name.header(ctx.keyspace).0));
+        }
         let named = if let Merge::Elements(find) = merge { Some(find(args)) } else { None };
         let elements =
             || named.into_iter().flat_map(|named| args.from(named.first).iter().step_by(named.step));
@@ -264,6 +268,9 @@ impl Site {
             let expire_at = kv_crdt::expiry(&key.header.whole, &key.header.expiry);
             if (1..ctx.now).contains(&expire_at) && key.kind.is_some() {
                 self.remove_expired(ctx, name, expire_at >= self.heard_ms);
+                key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
+            } else if remainder::is_hidden(ctx.keyspace, name, &key.header) {
+                remainder::reveal(ctx.keyspace, name, &key.header);
                 key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
             }
             let at = |place: Place<'_>| {
@@ -355,7 +362,7 @@ impl Site {
     /// the expiry time. Sites that are not upgraded then need the TTL, so that those elements expire too.
     pub(super) fn remove_expired(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, is_early: bool) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
-        let (at, mode) = (crate::keyspace::At { db: name.db, now: u64::MAX }, ctx.keyspace.expiry_mode());
+        let (at, mode) = (At { db: name.db, now: u64::MAX }, ctx.keyspace.expiry_mode());
         ctx.keyspace.set_expiry_mode(ExpiryMode::Delete);
         ctx.keyspace.expire_if_due(at, name.key);
         ctx.keyspace.set_expiry_mode(mode);
@@ -380,6 +387,18 @@ impl Site {
             }
             key.close(ctx.keyspace);
         }
+    }
+
+    /// Deletes a key as `UNLINK` would.
+    pub(super) fn delete(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>) {
+        let (mut key, at) = (Key::for_upkeep(ctx, name), At { db: name.db, now: 0 });
+        if ctx.keyspace.aside(false, |keyspace| keyspace.delete(at, name.key, true))
+            && ctx.keyspace.notes_touched()
+        {
+            ctx.effects.note(name.db, name.key, Event::DEL);
+        }
+        self.replace(ctx, &mut key, None);
+        key.close(ctx.keyspace);
     }
 
     /// Emits and applies one update, unless `build` leaves the delta empty.
@@ -495,7 +514,10 @@ impl Site {
     /// and the leftover CRDT state of a missing key.
     fn tidy(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         if key.header.kinds().nth(1).is_some() {
-            self.emit(ctx, key, |keyspace, key, dots, delta, _| dots.clear(keyspace, key, key.kind, delta));
+            self.emit(ctx, key, |keyspace, key, dots, delta, _| {
+                dots.clear(keyspace, key, key.kind, delta);
+                dots.note = is_upgraded(keyspace).then_some(Note::Cleanup);
+            });
         } else if key.kind.is_none() && is_upgraded(ctx.keyspace) {
             // The new creation record makes the remaining TTL writes ineffective.
             self.emit(ctx, key, |_, key, dots, delta, _| {

@@ -83,6 +83,7 @@ impl Keyspace {
     fn expire_page(&mut self, at: At) -> (ExpirySearch, usize) {
         let ExpiryCursor { slot, page, .. } = self.cursor;
         let next_slot = ExpiryCursor { db: at.db, slot: slot.saturating_add(1).min(SLOT_COUNT), page: 0 };
+        let may_keep = self.is_active();
         let table = self.db_mut(at.db).and_then(|db| db.slot_mut(slot));
         let Some(table) = table.filter(|table| page > 0 || table.soonest < at.now) else {
             self.cursor = next_slot;
@@ -108,7 +109,8 @@ impl Keyspace {
             }
         }
         let cost = found.len().max(1);
-        table.soonest = table.soonest.min(soonest);
+        // An active-active site may keep a key that is due, so the next cycle must visit it again.
+        table.soonest = if keys.is_empty() || !may_keep { table.soonest.min(soonest) } else { 0 };
         self.cursor = ExpiryCursor { db: at.db, slot, page: page + 1 };
         let expired = keys.len();
         match &mut self.active {

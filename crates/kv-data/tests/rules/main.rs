@@ -15,25 +15,37 @@ mod story;
 mod world;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::AssertUnwindSafe;
+use std::sync::Mutex;
 
-use world::World;
+use world::{Tally, World};
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// Returns the seeds that violate each rule, and how often each event occurred.
-fn run(seeds: std::ops::Range<u64>, is_upgraded: bool) -> (BTreeMap<&'static str, Vec<u64>>, world::Tally) {
-    let (mut violations, mut tally) = (BTreeMap::<_, Vec<_>>::new(), world::Tally::new());
-    for seed in seeds {
-        let mut world = World::new(seed, is_upgraded, number("WORLD").is_some() && is_upgraded);
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.run()));
-        if let Err(rule) = outcome.unwrap_or(Err("the simulation panics")) {
-            violations.entry(rule).or_default().push(seed);
+/// The seeds that violate each rule.
+type Violations = BTreeMap<&'static str, Vec<u64>>;
+
+/// Runs worlds on all cores. Returns the violations, and how often each event occurred.
+fn run(seeds: Range<u64>, is_upgraded: bool) -> (Violations, Tally) {
+    let (seeds, results) = (Mutex::new(seeds), Mutex::new((Violations::new(), Tally::new())));
+    let is_traced = number("WORLD").is_some() && is_upgraded;
+    let work = || {
+        for seed in std::iter::from_fn(|| seeds.lock().expect("a lock").next()) {
+            let mut world = World::new(seed, is_upgraded, is_traced);
+            let outcome = std::panic::catch_unwind(AssertUnwindSafe(|| world.run()));
+            let (violations, tally) = &mut *results.lock().expect("a lock");
+            if let Err(rule) = outcome.unwrap_or(Err("the simulation panics")) {
+                violations.entry(rule).or_default().push(seed);
+            }
+            world.tally.into_iter().for_each(|(event, count)| *tally.entry(event).or_default() += count);
         }
-        world.tally.into_iter().for_each(|(event, count)| *tally.entry(event).or_default() += count);
-    }
-    (violations, tally)
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| (0..cores).for_each(|_| _ = scope.spawn(work)));
+    results.into_inner().expect("a lock")
 }
 
 #[test]
@@ -42,7 +54,7 @@ fn every_world_follows_the_rules() {
     let (violations, tally) = run(number("WORLD").map_or(from..from + count, |seed| seed..seed + 1), true);
     println!("{count} worlds: {tally:?}");
     let describe = |(rule, seeds): (_, &Vec<_>)| {
-        format!("{rule} in {} worlds: {:?}", seeds.len(), &seeds[..seeds.len().min(8)])
+        format!("{rule} in {} worlds: {:?}", seeds.len(), &seeds[..seeds.len().min(40)])
     };
     assert!(
         violations.is_empty(),
@@ -51,6 +63,10 @@ fn every_world_follows_the_rules() {
     );
     for event in world::EVENTS.into_iter().filter(|_| number("WORLD").is_none()) {
         assert!(tally.get(event).is_some_and(|times| *times >= count / 100), "too few of: {event}");
+    }
+    // The conditions of an exception are broad, so a frequent one may hide a bug.
+    for (exception, worlds) in tally.iter().filter(|(event, _)| event.starts_with("exception")) {
+        assert!(*worlds <= 5 + count / 150, "in {worlds} worlds, {exception}");
     }
 }
 

@@ -1,11 +1,14 @@
 //! A site with a single master, and the ways in which it receives another site's data.
 
+use std::collections::BTreeSet;
+
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
+use kv_crdt::lifetime::written;
 use kv_crdt::note::Note;
-use kv_crdt::{Admission, Context, SlotCopy, Update, Wire};
+use kv_crdt::{Admission, Context, Delta, Kind, Origin, SlotCopy, Update, Wire};
 use kv_data::active::{self, Receiver, Sender, Site, Target};
-use kv_data::command::{Args, CommandResult, Ctx, Effects, ROWS, Settings};
+use kv_data::command::{Args, CommandResult, Ctx, Effects, Settings, row};
 use kv_data::keyspace::{ExpiryMode, Keyspace, Policy};
 use kv_data::resp::{Protocol, Reply};
 
@@ -19,9 +22,13 @@ pub struct Master {
     pub site: Site,
     random: fastrand::Rng,
     pub now: u64,
+    /// Whether this site has merged the data of a site that had evicted keys, while a third site had more.
+    pub may_lack_writes: bool,
     pub stream: Vec<Transaction>,
     /// The updates since the last transaction in `stream`.
     open: Transaction,
+    /// The writer IDs of this master and its predecessors.
+    origins: BTreeSet<Origin>,
 }
 
 impl Target for Master {
@@ -55,8 +62,16 @@ impl Master {
         let (mut site, random) = (Site::default(), fastrand::Rng::with_seed(seed));
         (site.id, site.policy) = (id as u32, Policy::named("allkeys-random").filter(|_| evicts));
         site.is_catching_up = true;
-        let mut master =
-            Self { keyspace: Keyspace::new(1), site, random, now: 0, stream: vec![], open: vec![] };
+        let mut master = Self {
+            keyspace: Keyspace::new(1),
+            site,
+            random,
+            now: 0,
+            may_lack_writes: false,
+            stream: vec![],
+            open: vec![],
+            origins: BTreeSet::new(),
+        };
         master.apply(b"", &Note::Upgraded(is_upgraded).to_update()).expect("a valid update");
         master.commit();
         master
@@ -85,6 +100,7 @@ impl Master {
         self.keyspace.take_expired();
         self.open.extend(self.site.written.iter().map(|(key, update)| (key.to_vec(), update.to_vec())));
         self.site.written.clear();
+        self.origins.extend(active::origin(&self.keyspace));
         reply
     }
 
@@ -96,8 +112,7 @@ impl Master {
     /// Runs a command, and returns the strings and numbers in its reply, or `None` for an error.
     pub fn run(&mut self, line: &str) -> Option<Vec<String>> {
         let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
-        let row =
-            ROWS.iter().copied().flatten().find(|row| row.spec.name.as_bytes() == words[0]).expect("a row");
+        let row = row::find(words[0]).expect("a row");
         let mut is_ok = false;
         let reply = self.with(false, &mut |site, ctx| {
             is_ok =
@@ -108,11 +123,12 @@ impl Master {
         is_ok.then(|| lines.map(|line| line.trim_start_matches(['+', ':']).to_owned()).collect())
     }
 
-    /// Removes expired keys, orphaned TTLs and losing values, and returns whether any key had expired.
+    /// Removes expired keys, spent counter resets, orphaned TTLs and losing values, and returns whether any key had expired.
     pub fn expire(&mut self) -> bool {
         let (keys, slots) = (self.keyspace.total(), SlotSet::all());
         self.with(false, &mut |site, ctx| {
             while !site.expire(ctx, &slots, ctx.now, 1000).round {}
+            site.sweep_resets(ctx, &slots, 0, usize::MAX);
             site.sweep_expiries(ctx, &slots, usize::MAX);
             site.sweep_losers(ctx, &slots, usize::MAX);
         });
@@ -129,12 +145,33 @@ impl Master {
         is_evicted
     }
 
+    fn updates_of(&self, key: &str) -> impl Iterator<Item = Update<'_>> {
+        let of_key = self.stream.iter().flatten().filter(move |(of, _)| of == key.as_bytes());
+        of_key.filter_map(|(_, update)| Update::decode(update).ok())
+    }
+
     /// Whether this site has removed part of a key because it expired, after the hybrid time `after`.
     pub fn has_expired(&self, key: &str, after: u64) -> bool {
-        let of_key = self.stream.iter().flatten().filter(|(of, _)| of == key.as_bytes());
-        of_key.filter_map(|(_, update)| Update::decode(update).ok()).any(|update| {
+        self.updates_of(key).any(|update| {
             matches!(update, Update::Delta(delta) if matches!(delta.note(), Some(Note::Expired(_)))
                 && delta.span.as_ref().is_some_and(|span| span.last.time > after))
+        })
+    }
+
+    /// Whether this site has evicted a key after the hybrid time `after`, even if only because part of it arrived late.
+    pub fn has_evicted(&self, key: &str, after: u64) -> bool {
+        self.updates_of(key)
+            .any(|update| matches!(update, Update::Eviction(_, _, atoms) if atoms.latest() >= after))
+    }
+
+    /// Whether this site has itself rescued a key, after the hybrid time `after`.
+    pub fn has_rescued(&self, key: &str, after: u64) -> bool {
+        self.updates_of(key).any(|update| {
+            let Update::Delta(Delta { span: Some(span), changes, .. }) = update else { return false };
+            let mut ttls = changes.iter().filter(|it| it.place.kind == Kind::Expiry).flat_map(|it| &it.adds);
+            self.origins.contains(&span.last.origin)
+                && span.last.time > after
+                && ttls.any(|it| written(it) != it.dot)
         })
     }
 

@@ -4,7 +4,7 @@
 //! they abandon it. Clients at other sites use the key whenever they find it. The next generation starts only after
 //! every TTL of the previous one has elapsed, but the sites may not have exchanged any writes by then.
 
-use kv_crdt::Context;
+use kv_crdt::{Context, Dot};
 
 use crate::master::Master;
 use crate::world::{Outcome, World};
@@ -52,9 +52,16 @@ struct Generation {
     from_all: u64,
     /// The home site's context after it created the key.
     created: Context,
+    /// A hybrid time just before the key was created.
+    started: u64,
     is_evicted: bool,
+    /// Whether the home site had evicted an earlier generation, and so could not know when that one expired.
+    follows_eviction: bool,
+    /// Whether the home site has set a TTL after another site had removed it. A write that a site makes after that
+    /// TTL has elapsed creates a new key, even if the site does not know it yet.
+    is_shortened: bool,
     predates_flush: bool,
-    has_lost_increments: bool,
+    has_lost_writes: bool,
     /// The numbers that were written when a site deleted the key. Afterwards, clients only extend its TTL.
     deleted: Option<u64>,
 }
@@ -164,6 +171,8 @@ impl Story {
         self.current = Some(Generation {
             home: site,
             created: world.sites[site].context(),
+            started: Dot::last_time_at(world.time - 1),
+            follows_eviction: world.sites[site].has_evicted(&self.key, 0),
             home_expiry: time,
             last_expiry: time,
             from_home: number,
@@ -174,9 +183,10 @@ impl Story {
 
     /// Extends the TTL at the home site if the key would otherwise expire before `time`.
     pub fn keep_alive(&mut self, world: &mut World, time: u64) {
-        let Some(mut current) = self.current.take() else { return };
-        current.is_abandoned |= self.read(&mut world.sites[current.home]).is_none();
+        let Some(mut current) = self.current.take_if(|it| !it.is_abandoned) else { return };
+        current.is_abandoned = self.read(&mut world.sites[current.home]).is_none();
         if !current.is_abandoned && current.home_expiry <= time {
+            current.is_shortened |= current.last_expiry == u64::MAX;
             current.home_expiry = self.extend(world, current.home, time);
             current.last_expiry = current.last_expiry.max(current.home_expiry);
             world.sites[current.home].commit();
@@ -202,36 +212,37 @@ impl Story {
 
     /// Checks what must hold at all times: the home site has a key that is in use, with everything written there.
     pub fn check(&mut self, world: &mut World) -> Outcome {
-        let shown: Vec<_> = world.sites.iter_mut().map(|master| self.read(master)).collect();
-        let Some(current) = &mut self.current else { return Ok(()) };
-        let expected = match self.kind {
-            Type::String => 1 << current.from_home.ilog2(),
-            _ => current.from_home,
-        };
-        if current.is_abandoned
-            || current.deleted.is_some()
-            || shown[current.home].unwrap_or(0) & expected == expected
-        {
+        let in_use = self.current.as_ref().filter(|it| !it.is_abandoned && it.deleted.is_none());
+        let Some(&Generation { home, from_home, .. }) = in_use else { return Ok(()) };
+        let expected = if self.kind == Type::String { 1 << from_home.ilog2() } else { from_home };
+        if self.read(&mut world.sites[home]).unwrap_or(0) & expected == expected {
             return Ok(());
         }
-        let has_expired =
-            world.sites.iter().any(|master| master.has_expired(&self.key, current.created.latest()));
+        let shown: Vec<_> = world.sites.iter_mut().map(|master| self.read(master)).collect();
+        let Some(current) = &mut self.current else { return Ok(()) };
+        let created = current.created.latest();
+        let has_expired = world.sites.iter().any(|master| master.has_expired(&self.key, created));
+        current.is_evicted |= world.sites.iter().any(|master| master.has_evicted(&self.key, current.started));
         // A cache drops a key if it cannot tell whether a site has changed it before evicting it.
         let may_have_changed = world.has_forgotten || current.from_all != current.from_home;
-        // If two sites rewrite a counter because a third has expired it, only one site's latest increments survive.
-        let is_rewritten_twice = world.sites.len() > 2
-            && matches!(self.kind, Type::Counter | Type::Limiter | Type::HashCounter)
-            && current.from_all != current.from_home
-            && shown[current.home].is_some()
-            && has_expired;
+        let others = || world.sites.iter().enumerate().filter(|(site, _)| *site != current.home);
+        let is_rescued_elsewhere =
+            world.sites.len() > 2 && others().any(|(_, master)| master.has_rescued(&self.key, created));
+        let is_in_doubt = has_expired && current.is_evicted && world.has_forgotten;
+        let is_skipped = current.is_evicted && world.sites[current.home].may_lack_writes;
         // A flush can also remove an older write that its site received later, and then evicted or expired.
         let is_flushed = current.predates_flush && (current.is_evicted || has_expired);
-        let is_excused = is_rewritten_twice
-            || is_flushed
-            || (world.evicts(current.home) && current.is_evicted && may_have_changed);
+        let is_dropped = world.evicts(current.home) && current.is_evicted && may_have_changed;
         current.is_abandoned = true;
-        current.has_lost_increments |= is_rewritten_twice;
-        world.check(is_excused, LOST, &(&self.key, &shown, current))
+        current.has_lost_writes |= is_rescued_elsewhere || is_skipped || is_in_doubt;
+        let exceptions = [
+            (is_rescued_elsewhere, "exception: a third site has rescued a key without its latest writes"),
+            (is_flushed, "exception: a flush has removed an older write that arrived later"),
+            (is_dropped, "exception: a cache has dropped a key that another cache evicted"),
+            (is_skipped, "exception: a resync from a cache has skipped the writes of a third site"),
+            (is_in_doubt, "exception: an expiration has passed for a deletion after purged tombstones"),
+        ];
+        world.check_unless(false, &exceptions, LOST, &(&self.key, &shown, current))
     }
 
     /// Checks what must hold once the sites have exchanged all writes.
@@ -246,21 +257,42 @@ impl Story {
         let is_same = shown.iter().zip(&ttls).all(|it| it == (&shown[0], &ttls[0]));
         world.check(is_same || world.has_evicted, DIFFERENT, details)?;
         for numbers in shown.iter().flatten() {
-            world.check(current.last_expiry >= world.time, NEVER_EXPIRES, details)?;
-            world.check(numbers & !current.from_all == 0, MERGED_WITH_EXPIRED, details)?;
+            let was_removed = current.predates_flush || current.deleted.is_some();
+            let exception =
+                (was_removed && current.is_evicted, "exception: a write that survived a deletion has no TTL");
+            world.check_unless(current.last_expiry >= world.time, &[exception], NEVER_EXPIRES, details)?;
+            let exceptions = [
+                (current.follows_eviction, "exception: a key has joined the evicted key before it"),
+                (world.has_forgotten, "exception: a key has joined an expired key after purged tombstones"),
+            ];
+            world.check_unless(
+                numbers & !current.from_all == 0,
+                &exceptions,
+                MERGED_WITH_EXPIRED,
+                details,
+            )?;
             // A write that is concurrent with the deletion survives, and so does a key that was rewritten because
             // another site had expired it.
             let first = current.from_all & current.from_all.wrapping_neg();
-            let is_excused = world.has_forgotten || has_expired;
             let is_collection = matches!(self.kind, Type::Hash | Type::Set | Type::SortedSet);
             let is_back = if is_collection { numbers & first != 0 } else { current.deleted == Some(first) };
-            world.check(current.deleted.is_none() || !is_back || is_excused, DELETED, details)?;
+            let exceptions = [
+                (has_expired, "exception: a rescued key has survived a deletion"),
+                (world.has_forgotten, "exception: a deleted key has survived purged tombstones"),
+            ];
+            world.check_unless(current.deleted.is_none() || !is_back, &exceptions, DELETED, details)?;
             let is_whole = numbers & first != 0 || self.kind == Type::String;
             // If every site has evicted or expired the key, a site cannot always tell that later writes belong to it.
             let is_nowhere = current.is_evicted && (has_expired || world.is_mixed());
-            let is_removed =
-                current.has_lost_increments || current.predates_flush || current.deleted.is_some();
-            world.check(is_whole || is_nowhere || is_removed, INCOMPLETE, details)?;
+            let is_removed = current.has_lost_writes || was_removed || (current.is_shortened && has_expired);
+            let exceptions = [
+                (is_nowhere, "exception: a site has the later part of an evicted key"),
+                (
+                    has_expired && world.has_forgotten,
+                    "exception: a site has the later part of an expired key",
+                ),
+            ];
+            world.check_unless(is_whole || is_removed, &exceptions, INCOMPLETE, details)?;
         }
         let is_undisturbed = !has_expired && !world.has_evicted && current.deleted.is_none();
         let has_all = shown[0] == Some(current.from_all) || self.kind == Type::String;

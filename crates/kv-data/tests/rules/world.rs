@@ -77,12 +77,35 @@ impl World {
         }
     }
 
+    fn trace_state(&self, site: usize) {
+        if self.is_traced {
+            self.trace(&(site, self.sites[site].copy()));
+        }
+    }
+
     pub fn check(&self, holds: bool, rule: &'static str, details: &dyn Debug) -> Outcome {
         if !holds {
             self.trace(&(rule, details));
-            self.sites.iter().for_each(|master| self.trace(&master.copy()));
         }
         if holds { Ok(()) } else { Err(rule) }
+    }
+
+    /// Like [`World::check`], but a violation to which one of the manual's exceptions applies is only counted, once per world.
+    pub fn check_unless(
+        &mut self,
+        holds: bool,
+        exceptions: &[(bool, &'static str)],
+        rule: &'static str,
+        details: &dyn Debug,
+    ) -> Outcome {
+        match exceptions.iter().find(|(applies, _)| !holds && *applies) {
+            Some((_, exception)) => {
+                self.trace(exception);
+                self.tally.insert(exception, 1);
+            }
+            None => self.check(holds, rule, details)?,
+        }
+        Ok(())
     }
 
     pub fn evicts(&self, site: usize) -> bool {
@@ -116,6 +139,7 @@ impl World {
             let site = self.random.usize(..self.sites.len());
             self.step(site, &mut stories, queue.as_mut())?;
             self.sites[site].commit();
+            self.trace_state(site);
             stories.iter_mut().try_for_each(|story| story.check(self))?;
             queue.iter_mut().try_for_each(|queue| queue.check(self, false))?;
         }
@@ -193,6 +217,8 @@ impl World {
 
     /// Reads up to `most` transactions, and merges the slot if that fails or the backlog has overflowed.
     fn replicate(&mut self, site: usize, peer: usize, most: usize) {
+        let is_ahead = |third: usize| !self.sites[site].context().covers_all(&self.sites[third].context());
+        let is_third_ahead = self.has_evicted && (0..self.sites.len()).any(|it| it != peer && is_ahead(it));
         let (position, _) = self.links.get_mut(&(site, peer)).expect("a link");
         let [own, other] = self.sites.get_disjoint_mut([site, peer]).expect("two sites");
         let (from, mut is_behind) = (*position, self.random.u8(..4) == 0);
@@ -200,6 +226,7 @@ impl World {
             is_behind = !own.follow(&other.stream[*position]);
             *position += 1;
         }
+        own.may_lack_writes |= is_behind && is_third_ahead;
         let is_chunked = self.random.u8(..3) == 0;
         match (is_behind, is_chunked) {
             (false, _) => {}
@@ -221,6 +248,7 @@ impl World {
             for (site, peer) in Vec::from_iter(self.links.keys().copied()) {
                 self.expire(site);
                 self.replicate(site, peer, usize::MAX);
+                self.trace_state(site);
                 stories.iter_mut().try_for_each(|story| story.check(self))?;
             }
             if self.sites.iter().map(Master::context).eq(before) {
