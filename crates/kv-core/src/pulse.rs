@@ -94,6 +94,8 @@ pub struct ReportExtension {
     /// Whether the node is a master of a standby site that has not completed its initial sync.
     #[serde(rename = "awaitsInitialSync", skip_serializing_if = "std::ops::Not::not")]
     pub awaits_initial_sync: bool,
+    #[serde(rename = "activeActive", skip_serializing_if = "std::ops::Not::not")]
+    pub is_active_active: bool,
 }
 
 impl ReportExtension {

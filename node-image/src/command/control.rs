@@ -421,6 +421,7 @@ fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExten
         pinned: server.counters.pinned_memory(),
         awaits_initial_sync: server.routing.may_write()
             && server.replication.site.awaits_initial_sync(&server.keyspace, &server.routing),
+        is_active_active: server.keyspace.is_active(),
     };
     Ok((server.report().ok_or(Refusal::Unmanaged)?, extension))
 }

@@ -194,7 +194,7 @@ impl Seen {
     ) -> bool {
         let mut has_changed = false;
         if let Ok((Answer::Report(report, _), Some(extension))) = &outcome {
-            let ReportExtension { terms, pinned, awaits_initial_sync } = extension;
+            let ReportExtension { terms, pinned, awaits_initial_sync, .. } = extension;
             if self.report.as_ref().is_some_and(|old| old.run_id != report.run_id) {
                 self.terms = TermHistory::default();
             }

@@ -5,6 +5,7 @@ use kv_client::Master;
 use kv_core::backup::keys::Answer;
 use kv_core::control::NodeReport;
 use kv_core::pulse::ReportExtension;
+use kv_core::slot::Slot;
 use kv_wire::Command;
 use tokio::task::block_in_place;
 
@@ -25,6 +26,8 @@ struct Growth {
     freed: u64,
     /// The size of the largest of those that remains while its replacement is staged.
     overlap: u64,
+    /// The size of the commands of the largest key that would be staged, and its slot.
+    largest: Option<(u64, Slot)>,
 }
 
 impl Growth {
@@ -96,6 +99,7 @@ pub(super) async fn compare(
             if replaces || size.is_none() {
                 growth.written += key.bytes();
                 growth.freed += size.unwrap_or(0);
+                growth.largest = growth.largest.max(key.is_large().then(|| (key.bytes(), key.slot)));
                 growth.overlap = growth.overlap.max(size.filter(|_| key.is_large()).unwrap_or(0));
             }
         }
@@ -108,13 +112,17 @@ pub(super) async fn compare(
     Ok(())
 }
 
-async fn check_free_space(masters: &Masters<'_>, part: &Part, growth: Growth) -> Result<()> {
+async fn check_free_space(masters: &mut Masters<'_>, part: &Part, growth: Growth) -> Result<()> {
     let (mut master, command) = (Master::new(part.shard), Command::new("KV REPORT"));
     let report = master.call(masters.task.nodes, &command, |connection, reply| {
         let json = reply.value().bytes();
-        Ok((connection.parse::<NodeReport>(json)?.usage, ReportExtension::read(json).pinned))
+        Ok((connection.parse::<NodeReport>(json)?.usage, ReportExtension::read(json)))
     });
-    let (usage, pinned) = report.await.map_err(Error::from)?;
+    let (usage, ReportExtension { pinned, is_active_active, .. }) = report.await.map_err(Error::from)?;
+    if let Some((bytes, slot)) = growth.largest.filter(|_| is_active_active) {
+        let key = Key { slot, ..Key::default() };
+        masters.ask("FIT", &[key], |command, _, _| _ = command.arg(bytes)).await?;
+    }
     if usage.max_bytes > 0 {
         let available = usage.max_bytes.saturating_sub(usage.used_bytes);
         check(part.shard, "space", growth.needed(part.footprint.total), available)?;

@@ -44,6 +44,7 @@ pub(super) struct Spool {
     dir: PathBuf,
 }
 
+#[derive(Default)]
 pub(super) struct Key {
     pub slot: Slot,
     /// The position among the keys of the slot.

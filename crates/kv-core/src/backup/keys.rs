@@ -6,6 +6,7 @@
 //! | verb | arguments | effect |
 //! |---|---|---|
 //! | `PROBE` | `db key` ... | None. Replies with [`Answer::Sizes`]. |
+//! | `FIT` | `bytes` | None. Fails if an active-active site lacks the memory to replicate a value of this size. |
 //! | `STAGE` | `key token commands` | Adds a part to a large value, which is built under a temporary name. |
 //! | `WRITE` | `db key ordinal token commands` ... | Restores keys. |
 //! | `COUNT` | | None. Replies with [`Answer::Counts`]. |

@@ -24,6 +24,12 @@ use crate::server::{Cause, ClientKey, Refusal, Route, Server, Side};
 const MARKER_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
 const STAGED_TTL_MS: u64 = 3600 * 1000;
 
+/// At an active-active site, renaming a staged value copies it into two updates, the replication stream and the AOF
+/// buffer.
+const RENAME_COPIES: usize = 4;
+/// The memory of a staged value and its metadata, as a multiple of the size of its commands.
+const STAGED_COPIES: usize = 2;
+
 const MARKER: &str = "progress";
 const STAGED: &str = "value";
 
@@ -44,6 +50,15 @@ type Outcome<T = Answer> = Result<T, CommandError>;
 
 fn refused(why: impl std::fmt::Display) -> CommandError {
     CommandError::text(format!("{REFUSED} {why}"))
+}
+
+fn check_copies(bytes: usize, copies: usize) -> CommandResult {
+    budget::check_incoming(copies.saturating_mul(bytes), 0).map_err(|Shortfall { needed, available }| {
+        refused(format_args!(
+            "replicating the largest key to the other sites needs {needed} bytes of memory, but only {available} are \
+             available; raise the memory limit, or exclude that key"
+        ))
+    })
 }
 
 fn number<T: std::str::FromStr>(word: &[u8]) -> Outcome<T> {
@@ -82,6 +97,9 @@ impl<'a> KeyRestore<'a> {
         let before = self.server.log.offset();
         let answer = match (args.at(2).to_ascii_lowercase().as_slice(), args.from(6)) {
             (b"probe", keys) if keys.len().is_multiple_of(2) => self.probe(keys.as_chunks().0),
+            (b"fit", [bytes]) => {
+                check_copies(number(bytes)?, STAGED_COPIES + RENAME_COPIES).map(|()| Answer::Written)
+            }
             (b"stage", [key, token, commands]) => self.stage(key, number(token)?, commands),
             (b"write", entries) if entries.len().is_multiple_of(5) => self.write(entries.as_chunks().0),
             (b"count", []) => self.count(),
@@ -203,20 +221,14 @@ impl<'a> KeyRestore<'a> {
         Ok(())
     }
 
-    /// At an active-active site, each renaming of a staged value sends all of it through the replication stream.
-    fn check_rename_memory(&self, staged: &[u8]) -> CommandResult {
-        /// The copies of the value in two updates, in the stream and in the AOF buffer.
-        const COPIES: usize = 4;
+    /// Fails, and deletes the staged value, if this is an active-active site without the memory to rename it.
+    fn check_rename_memory(&mut self, staged: &[u8]) -> CommandResult {
         let (keyspace, db) = (&self.server.keyspace, self.internal_db());
         let entry = keyspace.peek_entry(self.at(db), staged).filter(|_| keyspace.is_active());
         let Some(value) = entry.and_then(|entry| entry.value.resident()) else { return Ok(()) };
         let bytes = value.memory() + kv_data::active::hidden_memory(keyspace, db, staged);
-        budget::check_incoming(COPIES * bytes, 0).map_err(|Shortfall { needed, available }| {
-            refused(format_args!(
-                "replicating a large key to the other sites needs {needed} bytes, but only {available} are available; \
-                 raise the memory limit, and run the restore again"
-            ))
-        })
+        check_copies(bytes, RENAME_COPIES)
+            .or_else(|error| self.execute(db, &[b"UNLINK", staged]).and(Err(error)))
     }
 
     /// Runs commands on `key` instead of the key that they name. If one fails, the incomplete value is deleted.

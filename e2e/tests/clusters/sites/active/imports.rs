@@ -1,5 +1,6 @@
 //! Existing data enters an active-active database from a live source, from a backup, or by a key restore.
 
+use kv_e2e::cluster::containers::{Containers, Limits};
 use kv_e2e::cluster::restore::Restore;
 use kv_e2e::store::Store;
 
@@ -80,5 +81,26 @@ async fn a_restored_site_does_not_overwrite_the_data_of_another_site() -> Result
     us.run(&["DEL", "name"]).await;
     mesh.in_sync().await?;
     all_have_the_shop(&mesh).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_whose_largest_key_cannot_be_replicated_is_refused_before_it_writes_at_scale() -> Result<()>
+{
+    let (store, containers) =
+        (Store::folder()?, Containers::new(Limits { node: 64 << 20, ..Limits::each(256 << 20) })?);
+    let cluster = active_cluster("eu", ONE, &[], &json!({"backup": store.spec(json!({}))}));
+    let site = Site::new(Local::up_in(&cluster, &containers).await?, cluster, ONE, Line::new(Duration::ZERO))
+        .await?;
+    site.run(&["SET", "small", "v"]).await;
+    for field in 0..120 {
+        site.run(&["HSET", "large", &field.to_string(), &"x".repeat(100_000)]).await;
+    }
+    let time_ms = site.local.archived().await?;
+    site.run(&["DEL", "large"]).await;
+    site.run(&["DEL", "small"]).await;
+    let refusal = site.local.restore_keys("*", Some(time_ms), false).await.unwrap_err().to_string();
+    assert!(refusal.contains("replicating the largest key"), "{refusal}");
+    assert_eq!(site.ask(0, &["DBSIZE"]).await, Ok(0));
     Ok(())
 }
