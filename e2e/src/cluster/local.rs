@@ -100,7 +100,25 @@ impl Local {
     /// # Errors
     /// If a binary is missing or cannot be started.
     pub async fn up_with(manifest: &Value, variables: Vec<(String, String)>) -> Result<Self> {
-        Self::start(manifest, variables, Some(alone().await?), None)
+        Self::start(manifest, Programs::find()?, variables, Some(alone().await?), None)
+    }
+
+    /// Like [`Local::up`], with other binaries, such as those of an earlier release.
+    ///
+    /// # Errors
+    /// If a binary cannot be started.
+    pub async fn up_from(manifest: &Value, programs: Programs) -> Result<Self> {
+        Self::start(manifest, programs, Vec::new(), Some(alone().await?), None)
+    }
+
+    /// Stops the whole cluster, and starts it again from its files with the current binaries.
+    ///
+    /// # Errors
+    /// If the cluster does not stop, or a binary cannot be started.
+    pub async fn upgrade(&mut self) -> Result<()> {
+        self.stop_operator().await?;
+        self.programs = Programs::find()?;
+        self.start_operator()
     }
 
     /// Like [`Local::up`], with a memory limit on each node, proxy and `kv-backup`.
@@ -108,7 +126,13 @@ impl Local {
     /// # Errors
     /// If a binary cannot be started.
     pub async fn up_in(manifest: &Value, containers: &Arc<Containers>) -> Result<Self> {
-        Self::start(manifest, Vec::new(), Some(alone().await?), Some(Arc::clone(containers)))
+        Self::start(
+            manifest,
+            containers.programs(),
+            Vec::new(),
+            Some(alone().await?),
+            Some(Arc::clone(containers)),
+        )
     }
 
     /// Like [`Local::up_in`], but runs concurrently with other clusters. To save CPU time, the status is not
@@ -117,26 +141,33 @@ impl Local {
     /// # Errors
     /// If a binary cannot be started.
     pub fn up_unwatched(manifest: &Value, containers: &Arc<Containers>) -> Result<Self> {
-        let local = Self::start(manifest, Vec::new(), None, Some(Arc::clone(containers)))?;
+        let local =
+            Self::start(manifest, containers.programs(), Vec::new(), None, Some(Arc::clone(containers)))?;
         local.watcher.abort();
         Ok(local)
     }
 
-    /// Starts a second cluster with the same environment variables and memory limits.
+    /// Starts a second cluster with the same binaries, environment variables and memory limits.
     ///
     /// # Errors
     /// If a binary cannot be started.
     pub fn beside(&self, manifest: &Value) -> Result<Self> {
-        Self::start(manifest, self.variables.clone(), self.alone.clone(), self.containers.clone())
+        Self::start(
+            manifest,
+            self.programs.clone(),
+            self.variables.clone(),
+            self.alone.clone(),
+            self.containers.clone(),
+        )
     }
 
     fn start(
         manifest: &Value,
+        programs: Programs,
         variables: Vec<(String, String)>,
         alone: Option<Arc<OwnedSemaphorePermit>>,
         containers: Option<Arc<Containers>>,
     ) -> Result<Self> {
-        let programs = containers.as_ref().map_or_else(Programs::find, |all| Ok(all.programs()))?;
         let folder = tempfile::Builder::new().prefix("kv-e2e-").tempdir()?;
         let (base_port, _port_reservation) = reserve_ports()?;
         let said = Arc::new(Mutex::new(Vec::new()));

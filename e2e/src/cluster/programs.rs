@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use tokio::process::Command;
+
 use super::{Error, Result};
 
 /// The directory that contains `kv-operator` and `kv-node`.
@@ -28,6 +30,16 @@ impl Programs {
             }
         }
         Ok(Self(folder))
+    }
+
+    /// Builds the binaries of an earlier release from the repository's history, unless they are cached.
+    ///
+    /// # Errors
+    /// If the build fails.
+    pub async fn of_commit(commit: &str) -> Result<Self> {
+        let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/build/earlier"));
+        command.args([commit, "kv-operator", "kv-node", "kv-proxy", "kv-backup"]);
+        Ok(Self(Path::new(super::local::output(command).await?.trim()).join("built/out")))
     }
 
     /// The path to a binary.

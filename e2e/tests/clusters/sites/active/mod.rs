@@ -8,6 +8,9 @@ mod libraries;
 mod load;
 mod refusals;
 mod traffic;
+mod upgrade;
+
+use kv_e2e::cluster::Programs;
 
 use self::load::Load;
 use super::*;
@@ -20,6 +23,8 @@ struct Mesh {
     sites: Vec<Site>,
     /// The simulated network links between sites, indexed as `lines[reader][source]`.
     lines: Vec<Vec<Arc<Line>>>,
+    /// The binaries that the sites start with, unless they are the current ones.
+    programs: Option<Programs>,
 }
 
 fn peer(name: &str, line: &Arc<Line>) -> Value {
@@ -35,7 +40,7 @@ fn active_cluster(name: &str, size: Size, peers: &[Value], rest: &Value) -> Valu
 impl Mesh {
     fn without_sites() -> Self {
         let lines = |_| ALL_NAMES.map(|_| Line::new(Duration::from_millis(2))).to_vec();
-        Self { lines: ALL_NAMES.map(lines).to_vec(), sites: Vec::new() }
+        Self { lines: ALL_NAMES.map(lines).to_vec(), sites: Vec::new(), programs: None }
     }
 
     /// Starts sites with the extra spec fields in `rest`, and waits until all report that they are in sync.
@@ -60,7 +65,10 @@ impl Mesh {
         let cluster = active_cluster(ALL_NAMES[own], size, &self.peers(own, count), rest);
         let local = match self.sites.first() {
             Some(first) => first.local.beside(&with_secret(&cluster))?,
-            None => Local::up(&with_secret(&cluster)).await?,
+            None => {
+                Local::up_from(&with_secret(&cluster), self.programs.clone().map_or_else(Programs::find, Ok)?)
+                    .await?
+            }
         };
         let site = Site::new(local, cluster, size, self.lines[own][own].clone()).await?;
         let port = site.local.processes().await?[0].port;
