@@ -189,6 +189,15 @@ impl Absent {
             && !later().any(|it| [deleted, flushed, all_flushed].contains(&it.key))
     }
 
+    /// Whether `key` had been expired or evicted at this hybrid time, and so may have been alive at another site.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn was_dropped_before(&self, time: u64, db: usize, key: &[u8]) -> bool {
+        let ([deleted, changed, _, expired, ..], recent) = (hashes_of(db, key), self.tombstones.iter().rev());
+        let of_key = recent.take(MOST_SEARCHED).filter(|it| [deleted, changed, expired].contains(&it.key));
+        of_key.filter(|it| it.dot().time < time).max_by_key(|it| it.dot()).is_some_and(|it| it.key != deleted)
+    }
+
     /// Records a flush of one database, or all of them.
     #[doc(hidden)]
     pub fn add_flush(&mut self, dot: Dot, db: Option<usize>) {
@@ -373,14 +382,15 @@ impl<'c> Merge<'c> {
         changed > time && (expired == 0 || changed < expired)
     }
 
-    /// Whether the slot has missed a deletion or flush of `key` that is later than this hybrid time.
+    /// The hybrid time of the latest deletion or flush of `key` that the slot has missed, if it is later than `time`.
     #[doc(hidden)]
     #[must_use]
-    pub fn was_deleted_after(&self, db: usize, key: &[u8], time: u64) -> bool {
+    pub fn deletion_after(&self, db: usize, key: &[u8], time: u64) -> Option<u64> {
         let ([latest, ..], [deleted, .., flushed, all_flushed]) = (self.missed(db, key), hashes_of(db, key));
         // The latest write may also be a value.
-        let mut later = self.learnt.tombstones.iter().filter(|it| it.dot().time > time);
-        latest > time && later.any(|it| [deleted, flushed, all_flushed].contains(&it.key))
+        let tombstones = (latest > time).then_some(&self.learnt.tombstones)?.iter();
+        let deletions = tombstones.filter(|it| [deleted, flushed, all_flushed].contains(&it.key));
+        deletions.map(|it| it.dot().time).max().filter(|deleted| *deleted > time)
     }
 
     /// Whether the sender may have evicted a TTL write or its successor, and is not known to have replaced it with one

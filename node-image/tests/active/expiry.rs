@@ -126,7 +126,9 @@ fn the_later_fields_of_an_extended_key_stay_hidden_until_the_whole_key_is_back()
             reader.receive(&writer.stream);
         }
         reader.tidy(u64::MAX);
-        assert_eq!([reader.run("PERSIST k"), reader.run("HLEN k")], [":0", ":0"], "by copies: {by_copies}");
+        for line in ["PERSIST k", "HDEL k g", "COPY k other", "MOVE k 1", "HLEN k"] {
+            assert_eq!(reader.run(line), ":0", "{line}, by copies: {by_copies}");
+        }
         assert_eq!(reader.successor(usize::MAX).run("HLEN k"), ":0", "a replica hides the field too");
         reader.restart();
         heal(&mut sites, by_copies);
@@ -137,12 +139,42 @@ fn the_later_fields_of_an_extended_key_stay_hidden_until_the_whole_key_is_back()
 #[test]
 fn a_flush_removes_a_key_that_its_site_has_expired_and_the_other_site_has_extended() {
     let mut sites = [Site::new(0, 1), Site::new(1, 2)];
-    sites[0].run("SET s v EX 2; HSET h f v; EXPIRE h 2");
+    sites[0].run("SET s v EX 2; HSET h f v; EXPIRE h 2; SADD t old; EXPIRE t 2");
     heal(&mut sites, false);
-    sites[0].run("PERSIST s; PERSIST h");
+    sites[0].run("PERSIST s; PERSIST h; PERSIST t");
     sites[1].now += 5000;
     sites[1].tidy(u64::MAX);
     sites[1].run("FLUSHDB");
+    sites[0].now = sites[1].now + 1;
+    sites[0].run("SADD t later");
     heal(&mut sites, false);
-    assert_eq!(sites.each_mut().map(|site| site.run("EXISTS s h")), [":0", ":0"]);
+    for site in &mut sites {
+        assert_eq!(
+            ["EXISTS s h", "SCARD t", "SISMEMBER t later"].map(|line| site.run(line)),
+            [":0", ":1", ":1"]
+        );
+    }
+}
+
+#[test]
+fn emptying_a_later_key_with_the_same_name_does_not_delete_an_extended_key() {
+    for by_copies in [false, true] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run("SADD k a b; EXPIRE k 2");
+        heal(&mut sites, false);
+        sites[0].run("PERSIST k");
+        sites[1].now += 5000;
+        sites[1].run("SADD k x; SREM k x");
+        heal(&mut sites, by_copies);
+        assert_eq!(sites.each_mut().map(|site| site.run("SCARD k")), [":2", ":2"], "by copies: {by_copies}");
+        assert!(sites[1].evict(b"k"));
+        let [complete, cache] = &mut sites;
+        cache.run("SADD k x; SREM k x");
+        if by_copies {
+            complete.merge(cache, cache.slots());
+        } else {
+            assert!(complete.receive(&cache.stream).is_empty());
+        }
+        assert_eq!(complete.run("SCARD k"), ":2", "by copies: {by_copies}");
+    }
 }

@@ -26,7 +26,7 @@ struct Growth {
     freed: u64,
     /// The size of the largest of those that remains while its replacement is staged.
     overlap: u64,
-    /// The size of the commands of the largest key that would be staged, and its slot.
+    /// The highest [`cost`] of a key that would be staged, and its slot.
     largest: Option<(u64, Slot)>,
 }
 
@@ -40,6 +40,14 @@ impl Growth {
     fn needed(self, bytes: u64) -> u64 {
         (self.share_of(bytes) + self.overlap).saturating_sub(self.freed)
     }
+}
+
+/// The approximate size of a large key at an active-active site, where each element has metadata.
+fn cost(spool: &Spool, key: &Key) -> Result<u64> {
+    const ELEMENT_BYTES: u64 = 32;
+    let sample = spool.next_part(&mut key.chunks.clone())?;
+    let arguments = sample.windows(3).filter(|bytes| bytes == b"\r\n$").count() as u64;
+    Ok(key.bytes() + key.bytes() * arguments * ELEMENT_BYTES / sample.len().max(1) as u64)
 }
 
 fn check(shard: u16, what: &str, needed: u64, available: u64) -> Result<()> {
@@ -99,7 +107,10 @@ pub(super) async fn compare(
             if replaces || size.is_none() {
                 growth.written += key.bytes();
                 growth.freed += size.unwrap_or(0);
-                growth.largest = growth.largest.max(key.is_large().then(|| (key.bytes(), key.slot)));
+                if key.is_large() {
+                    growth.largest =
+                        growth.largest.max(Some((block_in_place(|| cost(spool, &key))?, key.slot)));
+                }
                 growth.overlap = growth.overlap.max(size.filter(|_| key.is_large()).unwrap_or(0));
             }
         }

@@ -18,14 +18,17 @@ use crate::keyspace::{Keyspace, Layer};
 /// A site whose clock is further ahead must [delay](Site::expiry_delay_ms) its expirations.
 pub const TOLERATED_SKEW_MS: u64 = 5000;
 
+/// The expired part of a collection with at most this many elements is removed element by element.
+const MOST_NAMED: usize = 64;
+
 /// What must happen to a key before another site's changes are applied to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Preparation {
     Expire,
     /// See [`super::rescue`].
     Rescue,
-    /// The key was rescued without knowing that a client had deleted it.
-    Delete,
+    /// The key was rescued without knowing that a client had deleted it at this hybrid time.
+    Delete(u64),
 }
 
 /// The local Unix time, and the time before which keys are removed.
@@ -76,12 +79,13 @@ pub(super) fn before_delta(
             // A write that was made after the expiration creates a new key.
             return (written.unix_ms() > local).then_some(Preparation::Expire);
         }
+        let removes_whole = || delta.changes.iter().any(|change| change.place == Place::WHOLE);
         let is_deleted = || {
             tombstone(delta) == Some(Cause::Deleted)
-                && delta.clear.as_ref().is_none_or(|clear| clear.spared.is_none())
+                && delta.clear.as_ref().map_or_else(removes_whole, |clear| clear.spared.is_none())
                 && written.time > lifetime.since()
         };
-        return (has_escaped(header, removes) && is_deleted()).then_some(Preparation::Delete);
+        return (has_escaped(header, removes) && is_deleted()).then_some(Preparation::Delete(written.time));
     };
     let is_extended = outlives(local, remote);
     if is_due || (!is_extended && local <= now.clock + TOLERATED_SKEW_MS) {
@@ -90,10 +94,10 @@ pub(super) fn before_delta(
     // A site that had only part of the key has removed only elements or increments.
     let removes_part = || {
         let is_hit = |_, register: &Register<'_>| register.atoms().iter().any(|it| removes(it.dot));
-        let mut cursor = Some(0);
+        let mut cursor = delta.clear.as_ref().map(|_| 0);
         is_hit(Kind::Whole, &header.whole)
-            || std::iter::from_fn(|| name.next_places(keyspace, &mut cursor, is_hit))
-                .any(|places| !places.is_empty())
+            || delta.changes.iter().any(|it| is_hit(it.place.kind, &name.element(keyspace, &it.place)))
+            || std::iter::from_fn(|| name.next_places(keyspace, &mut cursor, is_hit)).any(|it| !it.is_empty())
     };
     let is_hit = || {
         bases(header).any(removes)
@@ -121,10 +125,11 @@ pub(super) fn before_merge(
     if (1..now.cutoff).contains(&local) {
         return Some(Preparation::Expire);
     }
-    if has_escaped(header, |dot| copy.lacks(dot))
-        && merge.was_deleted_after(name.db, name.key, lifetime.since())
+    if has_escaped(header, |_| false)
+        && let Some(time) = merge.deletion_after(name.db, name.key, lifetime.since())
+        && has_escaped(header, |dot| dot.time < time && copy.lacks(dot))
     {
-        return Some(Preparation::Delete);
+        return Some(Preparation::Delete(time));
     }
     let lacking = bases(header).filter(|dot| copy.lacks(*dot)).min();
     let (time, is_certain) = merge.expired(name.db, name.key, lacking.map_or(0, |dot| dot.time))?;
@@ -205,19 +210,22 @@ impl Site {
             let capped = |dot: &Dot| Dot { time: dot.time.min(end), ..*dot };
             let seen: Context = key.header.all_dots().last_dots().iter().map(capped).collect();
             let has_ended = |atom: &Atom<'_>| atom.dot.time <= end;
-            let counts = |_: Kind, register: &Register<'_>| {
-                register.atoms().iter().any(|atom| atom.count().is_some() && has_ended(atom))
+            // A clear makes the other sites scan their whole collection, and each late write needs its own removal.
+            let is_small = key.header.elements.iter().sum::<usize>() <= MOST_NAMED;
+            let is_named = |_: Kind, register: &Register<'_>| {
+                register.atoms().iter().any(|atom| (is_small || atom.count().is_some()) && has_ended(atom))
             };
-            let mut places = vec![Place::WHOLE];
-            if key.header.counters > 0 {
-                places.extend(name.places(keyspace, Layer::Elements, counts));
+            let mut places =
+                Vec::from_iter([Place::WHOLE].into_iter().chain(is_small.then_some(Place::EXPIRY)));
+            if is_small || key.header.counters > 0 {
+                places.extend(name.places(keyspace, Layer::Elements, is_named));
             }
             for place in places {
                 let mut register = name.register(keyspace, &place);
                 register.retain(|atom| atom.reset().is_some() || has_ended(atom));
                 delta.changes.extend(dots.write(&register, place, None));
             }
-            delta.clear = Some(Clear { seen, spared: None });
+            delta.clear = (!is_small).then_some(Clear { seen, spared: None });
         });
         key.close(ctx.keyspace);
     }

@@ -35,7 +35,7 @@ pub(super) struct Key<'k> {
     was_stored: bool,
     had_resets: bool,
     /// Whether the key existed and was not a hidden [remainder].
-    was_visible: bool,
+    pub was_visible: bool,
     notes_conflicts: bool,
     /// The data type that clients see for this key.
     pub kind: Option<Kind>,
@@ -91,6 +91,12 @@ impl<'k> Key<'k> {
             is_done: true,
             ..Self::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now)
         }
+    }
+
+    /// Whether the key was opened as a hidden [remainder], and still is one.
+    #[inline]
+    pub(super) fn is_hidden(&self, keyspace: &Keyspace) -> bool {
+        !self.was_visible && remainder::is_hidden(keyspace, self.name, &self.header)
     }
 
     /// Applies a delta to the key's CRDT state, and records the write in the slot's version vector.

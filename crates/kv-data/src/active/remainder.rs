@@ -42,7 +42,7 @@ pub(super) fn is_hidden(keyspace: &Keyspace, name: Name<'_>, header: &Header) ->
         && header.lifetime().expiry() != HIDDEN
 }
 
-/// Shows a hidden key, because a client is about to write to it or no rescue is expected any more.
+/// Shows a hidden key, because a client is about to add to it or no rescue is expected any more.
 pub(super) fn reveal(keyspace: &mut Keyspace, name: Name<'_>, header: &Header) {
     let (at, time) = (At { db: name.db, now: 0 }, header.lifetime().expiry());
     keyspace.aside(false, |keyspace| keyspace.set_expire(at, name.key, time));

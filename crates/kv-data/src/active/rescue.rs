@@ -7,7 +7,7 @@
 use kv_core::slot::SlotSet;
 use kv_crdt::lifetime::{Record, rank, rewritten, rewritten_ttl, written};
 use kv_crdt::note::Note;
-use kv_crdt::{Content, Dot, Kind, Place, Register};
+use kv_crdt::{Atom, Dot, Kind, Place, Register};
 
 use super::Site;
 use super::copy::removal;
@@ -63,6 +63,35 @@ impl Site {
             self.rescues.push(rescue);
         }
         true
+    }
+
+    /// Removes the rescued values that clients wrote before the key was deleted at the hybrid time `deleted`.
+    pub(super) fn undo_rescue(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, deleted: u64) {
+        let is_deleted = |atom: &Atom<'_>| rank(atom) != atom.dot && rank(atom).time < deleted;
+        let is_kept = |register: &Register<'_>| {
+            register.atoms().iter().any(|it| it.reset().is_none() && !is_deleted(it))
+        };
+        let mut cursor = Some(0);
+        let has_survivors = is_kept(&name.header(ctx.keyspace).0.whole)
+            || std::iter::from_fn(|| name.next_places(ctx.keyspace, &mut cursor, |_, it| is_kept(it)))
+                .any(|it| !it.is_empty());
+        if !has_survivors {
+            return self.delete(ctx, name);
+        }
+        let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
+        key.note = Some(Note::Cleanup);
+        let (mut cursor, mut batch) = (Some(0), Some(vec![Place::WHOLE]));
+        while let Some(places) = batch {
+            self.emit(ctx, &mut key, |keyspace, _, _, delta, _| {
+                for place in places {
+                    let dots =
+                        name.register(keyspace, &place).into_atoms().filter(is_deleted).map(|it| it.dot);
+                    delta.changes.extend(Some(removal(place, dots)).filter(|it| !it.removes.is_empty()));
+                }
+            });
+            batch = name.next_places(ctx.keyspace, &mut cursor, |_, it| it.atoms().iter().any(is_deleted));
+        }
+        key.close(ctx.keyspace);
     }
 
     fn rewrite_whole(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) -> bool {
@@ -139,10 +168,8 @@ impl Site {
             }
             for place in places {
                 let register = name.element(keyspace, &place);
-                let value = shown(entry.value, &place).map(|bytes| match place.kind {
-                    Kind::Set => Content::value(bytes),
-                    _ => rewritten(bytes, false, last_write(&register)),
-                });
+                let value =
+                    shown(entry.value, &place).map(|bytes| rewritten(bytes, false, last_write(&register)));
                 delta.changes.extend(dots.write(&register, place, value));
             }
             delta.changes.extend(Some(records).filter(|it| !it.adds.is_empty() || !it.removes.is_empty()));

@@ -161,8 +161,21 @@ impl Sender {
             return Err(interrupted());
         }
         (self.base, self.sequence) = (request.base, self.sequence + 1);
+        let tombstones = keyspace
+            .active()
+            .and_then(|active| active.absent(self.slot))
+            .map_or(&[][..], |it| &it.tombstones);
+        let has_missed_flush = !request.probes.is_empty()
+            && tombstones.iter().any(|it| it.is_flush() && !self.base.covers(it.dot()));
         for (at, dots) in request.probes {
             self.check_location(keyspace, &at)?;
+            // The receiver must apply the flush to a rescued key, even if both sites have the same atoms.
+            if has_missed_flush
+                && at.is_key_level()
+                && Name::of(&at).header(keyspace).0.lifetime().rescues().next().is_some()
+            {
+                self.mark(at.clone());
+            }
             self.probe(keyspace, at, &dots);
         }
         for at in request.resend {

@@ -144,6 +144,14 @@ fn written<'a>(db: usize, (keys, details): (KeySpec, &Details), args: Args<'a>) 
     names
 }
 
+/// Whether a request may add elements or increments to a key, rather than replace the key or remove from it.
+#[cold]
+fn adds_to(name: Name<'_>, (keys, details, merge): (KeySpec, &Details, Merge), args: Args<'_>) -> bool {
+    let mut accesses = details.keys(keys, args).filter(|(index, _)| args.at(*index) == name.key);
+    matches!(merge, Merge::Counter | Merge::Elements(_))
+        && accesses.any(|(_, access)| !access.flags.contains(KeyFlags::DELETE))
+}
+
 impl Site {
     /// Checks whether this site may run a command, regardless of the contents of its keys.
     ///
@@ -254,10 +262,6 @@ impl Site {
         let mut names = written(ctx.db, (keys, details), args);
         names.retain(|name| name.db < ctx.keyspace.databases());
         self.check_types(ctx, merge, (keys, args), &names)?;
-        if matches!(merge, Merge::Expiry) {
-            // The handler finds no key, and the remainder stays hidden.
-            names.retain(|name| !remainder::is_hidden(ctx.keyspace, *name, &name.header(ctx.keyspace).0));
-        }
         let named = if let Merge::Elements(find) = merge { Some(find(args)) } else { None };
         let elements =
             || named.into_iter().flat_map(|named| args.from(named.first).iter().step_by(named.step));
@@ -269,7 +273,9 @@ impl Site {
             if (1..ctx.now).contains(&expire_at) && key.kind.is_some() {
                 self.remove_expired(ctx, name, expire_at >= self.heard_ms);
                 key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
-            } else if remainder::is_hidden(ctx.keyspace, name, &key.header) {
+            } else if remainder::is_hidden(ctx.keyspace, name, &key.header)
+                && adds_to(name, (keys, details, merge), args)
+            {
                 remainder::reveal(ctx.keyspace, name, &key.header);
                 key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
             }
@@ -296,6 +302,10 @@ impl Site {
         let (is_dirty, instead) = (ctx.effects.dirty() > 0, ctx.effects.take_instead());
         let taken = ctx.effects.take_taken();
         for (key, before) in &mut open {
+            if key.is_hidden(ctx.keyspace) {
+                // The command has found no key.
+                continue;
+            }
             key.is_done = true;
             let (name, count) = (key.name, self.written.len());
             let kind = name.entry(ctx.keyspace, Layer::Keys).map(|entry| kind_of(entry.value));
@@ -303,10 +313,8 @@ impl Site {
                 self.remove_unconverted(ctx.keyspace, key);
             }
             match (merge, named.map(|named| named.how)) {
-                (Merge::Elements(_) | Merge::Taken, _)
-                    if kind.is_none() && key.kind.is_some() && may_be_incomplete(ctx.keyspace, key) =>
-                {
-                    self.remove_last_elements(ctx, key);
+                (Merge::Elements(_) | Merge::Taken, _) if kind.is_none() && key.kind.is_some() => {
+                    self.remove_emptied(ctx, key)
                 }
                 _ if kind.is_none() && key.kind.is_some() => self.replace(ctx, key, None),
                 // The key may have been evicted here but still exist at other sites.
@@ -318,6 +326,8 @@ impl Site {
                     self.replace(ctx, key, None);
                 }
                 _ if kind.is_none() || (outcome.is_err() && !is_dirty) => {}
+                // The command has overwritten a hidden remainder.
+                _ if key.kind.is_some() && !key.was_visible => self.replace(ctx, key, None),
                 (_, Some(How::Always)) if kind != Some(Kind::Whole) => {
                     self.write_elements(ctx, key, elements().copied().collect());
                 }
@@ -493,9 +503,16 @@ impl Site {
         }
     }
 
-    /// Removes a collection's elements by name. Deleting the whole key would also remove the elements that only other
-    /// sites still have.
-    fn remove_last_elements(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
+    /// Removes a collection whose last element a client has removed. If other sites may have more elements, the local
+    /// ones are removed by name, because deleting the whole key would remove those too.
+    fn remove_emptied(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
+        let (since, Name { db, key: name }) = (key.header.lifetime().since(), key.name);
+        let absent = ctx.keyspace.active().and_then(|active| active.absent(key.slot));
+        if is_upgraded(ctx.keyspace) && absent.is_some_and(|it| it.was_dropped_before(since, db, name)) {
+            key.note = Some(Note::Cleanup);
+        } else if !may_be_incomplete(ctx.keyspace, key) {
+            return self.replace(ctx, key, None);
+        }
         let mut places = key.name.places(ctx.keyspace, Layer::Elements, |_, _| true);
         while !places.is_empty() {
             let batch = places.split_off(places.len().saturating_sub(MOST_ELEMENTS));
@@ -504,7 +521,11 @@ impl Site {
                     delta.changes.extend(dots.write(&key.name.element(keyspace, &place), place, None));
                 }
                 if places.is_empty() {
-                    delta.changes.extend(dots.write(&key.header.expiry, Place::EXPIRY, None));
+                    let mut records = key.header.expiry.clone();
+                    records.retain(
+                        |atom| !matches!(Record::of(atom), Some(Record::Ttl { since: then }) if then < since),
+                    );
+                    delta.changes.extend(dots.write(&records, Place::EXPIRY, None));
                 }
             });
         }

@@ -140,6 +140,17 @@ impl Story {
             return;
         };
         match world.random.u8(..20) {
+            0..5 if !is_visible
+                && self.kind == Type::Set
+                && !world.forgets
+                && world.sites[site].context().covers_all(&current.created)
+                && current.deleted.is_none()
+                && !current.predates_flush =>
+            {
+                // This creates and empties another key with the same name.
+                world.command(site, &format!("sadd {} 0", self.key));
+                world.command(site, &format!("srem {} 0", self.key));
+            }
             _ if !is_visible => {}
             0..2 if site == current.home => current.is_abandoned = true,
             2 if world.deletes => {
@@ -210,6 +221,11 @@ impl Story {
         }
     }
 
+    fn is_rescued_by_peer(&self, world: &World, generation: &Generation) -> bool {
+        let mut peers = world.sites.iter().enumerate().filter(|(site, _)| *site != generation.home);
+        peers.any(|(_, master)| master.has_rescued(&self.key, generation.created.latest()))
+    }
+
     /// Checks what must hold at all times: the home site has a key that is in use, with everything written there.
     pub fn check(&mut self, world: &mut World) -> Outcome {
         let in_use = self.current.as_ref().filter(|it| !it.is_abandoned && it.deleted.is_none());
@@ -219,15 +235,14 @@ impl Story {
             return Ok(());
         }
         let shown: Vec<_> = world.sites.iter_mut().map(|master| self.read(master)).collect();
+        let is_rescued_by_peer = self.current.as_ref().is_some_and(|it| self.is_rescued_by_peer(world, it));
         let Some(current) = &mut self.current else { return Ok(()) };
         let created = current.created.latest();
         let has_expired = world.sites.iter().any(|master| master.has_expired(&self.key, created));
         current.is_evicted |= world.sites.iter().any(|master| master.has_evicted(&self.key, current.started));
         // A cache drops a key if it cannot tell whether a site has changed it before evicting it.
         let may_have_changed = world.has_forgotten || current.from_all != current.from_home;
-        let others = || world.sites.iter().enumerate().filter(|(site, _)| *site != current.home);
-        let is_rescued_elsewhere =
-            world.sites.len() > 2 && others().any(|(_, master)| master.has_rescued(&self.key, created));
+        let is_rescued_elsewhere = world.sites.len() > 2 && is_rescued_by_peer;
         let is_in_doubt = has_expired && current.is_evicted && world.has_forgotten;
         let is_skipped = current.is_evicted && world.sites[current.home].may_lack_writes;
         // A flush can also remove an older write that its site received later, and then evicted or expired.
@@ -254,6 +269,7 @@ impl Story {
         let details = &(&self.key, &shown, &ttls, current);
         let has_expired =
             world.sites.iter().any(|master| master.has_expired(&self.key, current.created.latest()));
+        let is_rescued_by_peer = self.is_rescued_by_peer(world, current);
         let is_same = shown.iter().zip(&ttls).all(|it| it == (&shown[0], &ttls[0]));
         world.check(is_same || world.has_evicted, DIFFERENT, details)?;
         for numbers in shown.iter().flatten() {
@@ -277,15 +293,22 @@ impl Story {
             let is_collection = matches!(self.kind, Type::Hash | Type::Set | Type::SortedSet);
             let is_back = if is_collection { numbers & first != 0 } else { current.deleted == Some(first) };
             let exceptions = [
-                (has_expired, "exception: a rescued key has survived a deletion"),
+                (
+                    has_expired && (world.sites.len() > 2 || is_rescued_by_peer),
+                    "exception: a rescued key has survived a deletion",
+                ),
                 (world.has_forgotten, "exception: a deleted key has survived purged tombstones"),
             ];
             world.check_unless(current.deleted.is_none() || !is_back, &exceptions, DELETED, details)?;
             let is_whole = numbers & first != 0 || self.kind == Type::String;
             // If every site has evicted or expired the key, a site cannot always tell that later writes belong to it.
             let is_nowhere = current.is_evicted && (has_expired || world.is_mixed());
-            let is_removed = current.has_lost_writes || was_removed || (current.is_shortened && has_expired);
+            let is_removed = current.has_lost_writes || was_removed;
             let exceptions = [
+                (
+                    current.is_shortened && has_expired,
+                    "exception: a write after the expiration has created a new key",
+                ),
                 (is_nowhere, "exception: a site has the later part of an evicted key"),
                 (
                     has_expired && world.has_forgotten,

@@ -43,7 +43,8 @@ pub struct World {
     links: BTreeMap<(usize, usize), (usize, bool)>,
     /// Whether clients delete and flush keys.
     pub deletes: bool,
-    forgets: bool,
+    /// Whether sites purge their tombstones.
+    pub forgets: bool,
     pub has_forgotten: bool,
     pub has_evicted: bool,
     pub has_failed_over: bool,
@@ -90,7 +91,7 @@ impl World {
         if holds { Ok(()) } else { Err(rule) }
     }
 
-    /// Like [`World::check`], but a violation to which one of the manual's exceptions applies is only counted, once per world.
+    /// Like [`World::check`], but a violation to which an exception applies is only counted, once per world.
     pub fn check_unless(
         &mut self,
         holds: bool,

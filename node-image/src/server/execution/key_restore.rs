@@ -27,7 +27,7 @@ const STAGED_TTL_MS: u64 = 3600 * 1000;
 /// At an active-active site, renaming a staged value copies it into two updates, the replication stream and the AOF
 /// buffer.
 const RENAME_COPIES: usize = 4;
-/// The memory of a staged value and its metadata, as a multiple of the size of its commands.
+/// The staged value itself, and a margin for the preview's estimate of its size.
 const STAGED_COPIES: usize = 2;
 
 const MARKER: &str = "progress";
