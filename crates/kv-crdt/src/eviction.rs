@@ -189,13 +189,15 @@ impl Absent {
             && !later().any(|it| [deleted, flushed, all_flushed].contains(&it.key))
     }
 
-    /// Whether `key` had been expired or evicted at this hybrid time, and so may have been alive at another site.
+    /// Why `key` was missing at this hybrid time, if it had been expired or evicted and so may have been alive at another
+    /// site.
     #[doc(hidden)]
     #[must_use]
-    pub fn was_dropped_before(&self, time: u64, db: usize, key: &[u8]) -> bool {
+    pub fn dropped_before(&self, time: u64, db: usize, key: &[u8]) -> Option<Cause> {
         let ([deleted, changed, _, expired, ..], recent) = (hashes_of(db, key), self.tombstones.iter().rev());
         let of_key = recent.take(MOST_SEARCHED).filter(|it| [deleted, changed, expired].contains(&it.key));
-        of_key.filter(|it| it.dot().time < time).max_by_key(|it| it.dot()).is_some_and(|it| it.key != deleted)
+        let last = of_key.filter(|it| it.dot().time < time).max_by_key(|it| it.dot())?;
+        (last.key != deleted).then_some(if last.key == expired { Cause::Expired } else { Cause::Changed })
     }
 
     /// Records a flush of one database, or all of them.

@@ -10,6 +10,8 @@ pub enum Note {
     Expired(u64),
     /// The delta removes atoms without deleting the key.
     Cleanup,
+    /// The delta removes the last elements that its site has of a collection, but does not delete the key.
+    Emptied,
     /// The delta changes elements of a key that has this expiry time at the writing site.
     ExpiresAt(u64),
     /// Flushes one database, or all of them. Not sent to other sites.
@@ -37,6 +39,7 @@ impl Note {
             Self::Leave => 5_usize.encode(),
             Self::Converting(is_converting) => (6_usize, is_converting).encode(),
             Self::Converted => 7_usize.encode(),
+            Self::Emptied => 8_usize.encode(),
         };
         Change {
             place: Place::new(Kind::Expiry, name),
@@ -61,6 +64,7 @@ impl Note {
             5 => Self::Leave,
             6 => Self::Converting(from.read()?),
             7 => Self::Converted,
+            8 => Self::Emptied,
             _ => return Err(Malformed),
         })
     }

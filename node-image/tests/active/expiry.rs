@@ -126,7 +126,7 @@ fn the_later_fields_of_an_extended_key_stay_hidden_until_the_whole_key_is_back()
             reader.receive(&writer.stream);
         }
         reader.tidy(u64::MAX);
-        for line in ["PERSIST k", "HDEL k g", "COPY k other", "MOVE k 1", "HLEN k"] {
+        for line in ["PERSIST k", "HDEL k g", "HSETNX k g x", "COPY k other", "MOVE k 1", "HLEN k"] {
             assert_eq!(reader.run(line), ":0", "{line}, by copies: {by_copies}");
         }
         assert_eq!(reader.successor(usize::MAX).run("HLEN k"), ":0", "a replica hides the field too");

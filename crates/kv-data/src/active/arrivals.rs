@@ -43,6 +43,8 @@ struct Arrival {
     added: SmallVec<[Dot; 2]>,
     /// The hybrid time of the earliest added element or increment.
     oldest_part: Option<u64>,
+    /// The elements that a write has changed, if its key has expired since.
+    elements: Vec<Place<'static>>,
     /// The registers with an added value.
     places: Vec<Place<'static>>,
     /// For a write to part of a key: the key's expiry time at the writing site, and the write's hybrid time.
@@ -152,6 +154,11 @@ impl Arrivals {
             _ => counts.map(|count| count.expire_at).find(|time| *time != 0),
         };
         arrival.expected = expected.zip(delta.span.as_ref().map(|span| span.last.time));
+        if arrival.expected.is_some_and(|(time, _)| time < self.now.cutoff) {
+            let places = delta.changes.iter().map(|change| &change.place);
+            let elements = places.filter(|place| !matches!(place.kind, Kind::Whole | Kind::Expiry));
+            arrival.elements.extend(elements.map(|place| Place::new(place.kind, place.name.to_vec())));
+        }
     }
 
     /// Corrects the keys, after all deltas have been applied.
@@ -219,7 +226,7 @@ impl Arrivals {
         let ended = ended_before(&header, |dot| arrival.added.contains(&dot), arrival.latest, self.now);
         let late = self.is_merge.then(|| late_part(ctx.keyspace, name, &header, arrival, self.now)).flatten();
         if let Some(ended) = ended.into_iter().chain(late).max_by_key(|(_, end)| *end) {
-            return site.remove_ended(ctx, name, ended);
+            return site.remove_ended(ctx, name, ended, None);
         }
         let (lifetime, has_ttl) = (header.lifetime(), header.lifetime().periods().next().is_some());
         if let Some((time, written)) = arrival.expected.filter(|(time, _)| *time < self.now.cutoff) {
@@ -228,7 +235,7 @@ impl Arrivals {
             if header.kinds().next().is_some()
                 && ((arrival.was_missing && !is_extended) || arrival.start > end)
             {
-                site.remove_ended(ctx, name, (time, end));
+                site.remove_ended(ctx, name, (time, end), Some(&arrival.elements));
             }
             return;
         }

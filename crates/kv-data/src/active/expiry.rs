@@ -202,8 +202,15 @@ impl Site {
         Now { clock, cutoff: clock.saturating_sub(self.expiry_delay_ms) }
     }
 
-    /// Removes the atoms of a key that have [`Ended`]. Clients here never saw them expire, so there is no event.
-    pub(super) fn remove_ended(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, (time, end): Ended) {
+    /// Removes the atoms of a key that have [`Ended`]. Clients here never saw them expire, so there is no event. If only
+    /// the elements that have just `arrived` can have ended, the others are not examined.
+    pub(super) fn remove_ended(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        name: Name<'_>,
+        (time, end): Ended,
+        arrived: Option<&[Place<'static>]>,
+    ) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
         key.note = Some(Note::Expired(time));
         self.emit(ctx, &mut key, |keyspace, key, dots, delta, _| {
@@ -211,13 +218,15 @@ impl Site {
             let seen: Context = key.header.all_dots().last_dots().iter().map(capped).collect();
             let has_ended = |atom: &Atom<'_>| atom.dot.time <= end;
             // A clear makes the other sites scan their whole collection, and each late write needs its own removal.
-            let is_small = key.header.elements.iter().sum::<usize>() <= MOST_NAMED;
+            let is_small = arrived.is_some() || key.header.elements.iter().sum::<usize>() <= MOST_NAMED;
             let is_named = |_: Kind, register: &Register<'_>| {
                 register.atoms().iter().any(|atom| (is_small || atom.count().is_some()) && has_ended(atom))
             };
             let mut places =
                 Vec::from_iter([Place::WHOLE].into_iter().chain(is_small.then_some(Place::EXPIRY)));
-            if is_small || key.header.counters > 0 {
+            if let Some(arrived) = arrived {
+                places.extend_from_slice(arrived);
+            } else if is_small || key.header.counters > 0 {
                 places.extend(name.places(keyspace, Layer::Elements, is_named));
             }
             for place in places {

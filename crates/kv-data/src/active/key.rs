@@ -446,6 +446,7 @@ pub(super) fn tombstone(delta: &Delta<'_>) -> Option<Cause> {
         |change: &Change<'_>| change.place.kind == Kind::Expiry && change.adds.iter().any(Atom::is_value);
     match delta.note() {
         Some(Note::Expired(_)) => Some(Cause::Expired),
+        Some(Note::Emptied) => Some(Cause::Changed),
         Some(Note::Cleanup) => None,
         _ => (delta.is_removal() && !delta.changes.iter().any(adds_record)).then_some(Cause::Deleted),
     }

@@ -48,6 +48,11 @@ pub(super) fn reveal(keyspace: &mut Keyspace, name: Name<'_>, header: &Header) {
     keyspace.aside(false, |keyspace| keyspace.set_expire(at, name.key, time));
 }
 
+/// Undoes [`reveal`].
+pub(super) fn hide(keyspace: &mut Keyspace, name: Name<'_>) {
+    keyspace.aside(false, |keyspace| keyspace.set_expire(At { db: name.db, now: 0 }, name.key, HIDDEN));
+}
+
 /// Called for a key whose entry has expired. Returns whether the key is a remainder whose real TTL lasts until `cutoff`.
 /// The remainder is revealed unless some site `may_rescue` the key.
 pub(super) fn review(

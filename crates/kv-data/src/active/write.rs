@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use kv_crdt::lifetime::Record;
 use kv_crdt::note::Note;
 use kv_crdt::{
-    Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place, Register,
-    Update, Wire,
+    Amount, Atom, Cause, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place,
+    Register, Update, Wire,
 };
 use smallvec::SmallVec;
 
@@ -266,6 +266,7 @@ impl Site {
         let elements =
             || named.into_iter().flat_map(|named| args.from(named.first).iter().step_by(named.step));
         let mut open: SmallVec<[(Key<'_>, Before); 1]> = SmallVec::new();
+        let mut revealed = Vec::new();
         let unconverted = self.prepare_unconverted(ctx, merge, &names)?;
         for name in names {
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
@@ -277,6 +278,7 @@ impl Site {
                 && adds_to(name, (keys, details, merge), args)
             {
                 remainder::reveal(ctx.keyspace, name, &key.header);
+                revealed.push(name);
                 key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
             }
             let at = |place: Place<'_>| {
@@ -362,6 +364,8 @@ impl Site {
             }
             if self.written.len() > count {
                 key.close(ctx.keyspace);
+            } else if revealed.iter().any(|it| (it.db, it.key) == (name.db, name.key)) {
+                remainder::hide(ctx.keyspace, name);
             }
         }
         instead.into_iter().for_each(|commands| ctx.effects.recycle(commands));
@@ -508,8 +512,13 @@ impl Site {
     fn remove_emptied(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         let (since, Name { db, key: name }) = (key.header.lifetime().since(), key.name);
         let absent = ctx.keyspace.active().and_then(|active| active.absent(key.slot));
-        if is_upgraded(ctx.keyspace) && absent.is_some_and(|it| it.was_dropped_before(since, db, name)) {
-            key.note = Some(Note::Cleanup);
+        let may_be_alive = match absent.and_then(|it| it.dropped_before(since, db, name)) {
+            // Otherwise, a site that has extended the TTL would have brought the key back by now.
+            Some(Cause::Expired) => since > Dot::last_time_at(self.heard_ms),
+            cause => cause.is_some(),
+        };
+        if is_upgraded(ctx.keyspace) && may_be_alive {
+            key.note = Some(Note::Emptied);
         } else if !may_be_incomplete(ctx.keyspace, key) {
             return self.replace(ctx, key, None);
         }

@@ -55,6 +55,8 @@ struct Generation {
     /// A hybrid time just before the key was created.
     started: u64,
     is_evicted: bool,
+    /// Whether a site that lacked the key has added an element and removed it again.
+    is_emptied: bool,
     /// Whether the home site had evicted an earlier generation, and so could not know when that one expired.
     follows_eviction: bool,
     /// Whether the home site has set a TTL after another site had removed it. A write that a site makes after that
@@ -150,6 +152,7 @@ impl Story {
                 // This creates and empties another key with the same name.
                 world.command(site, &format!("sadd {} 0", self.key));
                 world.command(site, &format!("srem {} 0", self.key));
+                current.is_emptied = true;
             }
             _ if !is_visible => {}
             0..2 if site == current.home => current.is_abandoned = true,
@@ -241,7 +244,8 @@ impl Story {
         let has_expired = world.sites.iter().any(|master| master.has_expired(&self.key, created));
         current.is_evicted |= world.sites.iter().any(|master| master.has_evicted(&self.key, current.started));
         // A cache drops a key if it cannot tell whether a site has changed it before evicting it.
-        let may_have_changed = world.has_forgotten || current.from_all != current.from_home;
+        let may_have_changed =
+            world.has_forgotten || current.is_emptied || current.from_all != current.from_home;
         let is_rescued_elsewhere = world.sites.len() > 2 && is_rescued_by_peer;
         let is_in_doubt = has_expired && current.is_evicted && world.has_forgotten;
         let is_skipped = current.is_evicted && world.sites[current.home].may_lack_writes;
