@@ -59,6 +59,16 @@ fn has_escaped(header: &Header, removes: impl Fn(Dot) -> bool) -> bool {
     lifetime.since() != 0 && lifetime.rescues().any(|dot| !removes(dot))
 }
 
+/// Whether `atom` resets increments that are part of the local value at `place`.
+fn resets_counter(keyspace: &Keyspace, name: Name<'_>, place: &Place<'_>, atom: &Atom<'_>) -> bool {
+    atom.reset().is_some_and(|reset| {
+        let is_reset = |it: &Atom<'_>| {
+            it.dot.origin == reset.of.origin && it.count().is_some_and(|count| count.run == reset.run)
+        };
+        name.register(keyspace, place).atoms().iter().any(is_reset)
+    })
+}
+
 /// Prepares a key for a write from another site.
 pub(super) fn before_delta(
     keyspace: &Keyspace,
@@ -96,6 +106,10 @@ pub(super) fn before_delta(
         let is_hit = |_, register: &Register<'_>| register.atoms().iter().any(|it| removes(it.dot));
         let mut cursor = delta.clear.as_ref().map(|_| 0);
         is_hit(Kind::Whole, &header.whole)
+            || delta
+                .changes
+                .iter()
+                .any(|it| it.adds.iter().any(|add| resets_counter(keyspace, name, &it.place, add)))
             || delta.changes.iter().any(|it| is_hit(it.place.kind, &name.element(keyspace, &it.place)))
             || std::iter::from_fn(|| name.next_places(keyspace, &mut cursor, is_hit)).any(|it| !it.is_empty())
     };
@@ -133,7 +147,14 @@ pub(super) fn before_merge(
     }
     let lacking = bases(header).filter(|dot| copy.lacks(*dot)).min();
     let (time, is_certain) = merge.expired(name.db, name.key, lacking.map_or(0, |dot| dot.time))?;
-    if lacking.is_none() && !(is_certain && has_unknown_start(keyspace, name, header)) {
+    let of_key = || copy.missing.iter().filter(|it| (it.db, &*it.key) == (name.db, name.key));
+    // A site that had only part of a counter has reset only the increments.
+    let resets_part = || {
+        bases(header).next().is_some()
+            && (header.counters > 0 || header.whole.has_counts())
+            && of_key().any(|it| resets_counter(keyspace, name, &it.place, &it.atom))
+    };
+    if lacking.is_none() && !(is_certain && (has_unknown_start(keyspace, name, header) || resets_part())) {
         return None;
     }
     let is_overwritten = |ttl: &Atom<'_>| {
@@ -148,11 +169,8 @@ pub(super) fn before_merge(
     // an unknown one since.
     let is_evicted = |dot| is_certain && merge.may_have_evicted_ttl(name.db, name.key, dot);
     let is_replaced = || {
-        let of_key = copy
-            .missing
-            .iter()
-            .filter(|it| it.place.kind == Kind::Expiry && (it.db, &*it.key) == (name.db, name.key));
-        of_key
+        of_key()
+            .filter(|it| it.place.kind == Kind::Expiry)
             .filter_map(|it| Record::of(&it.atom))
             .any(|it| matches!(it, Record::Ttl { since } if since <= time))
     };

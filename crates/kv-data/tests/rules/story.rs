@@ -298,7 +298,7 @@ impl Story {
             let is_back = if is_collection { numbers & first != 0 } else { current.deleted == Some(first) };
             let exceptions = [
                 (
-                    has_expired && (world.sites.len() > 2 || is_rescued_by_peer),
+                    has_expired && (world.sites.len() > 2 || is_rescued_by_peer || current.is_evicted),
                     "exception: a rescued key has survived a deletion",
                 ),
                 (world.has_forgotten, "exception: a deleted key has survived purged tombstones"),
@@ -310,7 +310,7 @@ impl Story {
             let is_removed = current.has_lost_writes || was_removed;
             let exceptions = [
                 (
-                    current.is_shortened && has_expired,
+                    (current.is_shortened || current.is_emptied) && has_expired,
                     "exception: a write after the expiration has created a new key",
                 ),
                 (is_nowhere, "exception: a site has the later part of an evicted key"),
