@@ -245,7 +245,7 @@ enum Bench {
     /// Redis (KV_PEER_REDIS).
     Peer {
         /// Run only rows whose name contains PATTERN (case-insensitive), or one table: bare, commands,
-        /// deployed, waiting, loading, others.
+        /// deployed, waiting, steady, loading, others.
         #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
         rows: String,
         /// Runs per server for each row; the `others` table uses a fifth as many [default: 5, or 2 with

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 
+use super::link::encode;
 use super::servers::{Program, Server};
 use super::stats::percentile;
 use super::steal::Steal;
@@ -106,6 +107,8 @@ pub(super) struct Schedule {
     /// Number of initial requests that are not measured.
     warm_up: usize,
     value: String,
+    /// If all requests set new keys: the number of the first key, and the options of `SET`.
+    inserts: Option<(usize, &'static [&'static str])>,
     /// The scheduled time and latency of each completed request.
     answered: Vec<(Instant, Duration)>,
 }
@@ -129,7 +132,22 @@ impl Schedule {
             clients.push(Client { stream, unsent: Vec::new(), waiting: VecDeque::new() });
         }
         let (warm_up, value) = (0, client::value(bytes));
-        Ok(Self { clients, epoll, keys, interval, count, warm_up, value, answered: Vec::new() })
+        Ok(Self {
+            clients,
+            epoll,
+            keys,
+            interval,
+            count,
+            warm_up,
+            value,
+            inserts: None,
+            answered: Vec::new(),
+        })
+    }
+
+    /// Makes every request a `SET` with these options, of a new key from the number `first` upwards.
+    pub(super) fn inserting(self, first: usize, options: &'static [&'static str]) -> Self {
+        Self { inserts: Some((first, options)), ..self }
     }
 
     /// Excludes the warm-up requests from the results.
@@ -167,15 +185,18 @@ impl Schedule {
         let index = number % CONNECTIONS;
         // Scatter the keys so that they are not accessed in memory order. The multiplier is odd and does not
         // divide the key count.
-        let key = client::key(number.wrapping_mul(7919) % self.keys);
+        let key = client::key(
+            self.inserts.map_or(number.wrapping_mul(7919) % self.keys, |(first, _)| first + number),
+        );
         let Some(client) = self.clients.get_mut(index) else { return Ok(()) };
         // Alternate GET and SET on each connection too.
-        let (reply, begins_with) = if (number / CONNECTIONS).is_multiple_of(2) {
+        let (reply, begins_with) = if self.inserts.is_none() && (number / CONNECTIONS).is_multiple_of(2) {
             write!(client.unsent, "*2\r\n$3\r\nGET\r\n$16\r\n{key}\r\n")?;
             (format!("${}\r\n", self.value.len()).len() + self.value.len() + 2, b'$')
         } else {
-            let len = self.value.len();
-            write!(client.unsent, "*3\r\n$3\r\nSET\r\n$16\r\n{key}\r\n${len}\r\n{}\r\n", self.value)?;
+            let options = self.inserts.map_or(&[][..], |(_, options)| options);
+            let words = ["SET", &key, &self.value].into_iter().chain(options.iter().copied());
+            encode(&Vec::from_iter(words.map(str::as_bytes)), &mut client.unsent);
             ("+OK\r\n".len(), b'+')
         };
         client.waiting.push_back(Waiting { number, due, left: reply, begins_with: Some(begins_with) });

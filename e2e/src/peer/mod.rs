@@ -37,6 +37,7 @@ mod scale;
 pub mod servers;
 mod snapshot;
 pub mod stats;
+mod steady;
 mod steal;
 mod sync;
 pub mod table;
@@ -121,7 +122,7 @@ impl Bench {
     }
 
     /// Measures the rows whose name contains `pattern` (case-insensitive) `rounds` times. The `others` table
-    /// gets a fifth as many runs. The patterns `bare`, `commands`, `deployed`, `waiting`, `loading` and
+    /// gets a fifth as many runs. The patterns `bare`, `commands`, `deployed`, `waiting`, `steady`, `loading` and
     /// `others` select whole tables.
     ///
     /// Blocks for minutes, and pins this thread to the client core. A failed row does not abort the
@@ -134,7 +135,9 @@ impl Bench {
         let peers = self.peers().map(|(_, peer)| peer.version.clone()).collect();
         let mut report = Report::new(Columns { ours: self.ours.version.clone(), peers }, pattern);
         let rounds = rounds.max(1);
-        for measure in [throughput::measure, commands::measure, deployed::measure, loading::measure] {
+        for measure in
+            [throughput::measure, commands::measure, deployed::measure, steady::measure, loading::measure]
+        {
             measure(self, rounds, &mut report);
         }
         for scenario in scenarios(self.scale) {

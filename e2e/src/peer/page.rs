@@ -3,6 +3,7 @@
 use super::commands::PIPELINE;
 use super::figures::{Figures, Side};
 use super::stats::Spread;
+use super::steady::RATE;
 use super::table::{Group, times};
 use super::throughput::CONNECTIONS;
 use super::{CLIENT_CORE, SERVER_CORE};
@@ -135,6 +136,15 @@ fn introduction(group: Group, rows: &[&Figures]) -> String {
              two replicas. Instead of using `Quorum`, clients of the other servers end each pipeline with \
              `WAIT 1 0`."
             .into(),
+        Group::Steady => format!(
+            "Steady states\n\n\
+             The first row of each state is in requests per server CPU-second, at pipeline depth 16. The cache-aside \
+             clients read skewed keys that need four times `maxmemory`, and write those that are missing. Latency is \
+             measured from the time at which each request was due, for {RATE} `SET` requests with new keys per second. \
+             Resident memory includes the server's binary.\n\n\
+             A replica runs on the clients' core. In those states, if `maxmemory` is set, kv-node also \
+             has a container limit of 1.25 times that."
+        ),
         Group::Loading => "Loading and full resync\n\n\
              The servers use both cores, and values consist of random words. All servers load the same \
              kv-node snapshot from the page cache, timed from process start. A full resync is timed from \

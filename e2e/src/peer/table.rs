@@ -67,13 +67,21 @@ pub(super) enum Group {
     Commands,
     Deployed,
     Waiting,
+    Steady,
     Loading,
     Others,
 }
 
 impl Group {
-    pub(super) const ALL: [Self; 6] =
-        [Self::Bare, Self::Commands, Self::Deployed, Self::Waiting, Self::Loading, Self::Others];
+    pub(super) const ALL: [Self; 7] = [
+        Self::Bare,
+        Self::Commands,
+        Self::Deployed,
+        Self::Waiting,
+        Self::Steady,
+        Self::Loading,
+        Self::Others,
+    ];
 
     /// The filter pattern that selects all rows of this table.
     fn pattern(self) -> String {

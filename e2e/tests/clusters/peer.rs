@@ -95,3 +95,9 @@ fn latency_is_measured() {
 fn idle_connections_are_measured() {
     runs("idle", 2, "SETs per second");
 }
+
+#[test]
+fn steady_states_are_measured() {
+    runs("allkeys-lru at 100 mib, new keys of 4000", 4, "4000 bytes");
+    runs("expiration, 100 bytes, replica", 4, "expiration");
+}

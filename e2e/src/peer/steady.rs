@@ -1,0 +1,262 @@
+//! Measures steady states, in which every write eventually removes a key: a full cache, and continuous expiration.
+
+use std::io::{BufRead, BufReader};
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use super::container::Container;
+use super::latency::Schedule;
+use super::link::{Link, encode};
+use super::process::{self, Clock};
+use super::report::Report;
+use super::servers::{Program, Server, move_to, until};
+use super::stats::percentile;
+use super::table::{Goal, Group, Row, Unit};
+use super::throughput::CONNECTIONS;
+use super::{Bench, CLIENT_CORE, Scale, client};
+use crate::cluster::{Error, Result, info_number};
+
+const PIPELINE: usize = 16;
+
+/// The rate of `SET` requests at which latency is measured.
+pub(super) const RATE: f64 = 30_000.0;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Workload {
+    /// `SET` of new keys.
+    Inserts,
+    /// `SET` of new keys with a TTL of one second, without a memory limit.
+    Expiring,
+    /// `GET` of skewed keys that need four times the memory, and `SET` after each miss.
+    CacheAside,
+}
+
+#[derive(Clone, Copy)]
+struct State {
+    workload: Workload,
+    policy: &'static str,
+    megabytes: usize,
+    /// The value size.
+    bytes: usize,
+    /// Whether the server has a replica and an AOF.
+    is_deployed: bool,
+}
+
+fn states(scale: Scale) -> Vec<State> {
+    let full = |policy, bytes| State {
+        workload: Workload::Inserts,
+        policy,
+        megabytes: 100,
+        bytes,
+        is_deployed: false,
+    };
+    let lru = full("allkeys-lru", 500);
+    let (expiring, aside) = (
+        State { workload: Workload::Expiring, megabytes: 0, ..full("noeviction", 100) },
+        State { workload: Workload::CacheAside, ..lru },
+    );
+    let mut all = vec![full("allkeys-lru", 100), lru, full("allkeys-lru", 4000), full("allkeys-lfu", 500)];
+    all.extend([full("allkeys-random", 100), full("volatile-ttl", 100), expiring, aside]);
+    let deployed = |state: State| State { megabytes: 4 * state.megabytes, is_deployed: true, ..state };
+    all.extend([lru, expiring, aside].map(deployed));
+    all.extend((scale.requests >= Scale::FULL.requests).then_some(State { megabytes: 2000, ..lru }));
+    all
+}
+
+impl State {
+    fn rows(self) -> [Row; 4] {
+        let Self { policy, megabytes, bytes, .. } = self;
+        let name = match self.workload {
+            Workload::Inserts => format!("{policy} at {megabytes} MiB, new keys of {bytes} bytes"),
+            Workload::Expiring => format!("continuous expiration, {bytes} bytes"),
+            Workload::CacheAside => format!("cache-aside at {megabytes} MiB, {bytes} bytes"),
+        };
+        let name = if self.is_deployed { format!("{name}, replica and AOF") } else { name };
+        let resident =
+            if megabytes == 0 { Goal::None } else { Goal::Value(1.15 * (megabytes << 20) as f64 / 1e6) };
+        [
+            Row::new(&name, Unit::PerSecond, Goal::Ratio(1.5)),
+            Row::new(format!("{name}: p99"), Unit::Millis, Goal::Ratio(1.0)),
+            Row::new(format!("{name}: p99.9"), Unit::Millis, Goal::Ratio(1.0)),
+            Row::new(format!("{name}: resident memory"), Unit::Megabytes, resident),
+        ]
+        .map(|row| row.among(Group::Steady))
+    }
+
+    /// The arguments of `SET` that follow the value.
+    fn options(self) -> &'static [&'static str] {
+        match self.workload {
+            Workload::Expiring => &["PX", "1000"],
+            _ if self.policy.starts_with("volatile") => &["EX", "3600"],
+            _ => &[],
+        }
+    }
+
+    /// The approximate number of keys that fit in memory.
+    fn capacity(self) -> usize {
+        (self.megabytes << 20) / (self.bytes + 30)
+    }
+}
+
+/// A server in a steady state, and its clients.
+struct Loaded {
+    state: State,
+    links: Vec<BufReader<Link>>,
+    random: Rng,
+    value: String,
+    /// The number of the next new key.
+    next_key: usize,
+    server: Server,
+    _replica: Option<Server>,
+    _container: Option<Container>,
+}
+
+impl Loaded {
+    /// Starts a server and fills it. A deployed server is limited to 1.25 times `maxmemory` if `is_limited`.
+    fn new(program: &Program, state: State, is_limited: bool) -> Result<Self> {
+        let (maxmemory, aof) =
+            (format!("{}mb", state.megabytes), if state.is_deployed { "yes" } else { "no" });
+        let settings = [
+            "--maxmemory",
+            &maxmemory,
+            "--maxmemory-policy",
+            state.policy,
+            "--appendonly",
+            aof,
+            "--repl-diskless-sync-delay",
+            "0",
+        ];
+        let server = Server::start_with(program, &settings)?;
+        let has_limit = is_limited && state.is_deployed && state.megabytes > 0;
+        let container = has_limit
+            .then(|| Container::around(server.pid(), (state.megabytes << 20) / 4 * 5))
+            .transpose()?;
+        let replica = state.is_deployed.then(|| Server::start_with(program, &settings)).transpose()?;
+        if let Some(replica) = &replica {
+            move_to(CLIENT_CORE, replica.pid())?;
+            replica.link()?.ask::<()>(&format!(
+                "REPLICAOF {} {}",
+                server.address.ip(),
+                server.address.port()
+            ))?;
+            until(&mut server.link()?, "INFO replication", |info| info.contains("state=online"))?;
+        }
+        let links = (0..CONNECTIONS).map(|_| server.link().map(BufReader::new)).collect::<Result<_>>()?;
+        let (random, value, next_key) = (Rng::with_seed(1), client::value(state.bytes), 4 * state.capacity());
+        let mut loaded =
+            Self { state, links, random, value, next_key, server, _replica: replica, _container: container };
+        loaded.run(Workload::Inserts, state.capacity() * 3 / 2)?;
+        if state.workload == Workload::CacheAside {
+            loaded.run(state.workload, state.capacity())?;
+        }
+        let evicted = info_number(&loaded.server.link()?.ask::<String>("INFO stats")?, "evicted_keys");
+        if state.megabytes > 0 && evicted == Some(0) {
+            return Err(Error::Unexpected("the cache is not full".into()));
+        }
+        Ok(loaded)
+    }
+
+    /// Sends at least `count` requests, and returns their number.
+    fn run(&mut self, workload: Workload, count: usize) -> Result<usize> {
+        let mut sent = 0;
+        while sent < count {
+            let mut draw = || match workload {
+                Workload::CacheAside => {
+                    (self.random.f64().powi(3) * (4 * self.state.capacity()) as f64) as usize
+                }
+                _ => {
+                    self.next_key += 1;
+                    self.next_key - 1
+                }
+            };
+            let mut keys: Vec<Vec<_>> =
+                (0..CONNECTIONS).map(|_| (0..PIPELINE).map(|_| client::key(draw())).collect()).collect();
+            if workload == Workload::CacheAside {
+                sent += self.exchange("GET", &mut keys)?;
+            }
+            sent += self.exchange("SET", &mut keys)?;
+        }
+        Ok(sent)
+    }
+
+    /// Sends a pipeline on each connection, and keeps the keys that were not found. Returns the number of requests.
+    fn exchange(&mut self, command: &str, keys: &mut [Vec<String>]) -> Result<usize> {
+        let (count, mut bytes) = (keys.iter().map(Vec::len).sum(), Vec::new());
+        let mut words = vec![command.as_bytes(), b""];
+        if command == "SET" {
+            words.push(self.value.as_bytes());
+            words.extend(self.state.options().iter().map(|word| word.as_bytes()));
+        }
+        for (link, keys) in self.links.iter_mut().zip(&*keys) {
+            bytes.clear();
+            for key in keys {
+                words.get_mut(1).into_iter().for_each(|word| *word = key.as_bytes());
+                encode(&words, &mut bytes);
+            }
+            link.get_mut().send(&bytes)?;
+        }
+        for (link, keys) in self.links.iter_mut().zip(keys) {
+            for key in std::mem::take(keys) {
+                bytes.clear();
+                link.read_until(b'\n', &mut bytes)?;
+                match bytes.as_slice() {
+                    b"+OK\r\n" => {}
+                    b"$-1\r\n" => keys.push(key),
+                    [b'$', ..] => _ = link.skip_until(b'\n')?,
+                    other => {
+                        return Err(Error::Unexpected(format!("unexpected reply: {}", other.escape_ascii())));
+                    }
+                }
+            }
+        }
+        Ok(count)
+    }
+
+    /// Waits until the server has finished the work that the requests have caused.
+    fn rest(&self) -> Result<()> {
+        let mut link = self.server.link()?;
+        if self.state.workload == Workload::Expiring {
+            until(&mut link, "INFO keyspace", |info| !info.contains("keys="))?;
+        }
+        until(&mut link, "INFO persistence", |info| info.contains("aof_rewrite_in_progress:0"))
+    }
+
+    /// Returns a value for each of the state's rows.
+    fn measure(&mut self, scale: Scale) -> Result<Vec<f64>> {
+        let clock = Clock::Process(self.server.pid());
+        let before_s = clock.seconds()?;
+        let requests = self.run(self.state.workload, scale.requests)?;
+        let resident = process::rss(self.server.pid())?;
+        self.rest()?;
+        let per_cpu_s = requests as f64 / (clock.seconds()? - before_s);
+        let count = (RATE * scale.latency.as_secs_f64() / 3.0) as usize;
+        let schedule = Schedule::of(
+            self.server.address,
+            (count, self.state.bytes),
+            Duration::from_secs_f64(1.0 / RATE),
+            count,
+        )?;
+        let mut times = schedule
+            .inserting(self.next_key, self.state.options())
+            .warmed_up()
+            .run_until(&AtomicBool::new(false))?;
+        self.next_key += count;
+        self.rest()?;
+        times.sort_by(f64::total_cmp);
+        Ok(vec![per_cpu_s, percentile(&times, 99.0), percentile(&times, 99.9), resident / 1e6])
+    }
+}
+
+pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
+    for state in states(bench.scale) {
+        report.attempt(&state.rows(), |report| {
+            // The peers fork to rewrite their AOF, and would not survive the limit.
+            let mut sides =
+                bench.each(|program| Loaded::new(program, state, std::ptr::eq(program, &bench.ours)))?;
+            report.turns(&state.rows(), rounds, &mut sides, |loaded| loaded.measure(bench.scale));
+            Ok(())
+        });
+    }
+}
