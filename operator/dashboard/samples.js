@@ -114,6 +114,12 @@ export class Samples {
     // Skip the totals if a master is missing, since the dip would look like data loss.
     const isWhole = masters.length >= cluster.shards.filter((shard) => asked.includes(shard.master ?? "")).length;
     const size = (/** @type {string} */ name) => (isWhole ? level(name) : undefined);
+    const estimate = (/** @type {string} */ name) => {
+      const caches = masters.filter((node) => name in node.levels);
+      const lookups = rate("keyspace_hits", caches) + rate("keyspace_misses", caches);
+      // A sampled miss also counts for earlier misses, which may belong to the previous period.
+      return lookups > 0 ? Math.min(1, rate(name, caches) / lookups) : undefined;
+    };
     this.points.push({
       time,
       requests: sum(commands, (command) => command.calls),
@@ -124,6 +130,9 @@ export class Samples {
       used: size("used_memory"),
       maxmemory: size("maxmemory") || undefined,
       hitRate: shareOf(rate("keyspace_hits"), rate("keyspace_misses")),
+      hitRateAtHalf: estimate("kv_estimated_hits_half"),
+      hitRateAt2x: estimate("kv_estimated_hits_2x"),
+      hitRateAt4x: estimate("kv_estimated_hits_4x"),
       evicted: rate("evicted_keys", masters),
       expired: rate("expired_keys", masters),
       clients: level("connected_clients", nodes),

@@ -88,6 +88,7 @@ impl Server {
         self.tend_lease();
         self.tend_usage();
         self.tend_memory();
+        self.tend_hit_estimates();
         self.tend_herald();
         self.tend_sentinel();
         self.tend_held();

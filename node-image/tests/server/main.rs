@@ -19,6 +19,7 @@ mod durability;
 mod eviction;
 mod expiry;
 mod field_expiry;
+mod hit_rates;
 mod interop;
 mod io_threads;
 mod large_replies;

@@ -83,6 +83,18 @@ const TIERING_CHARTS = [
   },
 ];
 
+/** @type {Chart} */
+const ESTIMATES_CHART = {
+  title: "Estimated hit rate with another maxmemory",
+  series: [
+    ["hitRateAt4x", "Four times"],
+    ["hitRateAt2x", "Twice"],
+    ["hitRateAtHalf", "Half"],
+  ],
+  format: percent,
+  least: 1,
+};
+
 /** @param {number} used @param {number} limit */
 const within = (used = 0, limit = 0) => bytes(used) + (limit > 0 ? ` of ${bytes(limit)}` : "");
 
@@ -150,7 +162,8 @@ export const load = {
       const { samples } = state.shown;
       const nodes = samples.nodes(cluster).sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
       const tiered = nodes.filter((node) => node.levels.tiering_enabled);
-      const charts = [...CHARTS, ...(tiered.length > 0 ? TIERING_CHARTS : [])];
+      const isCache = nodes.some((node) => "kv_estimated_hits_2x" in node.levels);
+      const charts = [...CHARTS, ...(isCache ? [ESTIMATES_CHART] : []), ...(tiered.length > 0 ? TIERING_CHARTS : [])];
       return [
         h(
           "div.charts",

@@ -6,13 +6,13 @@ use kv_crdt::{Atom, Cause, Change, Context, Delta, Place, Update, Wire, is_evict
 
 use super::copy::removal;
 use super::key::Key;
-use super::stored::{Header, Name};
+use super::stored::{Header, Name, is_dump};
 use super::{Site, is_upgraded};
 use crate::command::Ctx;
-use crate::keyspace::{Active, Keyspace, Layer, Policy, Pool};
+use crate::keyspace::{Active, Entry, Keyspace, Layer, Policy, Pool};
 
-/// Maximum number of sampling rounds before eviction gives up because too few keys are evictable.
-const MOST_DRAWS: usize = 32;
+/// Eviction gives up after this many selected keys have turned out not to be evictable.
+const MOST_ATTEMPTS: usize = 1024;
 
 /// Returns the version vector that covers a slot's evicted writes, or `None` if nothing was evicted.
 #[inline]
@@ -89,19 +89,31 @@ impl Site {
         now: u64,
         pool: &mut Pool,
     ) -> Option<(usize, Box<[u8]>)> {
-        (0..MOST_DRAWS).find_map(|_| {
-            keyspace.draw_all(policy, samples, now, pool);
-            std::iter::from_fn(|| pool.pop()).find(|(db, key)| self.evict_key(keyspace, policy, *db, key))
-        })
+        let (evicts_all_types, keeps_dumps) = (is_upgraded(keyspace), self.keeps_dumps());
+        let allows = |entry: &Entry<'_>| match evicts_all_types {
+            true => !entry.value.resident().is_some_and(is_dump),
+            false => entry.value.resident_string().is_some_and(is_evictable),
+        };
+        let filter = (keeps_dumps || !evicts_all_types).then_some(&allows as &dyn Fn(&Entry<'_>) -> bool);
+        for _ in 0..MOST_ATTEMPTS {
+            let victim = keyspace.next_victim((policy, filter), samples, now, pool)?;
+            if self.evict_key(keyspace, policy, victim.db, &victim.key) {
+                return Some((victim.db, victim.key));
+            }
+        }
+        None
+    }
+
+    /// Whether lists and streams must stay. The primary's next write to an evicted one would replace it at all sites.
+    fn keeps_dumps(&self) -> bool {
+        self.has_lossless_peer && self.primary.is_none()
     }
 
     /// Evicts a key if its type and the policy allow it. Returns whether the key was evicted.
     pub fn evict_key(&mut self, keyspace: &mut Keyspace, policy: Policy, db: usize, key: &[u8]) -> bool {
         let name = Name { db, key };
         let header = name.header(keyspace).0;
-        // The primary's next write to an evicted list or stream would replace the value at all sites.
-        let is_needed =
-            self.has_lossless_peer && self.primary.is_none() && header.whole.values().any(Atom::is_dump);
+        let is_needed = self.keeps_dumps() && header.whole.values().any(Atom::is_dump);
         let is_evicted =
             !is_needed && may_evict(keyspace, name, &header) && keyspace.evict_key(policy, db, key);
         if is_evicted {

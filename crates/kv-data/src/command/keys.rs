@@ -127,7 +127,7 @@ fn rename_key(ctx: &mut Ctx<'_>, args: Args<'_>, replace: bool) -> Result<bool, 
     }
     loaded(ctx.keyspace.peek_entry(at, from))?;
     if let Some((value, expire_at)) = ctx.keyspace.take_value(at, from) {
-        ctx.keyspace.import_value(at.db, to, value, expire_at);
+        ctx.keyspace.set_value(at, to, value, Expire::time(expire_at));
         ctx.changed(from, Event::Generic("rename_from"), 1);
         ctx.notify(at.db, to, Event::Generic("rename_to"));
     }
@@ -212,7 +212,7 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if let Value::Module(value) = &value {
         types::check_limits(ctx, &**value)?;
     }
-    ctx.keyspace.import_value(target.db, to, value, expire_at);
+    ctx.keyspace.set_value(target, to, value, Expire::time(expire_at));
     ctx.effects.changed(1);
     ctx.notify(target.db, to, Event::Generic("copy_to"));
     ctx.reply.one_or_zero(true);
@@ -303,16 +303,24 @@ fn object(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Ok(());
     };
     let encoding = entry.value.resident().map(|value| value.encoding());
+    let idle_seconds = ctx.keyspace.known_idle_seconds(at, key);
     let by_frequency = matches!(ctx.keyspace.tracking(), Tracking::Frequency { .. });
     match &*name {
         "encoding" => ctx.reply.bulk(encoding.ok_or(CommandError::WrongType)?.as_bytes()),
         "refcount" => ctx.reply.integer(1),
         "idletime" if by_frequency => return Err(not_tracked("is selected, idle time")),
-        "idletime" => ctx.reply.integer(ctx.keyspace.idle_seconds(at, key).unwrap_or(0).into()),
+        "idletime" => ctx.reply.integer(idle_seconds.ok_or_else(idle_time_unknown)?.into()),
         _ if by_frequency => ctx.reply.integer(ctx.keyspace.frequency(at, key).unwrap_or(0).into()),
         _ => return Err(not_tracked("is not selected, access frequency")),
     }
     Ok(())
+}
+
+fn idle_time_unknown() -> CommandError {
+    CommandError::text(
+        "ERR Idle time is not tracked for this key. It is recorded only when a key is accessed while maxmemory-policy is \
+         allkeys-lru or volatile-lru.",
+    )
 }
 
 fn not_tracked(what: &str) -> CommandError {

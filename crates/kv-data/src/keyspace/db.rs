@@ -2,7 +2,7 @@
 
 use foldhash::quality::RandomState;
 use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_core::slot::{SLOT_COUNT, Slot};
 
 use super::WriteObserver;
 use super::groups::Placement;
@@ -22,6 +22,13 @@ use crate::value::{Kind, LONG, Str, Value, ValueRef};
 pub(super) struct Address {
     pub(super) slot: Slot,
     hash: KeyHash,
+}
+
+impl Address {
+    #[inline]
+    pub(super) fn hash(self) -> u64 {
+        self.hash.order()
+    }
 }
 
 /// The observer to notify before a page changes, with the context for the notification.
@@ -121,6 +128,15 @@ impl Db {
     pub(super) fn warm_slot(&self, slot: Slot) {
         if let Some(table) = self.slot(slot) {
             prefetch::whole(table);
+        }
+    }
+
+    /// Prefetches what a walk over the slots will need soon: the table of one later slot, and the page list of another.
+    #[inline]
+    pub(super) fn warm_slots_after(&self, slot: Slot) {
+        self.warm_slot(slot.saturating_add(8));
+        if let Some(table) = self.slot(slot.saturating_add(3)) {
+            prefetch::whole(table.pages().get(..4).unwrap_or(table.pages()));
         }
     }
 
@@ -383,34 +399,17 @@ impl Db {
     }
 
     /// Sets an entry's access metadata.
-    pub(super) fn set_access(&mut self, address: Address, place: Place, access: u32) {
-        let Some(table) = self.slot_mut(address.slot) else { return };
+    pub(super) fn set_access(&mut self, slot: Slot, place: Place, access: u32) {
+        let Some(table) = self.slot_mut(slot) else { return };
         let before = table.memory();
         table.set_access(place, access);
         let after = table.memory();
         self.memory = (self.memory + after).saturating_sub(before);
     }
 
-    /// Returns a random entry, restricted to entries with a TTL if `volatile`. Each slot is equally likely,
-    /// regardless of its size.
-    pub(super) fn sample(
-        &self,
-        random: &mut fastrand::Rng,
-        volatile: bool,
-        spared: Option<&SlotSet>,
-        is_even: bool,
-    ) -> Option<Entry<'_>> {
-        const ATTEMPTS: usize = 64;
-        let slots = if volatile { &self.expiring } else { &self.occupied };
-        let may_go = |slot: &Slot| spared.is_none_or(|spared| !spared.contains(*slot));
-        let mut drawn = (0..ATTEMPTS).map(|_| random.u16(..SLOT_COUNT));
-        let slot = drawn.find(|slot| slots.contains(*slot) && may_go(slot)).or_else(|| {
-            let all = || std::iter::successors(slots.next(0), |slot| slots.next(slot + 1)).filter(may_go);
-            // If some keys are not evictable, always picking the first of a few occupied slots could stall
-            // eviction.
-            all().nth(if is_even { random.usize(..all().count().max(1)) } else { 0 })
-        })?;
-        self.slot(slot)?.sample(random, |entry| !volatile || entry.expire_at != 0)
+    /// The slots that have keys, or only those that have keys with a TTL.
+    pub(super) fn slots_with(&self, ttl: bool) -> &SlotBitmap {
+        if ttl { &self.expiring } else { &self.occupied }
     }
 
     /// Returns the entry at `index`, or `None` if the index is out of range.

@@ -1,7 +1,7 @@
 //! In-place modification of values.
 
 use super::watch::Change;
-use super::{Address, At, Expire, Keyspace, Place, WrongType};
+use super::{Address, At, Expire, Keyspace, Place, Tracking, WrongType};
 use crate::page::entry::{self, Meta};
 use crate::value::{Collection, Kind, Str, ValueRef};
 
@@ -142,7 +142,7 @@ impl Keyspace {
     }
 
     /// Modifies the string at `key`, starting from an empty string if the key does not exist. Preserves the
-    /// TTL.
+    /// TTL. The access is not recorded, because commands read the string first.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -159,7 +159,7 @@ impl Keyspace {
             return Ok(result);
         };
         let entry = self.db(at.db).and_then(|db| db.slot(address.slot)?.entry(place)).ok_or(WrongType)?;
-        let (expire_at, access) = (entry.expire_at, entry.access);
+        let (expire_at, access) = (entry.expire_at, entry.access.filter(|_| self.tracking != Tracking::Off));
         let Some(ValueRef::Str { bytes, edited }) = entry.value.resident() else { return Err(WrongType) };
         // A long string is stored out of line and modified in place. It stays out of line even if it becomes
         // short.
@@ -174,7 +174,6 @@ impl Keyspace {
             return result.ok_or(WrongType);
         }
         let result = (change.take().ok_or(WrongType)?)(&mut text);
-        let access = self.access_after(access, at.now);
         self.put(at.db, address, Some(place), key, text.into_value(), Meta { expire_at, access });
         Ok(result)
     }

@@ -1,15 +1,7 @@
-//! Selects keys to evict when memory usage exceeds `maxmemory`.
-//!
-//! As in Redis, a few keys are sampled at random and the best candidate is evicted. The other candidates are
-//! kept in a pool, which gives better choices than a single sample would.
+//! Evicts keys when memory usage exceeds `maxmemory`. The [sweep](super::sweep) selects them.
 
-use super::db::Address;
-use super::table::Place;
-use super::{At, Change, Keyspace, Tracking, Usage};
-use crate::page::access;
-
-/// Size of the candidate pool.
-const POOL: usize = 16;
+use super::sweep::Victim;
+use super::{Address, Change, Keyspace, Place, Pool, Tracking};
 
 /// How keys are chosen (`maxmemory-policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,97 +41,9 @@ impl Policy {
     }
 }
 
-/// A key that may be evicted.
-#[derive(Debug)]
-struct Candidate {
-    idleness: u64,
-    db: usize,
-    key: Box<[u8]>,
-}
-
-/// The pool of eviction candidates, sorted with the best candidate last.
-#[derive(Debug, Default)]
-pub struct Pool(Vec<Candidate>);
-
-impl Pool {
-    /// Removes the best candidate and returns its database and key.
-    pub(crate) fn pop(&mut self) -> Option<(usize, Box<[u8]>)> {
-        self.0.pop().map(|best| (best.db, best.key))
-    }
-
-    fn offer(&mut self, idleness: u64, db: usize, key: &[u8]) {
-        let at = self.0.partition_point(|other| other.idleness < idleness);
-        // Keys usually differ in their last byte, so compare that first.
-        let is_same =
-            |other: &Candidate| other.key.last() == key.last() && other.db == db && *other.key == *key;
-        if (at == 0 && self.0.len() == POOL) || self.0.iter().any(is_same) {
-            return;
-        }
-        self.0.insert(at, Candidate { idleness, db, key: key.into() });
-        if self.0.len() > POOL {
-            self.0.remove(0);
-        }
-    }
-}
-
 impl Keyspace {
-    /// Sets which access metadata is recorded from now on.
-    pub fn track(&mut self, tracking: Tracking) {
-        self.tracking = tracking;
-    }
-
-    /// Sets whether subsequent reads leave access metadata unchanged (`CLIENT NO-TOUCH`).
-    #[inline]
-    pub fn set_untouched(&mut self, untouched: bool) {
-        self.untouched = untouched;
-    }
-
-    /// Which access metadata is recorded.
-    #[must_use]
-    pub fn tracking(&self) -> Tracking {
-        self.tracking
-    }
-
-    /// Returns a key's access frequency from 0 to 255 (`OBJECT FREQ`), or `None` if the key does not exist.
-    #[must_use]
-    pub fn frequency(&self, at: At, key: &[u8]) -> Option<u32> {
-        self.peek_entry(at, key).map(|entry| self.tracking.frequency(entry.access, at.now))
-    }
-
-    /// Seconds since a key was last used (`OBJECT IDLETIME`), or 0 if that is not recorded. `None` if there is no such
-    /// key.
-    #[must_use]
-    pub fn idle_seconds(&self, at: At, key: &[u8]) -> Option<u32> {
-        let entry = self.peek_entry(at, key)?;
-        Some(entry.access.map_or(0, |account| access::idle_seconds(Some(account), at.now)))
-    }
-
-    /// Sets a key's access metadata, if that kind of metadata is tracked.
-    pub fn set_usage(&mut self, at: At, key: &[u8], usage: Usage) {
-        if let Some(account) = self.tracking.restored(Some(usage), at.now)
-            && let Some((address, place, _)) = self.locate(at.db, key)
-            && let Some(db) = self.db_mut(at.db)
-        {
-            db.set_access(address, place, account);
-        }
-    }
-
-    pub(super) fn access_after(&mut self, before: Option<u32>, now: u64) -> Option<u32> {
-        self.tracking.used(before, now, &mut self.random)
-    }
-
-    #[cold]
-    pub(super) fn note_use(&mut self, at: At, address: Address, place: Place) {
-        let before = self.db(at.db).and_then(|db| db.slot(address.slot)?.entry(place)?.access);
-        if let Some(account) = self.access_after(before, at.now)
-            && let Some(db) = self.db_mut(at.db)
-        {
-            db.set_access(address, place, account);
-        }
-    }
-
-    /// Samples keys and evicts the best candidate under the policy. Returns its database and name, or `None`
-    /// if no key is evictable.
+    /// Evicts one of the worst keys under the policy, comparing `samples` keys for each eviction. Returns its database and
+    /// name, or `None` if no key is evictable.
     pub fn evict(
         &mut self,
         policy: Policy,
@@ -147,52 +51,46 @@ impl Keyspace {
         now: u64,
         pool: &mut Pool,
     ) -> Option<(usize, Box<[u8]>)> {
-        self.draw_all(policy, samples, now, pool);
-        std::iter::from_fn(|| pool.pop()).find(|(db, key)| self.evict_key(policy, *db, key))
-    }
-
-    /// Samples keys from every database into the pool.
-    pub(crate) fn draw_all(&mut self, policy: Policy, samples: usize, now: u64, pool: &mut Pool) {
-        for db in 0..self.databases {
-            self.draw(policy, samples, At { db, now }, pool);
-        }
+        let Victim { db, key, slot, place } = self.next_victim((policy, None), samples, now, pool)?;
+        let address = self.db(db)?.address(slot, &key);
+        self.evict_at(policy, (db, &key), address, place).then_some((db, key))
     }
 
     /// Evicts a key if the policy allows it. Returns whether the key was evicted.
     pub(crate) fn evict_key(&mut self, policy: Policy, db: usize, key: &[u8]) -> bool {
         let Some((address, place, entry)) = self.locate(db, key) else { return false };
-        if (policy.volatile && entry.expire_at == 0)
-            || (self.staged.is_some() && self.is_staged(self.groups.slot(key)))
-        {
-            return false;
-        }
-        self.watches.mark(db, key, Change::Removed);
-        let gone = self.writable(db).and_then(|(found, seen)| found.remove(seen, address, place));
-        gone.map(|gone| self.freer.value(gone.object, self.freer.lazily.eviction)).is_some()
+        let is_spared = (policy.volatile && entry.expire_at == 0) || self.is_staged(address.slot);
+        !is_spared && self.evict_at(policy, (db, key), address, place)
     }
 
-    fn draw(&mut self, policy: Policy, samples: usize, at: At, pool: &mut Pool) {
-        let tracking = self.tracking;
-        let mut random = self.random.clone();
-        let count = if policy.volatile { self.expiring_len(at.db) } else { self.len(at.db) };
-        let Some(db) = self.db(at.db).filter(|_| count > 0) else { return };
-        for _ in 0..samples {
-            let Some(entry) =
-                db.sample(&mut random, policy.volatile, self.staged.as_deref(), self.is_active())
-            else {
-                continue;
-            };
-            let evicts_only_strings = self.active().is_some_and(|active| !active.is_upgraded);
-            if evicts_only_strings && !entry.value.resident_string().is_some_and(kv_crdt::is_evictable) {
-                continue;
+    fn evict_at(
+        &mut self,
+        policy: Policy,
+        (db, key): (usize, &[u8]),
+        address: Address,
+        place: Place,
+    ) -> bool {
+        self.watches.mark(db, key, Change::Removed);
+        let Some(gone) = self.writable(db).and_then(|(found, seen)| found.remove(seen, address, place))
+        else {
+            return false;
+        };
+        self.freer.value(gone.object, self.freer.lazily.eviction);
+        if matches!(self.tracking, Tracking::Frequency { .. }) {
+            if self.history.needs_size() {
+                self.history.resize(self.evictable_len(policy), self.used_memory());
             }
-            let idleness = match policy.by {
-                By::Use => tracking.idleness(entry.access, at.now),
-                By::Expiry => u64::MAX - entry.expire_at,
-                By::Chance => 0,
-            };
-            pool.offer(idleness, at.db, entry.key);
+            self.history.note_eviction(address.hash());
         }
-        self.random = random;
+        if let Some(mut estimator) = self.estimator.take_if(|it| it.samples(address.hash())) {
+            estimator.note_eviction(
+                address.hash(),
+                gone.expire_at,
+                (self.total(), self.used_memory()),
+                self.tracking,
+            );
+            self.estimator = Some(estimator);
+        }
+        true
     }
 }

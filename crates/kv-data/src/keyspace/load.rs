@@ -3,6 +3,7 @@
 use kv_core::slot::Slot;
 
 use super::{At, Keyspace, Tracking, Usage, address_of};
+use crate::page::access::Generation;
 use crate::page::entry::{Head, KEY_MAX, Meta};
 use crate::page::{NewValue, Room};
 use crate::value::Value;
@@ -20,7 +21,7 @@ pub(crate) struct Coming<'a> {
 
 impl Coming<'_> {
     fn meta(self, tracking: Tracking, now: u64) -> Meta {
-        Meta { expire_at: self.expire_at, access: tracking.restored(self.usage, now) }
+        Meta { expire_at: self.expire_at, access: tracking.restored(self.usage, now, Generation::default()) }
     }
 
     fn room(self, meta: Meta) -> Room {
@@ -81,7 +82,7 @@ impl Keyspace {
         expire_at: u64,
         usage: Option<Usage>,
     ) {
-        let access = self.tracking.restored(usage, at.now);
+        let access = self.restored_access(usage, at.now);
         let noted = self.memo.recall(at.db, key);
         let Some((found, _)) = self.writable(at.db) else { return };
         let address = address_of(noted, found, key);
@@ -91,7 +92,7 @@ impl Keyspace {
 
     /// Like [`Keyspace::import_with_usage`], for a string.
     pub fn load_str(&mut self, at: At, key: &[u8], text: &[u8], expire_at: u64, usage: Option<Usage>) {
-        let access = self.tracking.restored(usage, at.now);
+        let access = self.restored_access(usage, at.now);
         let noted = self.memo.recall(at.db, key);
         let Some((found, seen)) = self.writable(at.db) else { return };
         let address = address_of(noted, found, key);

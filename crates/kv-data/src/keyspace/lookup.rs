@@ -31,9 +31,13 @@ impl Keyspace {
     #[inline]
     fn look_up(&mut self, at: At, key: &[u8]) -> Option<(Address, Place)> {
         let found = self.place(at, key);
-        match found {
-            Some(_) => self.lookups.hits += 1,
-            None => self.lookups.misses += 1,
+        if found.is_some() {
+            self.lookups.hits += 1;
+        } else {
+            self.lookups.misses += 1;
+        }
+        if self.estimator.is_some() && self.is_reading {
+            self.estimate_lookup(at, key, found);
         }
         found
     }

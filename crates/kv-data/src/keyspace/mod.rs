@@ -11,10 +11,12 @@ mod changes;
 mod compaction;
 mod db;
 mod edit;
+mod estimate;
 mod eviction;
 mod expiry;
 mod flushed;
 mod groups;
+mod history;
 mod lapse;
 mod lazy;
 mod load;
@@ -23,12 +25,16 @@ mod memo;
 mod observe;
 mod sizes;
 mod slots;
+mod sweep;
 mod table;
 pub mod tier;
 mod tuning;
+mod usage;
 mod warm;
 mod watch;
 
+#[cfg(test)]
+mod sweep_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -39,7 +45,8 @@ pub(crate) use active::{Active, Layer, Position, StoredSlots};
 pub use changes::Changes;
 pub use compaction::Compaction;
 use db::{Address, Db, Seen};
-pub use eviction::{Policy, Pool};
+pub use estimate::HitEstimates;
+pub use eviction::Policy;
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
 pub use flushed::FlushedDb;
@@ -50,6 +57,7 @@ pub use lookup::Lookups;
 use memo::Memo;
 pub use observe::{ObserverMemory, Urgency, WriteObserver};
 pub use sizes::SlotSizes;
+pub use sweep::Pool;
 use table::Place;
 pub use tuning::Tuning;
 pub use warm::Member;
@@ -116,6 +124,13 @@ pub struct Keyspace {
     observer: Option<Box<dyn WriteObserver>>,
     watches: Watches,
     tracking: Tracking,
+    history: history::History,
+    estimator: Option<Box<estimate::Estimator>>,
+    estimates: HitEstimates,
+    /// See [`Keyspace::set_reading`].
+    is_reading: bool,
+    /// The Unix time in milliseconds until which recency tracking was last interrupted, or 0.
+    untracked_until: u64,
     freer: lazy::Freer,
     memo: Memo,
     /// Whether reads leave access metadata unchanged.
@@ -187,6 +202,11 @@ impl Keyspace {
             observer: None,
             watches: Watches::default(),
             tracking: Tracking::Off,
+            history: history::History::default(),
+            estimator: None,
+            estimates: HitEstimates::default(),
+            is_reading: false,
+            untracked_until: 0,
             freer: lazy::Freer::default(),
             memo: Memo::default(),
             untouched: false,
@@ -260,6 +280,7 @@ impl Keyspace {
         let chunks = self.tier.as_ref().map_or(0, |tier| tier.parts.memory());
         self.dbs.iter().flatten().map(|db| db.memory()).sum::<usize>()
             + chunks
+            + self.history.memory()
             + self.active.as_ref().map_or(0, |active| active.memory())
     }
 
@@ -388,20 +409,18 @@ impl Keyspace {
     pub fn set_str(&mut self, at: At, key: &[u8], bytes: &[u8], expire: Expire) {
         let expire_at = self.expiry_after(at, key, expire);
         let noted = self.memo.recall(at.db, key);
-        let (tracking, random) = (self.tracking, &mut self.random);
         let Some(db) = self.dbs.get_mut(at.db) else { return };
         let db = db.get_or_insert_with(|| Db::new(&self.groups));
-        let mut seen = Seen { db: at.db, version: self.version, observer: self.observer.as_mut() };
         let address = address_of(noted, db, key);
         let place = db.place(address, key).map(|(place, _)| place);
         self.watches.touch(at.db, key, Change::written(place.is_some()));
-        let access = match tracking {
-            Tracking::Off => None,
-            _ => {
-                let before = place.and_then(|place| db.slot(address.slot)?.entry(place)?.access);
-                tracking.written(before, at.now, random)
-            }
+        let access = match (self.tracking, place) {
+            (Tracking::Off, _) => None,
+            (_, None) => self.access_after(address, None, at.now),
+            (_, Some(place)) => self.note_use(at, address, place),
         };
+        let Some(Some(db)) = self.dbs.get_mut(at.db) else { return };
+        let mut seen = Seen { db: at.db, version: self.version, observer: self.observer.as_mut() };
         let meta = Meta { expire_at, access };
         let is_done = place.is_some_and(|place| match bytes.len() > STRING_MAX {
             true => db.refill(seen.again(), address.slot, place, bytes, meta),
@@ -464,6 +483,9 @@ impl Keyspace {
 
     /// Removes a key that is hidden because it has expired. Always returns `false`, as the key counts as missing.
     fn remove_hidden(&mut self, at: At, key: &[u8]) -> bool {
+        if self.estimator.is_some() {
+            self.estimate_deletion(at.db, key);
+        }
         if let Some((address, place, _)) = self.locate(at.db, key)
             && let Some((db, seen)) = self.writable(at.db)
             && let Some(gone) = db.remove(seen, address, place)
@@ -525,6 +547,7 @@ impl Keyspace {
         self.flushed = true;
         self.observer.iter_mut().for_each(|observer| observer.before_flush_all());
         (0..self.dbs.len()).for_each(|db| self.flush(db, lazily));
+        self.history.forget();
         if let Some(active) = &mut self.active {
             **active = active::Active::default();
         }

@@ -227,22 +227,6 @@ impl SlotTable {
         self.pages.change_unseen(page, change)
     }
 
-    /// Returns a random entry that satisfies `only` from a random page. If that page has no match, tries a
-    /// limited number of subsequent pages.
-    pub(super) fn sample(
-        &self,
-        random: &mut fastrand::Rng,
-        only: impl Fn(&Entry<'_>) -> bool,
-    ) -> Option<Entry<'_>> {
-        const PAGES: usize = 32;
-        let pages = self.pages();
-        let first = random.usize(..pages.len().max(1));
-        pages.iter().cycle().skip(first).take(pages.len().min(PAGES)).find_map(|page| {
-            let from = random.usize(..page.len().max(1));
-            (from..page.len()).chain(0..from).filter_map(|index| page.entry(index)).find(&only)
-        })
-    }
-
     fn count_expiry(&mut self, before: u64, after: u64) {
         self.expiring = self.expiring + usize::from(after != 0) - usize::from(before != 0);
         if after != 0 {

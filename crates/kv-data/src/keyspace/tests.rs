@@ -295,15 +295,15 @@ fn a_value_takes_no_more_room_than_its_largest_kind() {
 }
 
 #[test]
-fn a_sample_is_found_also_beside_pages_that_became_empty() {
-    let mut random = fastrand::Rng::with_seed(1);
+fn a_victim_is_found_also_beside_pages_that_became_empty() {
+    let (policy, mut pool) = (Policy::named("volatile-random").unwrap(), Pool::default());
     for round in 0..200 {
         let mut keyspace = Keyspace::new(1);
         let name = |key: usize| format!("{{t}}{round}:{key}");
         (0..40).for_each(|key| keyspace.set_str(AT, name(key).as_bytes(), &[b'x'; 500], Expire::At(10_000)));
         for key in 1..40 {
             assert!(keyspace.remove(AT, name(key).as_bytes()));
-            let found = |_| keyspace.db(0).and_then(|db| db.sample(&mut random, true, None, false)).is_some();
+            let found = |_| keyspace.next_victim((policy, None), 5, AT.now, &mut pool).is_some();
             assert!((0..16).all(found), "{} keys are left in round {round}", 40 - key);
         }
     }

@@ -47,6 +47,9 @@ impl Keyspace {
         if let Some(active) = self.active() {
             self.memo.addresses().for_each(|address| active.warm(address.slot));
         }
+        if self.history.memory() > 0 {
+            self.memo.addresses().for_each(|address| self.history.warm(address.hash()));
+        }
         let mut last = None;
         let addresses = self.memo.addresses().filter(|address| last.replace(*address) != Some(*address));
         entries(addresses.filter_map(|address| db.pages(address)));

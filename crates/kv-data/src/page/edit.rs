@@ -97,6 +97,18 @@ impl Page {
         self.change_head(index, |head| head.accessed(access)).ok()
     }
 
+    /// Fast path of [`Page::set_access`] for an entry that already has access metadata. Passes that metadata to `change`,
+    /// and stores and returns the result.
+    #[inline]
+    pub(crate) fn touch(&mut self, index: usize, change: impl FnOnce(u32) -> Option<u32>) -> Option<u32> {
+        let offset = self.offset(index)?;
+        let entry = self.bytes.get_mut(offset..)?;
+        let head = Head::read(entry)?;
+        let access = change(head.meta.access?)?;
+        *entry.get_mut(..head.len())?.last_chunk_mut()? = access.to_le_bytes();
+        Some(access)
+    }
+
     /// Sets or clears an entry's active-active write ID (dot). An inline string keeps its dot when overwritten in
     /// place; other new values start without one. Fails if the page would become too large.
     pub(crate) fn set_dot(&mut self, index: usize, dot: Option<Dot>) -> Result<(), Full> {

@@ -4,7 +4,7 @@
 //! flags | key length | value length | expiry    | access | key | value        a string
 //! flags | key length | object index | expiry    | access | key                anything larger
 //! flags | key length | stub length  | expiry    | access | key | stub         a value on disk
-//! 1       1 or 2       1 or 2         0, 5 or 8   0 or 3
+//! 1       1 or 2       1 or 2         0, 5 or 8   0 or 4
 //! ```
 //!
 //! At an active-active site, a write ID (*dot*) may follow the lengths. It is flagged in a two-byte key length, so
@@ -34,7 +34,7 @@ const EXPIRES: u8 = 1 << 4;
 /// Flag: the entry has an 8-byte expiry time.
 const EXPIRES_WIDE: u8 = 1 << 5;
 
-/// Flag: the entry has 3 bytes of access metadata.
+/// Flag: the entry has 4 bytes of access metadata.
 const ACCESSED: u8 = 1 << 6;
 /// Flag: the value is on disk, and the entry holds a [`Stub`] instead.
 const COLD: u8 = 1 << 7;
@@ -54,7 +54,7 @@ const EXPIRY_BASE: u64 = 1_600_000_000_000;
 pub(crate) struct Meta {
     /// Expiry time in Unix milliseconds, or 0 for no expiry.
     pub(crate) expire_at: u64,
-    /// The 24-bit access metadata (see [`super::access`]), or `None` if the eviction policy does not need it.
+    /// The access metadata (see [`super::access`]), or `None` if the eviction policy does not need it.
     pub(crate) access: Option<u32>,
 }
 
@@ -222,7 +222,7 @@ impl Head {
         }
         if meta.access.is_some() {
             flags |= ACCESSED;
-            len += 3;
+            len += 4;
         }
         Self { flags, key_len, value_len, meta, len, is_dotted: false }
     }
@@ -324,9 +324,8 @@ impl Head {
             (rest, len) = (after, len + 8);
         }
         if flags & ACCESSED != 0 {
-            let &[a, b, c] = rest.first_chunk()?;
-            meta.access = Some(u32::from_le_bytes([a, b, c, 0]));
-            len += 3;
+            meta.access = Some(u32::from_le_bytes(*rest.first_chunk()?));
+            len += 4;
         }
         Some(Self { flags, key_len, value_len, meta, len, is_dotted })
     }
@@ -351,10 +350,7 @@ impl Head {
             rest
         };
         match self.meta.access {
-            Some(access) => {
-                let [a, b, c, _] = access.to_le_bytes();
-                put(rest, [a, b, c])
-            }
+            Some(access) => put(rest, access.to_le_bytes()),
             None => Some(rest),
         }
     }
@@ -431,7 +427,7 @@ mod tests {
             let heads = [
                 Head::string(&key[..3], 255, false, meta),
                 Head::string(&key[..3], 256, true, meta),
-                Head::string(&key, 0, false, Meta { access: Some(0x00ab_cdef), ..meta }),
+                Head::string(&key, 0, false, Meta { access: Some(0x89ab_cdef), ..meta }),
                 Head::object(Some(&key[..1]), 700, Meta { access: Some(0), ..meta }),
                 Head::object(None, 0, meta),
             ];

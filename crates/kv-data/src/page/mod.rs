@@ -317,11 +317,28 @@ impl Page {
     /// Prefetches the directory and the object list header.
     #[inline]
     pub(crate) fn warm_directory(&self) {
-        let start = self.bytes.len().saturating_sub(self.len().div_ceil(LANES) * GROUP);
-        prefetch::whole(self.bytes.get(start..).unwrap_or_default());
+        prefetch::whole(self.directory());
         if let Some(objects) = self.objects.as_deref() {
             prefetch::whole(objects);
         }
+    }
+
+    /// Prefetches the header of every entry. The directory should already be in the cache.
+    #[inline]
+    pub(crate) fn warm_heads(&self) {
+        (0..self.len()).filter_map(|index| self.tail(index)).for_each(|tail| prefetch::start(tail, 1));
+    }
+
+    /// The metadata of an entry.
+    #[inline]
+    pub(crate) fn meta(&self, index: usize) -> Option<Meta> {
+        Some(self.head(index)?.meta)
+    }
+
+    /// The index and metadata of every entry.
+    #[inline]
+    pub(crate) fn metas(&self) -> impl Iterator<Item = (usize, Meta)> {
+        (0..self.len()).filter_map(|index| Some((index, self.meta(index)?)))
     }
 
     /// Returns the index of the first entry whose one-byte key hash equals `tag`.
@@ -471,22 +488,49 @@ impl Page {
         }
     }
 
+    /// Frees the space of removed entries.
+    pub(crate) fn shrink_to_fit(&mut self) {
+        let capacity = size_class(self.live_bytes() + self.len().div_ceil(LANES) * GROUP);
+        if self.garbage > 0 && capacity < self.bytes.len() {
+            self.rebuild(capacity);
+        }
+    }
+
     /// Moves all entries into a new block of `capacity` bytes, dropping the space of removed entries.
     fn rebuild(&mut self, capacity: usize) {
         if self.garbage == 0 && self.extend(capacity).is_some() {
             return;
         }
-        let mut fresh = Self {
-            bytes: vec![0; capacity].into_boxed_slice(),
-            objects: self.objects.take(),
-            version: self.version,
-            ..Self::default()
-        };
-        for index in 0..self.len() {
-            let raw = self.head(index).and_then(|head| self.tail(index)?.get(..head.entry_len()));
-            fresh.append(self.tag(index), raw.unwrap_or_default());
+        // Adjacent entries are copied together, so they are visited in the order of their offsets.
+        let extent =
+            |index| Some((self.offset(index)? as u16, self.head(index)?.entry_len() as u16, index as u16));
+        let mut entries: SmallVec<[_; 64]> = (0..self.len()).filter_map(extent).collect();
+        entries.sort_unstable_by_key(|(offset, ..)| *offset);
+        let (mut bytes, mut run) = (Vec::with_capacity(capacity), 0..0);
+        for (offset, len, _) in &mut entries {
+            if usize::from(*offset) != run.end {
+                bytes.extend_from_slice(self.bytes.get(run).unwrap_or_default());
+                run = usize::from(*offset)..usize::from(*offset);
+            }
+            *offset = (bytes.len() + run.len()) as u16;
+            run.end += usize::from(*len);
         }
-        *self = fresh;
+        bytes.extend_from_slice(self.bytes.get(run).unwrap_or_default());
+        (self.used, self.garbage) = (bytes.len() as u32, 0);
+        let directory = self.directory();
+        bytes.resize(capacity.saturating_sub(directory.len()), 0);
+        bytes.extend_from_slice(directory);
+        self.bytes = bytes.into_boxed_slice();
+        for (offset, _, index) in entries {
+            self.set_lane(index.into(), self.tag(index.into()), offset.into());
+        }
+    }
+
+    /// The directory groups that are in use.
+    #[inline]
+    fn directory(&self) -> &[u8] {
+        let start = self.bytes.len().saturating_sub(self.len().div_ceil(LANES) * GROUP);
+        self.bytes.get(start..).unwrap_or_default()
     }
 
     /// Copies entries and directory unchanged into a block of `capacity` bytes. Returns `None` if they do not fit.
@@ -500,17 +544,6 @@ impl Page {
         bytes.extend_from_slice(directory);
         self.bytes = bytes.into_boxed_slice();
         Some(())
-    }
-
-    /// Writes an entry into the free space, and adds it to the directory.
-    fn append(&mut self, tag: u8, raw: &[u8]) {
-        let offset = self.used as usize;
-        if let Some(place) = self.bytes.get_mut(offset..offset + raw.len()) {
-            place.copy_from_slice(raw);
-            self.used += raw.len() as u32;
-            self.set_lane(self.len(), tag, offset);
-            self.count += 1;
-        }
     }
 
     /// Writes an entry's header, key and value into the free space. Returns its offset.

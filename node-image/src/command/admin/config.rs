@@ -24,6 +24,7 @@ pub(super) fn config(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
         }
         b"resetstat" if args.len() == 2 => {
             server.stats.reset();
+            server.keyspace.reset_hit_estimates();
             server.pauses.reset_totals(server.clock.instant);
             std::mem::take(server.counters.turns_mut());
             server.refusals.reset_counts();

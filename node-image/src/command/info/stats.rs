@@ -49,6 +49,11 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "current_eviction_exceeded_time:{}", exceeded.as_millis());
     line!(text, "keyspace_hits:{}", stats.lookups.hits);
     line!(text, "keyspace_misses:{}", stats.lookups.misses);
+    let lookups = (stats.lookups.hits + stats.lookups.misses).max(1);
+    for estimate in server.estimated_hits() {
+        line!(text, "kv_estimated_hits_{}:{}", estimate.size, estimate.hits);
+        line!(text, "kv_estimated_hit_rate_{}:{:.4}", estimate.size, estimate.hits as f64 / lookups as f64);
+    }
     line!(text, "pubsub_channels:{}", server.pubsub.of(Scope::Channel).len());
     line!(text, "pubsub_patterns:{}", server.pubsub.of(Scope::Pattern).len());
     line!(text, "pubsubshard_channels:{}", server.pubsub.of(Scope::Shard).len());

@@ -198,6 +198,14 @@ impl Server {
             labels: vec![("kind", kind.to_owned())],
             ..gauge("kv_memory_bytes", "Resident memory by category.", bytes as f64)
         }));
+        metrics.extend(self.estimated_hits().into_iter().map(|estimate| Metric {
+            labels: vec![("maxmemory", estimate.size.to_owned())],
+            ..counter(
+                "kv_keyspace_estimated_hits_total",
+                "Estimated successful key lookups with another maxmemory.",
+                estimate.hits,
+            )
+        }));
         if let Some(certificate) = &self.tls.context().certificate {
             let (ends, plain) = (certificate.ends as f64, self.clients.plaintext().count() as f64);
             metrics.extend([

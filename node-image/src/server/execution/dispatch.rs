@@ -277,10 +277,13 @@ impl Server {
                 let untouched =
                     spec.name != "touch" && self.clients.get(key).is_some_and(|client| client.no_touch);
                 self.keyspace.set_untouched(untouched);
-                let before = self.keyspace.lookups();
+                let (before, is_read) =
+                    (self.keyspace.lookups(), spec.flags.intersects(Flags::READONLY | Flags::LOOKUP));
+                self.keyspace.set_reading(is_read);
                 let result = self.run_data(Origin::Client(key), (spec, handler), args);
-                if spec.flags.intersects(Flags::READONLY | Flags::LOOKUP) {
+                if is_read {
                     self.stats.lookups.add(before, self.keyspace.lookups());
+                    self.keyspace.set_reading(false);
                 }
                 self.keyspace.set_untouched(false);
                 if is_local {

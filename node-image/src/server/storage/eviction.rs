@@ -191,15 +191,25 @@ impl Server {
         }
     }
 
+    /// Called periodically to keep the hit rate estimates current.
+    pub(in crate::server) fn tend_hit_estimates(&mut self) {
+        // With tiering, `maxmemory` does not determine which keys are kept.
+        let maxmemory =
+            Some(self.tunables.maxmemory as usize).filter(|bytes| *bytes > 0 && !self.storage.is_tiered());
+        self.keyspace.estimate_hits(self.tunables.eviction_policy.zip(maxmemory));
+        self.keyspace.review_hit_estimates(self.footprint().counted() as usize, self.clock.unix_ms);
+    }
+
     /// Applies changed directives. A different policy may need different access statistics, and picks
     /// different keys.
     pub(in crate::server) fn retune_eviction(&mut self) {
-        self.keyspace.track(self.tunables.tracking);
+        self.keyspace.change_tracking(self.tunables.tracking, self.clock.unix_ms);
         self.keyspace.set_lazily(self.tunables.lazily);
         self.keyspace.set_dialect(self.tunables.dialect);
         self.keyspace.tune(self.tunables.data);
         self.replication.active.writer.policy = self.tunables.eviction_policy;
         self.storage.eviction.pool = crate::keyspace::Pool::default();
+        self.tend_hit_estimates();
         self.storage.eviction.reached = self.footprint().counted();
         self.storage.compaction.ceiling = None; // until the next memory check
         // A lower `maxmemory` takes effect immediately, without waiting for the next write.

@@ -27,11 +27,14 @@ const MOST_BYTES: usize = 200;
 const NAMED_KEYS: usize = 3;
 
 /// `INFO` fields that the page shows, in addition to the `INFO tiering` section.
-const FIELDS: [&str; 8] = [
+const FIELDS: [&str; 11] = [
     "used_memory",
     "maxmemory",
     "keyspace_hits",
     "keyspace_misses",
+    "kv_estimated_hits_half",
+    "kv_estimated_hits_2x",
+    "kv_estimated_hits_4x",
     "evicted_keys",
     "expired_keys",
     "connected_clients",

@@ -175,7 +175,7 @@ impl Keyspace {
     ) -> bool {
         let store = self.store().filter(|store| key.len() <= KEY_MAX && store.retain(stub.locator));
         let Some(store) = store.map(Arc::clone) else { return false };
-        let meta = Meta { expire_at, access: self.tracking.restored(usage, at.now) };
+        let meta = Meta { expire_at, access: self.restored_access(usage, at.now) };
         let Some((db, seen)) = self.writable(at.db) else { return false };
         let address = db.address(db.slot_of(key), key);
         db.insert_cold((seen, &store), address, key, stub, meta);

@@ -1,0 +1,266 @@
+//! Finds the keys to evict by sweeping over the pages of all databases.
+//!
+//! Reading a whole page costs little more than reading one of its keys, so a batch scores the keys of several pages and
+//! selects the worst of them. Each *round* visits every key once, regardless of the size of its slot or database. The
+//! keyspace is divided among several hands, so that a batch never consists of a single slot's keys.
+
+use std::cmp::Ordering;
+
+use arrayvec::ArrayVec;
+use kv_core::slot::Slot;
+
+use super::eviction::{By, Policy};
+use super::table::Place;
+use super::{Entry, Keyspace, Page};
+use crate::page::entry::Meta;
+
+const HANDS: usize = 8;
+
+/// The number of keys that a batch compares.
+const BATCH: usize = 256;
+
+/// If few keys are evictable, a batch stops after visiting this many.
+const MOST_VISITED: usize = 4096;
+
+/// Restricts which keys are evictable, in addition to the policy.
+pub(crate) type Filter<'a> = Option<&'a dyn Fn(&Entry<'_>) -> bool>;
+
+/// The position of a page, in the order of the sweep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct PageAt {
+    db: u32,
+    slot: Slot,
+    page: u32,
+}
+
+/// The pages that one hand has yet to visit in this round.
+#[derive(Debug)]
+struct Hand {
+    next: PageAt,
+    end: PageAt,
+    /// The number of keys that the hand has visited in this round.
+    visited: usize,
+}
+
+/// A key that may be evicted. Its location is only a hint, since the page can change.
+#[derive(Clone, Copy, Debug)]
+struct Candidate {
+    score: u64,
+    /// A random number that orders equal scores.
+    lot: u16,
+    at: PageAt,
+    index: u16,
+}
+
+/// A key that was selected for eviction, and its current location.
+pub(crate) struct Victim {
+    pub db: usize,
+    pub key: Box<[u8]>,
+    pub(super) slot: Slot,
+    pub(super) place: Place,
+}
+
+/// Selects the keys with a higher eviction score, and a share of those with an equal one.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cutoff {
+    pub score: u64,
+    pub share_of_ties: f64,
+}
+
+/// The position of the sweep, and the keys that it has selected for eviction.
+#[derive(Debug, Default)]
+pub struct Pool {
+    hands: ArrayVec<Hand, HANDS>,
+    candidates: Vec<Candidate>,
+    /// The lowest score that the last batch has selected.
+    cutoff: u64,
+    /// The page that contained the last key returned.
+    last: Option<PageAt>,
+}
+
+impl Keyspace {
+    /// Returns the next key to evict, or `None` if no evictable key was found. One in
+    /// `samples` keys is selected.
+    pub(crate) fn next_victim(
+        &mut self,
+        (policy, filter): (Policy, Filter<'_>),
+        samples: usize,
+        now: u64,
+        pool: &mut Pool,
+    ) -> Option<Victim> {
+        let mut is_fresh = false;
+        loop {
+            let next = pool.candidates.pop();
+            if let Some(done) = pool.last.take_if(|last| next.is_none_or(|next| next.at != *last)) {
+                // The space of evicted keys no longer counts as used, so it must not stay allocated.
+                let db = self.db_mut(done.db as usize);
+                db.and_then(|db| db.change_page(done.slot, done.page as usize, Page::shrink_to_fit));
+            }
+            let Some(Candidate { at, index, .. }) = next else {
+                if std::mem::replace(&mut is_fresh, true) {
+                    return None;
+                }
+                self.select((policy, filter), samples, now, pool);
+                continue;
+            };
+            let page =
+                self.page_at(at).filter(|page| usize::from(index) < page.len() && !self.is_staged(at.slot));
+            let is_still_due = |entry: &Entry<'_>| {
+                let meta = Meta { expire_at: entry.expire_at, access: entry.access };
+                self.score(policy, meta, now).is_some_and(|score| score >= pool.cutoff)
+            };
+            if let Some(entry) = page.and_then(|page| page.entry(index.into())).filter(is_still_due) {
+                pool.last = Some(at);
+                let place = Place { page: at.page as usize, index: index.into() };
+                return Some(Victim { db: at.db as usize, key: entry.key.into(), slot: at.slot, place });
+            }
+        }
+    }
+
+    /// Returns the cutoff that selects about `share` of the evictable keys, or `None` if no such key was found.
+    pub(super) fn cutoff_for(
+        &mut self,
+        share: f64,
+        policy: Policy,
+        now: u64,
+        pool: &mut Pool,
+    ) -> Option<Cutoff> {
+        self.collect((policy, None), (1, MOST_VISITED), now, pool, |_, _| {});
+        let last = pool.candidates.len().checked_sub(1)?;
+        let rank = ((pool.candidates.len() as f64 * share) as usize).min(last);
+        let score = pool.candidates.select_nth_unstable_by_key(last - rank, |it| it.score).1.score;
+        let count = |order| pool.candidates.iter().filter(|it| it.score.cmp(&score) == order).count() as f64;
+        let wanted = pool.candidates.len() as f64 * share;
+        Some(Cutoff { score, share_of_ties: (wanted - count(Ordering::Greater)) / count(Ordering::Equal) })
+    }
+
+    /// A key's eviction score, or `None` if the policy spares the key. Higher scores are evicted first.
+    #[inline]
+    pub(super) fn score(&self, policy: Policy, meta: Meta, now: u64) -> Option<u64> {
+        (!policy.volatile || meta.expire_at != 0).then(|| match policy.by {
+            By::Use => self.tracking.score(meta.access, now, self.history.generation()),
+            By::Expiry => u64::MAX - meta.expire_at,
+            By::Chance => 0,
+        })
+    }
+
+    /// Replaces the pool's candidates with the worst keys of the next batch.
+    fn select(&mut self, rules: (Policy, Filter<'_>), samples: usize, now: u64, pool: &mut Pool) {
+        let (tracking, generation, mut aged) = (self.tracking, self.history.generation(), Vec::new());
+        // With a filter, a round may find nothing, and every rejected write would repeat it.
+        let patience = if rules.1.is_some() { 16 * MOST_VISITED } else { usize::MAX };
+        self.collect(rules, (samples, patience), now, pool, |candidate, meta| {
+            aged.extend(tracking.aged(meta.access, now, generation).map(|access| (candidate, access)));
+        });
+        let candidates = &mut pool.candidates;
+        let Some(kept) = candidates.len().checked_sub((candidates.len() / samples.max(1)).max(1)) else {
+            return;
+        };
+        pool.cutoff = candidates.select_nth_unstable_by_key(kept, |it| (it.score, it.lot)).1.score;
+        candidates.drain(..kept);
+        // Removing an entry changes only the index of its page's last entry, so the highest index goes first.
+        candidates.sort_unstable_by_key(|it| (it.at, it.index));
+        for (Candidate { score, at, index, .. }, access) in aged {
+            if let Some(db) = self.db_mut(at.db as usize).filter(|_| score < pool.cutoff) {
+                db.set_access(at.slot, Place { page: at.page as usize, index: index.into() }, access);
+            }
+        }
+    }
+
+    /// Replaces the pool's candidates with the evictable keys of the next batch, and calls `visit` for each. Visits up
+    /// to `patience` keys to find the first one.
+    fn collect(
+        &mut self,
+        (policy, filter): (Policy, Filter<'_>),
+        (samples, patience): (usize, usize),
+        now: u64,
+        pool: &mut Pool,
+        mut visit: impl FnMut(Candidate, Meta),
+    ) {
+        let (mut random, mut visited, mut has_started_round) = (self.random.fork(), 0, false);
+        let mut pages = Vec::with_capacity(BATCH / 4);
+        pool.candidates.clear();
+        while pool.candidates.len() < BATCH / 2
+            && visited < if pool.candidates.is_empty() { patience } else { MOST_VISITED }
+        {
+            if pool.hands.is_empty() {
+                if pool.candidates.len() >= samples || std::mem::replace(&mut has_started_round, true) {
+                    break;
+                }
+                pool.hands = self.place_hands(policy);
+            }
+            // The hands keep in step whatever the size of their pages, so that they finish the round together.
+            let goal = pool.hands.iter().map(|hand| hand.visited).max().unwrap_or(0) + BATCH / HANDS;
+            pool.hands.retain(|hand| self.advance(policy, hand, goal, &mut pages));
+            pages.iter().for_each(|(_, page)| page.warm_heads());
+            for (at, page) in pages.drain(..) {
+                visited += page.len().max(1);
+                for (index, meta) in page.metas() {
+                    let is_allowed =
+                        filter.is_none_or(|allows| page.entry(index).is_some_and(|it| allows(&it)));
+                    if let Some(score) = self.score(policy, meta, now).filter(|_| is_allowed) {
+                        let candidate = Candidate { score, lot: random.u16(..), at, index: index as u16 };
+                        visit(candidate, meta);
+                        pool.candidates.push(candidate);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Starts a round, giving each hand about the same number of evictable keys.
+    fn place_hands(&self, policy: Policy) -> ArrayVec<Hand, HANDS> {
+        let (total, mut passed) = (self.evictable_len(policy), 0);
+        let mut starts = ArrayVec::<PageAt, HANDS>::new();
+        for (db, found) in (0..self.databases).filter_map(|db| Some((db as u32, self.db(db)?))) {
+            let slots = found.slots_with(policy.volatile).iter();
+            for (slot, table) in slots.filter_map(|slot| Some((slot, found.slot(slot)?))) {
+                let keys = if policy.volatile { table.expiring } else { table.len() };
+                while !starts.is_full()
+                    && let Some(within) =
+                        (starts.len() * total / HANDS).checked_sub(passed).filter(|it| *it < keys)
+                {
+                    starts.push(PageAt { db, slot, page: (within * table.pages().len() / keys) as u32 });
+                }
+                passed += keys;
+            }
+        }
+        let ends =
+            starts.iter().copied().skip(1).chain([PageAt { db: self.databases as u32, slot: 0, page: 0 }]);
+        starts.iter().zip(ends).map(|(next, end)| Hand { next: *next, end, visited: 0 }).collect()
+    }
+
+    /// Appends pages until the hand has visited `goal` keys. Returns false if the hand has finished its round.
+    fn advance<'a>(
+        &'a self,
+        policy: Policy,
+        hand: &mut Hand,
+        goal: usize,
+        pages: &mut Vec<(PageAt, &'a Page)>,
+    ) -> bool {
+        while hand.visited < goal && hand.next < hand.end {
+            let PageAt { db, slot, page } = hand.next;
+            let slots = self.db(db as usize).map(|found| found.slots_with(policy.volatile));
+            let is_wanted = slots.is_some_and(|slots| slots.contains(slot)) && !self.is_staged(slot);
+            if let Some(found) = self.page_at(hand.next).filter(|_| is_wanted) {
+                found.warm_directory();
+                hand.visited += found.len().max(1);
+                pages.push((hand.next, found));
+                hand.next.page = page + 1;
+            } else {
+                let next = slots.and_then(|slots| slots.next(slot + 1));
+                self.db(db as usize).into_iter().for_each(|found| found.warm_slots_after(slot));
+                hand.next = PageAt { db: db + u32::from(next.is_none()), slot: next.unwrap_or(0), page: 0 };
+            }
+        }
+        hand.next < hand.end
+    }
+
+    fn page_at(&self, at: PageAt) -> Option<&Page> {
+        self.db(at.db as usize)?.slot(at.slot)?.pages().get(at.page as usize)
+    }
+
+    pub(super) fn evictable_len(&self, policy: Policy) -> usize {
+        (0..self.databases).map(|db| if policy.volatile { self.expiring_len(db) } else { self.len(db) }).sum()
+    }
+}

@@ -1,0 +1,92 @@
+//! Tests which keys the policies keep.
+
+use super::{At, Expire, Keyspace, Policy, Pool, Tracking};
+
+const LFU: Tracking = Tracking::Frequency { log_factor: 10, decay_minutes: 1 };
+
+/// A cache with room for a fixed number of keys. Each request takes a millisecond.
+struct Cache {
+    keyspace: Keyspace,
+    policy: Policy,
+    pool: Pool,
+    capacity: usize,
+    now: u64,
+}
+
+impl Cache {
+    fn new(tracking: Tracking, capacity: usize) -> Self {
+        let (keyspace, policy) =
+            (Keyspace::new(2).tracking_as(tracking), Policy::named("allkeys-lru").unwrap());
+        Self { keyspace, policy, pool: Pool::default(), capacity, now: 1_900_000_000_000 }
+    }
+
+    /// Reads a key, and writes it if it is missing. Returns whether it was found.
+    fn request(&mut self, db: usize, key: &str) -> bool {
+        self.now += 1;
+        let at = At { db, now: self.now };
+        let is_hit = self.keyspace.read_str(at, key.as_bytes()).unwrap().is_some();
+        if !is_hit {
+            while self.keyspace.total() >= self.capacity {
+                self.keyspace.evict(self.policy, 5, self.now, &mut self.pool).unwrap();
+            }
+            self.keyspace.set_str(at, key.as_bytes(), &[b'x'; 100], Expire::Never);
+        }
+        is_hit
+    }
+
+    /// Requests `count` keys once each, and returns the number found.
+    fn scan(&mut self, db: usize, prefix: &str, count: usize) -> usize {
+        (0..count).filter(|number| self.request(db, &format!("{prefix}{number}"))).count()
+    }
+}
+
+#[test]
+fn old_keys_go_first_whatever_the_size_of_their_slot_or_database() {
+    for ((old_db, old), (hot_db, hot)) in
+        [((0, "{one}old"), (0, "hot")), ((0, "old"), (0, "{one}hot")), ((0, "old"), (1, "hot"))]
+    {
+        let mut cache = Cache::new(Tracking::Recency, 10_000);
+        cache.scan(old_db, old, 8000);
+        cache.scan(hot_db, hot, 2000);
+        cache.scan(0, "new", 3000);
+        let kept = cache.scan(hot_db, hot, 2000);
+        assert!(kept >= 1850, "{kept} kept with {old} and {hot} in database {hot_db}");
+    }
+}
+
+#[test]
+fn frequently_used_keys_survive_a_long_scan() {
+    let mut cache = Cache::new(LFU, 2000);
+    for _ in 0..400 {
+        cache.scan(0, "hot", 100);
+    }
+    cache.scan(0, "once", 30_000);
+    assert!(cache.scan(0, "hot", 100) >= 95);
+}
+
+#[test]
+fn a_new_working_set_displaces_one_that_is_no_longer_used() {
+    let mut cache = Cache::new(LFU, 2000);
+    let mut last_pass = |prefix| (0..12).map(|_| cache.scan(0, prefix, 1500)).last().unwrap();
+    let hits = [last_pass("first"), last_pass("second")];
+    assert!(hits[0] == 1500 && hits[1] > 1400, "{hits:?}");
+}
+
+#[test]
+fn lfu_keeps_better_keys_than_lru_on_a_skewed_workload() {
+    let [lru, lfu] = [Tracking::Recency, LFU].map(|tracking| {
+        let (mut cache, mut random) = (Cache::new(tracking, 1000), fastrand::Rng::with_seed(1));
+        (0..50_000).filter(|_| cache.request(0, &(20_000_f64.powf(random.f64()) as u32).to_string())).count()
+    });
+    assert!(lfu > lru + 2000, "{lfu} hits with LFU, and {lru} with LRU");
+}
+
+#[test]
+fn the_only_key_with_a_ttl_is_found_among_many_others() {
+    let mut cache = Cache::new(Tracking::Off, usize::MAX);
+    cache.scan(0, "{one}", 200_000);
+    let (at, policy) = (At { db: 0, now: cache.now }, Policy::named("volatile-ttl").unwrap());
+    cache.keyspace.set_expire(at, b"{one}7", u64::MAX / 2);
+    let mut evict = || cache.keyspace.evict(policy, 5, at.now, &mut cache.pool).map(|(_, key)| key);
+    assert_eq!([evict(), evict()], [Some(b"{one}7"[..].into()), None]);
+}
