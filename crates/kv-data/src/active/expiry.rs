@@ -4,7 +4,7 @@
 
 use kv_crdt::lifetime::{Record, expire_at, outlives, written};
 use kv_crdt::note::Note;
-use kv_crdt::{Atom, Cause, Clear, Context, Delta, Dot, Kind, Merge, Place, Register, SlotCopy};
+use kv_crdt::{Atom, Cause, Clear, Context, Delta, Dot, Kind, Merge, Missing, Place, Register, SlotCopy};
 
 use super::Site;
 use super::eviction::evicted;
@@ -76,7 +76,7 @@ pub(super) fn before_delta(
     delta: &Delta<'_>,
     now: Now,
 ) -> Option<Preparation> {
-    header.kinds().next()?;
+    let visible = header.kinds().next()?;
     let (lifetime, local) = (header.lifetime(), header.lifetime().expiry());
     let is_due = (1..now.cutoff).contains(&local);
     let removes = |dot: Dot| {
@@ -101,16 +101,18 @@ pub(super) fn before_delta(
     if is_due || (!is_extended && local <= now.clock + TOLERATED_SKEW_MS) {
         return Some(Preparation::Expire);
     }
-    // A site that had only part of the key has removed only elements or increments.
+    // A site that had only part of the key has removed only elements or increments. A rescue rewrites only the
+    // visible type, so the others must not cause one.
     let removes_part = || {
-        let is_hit = |_, register: &Register<'_>| register.atoms().iter().any(|it| removes(it.dot));
+        let is_hit = |kind, register: &Register<'_>| {
+            kind == visible && register.atoms().iter().any(|it| removes(it.dot))
+        };
         let mut cursor = delta.clear.as_ref().map(|_| 0);
         is_hit(Kind::Whole, &header.whole)
-            || delta
-                .changes
-                .iter()
-                .any(|it| it.adds.iter().any(|add| resets_counter(keyspace, name, &it.place, add)))
-            || delta.changes.iter().any(|it| is_hit(it.place.kind, &name.element(keyspace, &it.place)))
+            || delta.changes.iter().filter(|it| it.place.kind == visible).any(|it| {
+                is_hit(visible, &name.element(keyspace, &it.place))
+                    || it.adds.iter().any(|add| resets_counter(keyspace, name, &it.place, add))
+            })
             || std::iter::from_fn(|| name.next_places(keyspace, &mut cursor, is_hit)).any(|it| !it.is_empty())
     };
     let is_hit = || {
@@ -127,14 +129,31 @@ pub(super) fn before_delta(
     ((!is_extended || lifetime.ttl_writes().any(was_alive)) && is_hit()).then_some(Preparation::Rescue)
 }
 
+/// The atoms of a slot copy that [`before_merge`] needs, sorted by key.
+pub(super) struct Records<'a>(Vec<&'a Missing<'a>>);
+
+impl<'a> Records<'a> {
+    pub(super) fn of(copy: &'a SlotCopy<'a>) -> Self {
+        let is_record = |it: &&Missing<'_>| it.place.kind == Kind::Expiry || it.atom.reset().is_some();
+        let mut records = Vec::from_iter(copy.missing.iter().filter(is_record));
+        records.sort_unstable_by_key(|it| (it.db, &*it.key));
+        Self(records)
+    }
+
+    fn of_key(&self, name: Name<'_>) -> impl Iterator<Item = &&'a Missing<'a>> {
+        let start = self.0.partition_point(|it| (it.db, &*it.key) < (name.db, name.key));
+        self.0.iter().skip(start).take_while(move |it| (it.db, &*it.key) == (name.db, name.key))
+    }
+}
+
 /// Prepares a key for merging `copy`.
 pub(super) fn before_merge(
     keyspace: &Keyspace,
     (name, header): (Name<'_>, &Header),
-    (copy, merge): (&SlotCopy<'_>, &Merge<'_>),
+    (copy, merge, records): (&SlotCopy<'_>, &Merge<'_>, &Records<'_>),
     now: Now,
 ) -> Option<Preparation> {
-    header.kinds().next()?;
+    let visible = header.kinds().next()?;
     let (lifetime, local) = (header.lifetime(), header.lifetime().expiry());
     if (1..now.cutoff).contains(&local) {
         return Some(Preparation::Expire);
@@ -147,12 +166,12 @@ pub(super) fn before_merge(
     }
     let lacking = bases(header).filter(|dot| copy.lacks(*dot)).min();
     let (time, is_certain) = merge.expired(name.db, name.key, lacking.map_or(0, |dot| dot.time))?;
-    let of_key = || copy.missing.iter().filter(|it| (it.db, &*it.key) == (name.db, name.key));
-    // A site that had only part of a counter has reset only the increments.
+    // A site that had only part of a counter has reset only the increments. Later resets were made by clients.
     let resets_part = || {
+        let mut earlier =
+            records.of_key(name).filter(|it| it.place.kind == visible && it.atom.dot.time <= time);
         bases(header).next().is_some()
-            && (header.counters > 0 || header.whole.has_counts())
-            && of_key().any(|it| resets_counter(keyspace, name, &it.place, &it.atom))
+            && earlier.any(|it| resets_counter(keyspace, name, &it.place, &it.atom))
     };
     if lacking.is_none() && !(is_certain && (has_unknown_start(keyspace, name, header) || resets_part())) {
         return None;
@@ -169,7 +188,8 @@ pub(super) fn before_merge(
     // an unknown one since.
     let is_evicted = |dot| is_certain && merge.may_have_evicted_ttl(name.db, name.key, dot);
     let is_replaced = || {
-        of_key()
+        records
+            .of_key(name)
             .filter(|it| it.place.kind == Kind::Expiry)
             .filter_map(|it| Record::of(&it.atom))
             .any(|it| matches!(it, Record::Ttl { since } if since <= time))

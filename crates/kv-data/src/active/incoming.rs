@@ -8,7 +8,7 @@ use kv_core::slot::Slot;
 use kv_crdt::{Admission, Delta, Merge, SlotCopy, Update, Wire};
 
 use super::arrivals::Arrivals;
-use super::expiry::{Preparation, before_delta, before_merge};
+use super::expiry::{Preparation, Records, before_delta, before_merge};
 use super::stored::{Name, is_dump};
 use super::{Site, admit, context, is_upgraded};
 use crate::command::{CommandError, CommandResult, Ctx};
@@ -96,10 +96,10 @@ pub(super) fn prepare_merge<'k>(
         return Ok(());
     }
     let (merge, (site, clock)) = (Merge::new(copy, &context(target.keyspace(), copy.slot)), target.site());
-    let (now, mut is_ready) = (site.now(clock), true);
+    let (now, records, mut is_ready) = (site.now(clock), Records::of(copy), true);
     for name in names {
         let header = name.header(target.keyspace()).0;
-        is_ready &= before_merge(target.keyspace(), (name, &header), (copy, &merge), now)
+        is_ready &= before_merge(target.keyspace(), (name, &header), (copy, &merge, &records), now)
             .is_none_or(|it| prepare(target, name, it));
     }
     check_ready(is_ready)

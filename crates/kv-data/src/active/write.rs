@@ -514,7 +514,7 @@ impl Site {
         let absent = ctx.keyspace.active().and_then(|active| active.absent(key.slot));
         let may_be_alive = match absent.and_then(|it| it.dropped_before(since, db, name)) {
             // Otherwise, a site that has extended the TTL would have brought the key back by now.
-            Some(Cause::Expired) => since > Dot::last_time_at(self.heard_ms),
+            Some(Cause::Expired) => self.is_catching_up || since > Dot::last_time_at(self.heard_ms),
             cause => cause.is_some(),
         };
         if is_upgraded(ctx.keyspace) && may_be_alive {
