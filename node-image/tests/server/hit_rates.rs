@@ -60,6 +60,10 @@ fn more_memory_gains_nothing_for_keys_that_were_deleted_or_have_expired() {
     for_each_key(&["GET"]);
     assert_eq!(node.info("kv_estimated_hits_4x"), "0");
     for_each_key(&["SET", &value]);
+    let () = node.run(&["FLUSHALL"]).unwrap();
+    for_each_key(&["GET"]);
+    assert_eq!(node.info("kv_estimated_hits_4x"), "0");
+    for_each_key(&["SET", &value]);
     for_each_key(&["GET"]);
     assert!(node.info("kv_estimated_hits_4x").parse::<usize>().unwrap() > 3600);
     let () = node.run(&["CONFIG", "RESETSTAT"]).unwrap();

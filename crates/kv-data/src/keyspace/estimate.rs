@@ -71,6 +71,11 @@ impl Estimator {
         is_sampled(hash, self.bits)
     }
 
+    /// Empties the sample, because a flush would have removed its keys from a larger cache too.
+    pub(super) fn forget_evicted(&mut self) {
+        self.evicted.clear();
+    }
+
     /// Records the eviction of a [sampled](Self::samples) key from a keyspace with this many `keys` and `bytes`.
     pub(super) fn note_eviction(
         &mut self,
@@ -166,8 +171,8 @@ impl Keyspace {
         }
     }
 
-    /// Records the deletion of a missing key, which a larger cache would have deleted too.
-    #[cold]
+    /// Records the deletion of a key, which a larger cache would have deleted too.
+    #[inline(never)]
     pub(super) fn estimate_deletion(&mut self, db: usize, key: &[u8]) {
         if let Some(hash) = self.hash_of(db, key)
             && let Some(estimator) = self.estimator.as_mut().filter(|it| it.samples(hash))

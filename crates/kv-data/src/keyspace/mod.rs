@@ -475,6 +475,9 @@ impl Keyspace {
     /// Removes `key`. If `lazily` is set, a large value is freed in the background. Returns whether the key
     /// existed; an expired key counts as missing.
     pub fn delete(&mut self, at: At, key: &[u8], lazily: bool) -> bool {
+        if self.estimator.is_some() {
+            self.estimate_deletion(at.db, key);
+        }
         let Some((address, place)) = self.place(at, key) else { return self.remove_hidden(at, key) };
         self.watches.touch(at.db, key, Change::Removed);
         let gone = self.writable(at.db).and_then(|(db, seen)| db.remove(seen, address, place));
@@ -483,9 +486,6 @@ impl Keyspace {
 
     /// Removes a key that is hidden because it has expired. Always returns `false`, as the key counts as missing.
     fn remove_hidden(&mut self, at: At, key: &[u8]) -> bool {
-        if self.estimator.is_some() {
-            self.estimate_deletion(at.db, key);
-        }
         if let Some((address, place, _)) = self.locate(at.db, key)
             && let Some((db, seen)) = self.writable(at.db)
             && let Some(gone) = db.remove(seen, address, place)
@@ -528,6 +528,9 @@ impl Keyspace {
     pub fn flush(&mut self, db: usize, lazily: bool) {
         self.memo.forget();
         self.touch_all(db, |_, _| false);
+        if self.len(db) > 0 {
+            self.estimator.iter_mut().for_each(|estimator| estimator.forget_evicted());
+        }
         let mut flushed = self.dbs.get_mut(db).and_then(Option::take).map(FlushedDb::new);
         if let Some(observer) = &mut self.observer {
             flushed = flushed.and_then(|flushed| observer.adopt(db, flushed));

@@ -22,6 +22,9 @@ const BATCH: usize = 256;
 /// If few keys are evictable, a batch stops after visiting this many.
 const MOST_VISITED: usize = 4096;
 
+/// A batch gives up after its filter has rejected this many keys, or every refused write would repeat a whole round.
+const MOST_REJECTED: usize = 16 * MOST_VISITED;
+
 /// Restricts which keys are evictable, in addition to the policy.
 pub(crate) type Filter<'a> = Option<&'a dyn Fn(&Entry<'_>) -> bool>;
 
@@ -147,9 +150,7 @@ impl Keyspace {
     /// Replaces the pool's candidates with the worst keys of the next batch.
     fn select(&mut self, rules: (Policy, Filter<'_>), samples: usize, now: u64, pool: &mut Pool) {
         let (tracking, generation, mut aged) = (self.tracking, self.history.generation(), Vec::new());
-        // With a filter, a round may find nothing, and every rejected write would repeat it.
-        let patience = if rules.1.is_some() { 16 * MOST_VISITED } else { usize::MAX };
-        self.collect(rules, (samples, patience), now, pool, |candidate, meta| {
+        self.collect(rules, (samples, usize::MAX), now, pool, |candidate, meta| {
             aged.extend(tracking.aged(meta.access, now, generation).map(|access| (candidate, access)));
         });
         let candidates = &mut pool.candidates;
@@ -178,9 +179,10 @@ impl Keyspace {
         mut visit: impl FnMut(Candidate, Meta),
     ) {
         let (mut random, mut visited, mut has_started_round) = (self.random.fork(), 0, false);
-        let mut pages = Vec::with_capacity(BATCH / 4);
+        let (mut pages, mut rejected) = (Vec::with_capacity(BATCH / 4), 0);
         pool.candidates.clear();
         while pool.candidates.len() < BATCH / 2
+            && rejected < MOST_REJECTED
             && visited < if pool.candidates.is_empty() { patience } else { MOST_VISITED }
         {
             if pool.hands.is_empty() {
@@ -196,12 +198,13 @@ impl Keyspace {
             for (at, page) in pages.drain(..) {
                 visited += page.len().max(1);
                 for (index, meta) in page.metas() {
-                    let is_allowed =
-                        filter.is_none_or(|allows| page.entry(index).is_some_and(|it| allows(&it)));
-                    if let Some(score) = self.score(policy, meta, now).filter(|_| is_allowed) {
+                    let Some(score) = self.score(policy, meta, now) else { continue };
+                    if filter.is_none_or(|allows| page.entry(index).is_some_and(|it| allows(&it))) {
                         let candidate = Candidate { score, lot: random.u16(..), at, index: index as u16 };
                         visit(candidate, meta);
                         pool.candidates.push(candidate);
+                    } else {
+                        rejected += 1;
                     }
                 }
             }
