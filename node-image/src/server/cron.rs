@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::counters::hit_rates;
 use super::{ClientKey, Ending, Kind, PauseReason, Server};
 
 impl Server {
@@ -88,7 +89,8 @@ impl Server {
         self.tend_lease();
         self.tend_usage();
         self.tend_memory();
-        self.tend_hit_estimates();
+        let memory = (self.footprint().counted(), self.storage.is_tiered());
+        hit_rates::tend(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
         self.tend_herald();
         self.tend_sentinel();
         self.tend_held();

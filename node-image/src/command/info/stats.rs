@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use super::line;
 use crate::acl::Reason;
+use crate::server::counters::hit_rates::estimated_hits;
 use crate::server::{ClientKey, Scope, Server};
 
 pub(super) fn stats(server: &Server, text: &mut String) {
@@ -50,7 +51,7 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "keyspace_hits:{}", stats.lookups.hits);
     line!(text, "keyspace_misses:{}", stats.lookups.misses);
     let lookups = (stats.lookups.hits + stats.lookups.misses).max(1);
-    for estimate in server.estimated_hits() {
+    for estimate in estimated_hits(&server.keyspace, stats, server.replication.link().is_none()) {
         line!(text, "kv_estimated_hits_{}:{}", estimate.size, estimate.hits);
         line!(text, "kv_estimated_hit_rate_{}:{:.4}", estimate.size, estimate.hits as f64 / lookups as f64);
     }

@@ -2,6 +2,7 @@
 
 use kv_core::control::{DataState, LinkState, NodeState};
 
+use super::hit_rates::estimated_hits;
 use super::memory::Memory;
 use crate::health::{Metric, Status};
 use crate::server::storage::eviction::has_evictable_keys;
@@ -198,7 +199,8 @@ impl Server {
             labels: vec![("kind", kind.to_owned())],
             ..gauge("kv_memory_bytes", "Resident memory by category.", bytes as f64)
         }));
-        metrics.extend(self.estimated_hits().into_iter().map(|estimate| Metric {
+        let estimates = estimated_hits(&self.keyspace, &self.stats, self.replication.link().is_none());
+        metrics.extend(estimates.into_iter().map(|estimate| Metric {
             labels: vec![("maxmemory", estimate.size.to_owned())],
             ..counter(
                 "kv_keyspace_estimated_hits_total",

@@ -3,7 +3,7 @@
 
 mod costs;
 mod demand;
-mod hit_rates;
+pub(crate) mod hit_rates;
 pub(super) mod latency;
 pub(super) mod memory;
 mod metrics;

@@ -7,6 +7,7 @@ use super::footprint::Footprint;
 use crate::command::events::Events;
 use crate::config::Tunables;
 use crate::keyspace::{Keyspace, Policy};
+use crate::server::counters::hit_rates;
 use crate::server::{Cause, PauseReason, PauseScope, Server};
 
 /// Number of keys evicted per batch, beyond those needed to offset recent writes. The rest are evicted in
@@ -191,15 +192,6 @@ impl Server {
         }
     }
 
-    /// Called periodically to keep the hit rate estimates current.
-    pub(in crate::server) fn tend_hit_estimates(&mut self) {
-        // With tiering, `maxmemory` does not determine which keys are kept.
-        let maxmemory =
-            Some(self.tunables.maxmemory as usize).filter(|bytes| *bytes > 0 && !self.storage.is_tiered());
-        self.keyspace.estimate_hits(self.tunables.eviction_policy.zip(maxmemory));
-        self.keyspace.review_hit_estimates(self.footprint().counted() as usize, self.clock.unix_ms);
-    }
-
     /// Applies changed directives. A different policy may need different access statistics, and picks
     /// different keys.
     pub(in crate::server) fn retune_eviction(&mut self) {
@@ -209,7 +201,8 @@ impl Server {
         self.keyspace.tune(self.tunables.data);
         self.replication.active.writer.policy = self.tunables.eviction_policy;
         self.storage.eviction.pool = crate::keyspace::Pool::default();
-        self.tend_hit_estimates();
+        let memory = (self.footprint().counted(), self.storage.is_tiered());
+        hit_rates::tend(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
         self.storage.eviction.reached = self.footprint().counted();
         self.storage.compaction.ceiling = None; // until the next memory check
         // A lower `maxmemory` takes effect immediately, without waiting for the next write.

@@ -349,7 +349,7 @@ impl World<'_> {
             self.node.keyspace.set_expiry_mode(ExpiryMode::Ignore);
             assert!(self.node.keyspace.remove(At { db: *db, now: self.now }, key));
         }
-        check_empty(&self.node);
+        check_empty(&mut self.node);
     }
 }
 
@@ -377,7 +377,9 @@ fn empty_by_commands(node: &mut Node, all: &Contents, now: u64) {
     check_empty(node);
 }
 
-fn check_empty(node: &Node) {
+fn check_empty(node: &mut Node) {
+    // This frees the record of evicted keys, which outlives the keys.
+    node.keyspace.track(Tracking::Off);
     let expiring: usize = (0..DATABASES).map(|db| node.keyspace.expiring_len(db)).sum();
     let left = (node.keyspace.total(), expiring, node.keyspace.used_memory());
     assert_eq!(left, (0, 0, 0), "keys, keys that expire and bytes that are left when all is gone");
