@@ -117,7 +117,7 @@ export class Samples {
     const estimate = (/** @type {string} */ name) => {
       const caches = masters.filter((node) => name in node.levels);
       const lookups = rate("keyspace_hits", caches) + rate("keyspace_misses", caches);
-      // A sampled miss also counts for earlier misses, which may belong to the previous period.
+      // One sampled miss stands for many, so a short period can have more estimated hits than lookups.
       return lookups > 0 ? Math.min(1, rate(name, caches) / lookups) : undefined;
     };
     this.points.push({
