@@ -189,15 +189,14 @@ impl Absent {
             && !later().any(|it| [deleted, flushed, all_flushed].contains(&it.key))
     }
 
-    /// Why `key` was missing at this hybrid time, if it had been expired or evicted and so may have been alive at another
-    /// site.
+    /// Whether `key` had been expired or evicted before this hybrid time, and so may have been alive at another site.
     #[doc(hidden)]
     #[must_use]
-    pub fn dropped_before(&self, time: u64, db: usize, key: &[u8]) -> Option<Cause> {
+    pub fn was_dropped_before(&self, time: u64, db: usize, key: &[u8]) -> bool {
         let ([deleted, changed, _, expired, ..], recent) = (hashes_of(db, key), self.tombstones.iter().rev());
         let of_key = recent.take(MOST_SEARCHED).filter(|it| [deleted, changed, expired].contains(&it.key));
-        let last = of_key.filter(|it| it.dot().time < time).max_by_key(|it| it.dot())?;
-        (last.key != deleted).then_some(if last.key == expired { Cause::Expired } else { Cause::Changed })
+        let last = of_key.filter(|it| it.dot().time < time).max_by_key(|it| it.dot());
+        last.is_some_and(|it| it.key != deleted)
     }
 
     /// Records a flush of one database, or all of them.

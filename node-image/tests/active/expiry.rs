@@ -164,7 +164,10 @@ fn emptying_a_later_key_with_the_same_name_does_not_delete_an_extended_key() {
         heal(&mut sites, false);
         sites[0].run("PERSIST k");
         sites[1].now += 5000;
-        sites[1].run("SADD k x; SREM k x");
+        sites[1].run("SADD k x");
+        // Only the link towards the site that has extended the key is down.
+        sites[1].writer.heard_ms = sites[1].now + 1;
+        sites[1].run("SREM k x");
         heal(&mut sites, by_copies);
         assert_eq!(sites.each_mut().map(|site| site.run("SCARD k")), [":2", ":2"], "by copies: {by_copies}");
         assert!(sites[1].evict(b"k"));

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use kv_crdt::lifetime::Record;
 use kv_crdt::note::Note;
 use kv_crdt::{
-    Amount, Atom, Cause, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place,
-    Register, Update, Wire,
+    Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place, Register,
+    Update, Wire,
 };
 use smallvec::SmallVec;
 
@@ -512,11 +512,7 @@ impl Site {
     fn remove_emptied(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
         let (since, Name { db, key: name }) = (key.header.lifetime().since(), key.name);
         let absent = ctx.keyspace.active().and_then(|active| active.absent(key.slot));
-        let may_be_alive = match absent.and_then(|it| it.dropped_before(since, db, name)) {
-            // Otherwise, a site that has extended the TTL would have brought the key back by now.
-            Some(Cause::Expired) => self.is_catching_up || since > Dot::last_time_at(self.heard_ms),
-            cause => cause.is_some(),
-        };
+        let may_be_alive = absent.is_some_and(|it| it.was_dropped_before(since, db, name));
         if is_upgraded(ctx.keyspace) && may_be_alive {
             key.note = Some(Note::Emptied);
         } else if !may_be_incomplete(ctx.keyspace, key) {
