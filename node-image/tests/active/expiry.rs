@@ -1,5 +1,8 @@
 //! Tests that real nodes expire keys on time during a partition, without destroying what the other site has kept.
 
+use kv_core::slot::SlotSet;
+use kv_data::keyspace::Policy;
+
 use crate::large::{merge, wait_for_replica};
 use crate::link::Master;
 use crate::nodes::{run, site};
@@ -179,5 +182,88 @@ fn emptying_a_later_key_with_the_same_name_does_not_delete_an_extended_key() {
             assert!(complete.receive(&cache.stream).is_empty());
         }
         assert_eq!(complete.run("SCARD k"), ":2", "by copies: {by_copies}");
+    }
+}
+
+#[test]
+fn a_resync_does_not_mistake_the_removal_of_a_counter_for_an_earlier_expiration() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("HSET k old v; EXPIRE k 2");
+    heal(&mut sites, false);
+    let [writer, remover] = &mut sites;
+    writer.run("DEL k; HINCRBY k n 5; HSET k f v; EXPIRE k 60");
+    remover.now += 5000;
+    remover.tidy(u64::MAX);
+    remover.receive(&writer.stream);
+    assert_eq!(remover.run("HDEL k n"), ":1");
+    writer.now = remover.now;
+    heal(&mut sites, true);
+    for site in &mut sites {
+        assert_eq!(["HGET k n", "HGET k f"].map(|line| site.run(line)), ["$-1", "v"]);
+    }
+}
+
+#[test]
+fn the_expiration_of_a_hidden_type_does_not_restart_the_rescue_of_a_large_collection() {
+    let (mut keeper, mut other) = (Site::new(0, 1), Site::new(1, 2));
+    let fields: String = (0..10_000).map(|field| format!(" {field} v")).collect();
+    keeper.run(&format!("HSET k{fields}; EXPIRE k 60"));
+    other.run("SADD k member; EXPIRE k 2");
+    other.now += 5000;
+    other.tidy(u64::MAX);
+    assert!(!keeper.receive(&other.stream).is_empty(), "the removal waits");
+    while keeper.with(false, |site, ctx| site.continue_rescue(ctx, &SlotSet::all())).0 {}
+    assert!(keeper.receive(&other.stream).is_empty(), "the removal applies after one rescue");
+    assert_eq!(keeper.run("HLEN k"), ":10000");
+}
+
+#[test]
+fn a_resync_keeps_an_extended_key_whose_ttl_was_replaced_on_a_later_key() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("HSET k user u; EXPIRE k 2");
+    heal(&mut sites, false);
+    let [keeper, other] = &mut sites;
+    keeper.run("EXPIRE k 60");
+    other.now += 5000;
+    other.run("HSET k page p; EXPIRE k 60");
+    keeper.now = other.now;
+    keeper.run("EXPIRE k 60");
+    other.receive(&keeper.stream);
+    other.run("EXPIRE k 60");
+    heal(&mut sites, true);
+    assert_eq!(sites.each_mut().map(|site| site.run("HGET k user")), ["u", "u"]);
+}
+
+#[test]
+fn a_counter_keeps_its_ttl_if_a_cache_has_extended_and_evicted_it() {
+    let (mut complete, mut cache) = (Site::new(0, 1), Site::new(1, 2));
+    cache.writer.policy = Policy::named("allkeys-random");
+    complete.run("INCR k; EXPIRE k 60");
+    cache.receive(&complete.stream);
+    cache.run("INCR k; EXPIRE k 90");
+    assert!(cache.evict(b"k"));
+    complete.merge(&cache, cache.slots());
+    assert_eq!(["GET k", "TTL k"].map(|line| complete.run(line)), ["1", ":60"]);
+}
+
+#[test]
+fn emptying_the_later_members_of_an_extended_key_does_not_delete_the_rest() {
+    for by_copies in [false, true] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run("SADD k a; EXPIRE k 2");
+        heal(&mut sites, false);
+        let [keeper, other] = &mut sites;
+        keeper.run("EXPIRE k 60; SADD k b");
+        other.now += 5000;
+        other.tidy(u64::MAX);
+        other.receive(&keeper.stream);
+        assert_eq!(other.run("SADD k x; SREM k b x"), ":2");
+        keeper.now = other.now;
+        heal(&mut sites, by_copies);
+        assert_eq!(
+            sites.each_mut().map(|site| site.run("SISMEMBER k a")),
+            [":1", ":1"],
+            "by copies: {by_copies}"
+        );
     }
 }

@@ -258,7 +258,9 @@ impl Arrivals {
             && arrival.start != 0
             && then < lifetime.start().time
             && header.expiry.atoms().iter().any(|atom| written(atom).time == then);
-        if is_lost || (is_collection && (is_removed || is_cancelled)) {
+        // A counter falls back to the expiry time of its increments, which can be out of date after a merge.
+        let is_stale_counter = self.is_merge && header.whole.has_counts() && lifetime.expiry() != time;
+        if is_lost || (is_collection && (is_removed || is_cancelled)) || (is_stale_counter && is_removed) {
             let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
             site.emit(ctx, &mut key, |_, _, dots, delta, _| {
                 let (dot, mut change) = (dots.next(), removal(Place::EXPIRY, []));

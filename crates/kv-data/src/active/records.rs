@@ -1,7 +1,7 @@
 //! Adds the [records](kv_crdt::lifetime) of a key's lifetime to client writes. These are written only once all
 //! sites have been [upgraded](super::is_upgraded).
 
-use kv_crdt::lifetime::Record;
+use kv_crdt::lifetime::{self, Record};
 use kv_crdt::note::Note;
 use kv_crdt::{Change, Delta, Dot, Kind, Place};
 
@@ -40,7 +40,12 @@ impl Dots {
     pub(super) fn write_ttl(&mut self, key: &Key<'_>, expire_at: u64, delta: &mut Delta<'_>) {
         let lifetime = key.header.lifetime();
         let mut change = removal(Place::EXPIRY, lifetime.ttl_writes().map(|(atom, _)| atom.dot));
-        change.adds.push(Record::Ttl { since: lifetime.since() }.atom(self.next(), expire_at));
+        // A replaced TTL may be the only evidence that another site has extended an earlier key.
+        let running = lifetime.ttl_writes().filter(|(atom, since)| {
+            *since != 0 && lifetime::expire_at(atom).is_some_and(|time| !(1..self.now).contains(&time))
+        });
+        let since = running.map(|(_, since)| since).fold(lifetime.since(), u64::min);
+        change.adds.push(Record::Ttl { since }.atom(self.next(), expire_at));
         delta.changes.push(change);
         self.note = None;
     }

@@ -38,7 +38,7 @@ type Before = Vec<Option<Vec<u8>>>;
 pub(super) struct Dots {
     clock: Clock,
     origin: Origin,
-    now: u64,
+    pub now: u64,
     last: Option<Dot>,
     /// Whether the update clears counters whose resets are written [in the background](super::removed).
     postpones_resets: bool,
@@ -510,8 +510,13 @@ impl Site {
     /// Removes a collection whose last element a client has removed. If other sites may have more elements, the local
     /// ones are removed by name, because deleting the whole key would remove those too.
     fn remove_emptied(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
-        let (since, Name { db, key: name }) = (key.header.lifetime().since(), key.name);
+        let (lifetime, Name { db, key: name }) = (key.header.lifetime(), key.name);
         let absent = ctx.keyspace.active().and_then(|active| active.absent(key.slot));
+        // All TTL writes of a revealed remainder belong to the key that has expired here.
+        let is_remainder = lifetime.start().time == 0
+            && lifetime.since() != 0
+            && absent.is_some_and(|it| it.has_expired_after(lifetime.since(), db, name));
+        let since = if is_remainder { u64::MAX } else { lifetime.since() };
         let may_be_alive = absent.is_some_and(|it| it.was_dropped_before(since, db, name));
         if is_upgraded(ctx.keyspace) && may_be_alive {
             key.note = Some(Note::Emptied);
