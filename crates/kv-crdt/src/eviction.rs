@@ -58,6 +58,8 @@ pub enum Cause {
     Outdated,
     /// This write removed the key because it had expired.
     Expired,
+    /// This write removed all elements that its site had received, but did not delete the key.
+    Emptied,
 }
 
 impl Cause {
@@ -67,6 +69,7 @@ impl Cause {
             Self::Changed => key ^ 0x5555_5555,
             Self::Outdated => key ^ 0x0f0f_0f0f,
             Self::Expired => key ^ 0x3333_3333,
+            Self::Emptied => key ^ 0x00ff_00ff,
         }
     }
 }
@@ -77,11 +80,11 @@ fn flush_hash(db: Option<usize>) -> u32 {
 }
 
 /// The key hashes of all tombstones that concern a key.
-pub(crate) fn hashes_of(db: usize, key: &[u8]) -> [u32; 6] {
+pub(crate) fn hashes_of(db: usize, key: &[u8]) -> [u32; 7] {
     let key = hash_of(db, key);
-    let [changed, outdated, expired] =
-        [Cause::Changed, Cause::Outdated, Cause::Expired].map(|it| it.hash(key));
-    [key, changed, outdated, expired, flush_hash(Some(db)), flush_hash(None)]
+    let [changed, outdated, expired, emptied] =
+        [Cause::Changed, Cause::Outdated, Cause::Expired, Cause::Emptied].map(|it| it.hash(key));
+    [key, changed, outdated, expired, emptied, flush_hash(Some(db)), flush_hash(None)]
 }
 
 impl Tombstone {
@@ -183,20 +186,23 @@ impl Absent {
     #[doc(hidden)]
     #[must_use]
     pub fn has_expired_after(&self, time: u64, db: usize, key: &[u8]) -> bool {
-        let [deleted, _, _, expired, flushed, all_flushed] = hashes_of(db, key);
+        let [deleted, _, _, expired, _, flushed, all_flushed] = hashes_of(db, key);
         let later = || self.tombstones.iter().rev().take(MOST_SEARCHED).filter(|it| it.dot().time > time);
         later().any(|it| it.key == expired)
             && !later().any(|it| [deleted, flushed, all_flushed].contains(&it.key))
     }
 
-    /// Whether `key` had been expired or evicted before this hybrid time, and so may have been alive at another site.
+    /// Why `key` was missing at this hybrid time, if it had been expired or evicted and so may have been alive at another
+    /// site. The result is [`Cause::Changed`] if the key may ever have been evicted.
     #[doc(hidden)]
     #[must_use]
-    pub fn was_dropped_before(&self, time: u64, db: usize, key: &[u8]) -> bool {
+    pub fn dropped_before(&self, time: u64, db: usize, key: &[u8]) -> Option<Cause> {
         let ([deleted, changed, _, expired, ..], recent) = (hashes_of(db, key), self.tombstones.iter().rev());
         let of_key = recent.take(MOST_SEARCHED).filter(|it| [deleted, changed, expired].contains(&it.key));
-        let last = of_key.filter(|it| it.dot().time < time).max_by_key(|it| it.dot());
-        last.is_some_and(|it| it.key != deleted)
+        let last = of_key.clone().filter(|it| it.dot().time < time).max_by_key(|it| it.dot())?;
+        let may_be_evicted =
+            last.dot().time <= self.forgotten.latest() || of_key.into_iter().any(|it| it.key == changed);
+        (last.key != deleted).then_some(if may_be_evicted { Cause::Changed } else { Cause::Expired })
     }
 
     /// Records a flush of one database, or all of them.
@@ -351,6 +357,7 @@ impl<'c> Merge<'c> {
             return true;
         }
         let [deleted, changed, outdated, _] = self.missed(db, key);
+        let emptied = self.missed.get(&Cause::Emptied.hash(hash_of(db, key))).copied().unwrap_or(0);
         // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
         let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
         let unknown = match (doubt.may_evict, is_creation) {
@@ -358,7 +365,7 @@ impl<'c> Merge<'c> {
             (false, true) => changed,
             (false, false) => 0,
         };
-        let may_be_dead = atom.dot.time < deleted.max(outdated).max(unknown);
+        let may_be_dead = atom.dot.time < deleted.max(outdated).max(emptied).max(unknown);
         if may_be_dead && (is_whole_value || matches!(atom.content, Content::Expiry(_))) {
             // If the atom is actually live, this is an eviction, and a third site may still have the value
             // that it replaced.
@@ -368,11 +375,11 @@ impl<'c> Merge<'c> {
     }
 
     /// The times of the latest missed writes to a key, or 0, in the order deleted (or replaced or flushed),
-    /// changed, outdated and expired.
+    /// changed (or emptied), outdated and expired.
     fn missed(&self, db: usize, key: &[u8]) -> [u64; 4] {
-        let [deleted, changed, outdated, expired, flushed, all_flushed] =
+        let [deleted, changed, outdated, expired, emptied, flushed, all_flushed] =
             hashes_of(db, key).map(|hash| self.missed.get(&hash).copied().unwrap_or(0));
-        [deleted.max(flushed).max(all_flushed), changed, outdated, expired]
+        [deleted.max(flushed).max(all_flushed), changed.max(emptied), outdated, expired]
     }
 
     /// Whether the slot has missed a [`Cause::Changed`] write to `key` between this hybrid time and the key's expiration.

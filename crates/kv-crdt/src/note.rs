@@ -10,8 +10,11 @@ pub enum Note {
     Expired(u64),
     /// The delta removes atoms without deleting the key.
     Cleanup,
-    /// The delta removes the last elements that its site has of a collection, but does not delete the key.
+    /// The delta removes the last elements that its site has of a collection, but does not delete the key. The site
+    /// may have evicted other elements.
     Emptied,
+    /// Like [`Note::Emptied`], but the site has evicted no element, and has expired an earlier key with this name.
+    EmptiedAfterExpiry,
     /// The delta changes elements of a key that has this expiry time at the writing site.
     ExpiresAt(u64),
     /// Flushes one database, or all of them. Not sent to other sites.
@@ -40,6 +43,7 @@ impl Note {
             Self::Converting(is_converting) => (6_usize, is_converting).encode(),
             Self::Converted => 7_usize.encode(),
             Self::Emptied => 8_usize.encode(),
+            Self::EmptiedAfterExpiry => 9_usize.encode(),
         };
         Change {
             place: Place::new(Kind::Expiry, name),
@@ -65,6 +69,7 @@ impl Note {
             6 => Self::Converting(from.read()?),
             7 => Self::Converted,
             8 => Self::Emptied,
+            9 => Self::EmptiedAfterExpiry,
             _ => return Err(Malformed),
         })
     }

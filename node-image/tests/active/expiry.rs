@@ -267,3 +267,68 @@ fn emptying_the_later_members_of_an_extended_key_does_not_delete_the_rest() {
         );
     }
 }
+
+#[test]
+fn a_resync_from_a_cache_removes_the_last_element_of_a_key_that_once_expired() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("SADD k old; EXPIRE k 2");
+    heal(&mut sites, false);
+    for site in &mut sites {
+        site.now += 3_600_000;
+        site.tidy(u64::MAX);
+    }
+    for member in ["a", "b"] {
+        heal(&mut sites, false);
+        sites[0].run(&format!("SADD k {member}; SET {{k}}other v"));
+        heal(&mut sites, false);
+        assert!(sites[1].evict(b"{k}other"));
+        let [complete, cache] = &mut sites;
+        cache.run(&format!("SREM k {member}"));
+        complete.merge(cache, cache.slots());
+        assert_eq!(["EXISTS k", "GET {k}other"].map(|line| complete.run(line)), [":0", "v"], "{member}");
+        complete.run("DEL {k}other");
+    }
+}
+
+#[test]
+fn deleting_a_key_that_has_expired_here_removes_it_at_the_site_that_extended_it() {
+    for by_copies in [false, true] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run("SET s v EX 2; HSET h f v; EXPIRE h 2; INCR c; EXPIRE c 2; SET kept v EX 2");
+        heal(&mut sites, false);
+        sites[0].run("EXPIRE s 60; EXPIRE h 60; PERSIST c; PERSIST kept");
+        sites[1].now += 5000;
+        assert_eq!(sites[1].run("DEL s"), ":0");
+        sites[1].tidy(u64::MAX);
+        assert_eq!(sites[1].run("UNLINK h c"), ":0");
+        heal(&mut sites, by_copies);
+        for site in &mut sites {
+            let found = ["EXISTS s h c", "EXISTS kept"].map(|line| site.run(line));
+            assert_eq!(found, [":0", ":1"], "by copies: {by_copies}");
+        }
+    }
+}
+
+#[test]
+fn the_deleted_fields_of_a_large_rescued_hash_are_removed_in_the_background() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    (0..10_000).for_each(|field| _ = sites[0].run(&format!("HSET k {field} v")));
+    sites[0].run("EXPIRE k 2");
+    heal(&mut sites, false);
+    let [keeper, deleter] = &mut sites;
+    keeper.run("PERSIST k");
+    deleter.now = keeper.now + 5000;
+    deleter.tidy(u64::MAX);
+    let finish =
+        |site: &mut Site| while site.with(false, |it, ctx| it.continue_rescue(ctx, &SlotSet::all())).0 {};
+    keeper.receive(&deleter.stream);
+    finish(keeper);
+    deleter.run("DEL k");
+    keeper.now = deleter.now + 1;
+    keeper.run("HSET k later v");
+    assert!(keeper.receive(&deleter.stream).is_empty());
+    assert_ne!(keeper.run("HLEN k"), ":1");
+    finish(keeper);
+    heal(&mut sites, false);
+    assert_eq!(sites.each_mut().map(|site| site.run("HLEN k")), [":1", ":1"]);
+}

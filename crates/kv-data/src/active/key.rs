@@ -447,6 +447,7 @@ pub(super) fn tombstone(delta: &Delta<'_>) -> Option<Cause> {
     match delta.note() {
         Some(Note::Expired(_)) => Some(Cause::Expired),
         Some(Note::Emptied) => Some(Cause::Changed),
+        Some(Note::EmptiedAfterExpiry) => Some(Cause::Emptied),
         Some(Note::Cleanup) => None,
         _ => (delta.is_removal() && !delta.changes.iter().any(adds_record)).then_some(Cause::Deleted),
     }

@@ -86,6 +86,7 @@ pub struct Site {
     pub is_catching_up: bool,
     conversion: conversion::Conversion,
     rescues: Vec<rescue::Rescue>,
+    undoings: Vec<rescue::Undoing>,
     resets: upkeep::Cursor,
     expiries: upkeep::Cursor,
     /// For whole values and for elements.

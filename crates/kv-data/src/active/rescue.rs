@@ -32,6 +32,21 @@ pub(super) struct Rescue {
     creation: Option<Dot>,
 }
 
+/// The progress of removing the rescued elements of a collection that had been deleted.
+#[derive(Debug)]
+pub(super) struct Undoing {
+    db: usize,
+    key: Vec<u8>,
+    cursor: Option<u64>,
+    /// The hybrid time of the deletion.
+    deleted: u64,
+}
+
+/// Whether an atom is the rescued form of a value that a client wrote before this hybrid time.
+fn is_rescued_from_before(atom: &Atom<'_>, time: u64) -> bool {
+    rank(atom) != atom.dot && rank(atom).time < time
+}
+
 /// The time of the last client write that is part of a register's value. If several sites rewrite a counter, the one
 /// with the latest increment therefore wins.
 fn last_write(register: &Register<'_>) -> u64 {
@@ -55,9 +70,16 @@ impl Site {
         is_done
     }
 
-    /// Rewrites the next batch of a large collection. Returns false if there was nothing to do.
+    /// Rewrites or removes the next batch of a large collection. Returns false if there was nothing to do.
     #[doc(hidden)]
     pub fn continue_rescue(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet) -> bool {
+        if let Some(mut undoing) = self.undoings.pop() {
+            if slots.contains(ctx.keyspace.groups().slot(&undoing.key)) && !self.undo_batch(ctx, &mut undoing)
+            {
+                self.undoings.push(undoing);
+            }
+            return true;
+        }
         let Some(mut rescue) = self.rescues.pop() else { return false };
         if slots.contains(ctx.keyspace.groups().slot(&rescue.key)) && !self.rewrite_batch(ctx, &mut rescue) {
             self.rescues.push(rescue);
@@ -65,11 +87,11 @@ impl Site {
         true
     }
 
-    /// Removes the rescued values that clients wrote before the key was deleted at the hybrid time `deleted`.
+    /// Removes the rescued values that clients wrote before the key was deleted at the hybrid time `deleted`. If a large
+    /// collection also has later values, that continues in the background.
     pub(super) fn undo_rescue(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, deleted: u64) {
-        let is_deleted = |atom: &Atom<'_>| rank(atom) != atom.dot && rank(atom).time < deleted;
         let is_kept = |register: &Register<'_>| {
-            register.atoms().iter().any(|it| it.reset().is_none() && !is_deleted(it))
+            register.atoms().iter().any(|it| it.reset().is_none() && !is_rescued_from_before(it, deleted))
         };
         let mut cursor = Some(0);
         let has_survivors = is_kept(&name.header(ctx.keyspace).0.whole)
@@ -78,19 +100,39 @@ impl Site {
         if !has_survivors {
             return self.delete(ctx, name);
         }
+        self.remove_rescued(ctx, name, vec![Place::WHOLE], deleted);
+        let mut undoing = Undoing { db: name.db, key: name.key.to_vec(), cursor: Some(0), deleted };
+        let is_done = (0..MOST_BATCHES).any(|_| self.undo_batch(ctx, &mut undoing));
+        self.undoings.retain(|it| (it.db, &*it.key) != (name.db, name.key) || it.deleted > deleted);
+        self.undoings.extend((!is_done).then_some(undoing));
+    }
+
+    /// Returns whether the whole collection has been visited.
+    fn undo_batch(&mut self, ctx: &mut Ctx<'_>, Undoing { db, key, cursor, deleted }: &mut Undoing) -> bool {
+        let name = Name { db: *db, key };
+        let is_hit =
+            |_, it: &Register<'_>| it.atoms().iter().any(|atom| is_rescued_from_before(atom, *deleted));
+        let Some(places) = name.next_places(ctx.keyspace, cursor, is_hit) else { return true };
+        self.remove_rescued(ctx, name, places, *deleted);
+        cursor.is_none()
+    }
+
+    fn remove_rescued(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        name: Name<'_>,
+        places: Vec<Place<'static>>,
+        deleted: u64,
+    ) {
         let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
         key.note = Some(Note::Cleanup);
-        let (mut cursor, mut batch) = (Some(0), Some(vec![Place::WHOLE]));
-        while let Some(places) = batch {
-            self.emit(ctx, &mut key, |keyspace, _, _, delta, _| {
-                for place in places {
-                    let dots =
-                        name.register(keyspace, &place).into_atoms().filter(is_deleted).map(|it| it.dot);
-                    delta.changes.extend(Some(removal(place, dots)).filter(|it| !it.removes.is_empty()));
-                }
-            });
-            batch = name.next_places(ctx.keyspace, &mut cursor, |_, it| it.atoms().iter().any(is_deleted));
-        }
+        self.emit(ctx, &mut key, |keyspace, _, _, delta, _| {
+            for place in places {
+                let atoms = name.register(keyspace, &place).into_atoms();
+                let dots = atoms.filter(|it| is_rescued_from_before(it, deleted)).map(|it| it.dot);
+                delta.changes.extend(Some(removal(place, dots)).filter(|it| !it.removes.is_empty()));
+            }
+        });
         key.close(ctx.keyspace);
     }
 

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use kv_crdt::lifetime::Record;
 use kv_crdt::note::Note;
 use kv_crdt::{
-    Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place, Register,
-    Update, Wire,
+    Amount, Atom, Cause, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place,
+    Register, Update, Wire,
 };
 use smallvec::SmallVec;
 
@@ -107,6 +107,15 @@ pub(super) fn ends_any_value(merge: Merge, args: Args<'_>) -> bool {
         Merge::Set => !crate::command::strings::set_compares(args),
         _ => false,
     }
+}
+
+/// Whether a request deletes a key that has expired here. Another site may have extended the key's TTL.
+fn deletes_expired(keyspace: &Keyspace, key: &Key<'_>, args: Args<'_>) -> bool {
+    let absent = || keyspace.active().and_then(|active| active.absent(key.slot));
+    (args.is(0, "del") || args.is(0, "unlink"))
+        && (key.kind.is_none() || key.is_hidden(keyspace))
+        && (key.kind.is_some() || !is_converting(keyspace))
+        && absent().is_some_and(|it| it.expired_last(key.name.db, key.name.key).is_some())
 }
 
 /// Whether other sites may have elements of a key that this site evicted before a client created the key again.
@@ -304,6 +313,10 @@ impl Site {
         let (is_dirty, instead) = (ctx.effects.dirty() > 0, ctx.effects.take_instead());
         let taken = ctx.effects.take_taken();
         for (key, before) in &mut open {
+            if deletes_expired(ctx.keyspace, key, args) {
+                self.delete_expired(ctx, key);
+                continue;
+            }
             if key.is_hidden(ctx.keyspace) {
                 // The command has found no key.
                 continue;
@@ -415,6 +428,21 @@ impl Site {
         key.close(ctx.keyspace);
     }
 
+    /// Removes whatever has arrived of a key since it expired here, and tells the other sites that it is deleted.
+    fn delete_expired(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
+        let at = At { db: key.name.db, now: 0 };
+        ctx.keyspace.aside(false, |keyspace| keyspace.delete(at, key.name.key, true));
+        key.is_done = true;
+        self.emit(ctx, key, |keyspace, key, dots, delta, _| {
+            dots.clear(keyspace, key, None, delta);
+            delta.clear.get_or_insert_default();
+            clear_evicted(keyspace, delta);
+            delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, None));
+            delta.changes.extend(dots.write(&key.header.expiry, Place::EXPIRY, None));
+        });
+        key.close(ctx.keyspace);
+    }
+
     /// Emits and applies one update, unless `build` leaves the delta empty.
     #[inline]
     pub(super) fn emit<'x>(
@@ -517,9 +545,9 @@ impl Site {
             && lifetime.since() != 0
             && absent.is_some_and(|it| it.has_expired_after(lifetime.since(), db, name));
         let since = if is_remainder { u64::MAX } else { lifetime.since() };
-        let may_be_alive = absent.is_some_and(|it| it.was_dropped_before(since, db, name));
-        if is_upgraded(ctx.keyspace) && may_be_alive {
-            key.note = Some(Note::Emptied);
+        let dropped = absent.and_then(|it| it.dropped_before(since, db, name));
+        if let Some(cause) = dropped.filter(|_| is_upgraded(ctx.keyspace)) {
+            key.note = Some(if cause == Cause::Expired { Note::EmptiedAfterExpiry } else { Note::Emptied });
         } else if !may_be_incomplete(ctx.keyspace, key) {
             return self.replace(ctx, key, None);
         }

@@ -154,6 +154,18 @@ impl Story {
                 world.command(site, &format!("srem {} 0", self.key));
                 current.is_emptied = true;
             }
+            5 if !is_visible
+                && world.deletes
+                && !world.has_evicted
+                && !world.forgets
+                && world.sites[site].context().covers_all(&current.created)
+                && current.deleted.is_none()
+                && !current.predates_flush =>
+            {
+                world.command(site, &format!("del {}", self.key));
+                current.deleted = Some(current.from_all);
+                world.count("deletion of an expired key");
+            }
             _ if !is_visible => {}
             0..2 if site == current.home => current.is_abandoned = true,
             2 if world.deletes => {
