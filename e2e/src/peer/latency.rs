@@ -8,6 +8,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use fastrand::Rng;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 
 use super::link::encode;
@@ -81,12 +82,32 @@ impl Scenario for Latency {
 
 /// A request that is not answered yet.
 struct Waiting {
-    number: usize,
-    due: Instant,
+    key: usize,
+    /// `None` if the request is not measured.
+    due: Option<Instant>,
     /// Bytes of the reply that are still to come.
     left: usize,
     /// The expected first byte of the reply, or `None` once it has arrived.
     begins_with: Option<u8>,
+    /// Whether the next byte of the reply shows whether the key was missing.
+    awaits_length: bool,
+    is_miss: bool,
+}
+
+/// What the requests of a [`Schedule`] do.
+#[derive(Clone, Copy)]
+pub(super) enum Traffic {
+    /// Alternating `GET` and `SET` of existing keys.
+    Mixed,
+    /// `SET` of new keys, from the number `first` upwards.
+    Inserts { first: usize, options: &'static [&'static str] },
+    /// `GET` of [skewed] keys. Each miss is followed by a `SET`, which is not measured.
+    CacheAside,
+}
+
+/// Draws one of `keys` key numbers. The lowest quarter gets 63% of the requests.
+pub(super) fn skewed(random: &mut Rng, keys: usize) -> usize {
+    (random.f64().powi(3) * keys as f64) as usize
 }
 
 /// A connection.
@@ -107,8 +128,8 @@ pub(super) struct Schedule {
     /// Number of initial requests that are not measured.
     warm_up: usize,
     value: String,
-    /// If all requests set new keys: the number of the first key, and the options of `SET`.
-    inserts: Option<(usize, &'static [&'static str])>,
+    traffic: Traffic,
+    random: Rng,
     /// The scheduled time and latency of each completed request.
     answered: Vec<(Instant, Duration)>,
 }
@@ -140,14 +161,14 @@ impl Schedule {
             count,
             warm_up,
             value,
-            inserts: None,
+            traffic: Traffic::Mixed,
+            random: Rng::new(),
             answered: Vec::new(),
         })
     }
 
-    /// Makes every request a `SET` with these options, of a new key from the number `first` upwards.
-    pub(super) fn inserting(self, first: usize, options: &'static [&'static str]) -> Self {
-        Self { inserts: Some((first, options)), ..self }
+    pub(super) fn with(self, traffic: Traffic) -> Self {
+        Self { traffic, ..self }
     }
 
     /// Excludes the warm-up requests from the results.
@@ -182,24 +203,20 @@ impl Schedule {
     }
 
     fn send(&mut self, number: usize, due: Instant) -> Result<()> {
-        let index = number % CONNECTIONS;
+        let due = (number >= self.warm_up).then_some(due);
+        let Some(client) = self.clients.get_mut(number % CONNECTIONS) else { return Ok(()) };
         // Scatter the keys so that they are not accessed in memory order. The multiplier is odd and does not
         // divide the key count.
-        let key = client::key(
-            self.inserts.map_or(number.wrapping_mul(7919) % self.keys, |(first, _)| first + number),
-        );
-        let Some(client) = self.clients.get_mut(index) else { return Ok(()) };
-        // Alternate GET and SET on each connection too.
-        let (reply, begins_with) = if self.inserts.is_none() && (number / CONNECTIONS).is_multiple_of(2) {
-            write!(client.unsent, "*2\r\n$3\r\nGET\r\n$16\r\n{key}\r\n")?;
-            (format!("${}\r\n", self.value.len()).len() + self.value.len() + 2, b'$')
-        } else {
-            let options = self.inserts.map_or(&[][..], |(_, options)| options);
-            let words = ["SET", &key, &self.value].into_iter().chain(options.iter().copied());
-            encode(&Vec::from_iter(words.map(str::as_bytes)), &mut client.unsent);
-            ("+OK\r\n".len(), b'+')
-        };
-        client.waiting.push_back(Waiting { number, due, left: reply, begins_with: Some(begins_with) });
+        let scattered = number.wrapping_mul(7919) % self.keys;
+        match self.traffic {
+            // Alternate GET and SET on each connection too.
+            Traffic::Mixed if (number / CONNECTIONS).is_multiple_of(2) => {
+                client.get(scattered, &self.value, due)
+            }
+            Traffic::Mixed => client.set(scattered, &self.value, &[], due),
+            Traffic::Inserts { first, options } => client.set(first + number, &self.value, options, due),
+            Traffic::CacheAside => client.get(skewed(&mut self.random, self.keys), &self.value, due),
+        }
         client.flush()
     }
 
@@ -208,17 +225,41 @@ impl Schedule {
         let ready = self.epoll.wait(&mut events, EpollTimeout::ZERO).map_err(std::io::Error::from)?;
         for event in events.iter().take(ready) {
             let Some(client) = self.clients.get_mut(event.data() as usize) else { continue };
+            let mut misses = Vec::new();
             client.receive(|waiting, now| {
-                if waiting.number >= self.warm_up {
-                    self.answered.push((waiting.due, now.duration_since(waiting.due)));
-                }
+                self.answered.extend(waiting.due.map(|due| (due, now.duration_since(due))));
+                misses.extend(waiting.is_miss.then_some(waiting.key));
             })?;
+            if !misses.is_empty() && !matches!(self.traffic, Traffic::CacheAside) {
+                return Err(Error::Unexpected("a key is missing".into()));
+            }
+            misses.into_iter().for_each(|key| client.set(key, &self.value, &[], None));
         }
         self.clients.iter_mut().filter(|client| !client.unsent.is_empty()).try_for_each(Client::flush)
     }
 }
 
+impl Waiting {
+    fn new(key: usize, due: Option<Instant>, (first_byte, len): (u8, usize)) -> Self {
+        Self { key, due, left: len, begins_with: Some(first_byte), awaits_length: false, is_miss: false }
+    }
+}
+
 impl Client {
+    /// Queues a `GET` of a key that has `value` unless it is missing.
+    fn get(&mut self, key: usize, value: &str, due: Option<Instant>) {
+        encode(&[b"GET", client::key(key).as_bytes()], &mut self.unsent);
+        let len = format!("${}\r\n", value.len()).len() + value.len() + 2;
+        self.waiting.push_back(Waiting::new(key, due, (b'$', len)));
+    }
+
+    fn set(&mut self, key: usize, value: &str, options: &[&str], due: Option<Instant>) {
+        let name = client::key(key);
+        let words = ["SET", &name, value].into_iter().chain(options.iter().copied());
+        encode(&Vec::from_iter(words.map(str::as_bytes)), &mut self.unsent);
+        self.waiting.push_back(Waiting::new(key, due, (b'+', "+OK\r\n".len())));
+    }
+
     /// Writes as much as the socket accepts.
     fn flush(&mut self) -> Result<()> {
         match self.stream.write(&self.unsent) {
@@ -250,8 +291,11 @@ fn take(waiting: &mut VecDeque<Waiting>, mut bytes: &[u8], mut answered: impl Fn
         let Some(reply) = reply else {
             return Err(Error::Unexpected(format!("unexpected reply: {}", String::from_utf8_lossy(bytes))));
         };
-        reply.begins_with = None;
-        let taken = reply.left.min(bytes.len());
+        if reply.awaits_length && first == b'-' {
+            (reply.left, reply.is_miss) = ("-1\r\n".len(), true);
+        }
+        reply.awaits_length = reply.begins_with.take() == Some(b'$');
+        let taken = if reply.awaits_length { 1 } else { reply.left.min(bytes.len()) };
         reply.left -= taken;
         bytes = bytes.get(taken..).unwrap_or_default();
         if reply.left == 0 {
@@ -267,25 +311,24 @@ mod tests {
     use super::*;
 
     fn waiting(replies: &[&str]) -> VecDeque<Waiting> {
-        let of = |(number, reply): (usize, &&str)| Waiting {
-            number,
-            due: Instant::now(),
-            left: reply.len(),
-            begins_with: reply.bytes().next(),
-        };
+        let of = |(key, reply): (usize, &&str)| Waiting::new(key, None, (reply.as_bytes()[0], reply.len()));
         replies.iter().enumerate().map(of).collect()
     }
 
     #[test]
     fn replies_are_counted_however_they_are_cut() {
-        let replies = ["+OK\r\n", "$3\r\n$+$\r\n", "+OK\r\n"];
-        let all = replies.concat();
+        let replies = ["+OK\r\n", "$3\r\n$-$\r\n", "$3\r\nnil\r\n", "+OK\r\n"];
+        let all = replies.concat().replace("$3\r\nnil", "$-1");
         for size in 1..=all.len() {
             let (mut left, mut answered) = (waiting(&replies), Vec::new());
             for bytes in all.as_bytes().chunks(size) {
-                take(&mut left, bytes, |reply| answered.push(reply.number)).unwrap();
+                take(&mut left, bytes, |reply| answered.push(reply.is_miss)).unwrap();
             }
-            assert_eq!((left.len(), answered), (0, vec![0, 1, 2]), "cut every {size} bytes");
+            assert_eq!(
+                (left.len(), answered),
+                (0, vec![false, false, true, false]),
+                "cut every {size} bytes"
+            );
         }
     }
 

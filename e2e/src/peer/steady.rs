@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use super::container::Container;
-use super::latency::Schedule;
+use super::latency::{Schedule, Traffic, skewed};
 use super::link::{Link, encode};
 use super::process::{self, Clock};
 use super::report::Report;
@@ -20,7 +20,7 @@ use crate::cluster::{Error, Result, info_number};
 
 const PIPELINE: usize = 16;
 
-/// The rate of `SET` requests at which latency is measured.
+/// The request rate at which latency is measured.
 pub(super) const RATE: f64 = 30_000.0;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -163,9 +163,7 @@ impl Loaded {
         let mut sent = 0;
         while sent < count {
             let mut draw = || match workload {
-                Workload::CacheAside => {
-                    (self.random.f64().powi(3) * (4 * self.state.capacity()) as f64) as usize
-                }
+                Workload::CacheAside => skewed(&mut self.random, 4 * self.state.capacity()),
                 _ => {
                     self.next_key += 1;
                     self.next_key - 1
@@ -234,14 +232,15 @@ impl Loaded {
         let count = (RATE * scale.latency.as_secs_f64() / 3.0) as usize;
         let schedule = Schedule::of(
             self.server.address,
-            (count, self.state.bytes),
+            (4 * self.state.capacity().max(1), self.state.bytes),
             Duration::from_secs_f64(1.0 / RATE),
             count,
         )?;
-        let mut times = schedule
-            .inserting(self.next_key, self.state.options())
-            .warmed_up()
-            .run_until(&AtomicBool::new(false))?;
+        let traffic = match self.state.workload {
+            Workload::CacheAside => Traffic::CacheAside,
+            _ => Traffic::Inserts { first: self.next_key, options: self.state.options() },
+        };
+        let mut times = schedule.with(traffic).warmed_up().run_until(&AtomicBool::new(false))?;
         self.next_key += count;
         self.rest()?;
         times.sort_by(f64::total_cmp);

@@ -114,7 +114,7 @@ fn describe(server: &Server, key: ClientKey, name: &[u8]) -> Result<String, Comm
     let (encoding, len) = server
         .keyspace
         .with_resident(&entry, |entry| (entry.value.encoding(), dump(entry.value).len() - AROUND))?;
-    let idle = server.keyspace.idle_seconds(at, name).unwrap_or(0);
+    let idle = server.keyspace.known_idle_seconds(at, name).unwrap_or(0);
     Ok(format!(
         "Value at:0x0 refcount:1 encoding:{encoding} serializedlength:{len} lru:0 lru_seconds_idle:{idle}"
     ))

@@ -45,7 +45,7 @@ impl Server {
         self.tend_sync();
         self.step_persistence();
         if self.storage.eviction.is_running() {
-            self.make_room();
+            self.make_room(None);
         }
         self.step_compaction();
         self.expire_slice();

@@ -98,7 +98,7 @@ impl Site {
         for _ in 0..MOST_ATTEMPTS {
             let victim = keyspace.next_victim((policy, filter), samples, now, pool)?;
             if self.evict_key(keyspace, policy, victim.db, &victim.key) {
-                return Some((victim.db, victim.key));
+                return Some((victim.db, victim.key[..].into()));
             }
         }
         None

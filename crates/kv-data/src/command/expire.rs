@@ -96,7 +96,7 @@ fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> Co
     let time = time.ok_or_else(|| invalid_expire(args))?;
     let at = ctx.at();
     let current =
-        ctx.keyspace.find_entry(at, key).map(|entry| i64::try_from(entry.expire_at).unwrap_or(i64::MAX));
+        ctx.keyspace.use_entry(at, key).map(|entry| i64::try_from(entry.expire_at).unwrap_or(i64::MAX));
     let changes = current.is_some_and(|current| conditions.allow(current, time));
     ctx.reply.one_or_zero(changes);
     if !changes {
@@ -116,7 +116,7 @@ fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> Co
 
 fn persist(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    let expires = ctx.keyspace.find_entry(at, args.at(1)).is_some_and(|entry| entry.expire_at != 0);
+    let expires = ctx.keyspace.use_entry(at, args.at(1)).is_some_and(|entry| entry.expire_at != 0);
     if expires {
         ctx.keyspace.set_expire(at, args.at(1), 0);
         ctx.changed(args.at(1), Event::Generic("persist"), 1);

@@ -7,7 +7,9 @@ use kv_core::slot::Slot;
 pub use super::value::{self, Collection, ValueRef};
 use super::value::{Bloom, PLACEHOLDER, Part, Sink, Stream, Tap, Value};
 use crate::keyspace::tier::Stub;
-use crate::keyspace::{At, Entry, Expire, Keyspace, Page, ResidentEntry, Stored, Tracking, Usage, WrongType};
+use crate::keyspace::{
+    At, Entry, Expire, Keyspace, Page, Policy, Pool, ResidentEntry, Stored, Tracking, Usage, WrongType,
+};
 use crate::value::{self as current, ReadMode};
 
 /// A key with its value, borrowed from the keyspace.
@@ -131,6 +133,28 @@ impl Page {
 }
 
 impl Keyspace {
+    /// Sets which access metadata is recorded from now on.
+    pub fn track(&mut self, tracking: Tracking) {
+        self.change_tracking(tracking, 0);
+    }
+
+    /// Seconds since a key was last used, or 0 if that is not recorded. `None` if there is no such key.
+    #[must_use]
+    pub fn idle_seconds(&self, at: At, key: &[u8]) -> Option<u32> {
+        self.peek_entry(at, key).map(|_| self.known_idle_seconds(at, key).unwrap_or(0))
+    }
+
+    /// Evicts one of the worst keys under the policy. Returns its database and name, or `None` if no key is evictable.
+    pub fn evict(
+        &mut self,
+        policy: Policy,
+        samples: usize,
+        now: u64,
+        pool: &mut Pool,
+    ) -> Option<(usize, Box<[u8]>)> {
+        self.evict_next(policy, samples, now, pool).map(|victim| (victim.db, victim.key.into_boxed_slice()))
+    }
+
     /// Returns the entry for `key`, or `None` if the key is missing or has expired.
     #[must_use]
     pub fn peek(&self, at: At, key: &[u8]) -> Option<EntryRef<'_>> {

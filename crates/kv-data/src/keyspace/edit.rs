@@ -159,7 +159,8 @@ impl Keyspace {
             return Ok(result);
         };
         let entry = self.db(at.db).and_then(|db| db.slot(address.slot)?.entry(place)).ok_or(WrongType)?;
-        let (expire_at, access) = (entry.expire_at, entry.access.filter(|_| self.tracking != Tracking::Off));
+        let (expire_at, access) =
+            (entry.expire_at, entry.access.filter(|_| self.accesses.tracking != Tracking::Off));
         let Some(ValueRef::Str { bytes, edited }) = entry.value.resident() else { return Err(WrongType) };
         // A long string is stored out of line and modified in place. It stays out of line even if it becomes
         // short.

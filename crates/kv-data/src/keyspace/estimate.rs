@@ -106,8 +106,8 @@ impl Keyspace {
     /// Starts estimating hits for a cache with this policy and `maxmemory`, or stops.
     #[doc(hidden)]
     pub fn estimate_hits(&mut self, cache: Option<(Policy, usize)>) {
-        if self.estimator.as_ref().map(|it| (it.policy, it.maxmemory)) != cache {
-            self.estimator = cache.map(|(policy, maxmemory)| {
+        if self.accesses.estimator.as_ref().map(|it| (it.policy, it.maxmemory)) != cache {
+            self.accesses.estimator = cache.map(|(policy, maxmemory)| {
                 let (evicted, sweep) = Default::default();
                 let (bits, half_cutoff) = (LEAST_BITS, None);
                 Box::new(Estimator { policy, maxmemory, evicted, bits, depth: 0.0, half_cutoff, sweep })
@@ -119,25 +119,25 @@ impl Keyspace {
     #[doc(hidden)]
     #[must_use]
     pub fn hit_estimates(&self) -> Option<HitEstimates> {
-        self.estimator.as_ref().map(|_| self.estimates)
+        self.accesses.estimator.as_ref().map(|_| self.accesses.estimates)
     }
 
     #[doc(hidden)]
     pub fn reset_hit_estimates(&mut self) {
-        self.estimates = HitEstimates::default();
+        self.accesses.estimates = HitEstimates::default();
     }
 
     /// Must be called periodically with the memory that counts towards `maxmemory`.
     #[doc(hidden)]
     pub fn review_hit_estimates(&mut self, counted: usize, now: u64) {
-        let Some(mut estimator) = self.estimator.take() else { return };
+        let Some(mut estimator) = self.accesses.estimator.take() else { return };
         let (policy, excess) = (estimator.policy, counted.saturating_sub(estimator.maxmemory / 2));
         let evictable =
             self.used_memory() as f64 * self.evictable_len(policy) as f64 / self.total().max(1) as f64;
         let cutoff = (excess > 0 && policy.by == By::Use)
             .then(|| self.cutoff_for(excess as f64 / evictable.max(1.0), policy, now, &mut estimator.sweep));
         estimator.half_cutoff = cutoff.flatten();
-        self.estimator = Some(estimator);
+        self.accesses.estimator = Some(estimator);
     }
 
     /// Records a lookup by a read command, before the key's access metadata is updated.
@@ -146,14 +146,14 @@ impl Keyspace {
         match found {
             Some((address, place)) => {
                 let is_lost = self.is_lost_at_half(at, address, place).unwrap_or(false);
-                self.estimates.lost_at_half += u64::from(is_lost);
+                self.accesses.estimates.lost_at_half += u64::from(is_lost);
             }
             None => self.estimate_miss(at, key),
         }
     }
 
     fn is_lost_at_half(&mut self, at: At, address: Address, place: Place) -> Option<bool> {
-        let estimator = self.estimator.as_deref()?;
+        let estimator = self.accesses.estimator.as_deref()?;
         let cutoff = estimator.half_cutoff?;
         let meta = self.db(at.db)?.page(address.slot, place)?.meta(place.index)?;
         let score = self.score(estimator.policy, meta, at.now)?;
@@ -162,12 +162,13 @@ impl Keyspace {
 
     fn estimate_miss(&mut self, at: At, key: &[u8]) {
         if let Some(hash) = self.hash_of(at.db, key)
-            && let Some(estimator) = self.estimator.as_mut().filter(|it| it.samples(hash))
+            && let Some(estimator) = self.accesses.estimator.as_mut().filter(|it| it.samples(hash))
             && let Some(later) = estimator.take(hash, at.now)
         {
             let weight = 1 << estimator.bits;
-            self.estimates.gained_at_double += if (later as f64) < estimator.depth { weight } else { 0 };
-            self.estimates.gained_at_quadruple += weight;
+            self.accesses.estimates.gained_at_double +=
+                if (later as f64) < estimator.depth { weight } else { 0 };
+            self.accesses.estimates.gained_at_quadruple += weight;
         }
     }
 
@@ -175,7 +176,7 @@ impl Keyspace {
     #[inline(never)]
     pub(super) fn estimate_deletion(&mut self, db: usize, key: &[u8]) {
         if let Some(hash) = self.hash_of(db, key)
-            && let Some(estimator) = self.estimator.as_mut().filter(|it| it.samples(hash))
+            && let Some(estimator) = self.accesses.estimator.as_mut().filter(|it| it.samples(hash))
         {
             estimator.take(hash, 0);
         }

@@ -1,7 +1,7 @@
 //! Evicts keys when memory usage exceeds `maxmemory`. The [sweep](super::sweep) selects them.
 
 use super::sweep::Victim;
-use super::{Address, Change, Keyspace, Place, Pool, Tracking};
+use super::{Address, At, Change, Keyspace, Place, Pool, Tracking};
 
 /// How keys are chosen (`maxmemory-policy`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,18 +42,30 @@ impl Policy {
 }
 
 impl Keyspace {
-    /// Evicts one of the worst keys under the policy, comparing `samples` keys for each eviction. Returns its database and
-    /// name, or `None` if no key is evictable.
-    pub fn evict(
+    /// Evicts one of the worst keys under the policy, comparing `samples` keys for each eviction. Returns `None` if no key
+    /// is evictable.
+    #[doc(hidden)]
+    pub fn evict_next(
         &mut self,
         policy: Policy,
         samples: usize,
         now: u64,
         pool: &mut Pool,
-    ) -> Option<(usize, Box<[u8]>)> {
-        let Victim { db, key, slot, place } = self.next_victim((policy, None), samples, now, pool)?;
-        let address = self.db(db)?.address(slot, &key);
-        self.evict_at(policy, (db, &key), address, place).then_some((db, key))
+    ) -> Option<Victim> {
+        let victim = self.next_victim((policy, None), samples, now, pool)?;
+        self.evict_victim(policy, victim)
+    }
+
+    /// If `key` is missing, tries to evict a key whose space it can take when it is created.
+    #[doc(hidden)]
+    pub fn evict_neighbor(&mut self, policy: Policy, at: At, key: &[u8], pool: &mut Pool) -> Option<Victim> {
+        let victim = self.victim_near(policy, at, key, pool)?;
+        self.evict_victim(policy, victim)
+    }
+
+    fn evict_victim(&mut self, policy: Policy, victim: Victim) -> Option<Victim> {
+        let address = self.db(victim.db)?.address(victim.slot, &victim.key);
+        self.evict_at(policy, (victim.db, &victim.key), address, victim.place).then_some(victim)
     }
 
     /// Evicts a key if the policy allows it. Returns whether the key was evicted.
@@ -75,21 +87,22 @@ impl Keyspace {
         else {
             return false;
         };
+        self.accesses.is_evicting = policy.by != By::Chance;
         self.freer.value(gone.object, self.freer.lazily.eviction);
-        if matches!(self.tracking, Tracking::Frequency { .. }) {
-            if self.history.needs_size() {
-                self.history.resize(self.evictable_len(policy), self.used_memory());
+        if matches!(self.accesses.tracking, Tracking::Frequency { .. }) {
+            if self.accesses.history.needs_size() {
+                self.accesses.history.resize(self.evictable_len(policy), self.used_memory());
             }
-            self.history.note_eviction(address.hash());
+            self.accesses.history.note_eviction(address.hash());
         }
-        if let Some(mut estimator) = self.estimator.take_if(|it| it.samples(address.hash())) {
+        if let Some(mut estimator) = self.accesses.estimator.take_if(|it| it.samples(address.hash())) {
             estimator.note_eviction(
                 address.hash(),
                 gone.expire_at,
                 (self.total(), self.used_memory()),
-                self.tracking,
+                self.accesses.tracking,
             );
-            self.estimator = Some(estimator);
+            self.accesses.estimator = Some(estimator);
         }
         true
     }

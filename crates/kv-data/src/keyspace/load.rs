@@ -20,8 +20,8 @@ pub(crate) struct Coming<'a> {
 }
 
 impl Coming<'_> {
-    fn meta(self, tracking: Tracking, now: u64) -> Meta {
-        Meta { expire_at: self.expire_at, access: tracking.restored(self.usage, now, Generation::default()) }
+    fn meta(self, (tracking, generation): (Tracking, Generation), now: u64) -> Meta {
+        Meta { expire_at: self.expire_at, access: tracking.restored(self.usage, now, generation) }
     }
 
     fn room(self, meta: Meta) -> Room {
@@ -34,16 +34,16 @@ impl Coming<'_> {
 }
 
 impl Keyspace {
+    fn access_clock(&self) -> (Tracking, Generation) {
+        (self.accesses.tracking, self.accesses.history.generation())
+    }
+
     /// Preallocates a slot's pages for `keys`, so that no page has to grow or split. The keys must be loaded
     /// next. Returns false and does nothing if the slot is not empty.
     pub(crate) fn reserve<'a>(&mut self, at: At, slot: Slot, keys: impl Iterator<Item = Coming<'a>>) -> bool {
-        let (tracking, is_empty) = (self.tracking, self.slot_len(at.db, slot) == 0);
+        let (clock, is_empty) = (self.access_clock(), self.slot_len(at.db, slot) == 0);
         if is_empty && let Some((db, seen)) = self.writable(at.db) {
-            db.reserve(
-                seen,
-                slot,
-                keys.map(|coming| (coming.key, coming.room(coming.meta(tracking, at.now)))),
-            );
+            db.reserve(seen, slot, keys.map(|coming| (coming.key, coming.room(coming.meta(clock, at.now)))));
         }
         is_empty
     }
@@ -56,9 +56,9 @@ impl Keyspace {
         slot: Slot,
         strings: impl Iterator<Item = Coming<'a>>,
     ) -> usize {
-        let tracking = self.tracking;
+        let clock = self.access_clock();
         let strings =
-            strings.map_while(|coming| Some((coming.key, coming.value?, coming.meta(tracking, at.now))));
+            strings.map_while(|coming| Some((coming.key, coming.value?, coming.meta(clock, at.now))));
         self.writable(at.db).map_or(0, |(db, seen)| db.fill(seen, slot, strings))
     }
 

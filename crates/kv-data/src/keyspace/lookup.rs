@@ -36,7 +36,7 @@ impl Keyspace {
         } else {
             self.lookups.misses += 1;
         }
-        if self.estimator.is_some() && self.is_reading {
+        if self.accesses.estimator.is_some() && self.accesses.is_reading {
             self.estimate_lookup(at, key, found);
         }
         found
@@ -62,7 +62,7 @@ impl Keyspace {
     #[inline]
     pub(super) fn use_place(&mut self, at: At, key: &[u8]) -> Option<(Address, Place)> {
         let (address, place) = self.look_up(at, key)?;
-        if self.tracking != Tracking::Off && !self.untouched {
+        if self.accesses.tracking != Tracking::Off && !self.accesses.untouched {
             self.note_use(at, address, place);
         }
         Some((address, place))

@@ -57,7 +57,7 @@ pub use lookup::Lookups;
 use memo::Memo;
 pub use observe::{ObserverMemory, Urgency, WriteObserver};
 pub use sizes::SlotSizes;
-pub use sweep::Pool;
+pub use sweep::{Pool, Victim};
 use table::Place;
 pub use tuning::Tuning;
 pub use warm::Member;
@@ -123,18 +123,9 @@ pub struct Keyspace {
     cursor: ExpiryCursor,
     observer: Option<Box<dyn WriteObserver>>,
     watches: Watches,
-    tracking: Tracking,
-    history: history::History,
-    estimator: Option<Box<estimate::Estimator>>,
-    estimates: HitEstimates,
-    /// See [`Keyspace::set_reading`].
-    is_reading: bool,
-    /// The Unix time in milliseconds until which recency tracking was last interrupted, or 0.
-    untracked_until: u64,
+    accesses: usage::Accesses,
     freer: lazy::Freer,
     memo: Memo,
-    /// Whether reads leave access metadata unchanged.
-    untouched: bool,
     lookups: Lookups,
     /// Whether all databases were flushed since the last call to [`Keyspace::take_flushed`].
     flushed: bool,
@@ -201,15 +192,9 @@ impl Keyspace {
             cursor: ExpiryCursor::default(),
             observer: None,
             watches: Watches::default(),
-            tracking: Tracking::Off,
-            history: history::History::default(),
-            estimator: None,
-            estimates: HitEstimates::default(),
-            is_reading: false,
-            untracked_until: 0,
+            accesses: usage::Accesses::default(),
             freer: lazy::Freer::default(),
             memo: Memo::default(),
-            untouched: false,
             lookups: Lookups::default(),
             flushed: false,
             random: fastrand::Rng::new(),
@@ -228,7 +213,7 @@ impl Keyspace {
     /// Sets which access metadata is recorded.
     #[must_use]
     pub fn tracking_as(mut self, tracking: Tracking) -> Self {
-        self.track(tracking);
+        self.change_tracking(tracking, 0);
         self
     }
 
@@ -280,7 +265,7 @@ impl Keyspace {
         let chunks = self.tier.as_ref().map_or(0, |tier| tier.parts.memory());
         self.dbs.iter().flatten().map(|db| db.memory()).sum::<usize>()
             + chunks
-            + self.history.memory()
+            + self.accesses.history.memory()
             + self.active.as_ref().map_or(0, |active| active.memory())
     }
 
@@ -398,7 +383,7 @@ impl Keyspace {
     pub fn set_value(&mut self, at: At, key: &[u8], value: Value, expire: Expire) {
         let expire_at = self.expiry_after(at, key, expire);
         self.import_value(at.db, key, value, expire_at);
-        if self.tracking != Tracking::Off
+        if self.accesses.tracking != Tracking::Off
             && let Some((address, place, _)) = self.locate(at.db, key)
         {
             self.note_use(at, address, place);
@@ -414,7 +399,7 @@ impl Keyspace {
         let address = address_of(noted, db, key);
         let place = db.place(address, key).map(|(place, _)| place);
         self.watches.touch(at.db, key, Change::written(place.is_some()));
-        let access = match (self.tracking, place) {
+        let access = match (self.accesses.tracking, place) {
             (Tracking::Off, _) => None,
             (_, None) => self.access_after(address, None, at.now),
             (_, Some(place)) => self.note_use(at, address, place),
@@ -475,7 +460,7 @@ impl Keyspace {
     /// Removes `key`. If `lazily` is set, a large value is freed in the background. Returns whether the key
     /// existed; an expired key counts as missing.
     pub fn delete(&mut self, at: At, key: &[u8], lazily: bool) -> bool {
-        if self.estimator.is_some() {
+        if self.accesses.estimator.is_some() {
             self.estimate_deletion(at.db, key);
         }
         let Some((address, place)) = self.place(at, key) else { return self.remove_hidden(at, key) };
@@ -529,7 +514,7 @@ impl Keyspace {
         self.memo.forget();
         self.touch_all(db, |_, _| false);
         if self.len(db) > 0 {
-            self.estimator.iter_mut().for_each(|estimator| estimator.forget_evicted());
+            self.accesses.estimator.iter_mut().for_each(|estimator| estimator.forget_evicted());
         }
         let mut flushed = self.dbs.get_mut(db).and_then(Option::take).map(FlushedDb::new);
         if let Some(observer) = &mut self.observer {
@@ -550,7 +535,8 @@ impl Keyspace {
         self.flushed = true;
         self.observer.iter_mut().for_each(|observer| observer.before_flush_all());
         (0..self.dbs.len()).for_each(|db| self.flush(db, lazily));
-        self.history.forget();
+        self.accesses.history.forget();
+        self.accesses.is_evicting = false;
         if let Some(active) = &mut self.active {
             **active = active::Active::default();
         }

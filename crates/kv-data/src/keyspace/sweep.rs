@@ -3,15 +3,19 @@
 //! Reading a whole page costs little more than reading one of its keys, so a batch scores the keys of several pages and
 //! selects the worst of them. Each *round* visits every key once, regardless of the size of its slot or database. The
 //! keyspace is divided among several hands, so that a batch never consists of a single slot's keys.
+//!
+//! Evicting from one page and inserting into another copies both pages. A new key therefore replaces a key of its own
+//! page if that key scores higher than most keys of the last batch.
 
 use std::cmp::Ordering;
 
 use arrayvec::ArrayVec;
 use kv_core::slot::Slot;
+use smallvec::SmallVec;
 
 use super::eviction::{By, Policy};
 use super::table::Place;
-use super::{Entry, Keyspace, Page};
+use super::{At, Entry, Keyspace, Page, address_of};
 use crate::page::entry::Meta;
 
 const HANDS: usize = 8;
@@ -24,6 +28,9 @@ const MOST_VISITED: usize = 4096;
 
 /// A batch gives up after its filter has rejected this many keys, or every refused write would repeat a whole round.
 const MOST_REJECTED: usize = 16 * MOST_VISITED;
+
+/// How long the scores of a batch are taken to represent the keyspace, in milliseconds.
+const BATCH_LIFETIME_MS: u64 = 100;
 
 /// Restricts which keys are evictable, in addition to the policy.
 pub(crate) type Filter<'a> = Option<&'a dyn Fn(&Entry<'_>) -> bool>;
@@ -56,9 +63,11 @@ struct Candidate {
 }
 
 /// A key that was selected for eviction, and its current location.
-pub(crate) struct Victim {
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Victim {
     pub db: usize,
-    pub key: Box<[u8]>,
+    pub key: SmallVec<[u8; 64]>,
     pub(super) slot: Slot,
     pub(super) place: Place,
 }
@@ -79,6 +88,19 @@ pub struct Pool {
     cutoff: u64,
     /// The page that contained the last key returned.
     last: Option<PageAt>,
+    neighbors: Neighbors,
+}
+
+/// The conditions for evicting a key from a new key's page.
+#[derive(Debug, Default)]
+struct Neighbors {
+    /// The score that the key must exceed. Equal scores are left to the sweep, which is fair to all slots.
+    above: u64,
+    /// The number of such evictions until the next batch. The limit ensures that the sweep visits all keys.
+    left: usize,
+    until_ms: u64,
+    /// The page that contained the last such key.
+    last: Option<PageAt>,
 }
 
 impl Keyspace {
@@ -95,9 +117,7 @@ impl Keyspace {
         loop {
             let next = pool.candidates.pop();
             if let Some(done) = pool.last.take_if(|last| next.is_none_or(|next| next.at != *last)) {
-                // The space of evicted keys no longer counts as used, so it must not stay allocated.
-                let db = self.db_mut(done.db as usize);
-                db.and_then(|db| db.change_page(done.slot, done.page as usize, Page::shrink_to_fit));
+                self.shrink_page(done);
             }
             let Some(Candidate { at, index, .. }) = next else {
                 if std::mem::replace(&mut is_fresh, true) {
@@ -115,8 +135,50 @@ impl Keyspace {
             if let Some(entry) = page.and_then(|page| page.entry(index.into())).filter(is_still_due) {
                 pool.last = Some(at);
                 let place = Place { page: at.page as usize, index: index.into() };
-                return Some(Victim { db: at.db as usize, key: entry.key.into(), slot: at.slot, place });
+                return Some(Victim {
+                    db: at.db as usize,
+                    key: SmallVec::from_slice(entry.key),
+                    slot: at.slot,
+                    place,
+                });
             }
+        }
+    }
+
+    /// Returns a key that is due for eviction and is in the page to which the missing `key` would be added.
+    pub(super) fn victim_near(
+        &mut self,
+        policy: Policy,
+        at: At,
+        key: &[u8],
+        pool: &mut Pool,
+    ) -> Option<Victim> {
+        let rules = &mut pool.neighbors;
+        rules.last.take().into_iter().for_each(|page| self.shrink_page(page));
+        let db = self.db(at.db).filter(|_| rules.left > 0 && at.now <= rules.until_ms)?;
+        let address = address_of(self.memo.recall(at.db, key), db, key);
+        let (slot, (pages, hash)) = (address.slot, db.pages(address)?);
+        let (page, tag) = pages.home(hash).filter(|(page, tag)| page.find(*tag, key).is_none())?;
+        let (mut highest, mut found) = (rules.above, None);
+        for index in page.neighbors(tag) {
+            let score = self.score(policy, page.meta(index)?, at.now).unwrap_or(0);
+            if score > highest {
+                (highest, found) = (score, Some(index));
+            }
+        }
+        let index = found.filter(|_| !self.is_staged(slot))?;
+        page.warm_all_of(index);
+        let place = Place { page: pages.page_of(hash), index };
+        rules.left -= 1;
+        rules.last = Some(PageAt { db: at.db as u32, slot, page: place.page as u32 });
+        Some(Victim { db: at.db, key: SmallVec::from_slice(page.key(index)?), slot, place })
+    }
+
+    /// Frees the space of evicted keys, which no longer counts as used.
+    fn shrink_page(&mut self, at: PageAt) {
+        if self.page_at(at).is_some_and(Page::has_garbage) {
+            let db = self.db_mut(at.db as usize);
+            db.and_then(|db| db.change_page(at.slot, at.page as usize, Page::shrink_to_fit));
         }
     }
 
@@ -141,7 +203,7 @@ impl Keyspace {
     #[inline]
     pub(super) fn score(&self, policy: Policy, meta: Meta, now: u64) -> Option<u64> {
         (!policy.volatile || meta.expire_at != 0).then(|| match policy.by {
-            By::Use => self.tracking.score(meta.access, now, self.history.generation()),
+            By::Use => self.accesses.tracking.score(meta.access, now, self.accesses.history.generation()),
             By::Expiry => u64::MAX - meta.expire_at,
             By::Chance => 0,
         })
@@ -149,16 +211,26 @@ impl Keyspace {
 
     /// Replaces the pool's candidates with the worst keys of the next batch.
     fn select(&mut self, rules: (Policy, Filter<'_>), samples: usize, now: u64, pool: &mut Pool) {
-        let (tracking, generation, mut aged) = (self.tracking, self.history.generation(), Vec::new());
+        // Comparing more keys would not improve a random choice.
+        let samples = if rules.0.by == By::Chance { samples.min(2) } else { samples };
+        let (tracking, generation, mut aged) =
+            (self.accesses.tracking, self.accesses.history.generation(), Vec::new());
         self.collect(rules, (samples, usize::MAX), now, pool, |candidate, meta| {
             aged.extend(tracking.aged(meta.access, now, generation).map(|access| (candidate, access)));
         });
         let candidates = &mut pool.candidates;
-        let Some(kept) = candidates.len().checked_sub((candidates.len() / samples.max(1)).max(1)) else {
-            return;
-        };
-        pool.cutoff = candidates.select_nth_unstable_by_key(kept, |it| (it.score, it.lot)).1.score;
-        candidates.drain(..kept);
+        let (count, samples) = (candidates.len(), samples.max(1));
+        let Some(kept) = count.checked_sub((count / samples).max(1)) else { return };
+        // Neighbors are compared with a lower cutoff, or few pages would have a key that qualifies.
+        let wider = kept.min(count.saturating_sub(count * 5 / 2 / samples));
+        let wider_cutoff = candidates.select_nth_unstable_by_key(wider, |it| (it.score, it.lot)).1.score;
+        candidates.drain(..wider);
+        pool.cutoff = candidates.select_nth_unstable_by_key(kept - wider, |it| (it.score, it.lot)).1.score;
+        candidates.drain(..kept - wider);
+        // Under LFU, a much lower score belongs to a key with more hits.
+        pool.neighbors.above = wider_cutoff.max(pool.cutoff / 4 * 3);
+        pool.neighbors.left = if rules.0.by == By::Chance { 0 } else { count };
+        pool.neighbors.until_ms = now + BATCH_LIFETIME_MS;
         // Removing an entry changes only the index of its page's last entry, so the highest index goes first.
         candidates.sort_unstable_by_key(|it| (it.at, it.index));
         for (Candidate { score, at, index, .. }, access) in aged {

@@ -4,30 +4,47 @@ use super::{At, Expire, Keyspace, Policy, Pool, Tracking};
 
 const LFU: Tracking = Tracking::Frequency { log_factor: 10, decay_minutes: 1 };
 
-/// A cache with room for a fixed number of keys. Each request takes a millisecond.
+/// A cache with room for a fixed number of keys.
 struct Cache {
     keyspace: Keyspace,
     policy: Policy,
     pool: Pool,
     capacity: usize,
     now: u64,
+    requests: u64,
+    requests_per_ms: u64,
+    /// The number of keys that were evicted from the page of a new key.
+    neighbors: usize,
 }
 
 impl Cache {
     fn new(tracking: Tracking, capacity: usize) -> Self {
         let (keyspace, policy) =
             (Keyspace::new(2).tracking_as(tracking), Policy::named("allkeys-lru").unwrap());
-        Self { keyspace, policy, pool: Pool::default(), capacity, now: 1_900_000_000_000 }
+        Self {
+            keyspace,
+            policy,
+            pool: Pool::default(),
+            capacity,
+            now: 1_900_000_000_000,
+            requests: 0,
+            requests_per_ms: 1,
+            neighbors: 0,
+        }
     }
 
     /// Reads a key, and writes it if it is missing. Returns whether it was found.
     fn request(&mut self, db: usize, key: &str) -> bool {
-        self.now += 1;
+        self.requests += 1;
+        self.now += u64::from(self.requests.is_multiple_of(self.requests_per_ms));
         let at = At { db, now: self.now };
         let is_hit = self.keyspace.read_str(at, key.as_bytes()).unwrap().is_some();
         if !is_hit {
-            while self.keyspace.total() >= self.capacity {
-                self.keyspace.evict(self.policy, 5, self.now, &mut self.pool).unwrap();
+            if self.keyspace.total() >= self.capacity {
+                match self.keyspace.evict_neighbor(self.policy, at, key.as_bytes(), &mut self.pool) {
+                    Some(_) => self.neighbors += 1,
+                    None => _ = self.keyspace.evict_next(self.policy, 5, self.now, &mut self.pool).unwrap(),
+                }
             }
             self.keyspace.set_str(at, key.as_bytes(), &[b'x'; 100], Expire::Never);
         }
@@ -87,6 +104,19 @@ fn the_only_key_with_a_ttl_is_found_among_many_others() {
     cache.scan(0, "{one}", 200_000);
     let (at, policy) = (At { db: 0, now: cache.now }, Policy::named("volatile-ttl").unwrap());
     cache.keyspace.set_expire(at, b"{one}7", u64::MAX / 2);
-    let mut evict = || cache.keyspace.evict(policy, 5, at.now, &mut cache.pool).map(|(_, key)| key);
+    let mut evict = || cache.keyspace.evict_next(policy, 5, at.now, &mut cache.pool).map(|it| it.key);
     assert_eq!([evict(), evict()], [Some(b"{one}7"[..].into()), None]);
+}
+
+#[test]
+fn most_new_keys_replace_an_old_key_of_their_own_page() {
+    for tracking in [Tracking::Recency, LFU] {
+        let mut cache = Cache { requests_per_ms: 10, ..Cache::new(tracking, 20_000) };
+        cache.scan(1, "unused", 2000);
+        let name = |number| format!("{{{}}}{number}", number % 500);
+        (0..60_000).for_each(|number| _ = cache.request(0, &name(number)));
+        assert!(cache.neighbors > 21_000, "{} of 42,000 with {tracking:?}", cache.neighbors);
+        assert_eq!(cache.keyspace.len(1), 0, "a database without new keys is evicted too");
+        assert!((52_000..60_000).all(|number| cache.request(0, &name(number))), "{tracking:?}");
+    }
 }

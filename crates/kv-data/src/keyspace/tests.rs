@@ -318,7 +318,8 @@ fn a_key_among_many_staged_ones_is_counted_drawn_and_evicted_alone() {
     assert_eq!(keyspace.shown_len(0), 1);
     assert_eq!(keyspace.random_key(at, &mut fastrand::Rng::with_seed(1)), Some(&b"a"[..]));
     let policy = Policy { volatile: false, by: super::eviction::By::Chance };
-    let mut evict = || keyspace.evict(policy, 1, at.now, &mut Pool::default()).map(|(_, key)| key);
+    let mut evict =
+        || keyspace.evict_next(policy, 1, at.now, &mut Pool::default()).map(|it| it.key.into_boxed_slice());
     assert_eq!([evict(), evict()], [Some(b"a"[..].into()), None]);
 }
 

@@ -47,12 +47,12 @@ impl Keyspace {
         if let Some(active) = self.active() {
             self.memo.addresses().for_each(|address| active.warm(address.slot));
         }
-        if self.history.memory() > 0 {
-            self.memo.addresses().for_each(|address| self.history.warm(address.hash()));
+        if self.accesses.history.memory() > 0 {
+            self.memo.addresses().for_each(|address| self.accesses.history.warm(address.hash()));
         }
         let mut last = None;
         let addresses = self.memo.addresses().filter(|address| last.replace(*address) != Some(*address));
-        entries(addresses.filter_map(|address| db.pages(address)));
+        entries(addresses.filter_map(|address| db.pages(address)), self.accesses.is_evicting);
     }
 
     /// Like [`key_slot`], but reuses the slot cached by [`Keyspace::warm`] if possible.
@@ -113,13 +113,14 @@ impl Keyspace {
                 same.iter().for_each(|member| sorted.push((set, member.name)));
             }
         }
-        entries(fields.iter().copied());
+        entries(fields.iter().copied(), false);
         ZSet::warm(sorted.iter().copied(), in_order);
     }
 }
 
-/// Prefetches the entries with these hashes, and the start of each value.
-fn entries<'a>(hashes: impl Iterator<Item = (&'a Pages, KeyHash)>) {
+/// Prefetches the entries with these hashes, and the start of each value. If a cache `is_evicting`, also prefetches the
+/// entries that a new key may replace.
+fn entries<'a>(hashes: impl Iterator<Item = (&'a Pages, KeyHash)>, is_evicting: bool) {
     let mut homes: ArrayVec<(&Page, u8), MOST> = ArrayVec::new();
     for (page, tag) in hashes.take(MOST).filter_map(|(pages, hash)| pages.home(hash)) {
         crate::prefetch::whole(page);
@@ -128,8 +129,10 @@ fn entries<'a>(hashes: impl Iterator<Item = (&'a Pages, KeyHash)>) {
     homes.iter().for_each(|(page, _)| page.warm_directory());
     let mut with_objects: ArrayVec<(&Page, usize), MOST> = ArrayVec::new();
     for &(page, tag) in &homes {
-        if let Some(index) = page.warm_entry(tag).filter(|_| page.has_objects()) {
-            with_objects.push((page, index));
+        match page.warm_entry(tag) {
+            Some(index) if page.has_objects() => with_objects.push((page, index)),
+            None if is_evicting => page.warm_neighbors(tag),
+            _ => {}
         }
     }
     with_objects.iter().for_each(|(page, index)| page.warm_object(*index));

@@ -30,9 +30,9 @@ const MOST_HITS: u32 = 3;
 const RETURNING_HITS: u32 = 2;
 /// A key with at least this LFU counter keeps its recent hits however long it is idle.
 const FREQUENT: u32 = LFU_INITIAL + 4;
-/// The idle time in generations after which a key loses a recent hit. The sweep visits each key at least every 8
+/// The idle time in generations after which a key loses a recent hit. The sweep visits each key at least every 10
 /// generations, so idle times stay below [`Generation::COUNT`].
-const LONGEST_AGE: u32 = 23;
+const LONGEST_AGE: u32 = 21;
 
 /// A clock that advances with the number of evictions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -192,6 +192,7 @@ impl Page {
     /// Extends an entry of `len` bytes by `more` bytes, reusing trailing garbage if possible and shifting the
     /// following entries otherwise. The caller must then write a header with the new length.
     fn lengthen(&mut self, index: usize, len: usize, more: usize) -> Result<(), Full> {
+        self.vacancy = None;
         if self.garbage as usize >= more && self.extent(index).is_some_and(|extent| extent >= len + more) {
             self.garbage -= more as u32;
             return Ok(());

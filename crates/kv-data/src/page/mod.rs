@@ -18,6 +18,9 @@ pub(crate) mod table;
 mod tests;
 mod tier;
 
+use std::num::NonZeroU16;
+use std::ops::Range;
+
 use kv_crdt::Dot;
 use kv_disk::Locator;
 use smallvec::SmallVec;
@@ -36,6 +39,9 @@ const LANES: usize = 8;
 const GROUP: usize = LANES + 2 * LANES;
 /// Maximum page size, limited by the two-byte offsets.
 const PAGE_MAX: usize = 1 << 16;
+
+/// The number of entries that are compared to find one whose space a new key can take.
+const NEIGHBORS: usize = 6;
 
 const LOW_BITS: u64 = 0x0101_0101_0101_0101;
 const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
@@ -176,6 +182,8 @@ pub struct Page {
     /// Bytes before `used` that belong to removed entries.
     garbage: u32,
     count: u16,
+    /// One more than the offset of the last removed entry, until other entries move. A new entry can reuse the space.
+    vacancy: Option<NonZeroU16>,
 }
 
 impl Page {
@@ -329,6 +337,27 @@ impl Page {
         (0..self.len()).filter_map(|index| self.tail(index)).for_each(|tail| prefetch::start(tail, 1));
     }
 
+    /// The indices of a few entries, which `tag` selects pseudo-randomly.
+    #[inline]
+    pub(crate) fn neighbors(&self, tag: u8) -> impl Iterator<Item = usize> + use<> {
+        let (len, first) = (self.len(), usize::from(tag) * self.len() / 256);
+        (first..first + len.min(NEIGHBORS)).map(move |index| if index < len { index } else { index - len })
+    }
+
+    /// Prefetches the headers of the [neighbors](Page::neighbors).
+    #[inline]
+    pub(crate) fn warm_neighbors(&self, tag: u8) {
+        self.neighbors(tag).filter_map(|index| self.tail(index)).for_each(|tail| prefetch::start(tail, 1));
+    }
+
+    /// Prefetches all bytes of an entry.
+    #[inline]
+    pub(crate) fn warm_all_of(&self, index: usize) {
+        if let Some((tail, head)) = self.tail(index).zip(self.head(index)) {
+            prefetch::start(tail, head.entry_len());
+        }
+    }
+
     /// The metadata of an entry.
     #[inline]
     pub(crate) fn meta(&self, index: usize) -> Option<Meta> {
@@ -377,7 +406,7 @@ impl Page {
         }
     }
 
-    fn key(&self, index: usize) -> Option<&[u8]> {
+    pub(crate) fn key(&self, index: usize) -> Option<&[u8]> {
         self.key_and_head(index).map(|(key, _)| key)
     }
 
@@ -458,7 +487,17 @@ impl Page {
     /// Makes room for one more entry of `len` bytes.
     /// Fails if the page would be too large.
     pub(crate) fn reserve(&mut self, len: usize) -> Result<(), Full> {
-        self.make_room(len, self.len() + 1)
+        let needed = if self.vacant().len() < len { len } else { 0 };
+        self.make_room(needed, self.len() + 1)?;
+        // A rebuild for a larger directory has dropped the vacant space.
+        if self.vacancy.is_none() { self.make_room(len, self.len() + 1) } else { Ok(()) }
+    }
+
+    /// The space of the last removed entry, if it can be reused.
+    #[inline]
+    fn vacant(&self) -> Range<usize> {
+        let Some(start) = self.vacancy.map(|after| usize::from(after.get()) - 1) else { return 0..0 };
+        start..start + self.bytes.get(start..).and_then(Head::read).map_or(0, |head| head.entry_len())
     }
 
     /// Ensures `len` bytes of free space in addition to a directory for `entries` entries.
@@ -468,7 +507,7 @@ impl Page {
             return Ok(());
         }
         let mut needed = self.live_bytes() + len + directory;
-        if self.garbage > 0 {
+        if self.garbage as usize > self.vacant().len() {
             // Add 1/16 headroom. Otherwise, entries that keep changing length would trigger repeated
             // rebuilds.
             needed += needed / 16;
@@ -486,6 +525,11 @@ impl Page {
         if needed < self.bytes.len() * 5 / 8 {
             self.rebuild(size_class(needed + needed / 8));
         }
+    }
+
+    /// Whether removed entries still occupy space.
+    pub(crate) fn has_garbage(&self) -> bool {
+        self.garbage > 0
     }
 
     /// Frees the space of removed entries.
@@ -516,7 +560,7 @@ impl Page {
             run.end += usize::from(*len);
         }
         bytes.extend_from_slice(self.bytes.get(run).unwrap_or_default());
-        (self.used, self.garbage) = (bytes.len() as u32, 0);
+        (self.used, self.garbage, self.vacancy) = (bytes.len() as u32, 0, None);
         let directory = self.directory();
         bytes.resize(capacity.saturating_sub(directory.len()), 0);
         bytes.extend_from_slice(directory);
@@ -546,9 +590,10 @@ impl Page {
         Some(())
     }
 
-    /// Writes an entry's header, key and value into the free space. Returns its offset.
+    /// Writes an entry's header, key and value into vacant or free space. Returns its offset.
     fn write(&mut self, head: &Head, key: &[u8], value: &[u8]) -> usize {
-        let offset = self.used as usize;
+        let vacant = Some(self.vacant()).filter(|vacant| vacant.len() >= head.entry_len());
+        let offset = vacant.as_ref().map_or(self.used as usize, |vacant| vacant.start);
         let target = self.bytes.get_mut(offset..offset + head.entry_len());
         if let Some(rest) = target.and_then(|target| head.write(target))
             && let Some((key_place, value_place)) = rest.split_at_mut_checked(key.len())
@@ -556,7 +601,10 @@ impl Page {
         {
             key_place.copy_from_slice(key);
             value_place.copy_from_slice(value);
-            self.used += head.entry_len() as u32;
+            match vacant {
+                Some(_) => (self.garbage, self.vacancy) = (self.garbage - head.entry_len() as u32, None),
+                None => self.used += head.entry_len() as u32,
+            }
         }
         offset
     }
@@ -569,13 +617,16 @@ impl Page {
     }
 
     /// An upper bound on the entry's size within a page, in bytes.
-    pub(crate) fn entry_len(key: &[u8], value: &NewValue<'_>, meta: Meta) -> usize {
+    pub(crate) fn entry_len(&self, key: &[u8], value: &NewValue<'_>, meta: Meta) -> usize {
         let key = (key.len() <= KEY_MAX).then_some(key);
         match (value, key) {
             (NewValue::Inline { bytes, .. }, Some(key)) => {
                 Head::string(key, bytes.len(), false, meta).entry_len()
             }
-            _ => Head::object(key, u16::MAX, meta).entry_len(),
+            _ => {
+                let last_index = self.objects.as_ref().map_or(0, |objects| objects.list.len());
+                Head::object(key, last_index as u16, meta).entry_len()
+            }
         }
     }
 
@@ -631,6 +682,7 @@ impl Page {
         let head = self.head(index)?;
         let object = self.discard(&head);
         let last = self.len().checked_sub(1)?;
+        self.vacancy = NonZeroU16::new((self.offset(index)? + 1) as u16);
         self.set_lane(index, self.tag(last), self.offset(last)?);
         self.count -= 1;
         if self.is_empty() {

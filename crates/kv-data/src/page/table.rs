@@ -219,7 +219,7 @@ impl Pages {
                 {
                     return Some(None);
                 }
-                let len = Page::entry_len(key, new, meta);
+                let len = page.entry_len(key, new, meta);
                 if let Some(place) = place.filter(|place| page.is_stub_of(place.index, len))
                     && let Some(NewValue::Object(object)) =
                         value.take_if(|new| matches!(new, NewValue::Object(_)))

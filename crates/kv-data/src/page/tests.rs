@@ -21,7 +21,7 @@ fn put(page: &mut Page, key: &[u8], value: &[u8], expire_at: u64) {
     if found.is_some_and(|index| page.overwrite(index, key, &value, expire_at).unwrap()) {
         return;
     }
-    page.reserve(Page::entry_len(key, &value, expire_at)).unwrap();
+    page.reserve(page.entry_len(key, &value, expire_at)).unwrap();
     match found {
         Some(index) => drop(page.replace(index, key, value, expire_at)),
         None => page.insert(tag(key), key, value, expire_at),
@@ -122,7 +122,7 @@ fn a_page_has_a_largest_size() {
     let mut page = Page::new(0);
     let value = NewValue::string(&[0; 500]);
     let mut count = 0_u32;
-    while page.reserve(Page::entry_len(&count.to_le_bytes(), &value, Meta::default())).is_ok() {
+    while page.reserve(page.entry_len(&count.to_le_bytes(), &value, Meta::default())).is_ok() {
         put(&mut page, &count.to_le_bytes(), &[0; 500], 0);
         count += 1;
     }
@@ -178,4 +178,15 @@ fn keys_that_differ_in_any_one_byte_or_in_length_are_not_the_same() {
             assert!(!is_same(key, &other), "byte {at} of {len}");
         }
     }
+}
+
+#[test]
+fn a_new_entry_reuses_the_space_of_a_removed_one() {
+    let mut page = Page::new(0);
+    (1..7).for_each(|name| put(&mut page, &[name], &[name; 500], 0));
+    let before = (page.bytes.as_ptr(), page.memory());
+    page.remove(index_of(&page, &[3]).unwrap());
+    put(&mut page, &[9], &[9; 500], 0);
+    assert_eq!((page.bytes.as_ptr(), page.memory()), before);
+    assert_eq!(content(&page), [1, 2, 4, 5, 6, 9].map(|name| (vec![name], (vec![name; 500], 0))).into());
 }

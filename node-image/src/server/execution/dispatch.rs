@@ -5,11 +5,12 @@ use kv_data::types::bloom::info::Form;
 use super::Execution;
 use super::cost::{ReplyLimit, check_arguments};
 use super::run::Origin;
-use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, as_asked};
+use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, KeySpec, as_asked};
 use crate::config::Tunables;
 use crate::keyspace::ExpiryMode;
 use crate::resp::Reply;
 use crate::server::gate::verdict::{Verdict, not_logged_in};
+use crate::server::storage::eviction::Write;
 use crate::server::write_log::Log;
 use crate::server::{Blocked, ClientKey, Clients, Excess, Server, User};
 
@@ -119,7 +120,9 @@ impl Server {
         };
         let spec = as_asked(spec, args);
         if self.storage.memory_limit(&self.tunables).is_some() {
-            self.make_room();
+            let adds_key = spec.flags.contains(Flags::DENYOOM) && spec.keys == KeySpec::FIRST;
+            let client = adds_key.then(|| self.clients.get(key)).flatten();
+            self.make_room(client.map(|client| Write { db: client.db, args }));
         }
         self.counters.demand().look(None);
         let verdict = self.check(key, spec, args);

@@ -104,7 +104,7 @@ impl Conversion<'_> {
         let began = Instant::now();
         while active::is_converting(&self.0.keyspace) && began.elapsed() < TIME {
             self.0.watch_memory();
-            self.0.make_room();
+            self.0.make_room(None);
             let Server { clients, log, clock, .. } = &*self.0;
             if !self.is_possible() || self.lacks_memory() || has_lagging_replica(clients, log, *clock) {
                 return;

@@ -596,7 +596,7 @@ impl Server {
 
     /// Whether memory is too full to accept writes from another site.
     pub(super) fn is_full_for_sites(&mut self) -> bool {
-        self.make_room();
+        self.make_room(None);
         let most = self
             .storage
             .memory_limit(&self.tunables)

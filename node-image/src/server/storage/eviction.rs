@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use super::Storage;
 use super::footprint::Footprint;
+use crate::command::Args;
 use crate::command::events::Events;
 use crate::config::Tunables;
-use crate::keyspace::{Keyspace, Policy};
+use crate::keyspace::{At, Keyspace, Policy};
 use crate::server::counters::hit_rates;
 use crate::server::{Cause, PauseReason, PauseScope, Server};
 
@@ -16,6 +17,23 @@ const MOST: usize = 256;
 
 /// Maximum time that a command waits for eviction to offset recent writes.
 const LONGEST: Duration = Duration::from_millis(50);
+
+/// The most bytes that are freed in advance for a write. Larger values are stored outside their key's page.
+const MOST_IN_ADVANCE: usize = 1024;
+
+/// A request that is about to run, and may create the key in its first argument.
+#[derive(Clone, Copy)]
+pub(in crate::server) struct Write<'a> {
+    pub db: usize,
+    pub args: Args<'a>,
+}
+
+impl Write<'_> {
+    /// The approximate number of bytes that the request adds to its key's page.
+    fn bytes(&self) -> u64 {
+        self.args.from(1).iter().take(3).map(|word| word.len()).sum::<usize>().min(MOST_IN_ADVANCE) as u64
+    }
+}
 
 /// The state of eviction.
 #[derive(Debug, Default)]
@@ -105,7 +123,8 @@ impl Server {
     }
 
     /// Evicts keys if the data takes too much memory and the policy allows it. Replicas leave this to their master.
-    pub(in crate::server) fn make_room(&mut self) {
+    /// If the `next` write would exceed the limit, one key may be evicted in advance, so that the write reuses its space.
+    pub(in crate::server) fn make_room(&mut self, next: Option<Write<'_>>) {
         self.storage.eviction.unfinished = false;
         if self.storage.is_tiered() {
             self.spill_if_behind();
@@ -114,9 +133,9 @@ impl Server {
             }
         }
         let Some(policy) = self.tunables.eviction_policy else { return };
-        let (limit, counted) =
+        let (limit, mut counted) =
             (self.storage.memory_limit(&self.tunables).unwrap_or(u64::MAX), self.footprint().counted());
-        if counted <= limit
+        if counted + next.map_or(0, |write| write.bytes()) <= limit
             || !self.may_originate()
             || self.replication.site.is_standby()
             || self.keyspace.tuning().imports
@@ -126,7 +145,21 @@ impl Server {
             return;
         }
         let began = self.tunables.slow.held_up.map(|_| Instant::now());
-        self.evict_some(policy);
+        // Sites and tiering have their own rules for eviction, and a crowded node must first check for a snapshot.
+        let is_plain =
+            !self.keyspace.is_active() && !self.storage.is_tiered() && !self.storage.compaction.is_crowded;
+        let (now, pool) = (self.clock.unix_ms, &mut self.storage.eviction.pool);
+        if let Some(Write { db, args }) = next.filter(|_| is_plain)
+            && let Some(victim) = self.keyspace.evict_neighbor(policy, At { db, now }, args.at(1), pool)
+        {
+            self.note_eviction(victim.db, &victim.key);
+            counted = self.footprint().counted();
+        }
+        if counted > limit {
+            self.evict_some(policy);
+        } else {
+            self.storage.eviction.reached = counted;
+        }
         if let Some(began) = began {
             self.counters.note_delay(&self.tunables, "eviction-cycle", began.elapsed(), self.clock);
         }
@@ -147,9 +180,11 @@ impl Server {
                 self.storage.evict_oversized(&mut self.keyspace, policy)
             };
             let (keyspace, pool) = (&mut self.keyspace, &mut self.storage.eviction.pool);
+            let boxed = |(db, key): (usize, Box<[u8]>)| (db, key.into_vec().into());
             let evicted = match keyspace.is_active() {
-                true => self.replication.active.writer.evict(keyspace, policy, samples, now, pool),
-                false => oversized.or_else(|| keyspace.evict(policy, samples, now, pool)),
+                true => self.replication.active.writer.evict(keyspace, policy, samples, now, pool).map(boxed),
+                false if oversized.is_some() => oversized.map(boxed),
+                false => keyspace.evict_next(policy, samples, now, pool).map(|it| (it.db, it.key)),
             };
             let Some((db, key)) = evicted else {
                 self.storage.eviction.reached = self.footprint().counted();

@@ -137,7 +137,7 @@ impl Keyspace {
             for index in (0..page.len()).filter(|index| !page.is_cold(*index)) {
                 let is_clean = page.residence(index) != Residence::Dirty;
                 let Some((entry, bytes)) = freeable(page, index) else { continue };
-                let idleness = self.tracking.idleness(entry.access, now);
+                let idleness = self.accesses.tracking.idleness(entry.access, now);
                 if is_clean || sizes.contains(&bytes) || spills_in_chunks(page, index) {
                     state.found += bytes;
                     candidates.extend((is_clean || may_write).then_some(Candidate { idleness, at, index }));

@@ -500,7 +500,7 @@ impl Server {
             self.importer().fail(id, "only one of the two shards is active-active");
             return true;
         }
-        self.make_room();
+        self.make_room(None);
         if self.out_of_memory() {
             self.importer().fail(id, "OOM: not enough memory for the import (maxmemory)");
             return true;
