@@ -37,6 +37,20 @@ fn memory_stays_within_its_bound_under_every_policy_that_evicts() {
 }
 
 #[test]
+fn a_full_cache_accepts_every_write_when_values_differ_in_size() {
+    let node = Process::node(&["--maxmemory", "2mb", "--maxmemory-policy", "allkeys-lru"]);
+    let (mut connection, mut random) = (node.connect(), fastrand::Rng::with_seed(1));
+    for batch in 0..500 {
+        let mut pipeline = redis::pipe();
+        for key in 0..100 {
+            pipeline.set(format!("{{{}}}{batch}:{key}", key % 40), vec![b'x'; random.usize(..500)]);
+        }
+        pipeline.exec(&mut connection).unwrap();
+    }
+    assert!(used(&mut connection) <= 2 * 1024 * 1024);
+}
+
+#[test]
 fn volatile_policies_take_only_keys_that_expire_and_then_writes_are_refused() {
     let node = Process::node(&["--maxmemory", "2mb"]);
     let mut connection = node.connect();

@@ -149,10 +149,11 @@ impl Server {
         let is_plain =
             !self.keyspace.is_active() && !self.storage.is_tiered() && !self.storage.compaction.is_crowded;
         let (now, pool) = (self.clock.unix_ms, &mut self.storage.eviction.pool);
-        if let Some(Write { db, args }) = next.filter(|_| is_plain)
-            && let Some(victim) = self.keyspace.evict_neighbor(policy, At { db, now }, args.at(1), pool)
-        {
-            self.note_eviction(victim.db, &victim.key);
+        if let Some(Write { db, args }) = next.filter(|_| is_plain) {
+            if let Some(victim) = self.keyspace.evict_neighbor(policy, At { db, now }, args.at(1), pool) {
+                self.note_eviction(victim.db, &victim.key);
+            }
+            // Even without an eviction, a page may have been resized.
             counted = self.footprint().counted();
         }
         if counted > limit {
