@@ -301,6 +301,8 @@ pub struct Doubt {
     pub complete_since: u64,
     /// Whether the receiver may drop the key if it cannot tell whether the key has changed.
     pub may_evict: bool,
+    /// Whether the key was rewritten after an expiration, and so may differ from a key that the sender has emptied.
+    pub is_rescued: bool,
 }
 
 /// Decides which of a slot's atoms to remove when merging a copy.
@@ -334,7 +336,12 @@ impl<'c> Merge<'c> {
     /// is in the copy, or was evicted, or was itself removed.
     pub fn removes(&mut self, db: usize, key: &[u8], kind: Kind, atom: &Atom<'_>) -> bool {
         let complete_since = if kind == Kind::Expiry { u64::MAX } else { 0 };
-        self.removes_despite(Doubt { complete_since, may_evict: true }, (db, key), kind, atom)
+        self.removes_despite(
+            Doubt { complete_since, may_evict: true, is_rescued: false },
+            (db, key),
+            kind,
+            atom,
+        )
     }
 
     /// Like [`Merge::removes`], for a sender that evicts all types.
@@ -357,7 +364,7 @@ impl<'c> Merge<'c> {
             return true;
         }
         let [deleted, changed, outdated, _] = self.missed(db, key);
-        let emptied = self.missed.get(&Cause::Emptied.hash(hash_of(db, key))).copied().unwrap_or(0);
+        let emptied = self.missed.get(&Cause::Emptied.hash(hash_of(db, key))).filter(|_| !doubt.is_rescued);
         // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
         let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
         let unknown = match (doubt.may_evict, is_creation) {
@@ -365,7 +372,7 @@ impl<'c> Merge<'c> {
             (false, true) => changed,
             (false, false) => 0,
         };
-        let may_be_dead = atom.dot.time < deleted.max(outdated).max(emptied).max(unknown);
+        let may_be_dead = atom.dot.time < deleted.max(outdated).max(*emptied.unwrap_or(&0)).max(unknown);
         if may_be_dead && (is_whole_value || matches!(atom.content, Content::Expiry(_))) {
             // If the atom is actually live, this is an eviction, and a third site may still have the value
             // that it replaced.

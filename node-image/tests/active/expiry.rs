@@ -326,9 +326,41 @@ fn the_deleted_fields_of_a_large_rescued_hash_are_removed_in_the_background() {
     deleter.run("DEL k");
     keeper.now = deleter.now + 1;
     keeper.run("HSET k later v");
-    assert!(keeper.receive(&deleter.stream).is_empty());
-    assert_ne!(keeper.run("HLEN k"), ":1");
+    assert!(!keeper.receive(&deleter.stream).is_empty(), "the deletion waits");
+    *keeper = keeper.successor(usize::MAX);
+    keeper.receive(&deleter.stream);
     finish(keeper);
     heal(&mut sites, false);
     assert_eq!(sites.each_mut().map(|site| site.run("HLEN k")), [":1", ":1"]);
+}
+
+#[test]
+fn a_shorter_ttl_applies_at_all_sites_after_a_set_that_was_concurrent_with_an_expire() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("SET k old");
+    heal(&mut sites, false);
+    sites[1].run("SET k new");
+    sites[0].now = sites[1].now;
+    sites[0].run("EXPIRE k 600");
+    heal(&mut sites, false);
+    sites[0].run("EXPIRE k 100");
+    heal(&mut sites, false);
+    assert_eq!(sites.each_mut().map(|site| site.run("TTL k")), [":100", ":100"]);
+}
+
+#[test]
+fn a_rescued_key_survives_a_cache_that_emptied_its_own_key_and_then_evicted_the_rescued_one() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("SADD k a b; EXPIRE k 2");
+    heal(&mut sites, false);
+    let [keeper, cache] = &mut sites;
+    keeper.run("PERSIST k");
+    cache.now += 5000;
+    cache.tidy(u64::MAX);
+    keeper.receive(&cache.stream);
+    cache.run("SADD k x; SREM k x");
+    cache.receive(&keeper.stream);
+    assert!(cache.evict(b"k"));
+    keeper.merge(cache, cache.slots());
+    assert_eq!(keeper.run("SCARD k"), ":2");
 }

@@ -48,7 +48,7 @@ fn prepare(target: &mut dyn Target, name: Name<'_>, preparation: Preparation) ->
             Preparation::Expire => site.remove_expired(ctx, name, false),
             _ if !is_mergeable && !site.is_primary() => {}
             Preparation::Rescue => is_ready = site.rescue(ctx, name),
-            Preparation::Delete(time) => site.undo_rescue(ctx, name, time),
+            Preparation::Delete(time) => is_ready = site.undo_rescue(ctx, name, time),
         }
     });
     is_ready

@@ -95,7 +95,11 @@ impl<'c> Join<'c> {
         let complete_since =
             shared.chain(self.created.get(&(name.db, name.key)).copied()).min().unwrap_or(u64::MAX);
         self.merge.removes_despite(
-            Doubt { complete_since, may_evict: self.evicts },
+            Doubt {
+                complete_since,
+                may_evict: self.evicts,
+                is_rescued: header.lifetime().rescues().next().is_some(),
+            },
             (name.db, name.key),
             kind,
             atom,

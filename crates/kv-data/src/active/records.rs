@@ -40,9 +40,13 @@ impl Dots {
     pub(super) fn write_ttl(&mut self, key: &Key<'_>, expire_at: u64, delta: &mut Delta<'_>) {
         let lifetime = key.header.lifetime();
         let mut change = removal(Place::EXPIRY, lifetime.ttl_writes().map(|(atom, _)| atom.dot));
-        // A replaced TTL may be the only evidence that another site has extended an earlier key.
+        // A replaced TTL may be the only evidence that another site has extended an earlier key. A value that
+        // a client has set replaces that key, and the new TTL must not appear to be older than the value.
+        let has_value = key.header.whole.winner().is_some();
         let running = lifetime.ttl_writes().filter(|(atom, since)| {
-            *since != 0 && lifetime::expire_at(atom).is_some_and(|time| !(1..self.now).contains(&time))
+            !has_value
+                && *since != 0
+                && lifetime::expire_at(atom).is_some_and(|time| !(1..self.now).contains(&time))
         });
         let since = running.map(|(_, since)| since).fold(lifetime.since(), u64::min);
         change.adds.push(Record::Ttl { since }.atom(self.next(), expire_at));

@@ -87,24 +87,34 @@ impl Site {
         true
     }
 
-    /// Removes the rescued values that clients wrote before the key was deleted at the hybrid time `deleted`. If a large
-    /// collection also has later values, that continues in the background.
-    pub(super) fn undo_rescue(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, deleted: u64) {
-        let is_kept = |register: &Register<'_>| {
-            register.atoms().iter().any(|it| it.reset().is_none() && !is_rescued_from_before(it, deleted))
+    /// Removes the rescued values that clients wrote before the key was deleted at the hybrid time `deleted`. Returns false
+    /// if that has not finished, in which case the deletion must wait.
+    pub(super) fn undo_rescue(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, deleted: u64) -> bool {
+        if self.undoings.iter().any(|it| (it.db, &*it.key) == (name.db, name.key)) {
+            return false;
+        }
+        let has_any = |is_deleted: bool| {
+            let matches = |register: &Register<'_>| {
+                let mut atoms = register.atoms().iter().filter(|it| it.reset().is_none());
+                atoms.any(|it| is_rescued_from_before(it, deleted) == is_deleted)
+            };
+            let mut cursor = Some(0);
+            matches(&name.header(ctx.keyspace).0.whole)
+                || std::iter::from_fn(|| name.next_places(ctx.keyspace, &mut cursor, |_, it| matches(it)))
+                    .any(|it| !it.is_empty())
         };
-        let mut cursor = Some(0);
-        let has_survivors = is_kept(&name.header(ctx.keyspace).0.whole)
-            || std::iter::from_fn(|| name.next_places(ctx.keyspace, &mut cursor, |_, it| is_kept(it)))
-                .any(|it| !it.is_empty());
-        if !has_survivors {
-            return self.delete(ctx, name);
+        if !has_any(false) {
+            self.delete(ctx, name);
+            return true;
+        }
+        if !has_any(true) {
+            return true;
         }
         self.remove_rescued(ctx, name, vec![Place::WHOLE], deleted);
         let mut undoing = Undoing { db: name.db, key: name.key.to_vec(), cursor: Some(0), deleted };
         let is_done = (0..MOST_BATCHES).any(|_| self.undo_batch(ctx, &mut undoing));
-        self.undoings.retain(|it| (it.db, &*it.key) != (name.db, name.key) || it.deleted > deleted);
         self.undoings.extend((!is_done).then_some(undoing));
+        is_done
     }
 
     /// Returns whether the whole collection has been visited.
