@@ -1,6 +1,7 @@
 //! Session stores, a cache and a rate limiter with their default settings, on two sites whose memory is full.
 
 use kv_e2e::clients::{self, Program};
+use kv_e2e::cluster::containers::Limits;
 
 use super::*;
 
@@ -12,7 +13,9 @@ const ROUNDS: usize = 400;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn libraries_lose_no_session_and_serve_no_cleared_value_through_partitions_at_scale() -> Result<()> {
     let config = json!({"maxmemory": "16mb", "maxmemory-policy": "allkeys-lru", "repl-backlog-size": "1mb"});
-    let mesh = Mesh::of(&[ONE, ONE], &json!({"config": config})).await?;
+    let containers = Containers::new(Limits::each(64 << 20))?;
+    let mesh = Mesh { containers: Some(Arc::clone(&containers)), ..Mesh::without_sites() };
+    let mesh = mesh.with(&[ONE, ONE], &json!({"config": config})).await?;
     let (eu, us, filler) = (&mesh.sites[EU], &mesh.sites[US], "x".repeat(10_000));
     for number in 0..2000 {
         eu.run(&["SET", &format!("filler:{number}"), &filler]).await;
@@ -46,5 +49,6 @@ async fn libraries_lose_no_session_and_serve_no_cleared_value_through_partitions
         println!("{program}: {} rounds", done.len());
         assert!(errors.is_empty(), "{program}: {errors:?}");
     }
+    assert!(!containers.usage().iter().any(|usage| usage.exceeded()));
     Ok(())
 }

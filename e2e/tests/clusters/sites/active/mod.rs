@@ -11,6 +11,7 @@ mod traffic;
 mod upgrade;
 
 use kv_e2e::cluster::Programs;
+use kv_e2e::cluster::containers::Containers;
 
 use self::load::Load;
 use super::*;
@@ -25,6 +26,8 @@ struct Mesh {
     lines: Vec<Vec<Arc<Line>>>,
     /// The binaries that the sites start with, unless they are the current ones.
     programs: Option<Programs>,
+    /// The memory limits of all processes, if any.
+    containers: Option<Arc<Containers>>,
 }
 
 fn peer(name: &str, line: &Arc<Line>) -> Value {
@@ -40,17 +43,20 @@ fn active_cluster(name: &str, size: Size, peers: &[Value], rest: &Value) -> Valu
 impl Mesh {
     fn without_sites() -> Self {
         let lines = |_| ALL_NAMES.map(|_| Line::new(Duration::from_millis(2))).to_vec();
-        Self { lines: ALL_NAMES.map(lines).to_vec(), sites: Vec::new(), programs: None }
+        Self { lines: ALL_NAMES.map(lines).to_vec(), sites: Vec::new(), programs: None, containers: None }
     }
 
     /// Starts sites with the extra spec fields in `rest`, and waits until all report that they are in sync.
     async fn of(sizes: &[Size], rest: &Value) -> Result<Self> {
-        let mut mesh = Self::without_sites();
+        Self::without_sites().with(sizes, rest).await
+    }
+
+    async fn with(mut self, sizes: &[Size], rest: &Value) -> Result<Self> {
         for size in sizes {
-            mesh.start(*size, sizes.len(), rest).await?;
+            self.start(*size, sizes.len(), rest).await?;
         }
-        mesh.in_sync().await?;
-        Ok(mesh)
+        self.in_sync().await?;
+        Ok(self)
     }
 
     /// A site's peers in a mesh of `count` sites.
@@ -63,9 +69,10 @@ impl Mesh {
     async fn start(&mut self, size: Size, count: usize, rest: &Value) -> Result<()> {
         let own = self.sites.len();
         let cluster = active_cluster(ALL_NAMES[own], size, &self.peers(own, count), rest);
-        let local = match self.sites.first() {
-            Some(first) => first.local.beside(&with_secret(&cluster))?,
-            None => {
+        let local = match (self.sites.first(), &self.containers) {
+            (Some(first), _) => first.local.beside(&with_secret(&cluster))?,
+            (None, Some(containers)) => Local::up_in(&with_secret(&cluster), containers).await?,
+            (None, None) => {
                 Local::up_from(&with_secret(&cluster), self.programs.clone().map_or_else(Programs::find, Ok)?)
                     .await?
             }
