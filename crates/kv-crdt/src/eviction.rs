@@ -96,6 +96,13 @@ impl Tombstone {
         (if self.time >= MINOR { 0 } else { 1 + u8::from(self.is_flush()) }, self.dot())
     }
 
+    /// Whether the tombstone may stand for a client's deletion or flush.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_deletion(self) -> bool {
+        self.time < MINOR
+    }
+
     /// Whether the tombstone stands for a flush. About one key in four million has a hash that looks the same.
     #[doc(hidden)]
     #[must_use]

@@ -165,12 +165,12 @@ impl Sender {
             .active()
             .and_then(|active| active.absent(self.slot))
             .map_or(&[][..], |it| &it.tombstones);
-        let has_missed_flush = !request.probes.is_empty()
-            && tombstones.iter().any(|it| it.is_flush() && !self.base.covers(it.dot()));
+        let has_missed_deletion = !request.probes.is_empty()
+            && tombstones.iter().any(|it| it.is_deletion() && !self.base.covers(it.dot()));
         for (at, dots) in request.probes {
             self.check_location(keyspace, &at)?;
-            // The receiver must apply the flush to a rescued key, even if both sites have the same atoms.
-            if has_missed_flush
+            // The receiver must apply a deletion or flush to a rescued key, even if both sites have the same atoms.
+            if has_missed_deletion
                 && at.is_key_level()
                 && Name::of(&at).header(keyspace).0.lifetime().rescues().next().is_some()
             {
