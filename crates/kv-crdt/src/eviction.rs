@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::lifetime::Record;
+use crate::lifetime::{Record, rank};
 use crate::{Amount, Atom, Change, Content, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
 
 /// A slot's metadata about evicted and removed atoms.
@@ -370,16 +370,18 @@ impl<'c> Merge<'c> {
         {
             return true;
         }
-        let [deleted, changed, outdated, _] = self.missed(db, key);
-        let emptied = self.missed.get(&Cause::Emptied.hash(hash_of(db, key))).filter(|_| !doubt.is_rescued);
+        let ([deleted, changed, outdated, _], hash) = (self.missed(db, key), hash_of(db, key));
+        let missed = |cause: Cause| self.missed.get(&cause.hash(hash)).copied().unwrap_or(0);
+        // In a chunked merge, an earlier chunk may have removed the record that shows the rescue.
+        let emptied = if doubt.is_rescued || rank(atom) != atom.dot { 0 } else { missed(Cause::Emptied) };
         // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
         let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
         let unknown = match (doubt.may_evict, is_creation) {
             (true, _) => changed.max(self.learnt.forgotten.latest()),
-            (false, true) => changed,
+            (false, true) => missed(Cause::Changed),
             (false, false) => 0,
         };
-        let may_be_dead = atom.dot.time < deleted.max(outdated).max(*emptied.unwrap_or(&0)).max(unknown);
+        let may_be_dead = atom.dot.time < deleted.max(outdated).max(emptied).max(unknown);
         if may_be_dead && (is_whole_value || matches!(atom.content, Content::Expiry(_))) {
             // If the atom is actually live, this is an eviction, and a third site may still have the value
             // that it replaced.
