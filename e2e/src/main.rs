@@ -248,7 +248,7 @@ enum Bench {
         /// deployed, waiting, steady, loading, others.
         #[arg(long, value_name = "PATTERN", default_value = "", hide_default_value = true)]
         rows: String,
-        /// Runs per server for each row; the `others` table uses a fifth as many [default: 5, or 2 with
+        /// Runs per server for each row; most `others` rows use a fifth as many [default: 5, or 2 with
         /// --quick]
         #[arg(long)]
         rounds: Option<usize>,

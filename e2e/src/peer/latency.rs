@@ -65,6 +65,10 @@ impl Scenario for Latency {
         false
     }
 
+    fn rounds(&self, rounds: usize) -> usize {
+        rounds // one pause of the host decides the p99.9 of a single run
+    }
+
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>> {
         let rate = self.rate(bench)?;
         let server = Server::start(program)?;

@@ -83,6 +83,11 @@ trait Scenario {
         true
     }
 
+    /// The number of runs, if the short benchmarks get `rounds`.
+    fn rounds(&self, rounds: usize) -> usize {
+        rounds.div_ceil(LONG)
+    }
+
     /// Runs against a fresh instance of `program`, and returns one value per row.
     fn run(&self, bench: &Bench, program: &Program) -> Result<Vec<f64>>;
 }
@@ -121,8 +126,8 @@ impl Bench {
         Ok(Self { ours, peer: Program::new(peer)?, second_peer: None, generator, scale })
     }
 
-    /// Measures the rows whose name contains `pattern` (case-insensitive) `rounds` times. The `others` table
-    /// gets a fifth as many runs. The patterns `bare`, `commands`, `deployed`, `waiting`, `steady`, `loading` and
+    /// Measures the rows whose name contains `pattern` (case-insensitive) `rounds` times. Most `others` rows
+    /// get a fifth as many runs. The patterns `bare`, `commands`, `deployed`, `waiting`, `steady`, `loading` and
     /// `others` select whole tables.
     ///
     /// Blocks for minutes, and pins this thread to the client core. A failed row does not abort the
@@ -144,7 +149,7 @@ impl Bench {
             let mut sides = Vec::from_iter(
                 self.programs().filter(|(side, _)| *side <= Side::Peer(0) || scenario.has_all_peers()),
             );
-            report.turns(&scenario.rows(), rounds.div_ceil(LONG), &mut sides, |program| {
+            report.turns(&scenario.rows(), scenario.rounds(rounds), &mut sides, |program| {
                 scenario.run(self, program)
             });
         }

@@ -49,7 +49,9 @@ impl Columns {
         );
         for group in Group::ALL {
             let rows: Vec<&Figures> = all.iter().filter(|one| one.row.group == group).collect();
-            if let Some(turns) = rows.iter().flat_map(|one| one.values.values().map(Vec::len)).max() {
+            let counts = rows.iter().filter_map(|one| one.values.values().map(Vec::len).max());
+            if let Some((least, most)) = counts.clone().min().zip(counts.max()) {
+                let turns = if least == most { most.to_string() } else { format!("{least} to {most}") };
                 text +=
                     &format!("\n### {} Runs: {turns}.\n\n{}", introduction(group, &rows), self.table(&rows));
             }
