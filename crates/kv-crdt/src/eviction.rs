@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::lifetime::{Record, rank};
+use crate::lifetime::Record;
 use crate::{Amount, Atom, Change, Content, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
 
 /// A slot's metadata about evicted and removed atoms.
@@ -308,8 +308,9 @@ pub struct Doubt {
     pub complete_since: u64,
     /// Whether the receiver may drop the key if it cannot tell whether the key has changed.
     pub may_evict: bool,
-    /// Whether the key was rewritten after an expiration, and so may differ from a key that the sender has emptied.
-    pub is_rescued: bool,
+    /// Whether the key may have been rewritten after an expiration, and so may differ from a key that the sender has
+    /// emptied. In a chunked merge, an earlier chunk may have removed the creation record that shows this.
+    pub may_be_rescued: bool,
 }
 
 /// Decides which of a slot's atoms to remove when merging a copy.
@@ -344,7 +345,7 @@ impl<'c> Merge<'c> {
     pub fn removes(&mut self, db: usize, key: &[u8], kind: Kind, atom: &Atom<'_>) -> bool {
         let complete_since = if kind == Kind::Expiry { u64::MAX } else { 0 };
         self.removes_despite(
-            Doubt { complete_since, may_evict: true, is_rescued: false },
+            Doubt { complete_since, may_evict: true, may_be_rescued: false },
             (db, key),
             kind,
             atom,
@@ -372,8 +373,7 @@ impl<'c> Merge<'c> {
         }
         let ([deleted, changed, outdated, _], hash) = (self.missed(db, key), hash_of(db, key));
         let missed = |cause: Cause| self.missed.get(&cause.hash(hash)).copied().unwrap_or(0);
-        // In a chunked merge, an earlier chunk may have removed the record that shows the rescue.
-        let emptied = if doubt.is_rescued || rank(atom) != atom.dot { 0 } else { missed(Cause::Emptied) };
+        let emptied = if doubt.may_be_rescued { 0 } else { missed(Cause::Emptied) };
         // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
         let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
         let unknown = match (doubt.may_evict, is_creation) {

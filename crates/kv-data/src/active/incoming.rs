@@ -4,6 +4,8 @@
 //! therefore checks each key [before](super::expiry) and [after](super::arrivals) it changes, and corrects it with
 //! ordinary writes, which replicate like any other.
 
+use std::collections::BTreeSet;
+
 use kv_core::slot::Slot;
 use kv_crdt::{Admission, Delta, Merge, SlotCopy, Update, Wire};
 
@@ -83,7 +85,11 @@ pub fn receive(target: &mut dyn Target, key: &[u8], update: &[u8]) -> Result<Adm
     Ok(Admission::Apply)
 }
 
-/// Prepares keys for merging `copy`.
+/// The databases and names of the keys to which a merge has applied a deletion.
+pub(super) type Deleted = BTreeSet<(usize, Vec<u8>)>;
+
+/// Prepares keys for merging `copy`. A deletion is applied only to keys that are not yet `deleted`, because it scans the
+/// whole key, and every chunk of a large key would repeat it.
 ///
 /// # Errors
 /// If the merge must be retried later.
@@ -91,6 +97,7 @@ pub(super) fn prepare_merge<'k>(
     target: &mut dyn Target,
     copy: &SlotCopy<'_>,
     names: impl Iterator<Item = Name<'k>>,
+    deleted: &mut Deleted,
 ) -> CommandResult {
     if !is_upgraded(target.keyspace()) {
         return Ok(());
@@ -100,6 +107,9 @@ pub(super) fn prepare_merge<'k>(
     for name in names {
         let header = name.header(target.keyspace()).0;
         is_ready &= before_merge(target.keyspace(), (name, &header), (copy, &merge, &records), now)
+            .filter(|it| {
+                !matches!(it, Preparation::Delete(_)) || deleted.insert((name.db, name.key.to_vec()))
+            })
             .is_none_or(|it| prepare(target, name, it));
     }
     check_ready(is_ready)
@@ -133,7 +143,7 @@ pub fn receive_copy(target: &mut dyn Target, copy: &SlotCopy<'_>) -> Result<bool
         entries.filter(|it| it.expire_at != 0 || it.dot().is_none()).map(move |it| (db, it.key.to_vec()))
     };
     let keys: Vec<_> = (0..keyspace.databases()).flat_map(may_have_ttl).collect();
-    prepare_merge(target, copy, keys.iter().map(|(db, key)| Name { db: *db, key }))?;
+    prepare_merge(target, copy, keys.iter().map(|(db, key)| Name { db: *db, key }), &mut Deleted::new())?;
     let updates = super::copy::merge_at(target.keyspace(), copy, target.site().0.policy.is_some())?;
     let mut arrivals = Arrivals::new(target, true);
     updates.iter().for_each(|(key, update)| arrivals.add_update(target.keyspace(), key, update));

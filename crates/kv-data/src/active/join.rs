@@ -98,7 +98,8 @@ impl<'c> Join<'c> {
             Doubt {
                 complete_since,
                 may_evict: self.evicts,
-                is_rescued: header.lifetime().rescues().next().is_some(),
+                may_be_rescued: header.lifetime().rescues().next().is_some()
+                    || header.lifetime().creations().next().is_none(),
             },
             (name.db, name.key),
             kind,

@@ -29,6 +29,7 @@ pub struct Receiver {
     walk: Option<Walk>,
     is_congested: bool,
     resend: Vec<Location>,
+    deleted: super::incoming::Deleted,
 }
 
 impl Receiver {
@@ -101,7 +102,7 @@ impl Receiver {
         self.extend_pending(target, &chunk.pending)?;
         chunk.scope.iter().try_for_each(|(at, _)| self.check_key(target.keyspace(), at.db, &at.key))?;
         let keys = || chunk.scope.iter().filter(|(at, _)| at.is_key_level());
-        prepare_merge(target, &chunk.copy, keys().map(|(at, _)| Name::of(at)))?;
+        prepare_merge(target, &chunk.copy, keys().map(|(at, _)| Name::of(at)), &mut self.deleted)?;
         for (key, update) in &chunk.updates {
             self.apply_forwarded(target, &own, key, update)?;
         }
