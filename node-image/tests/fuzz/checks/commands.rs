@@ -154,7 +154,9 @@ impl World<'_> {
             5 => self.node.db = source.pick(&[0, 0, 0, 1, 3]),
             6 => {
                 let frequency = Tracking::Frequency { log_factor: 1, decay_minutes: 1 };
-                self.node.keyspace.track(source.pick(&[Tracking::Off, Tracking::Recency, frequency]));
+                self.node
+                    .keyspace
+                    .change_tracking(source.pick(&[Tracking::Off, Tracking::Recency, frequency]), 0);
             }
             7 => self.evict(),
             8 | 9 => self.grow(),
@@ -259,7 +261,8 @@ impl World<'_> {
     fn evict(&mut self) {
         let policies = ["allkeys-lru", "allkeys-lfu", "allkeys-random", "volatile-ttl", "volatile-lru"];
         let policy = Policy::named(self.generator.source.pick(&policies)).expect("a policy's name");
-        let evicted = self.node.keyspace.evict(policy, 5, self.now, &mut Pool::default());
+        let evicted = self.node.keyspace.evict_next(policy, 5, self.now, &mut Pool::default());
+        let evicted = evicted.map(|victim| (victim.db, victim.key.into_boxed_slice()));
         if let Some((db, key)) = evicted {
             self.replicate(&[(db, vec![b"DEL".to_vec(), key.into()])]);
         }
@@ -379,7 +382,7 @@ fn empty_by_commands(node: &mut Node, all: &Contents, now: u64) {
 
 fn check_empty(node: &mut Node) {
     // This frees the record of evicted keys, which outlives the keys.
-    node.keyspace.track(Tracking::Off);
+    node.keyspace.change_tracking(Tracking::Off, 0);
     let expiring: usize = (0..DATABASES).map(|db| node.keyspace.expiring_len(db)).sum();
     let left = (node.keyspace.total(), expiring, node.keyspace.used_memory());
     assert_eq!(left, (0, 0, 0), "keys, keys that expire and bytes that are left when all is gone");
