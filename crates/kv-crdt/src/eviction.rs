@@ -212,6 +212,13 @@ impl Absent {
         (last.key != deleted).then_some(if may_be_evicted { Cause::Changed } else { Cause::Expired })
     }
 
+    /// Whether a search may miss a key's tombstone, because it was purged or there are too many.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_gaps(&self) -> bool {
+        !self.forgotten.is_empty() || self.tombstones.len() > MOST_SEARCHED
+    }
+
     /// Records a flush of one database, or all of them.
     #[doc(hidden)]
     pub fn add_flush(&mut self, dot: Dot, db: Option<usize>) {

@@ -223,7 +223,8 @@ impl Arrivals {
     /// Separates data that has expired from later writes, and keeps the TTL of elements that outlive their key.
     fn apply_ttl(&self, site: &mut Site, ctx: &mut Ctx<'_>, name: Name<'_>, arrival: &Arrival) {
         let header = name.header(ctx.keyspace).0;
-        let ended = ended_before(&header, |dot| arrival.added.contains(&dot), arrival.latest, self.now);
+        let arrived = (|dot| arrival.added.contains(&dot), arrival.oldest_part.filter(|_| self.is_merge));
+        let ended = ended_before(&header, arrived, arrival.latest, self.now);
         let late = self.is_merge.then(|| late_part(ctx.keyspace, name, &header, arrival, self.now)).flatten();
         if let Some(ended) = ended.into_iter().chain(late).max_by_key(|(_, end)| *end) {
             return site.remove_ended(ctx, name, ended, None);

@@ -208,11 +208,12 @@ pub(super) fn before_merge(
 /// A key's data that expired before the rest was written: the expiry time, and the hybrid time of its last atom.
 pub(super) type Ended = (u64, u64);
 
-/// Finds a newly arrived TTL that had elapsed before the key was created again, or before the write at the hybrid time
-/// `latest`, which was made without knowing of that TTL.
+/// Finds a TTL that had elapsed before the key was created again, or before the write at the hybrid time `latest`, which
+/// was made without knowing of that TTL. Either the TTL has just arrived, or it covers the element or increment from the
+/// hybrid time `new_part`.
 pub(super) fn ended_before(
     header: &Header,
-    is_new: impl Fn(Dot) -> bool,
+    (is_new, new_part): (impl Fn(Dot) -> bool, Option<u64>),
     latest: u64,
     now: Now,
 ) -> Option<Ended> {
@@ -222,8 +223,14 @@ pub(super) fn ended_before(
     let latest = starts.fold(latest, u64::max);
     // A longer TTL of the same key may have arrived earlier, and may have elapsed too.
     let has_arrived = |start| lifetime.ttl_writes().any(|(atom, since)| since == start && is_new(atom.dot));
+    let covers_part = |ttl: &Atom<'_>, since| {
+        new_part
+            .zip(expire_at(ttl))
+            .is_some_and(|(part, time)| part >= since && part <= Dot::last_time_at(time))
+    };
     let ttls = lifetime.records().filter_map(|(atom, record)| match record {
-        Record::Ttl { since } if is_new(atom.dot) || (since != 0 && has_arrived(since)) => Some(atom),
+        Record::Ttl { .. } if is_new(atom.dot) => Some(atom),
+        Record::Ttl { since } if since != 0 && (has_arrived(since) || covers_part(atom, since)) => Some(atom),
         _ => None,
     });
     let ended = ttls.chain(header.whole.values().filter(|atom| is_new(atom.dot))).filter_map(|atom| {

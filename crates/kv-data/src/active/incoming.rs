@@ -85,11 +85,11 @@ pub fn receive(target: &mut dyn Target, key: &[u8], update: &[u8]) -> Result<Adm
     Ok(Admission::Apply)
 }
 
-/// The databases and names of the keys to which a merge has applied a deletion.
-pub(super) type Deleted = BTreeSet<(usize, Vec<u8>)>;
+/// The database, key and hybrid time of each deletion that a merge has applied to a rescued key.
+pub(super) type Deleted = BTreeSet<(usize, Vec<u8>, u64)>;
 
-/// Prepares keys for merging `copy`. A deletion is applied only to keys that are not yet `deleted`, because it scans the
-/// whole key, and every chunk of a large key would repeat it.
+/// Prepares keys for merging `copy`. Skips the deletions that are already in `deleted`, because each scans the whole key,
+/// and every chunk of a large key would repeat it.
 ///
 /// # Errors
 /// If the merge must be retried later.
@@ -107,8 +107,9 @@ pub(super) fn prepare_merge<'k>(
     for name in names {
         let header = name.header(target.keyspace()).0;
         is_ready &= before_merge(target.keyspace(), (name, &header), (copy, &merge, &records), now)
-            .filter(|it| {
-                !matches!(it, Preparation::Delete(_)) || deleted.insert((name.db, name.key.to_vec()))
+            .filter(|it| match *it {
+                Preparation::Delete(time) => deleted.insert((name.db, name.key.to_vec(), time)),
+                Preparation::Expire | Preparation::Rescue => true,
             })
             .is_none_or(|it| prepare(target, name, it));
     }

@@ -20,6 +20,7 @@ mod migration;
 mod receiver;
 mod records;
 mod remainder;
+mod removal;
 mod removed;
 mod rescue;
 mod sender;
@@ -85,8 +86,7 @@ pub struct Site {
     #[doc(hidden)]
     pub is_catching_up: bool,
     conversion: conversion::Conversion,
-    rescues: Vec<rescue::Rescue>,
-    undoings: Vec<rescue::Undoing>,
+    rescues: Vec<rescue::Job>,
     resets: upkeep::Cursor,
     expiries: upkeep::Cursor,
     /// For whole values and for elements.

@@ -22,24 +22,21 @@ const MOST_BATCHES: usize = 8;
 /// The number of copies of a whole value that exist while it is rewritten and replicated.
 const COPIES: usize = 3;
 
-/// The progress of rewriting a collection.
+/// The progress of a pass over a collection.
 #[derive(Debug)]
-pub(super) struct Rescue {
+pub(super) struct Job {
     db: usize,
     key: Vec<u8>,
     cursor: Option<u64>,
-    /// The new [`Record::Creation`], once it has been written. All older atoms must be rewritten.
-    creation: Option<Dot>,
+    task: Task,
 }
 
-/// The progress of removing the rescued elements of a collection that had been deleted.
 #[derive(Debug)]
-pub(super) struct Undoing {
-    db: usize,
-    key: Vec<u8>,
-    cursor: Option<u64>,
-    /// The hybrid time of the deletion.
-    deleted: u64,
+enum Task {
+    /// Rewrites all atoms that are older than the new [`Record::Creation`], which the first batch writes.
+    Rewrite { creation: Option<Dot> },
+    /// Removes the rescued elements of a collection that had been deleted at this hybrid time.
+    Undo { deleted: u64 },
 }
 
 /// Whether an atom is the rescued form of a value that a client wrote before this hybrid time.
@@ -57,40 +54,51 @@ fn last_write(register: &Register<'_>) -> u64 {
 impl Site {
     /// Rewrites a key. Returns false if that has not finished, in which case the removal must wait.
     pub(super) fn rescue(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>) -> bool {
-        if self.rescues.iter().any(|it| (it.db, &*it.key) == (name.db, name.key)) {
+        if self.has_job(name) {
             return false;
         }
         let mut key = Key::for_upkeep(ctx, name);
         if key.kind == Some(Kind::Whole) {
             return self.rewrite_whole(ctx, &mut key);
         }
-        let mut rescue = Rescue { db: name.db, key: name.key.to_vec(), cursor: Some(0), creation: None };
-        let is_done = (0..MOST_BATCHES).any(|_| self.rewrite_batch(ctx, &mut rescue));
-        self.rescues.extend((!is_done).then_some(rescue));
-        is_done
+        self.start_job(ctx, name, Task::Rewrite { creation: None })
     }
 
     /// Rewrites or removes the next batch of a large collection. Returns false if there was nothing to do.
     #[doc(hidden)]
     pub fn continue_rescue(&mut self, ctx: &mut Ctx<'_>, slots: &SlotSet) -> bool {
-        if let Some(mut undoing) = self.undoings.pop() {
-            if slots.contains(ctx.keyspace.groups().slot(&undoing.key)) && !self.undo_batch(ctx, &mut undoing)
-            {
-                self.undoings.push(undoing);
-            }
-            return true;
-        }
-        let Some(mut rescue) = self.rescues.pop() else { return false };
-        if slots.contains(ctx.keyspace.groups().slot(&rescue.key)) && !self.rewrite_batch(ctx, &mut rescue) {
-            self.rescues.push(rescue);
+        let Some(mut job) = self.rescues.pop() else { return false };
+        if slots.contains(ctx.keyspace.groups().slot(&job.key)) && !self.run_batch(ctx, &mut job) {
+            self.rescues.push(job);
         }
         true
+    }
+
+    fn has_job(&self, name: Name<'_>) -> bool {
+        self.rescues.iter().any(|it| (it.db, &*it.key) == (name.db, name.key))
+    }
+
+    /// Returns false if the job continues in the background.
+    fn start_job(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, task: Task) -> bool {
+        let mut job = Job { db: name.db, key: name.key.to_vec(), cursor: Some(0), task };
+        let is_done = (0..MOST_BATCHES).any(|_| self.run_batch(ctx, &mut job));
+        self.rescues.extend((!is_done).then_some(job));
+        is_done
+    }
+
+    /// Returns whether the whole collection has been visited.
+    fn run_batch(&mut self, ctx: &mut Ctx<'_>, Job { db, key, cursor, task }: &mut Job) -> bool {
+        let name = Name { db: *db, key };
+        match task {
+            Task::Rewrite { creation } => self.rewrite_batch(ctx, name, cursor, creation),
+            Task::Undo { deleted } => self.undo_batch(ctx, name, cursor, *deleted),
+        }
     }
 
     /// Removes the rescued values that clients wrote before the key was deleted at the hybrid time `deleted`. Returns false
     /// if that has not finished, in which case the deletion must wait.
     pub(super) fn undo_rescue(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, deleted: u64) -> bool {
-        if self.undoings.iter().any(|it| (it.db, &*it.key) == (name.db, name.key)) {
+        if self.has_job(name) {
             return false;
         }
         let has_any = |is_deleted: bool| {
@@ -111,19 +119,20 @@ impl Site {
             return true;
         }
         self.remove_rescued(ctx, name, vec![Place::WHOLE], deleted);
-        let mut undoing = Undoing { db: name.db, key: name.key.to_vec(), cursor: Some(0), deleted };
-        let is_done = (0..MOST_BATCHES).any(|_| self.undo_batch(ctx, &mut undoing));
-        self.undoings.extend((!is_done).then_some(undoing));
-        is_done
+        self.start_job(ctx, name, Task::Undo { deleted })
     }
 
-    /// Returns whether the whole collection has been visited.
-    fn undo_batch(&mut self, ctx: &mut Ctx<'_>, Undoing { db, key, cursor, deleted }: &mut Undoing) -> bool {
-        let name = Name { db: *db, key };
+    fn undo_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        name: Name<'_>,
+        cursor: &mut Option<u64>,
+        deleted: u64,
+    ) -> bool {
         let is_hit =
-            |_, it: &Register<'_>| it.atoms().iter().any(|atom| is_rescued_from_before(atom, *deleted));
+            |_, it: &Register<'_>| it.atoms().iter().any(|atom| is_rescued_from_before(atom, deleted));
         let Some(places) = name.next_places(ctx.keyspace, cursor, is_hit) else { return true };
-        self.remove_rescued(ctx, name, places, *deleted);
+        self.remove_rescued(ctx, name, places, deleted);
         cursor.is_none()
     }
 
@@ -179,13 +188,16 @@ impl Site {
         true
     }
 
-    /// Returns whether the whole collection has been rewritten.
-    ///
     /// The new creation record goes first, because sites that evict keys discard elements without one. The old
     /// record goes last, so that a new master starts over if this one fails.
-    fn rewrite_batch(&mut self, ctx: &mut Ctx<'_>, rescue: &mut Rescue) -> bool {
-        let name = Name { db: rescue.db, key: &rescue.key };
-        let (mut key, creation) = (Key::for_upkeep(ctx, name), &mut rescue.creation);
+    fn rewrite_batch(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        name: Name<'_>,
+        cursor: &mut Option<u64>,
+        creation: &mut Option<Dot>,
+    ) -> bool {
+        let mut key = Key::for_upkeep(ctx, name);
         key.note = Some(Note::Cleanup);
         let before = creation.map_or(u64::MAX, |dot| dot.time);
         let is_old = |kind, register: &Register<'_>| {
@@ -193,8 +205,8 @@ impl Site {
             let mut times = runs.chain(register.winner().map(|atom| atom.dot.time));
             key.kind == Some(kind) && times.any(|time| time < before)
         };
-        let places = name.next_places(ctx.keyspace, &mut rescue.cursor, is_old);
-        let is_done = places.is_none() || rescue.cursor.is_none();
+        let places = name.next_places(ctx.keyspace, cursor, is_old);
+        let is_done = places.is_none() || cursor.is_none();
         let mut places = places.unwrap_or_default();
         places.sort_unstable();
         places.dedup();

@@ -5,20 +5,21 @@ use std::borrow::Cow;
 use kv_crdt::lifetime::Record;
 use kv_crdt::note::Note;
 use kv_crdt::{
-    Amount, Atom, Cause, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place,
-    Register, Update, Wire,
+    Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Origin, Place, Register,
+    Update, Wire,
 };
 use smallvec::SmallVec;
 
 use super::copy::removal;
 use super::eviction::evicted;
 use super::key::Key;
+use super::removal::deletes_expired;
 use super::removed::MOST_COUNTERS;
 use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
-use super::{Site, deferred, is_converting, is_upgraded, remainder};
+use super::{Site, deferred, is_upgraded, remainder};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
-use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, KeySpec};
-use crate::keyspace::{At, Expire, ExpiryMode, Keyspace, Layer};
+use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
+use crate::keyspace::{Expire, ExpiryMode, Keyspace, Layer};
 use crate::rdb::payload::restore;
 use crate::value::ValueRef;
 
@@ -26,7 +27,7 @@ use crate::value::ValueRef;
 const LONGEST_SENT: usize = 1024;
 
 /// Maximum number of elements per update.
-const MOST_ELEMENTS: usize = 1024;
+pub(super) const MOST_ELEMENTS: usize = 1024;
 
 /// A sequence of commands, each as a list of arguments.
 type Commands<'a> = Vec<Words<'a>>;
@@ -69,7 +70,13 @@ impl Dots {
     }
 
     /// Extends a delta to remove all elements except those of the `spared` data type.
-    fn clear(&mut self, keyspace: &Keyspace, key: &Key<'_>, spared: Option<Kind>, delta: &mut Delta<'_>) {
+    pub(super) fn clear(
+        &mut self,
+        keyspace: &Keyspace,
+        key: &Key<'_>,
+        spared: Option<Kind>,
+        delta: &mut Delta<'_>,
+    ) {
         if !key.header.has_elements() {
             return;
         }
@@ -107,20 +114,6 @@ pub(super) fn ends_any_value(merge: Merge, args: Args<'_>) -> bool {
         Merge::Set => !crate::command::strings::set_compares(args),
         _ => false,
     }
-}
-
-/// Whether a request deletes a key that has expired here. Another site may have extended the key's TTL.
-fn deletes_expired(keyspace: &Keyspace, key: &Key<'_>, args: Args<'_>) -> bool {
-    let absent = || keyspace.active().and_then(|active| active.absent(key.slot));
-    (args.is(0, "del") || args.is(0, "unlink"))
-        && (key.kind.is_none() || key.is_hidden(keyspace))
-        && (key.kind.is_some() || !is_converting(keyspace))
-        && absent().is_some_and(|it| it.expired_last(key.name.db, key.name.key).is_some())
-}
-
-/// Whether other sites may have elements of a key that this site evicted before a client created the key again.
-fn may_be_incomplete(keyspace: &Keyspace, key: &Key<'_>) -> bool {
-    is_upgraded(keyspace) && evicted(keyspace, key.slot).is_some() && key.kind != Some(Kind::Whole)
 }
 
 /// Builds the error for a command that is unavailable at all active-active sites.
@@ -385,64 +378,6 @@ impl Site {
         outcome
     }
 
-    /// Removes a key that has a TTL, or an orphaned TTL. If `is_early`, other sites may have added elements before
-    /// the expiry time. Sites that are not upgraded then need the TTL, so that those elements expire too.
-    pub(super) fn remove_expired(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, is_early: bool) {
-        let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
-        let (at, mode) = (At { db: name.db, now: u64::MAX }, ctx.keyspace.expiry_mode());
-        ctx.keyspace.set_expiry_mode(ExpiryMode::Delete);
-        ctx.keyspace.expire_if_due(at, name.key);
-        ctx.keyspace.set_expiry_mode(mode);
-        if name.entry(ctx.keyspace, Layer::Keys).is_none() {
-            if key.kind.is_none() && is_converting(ctx.keyspace) {
-                self.remove_unconverted(ctx.keyspace, &key);
-            }
-            key.is_done = true;
-            let time = key.header.lifetime().expiry();
-            key.note = is_upgraded(ctx.keyspace).then_some(if time == 0 {
-                Note::Cleanup
-            } else {
-                Note::Expired(time)
-            });
-            if is_early && key.note.is_none() && key.header.expiry.is_live() {
-                self.emit(ctx, &mut key, |keyspace, key, dots, delta, _| {
-                    dots.clear(keyspace, key, Some(Kind::Expiry), delta);
-                    delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, None));
-                });
-            } else {
-                self.replace(ctx, &mut key, None);
-            }
-            key.close(ctx.keyspace);
-        }
-    }
-
-    /// Deletes a key as `UNLINK` would.
-    pub(super) fn delete(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>) {
-        let (mut key, at) = (Key::for_upkeep(ctx, name), At { db: name.db, now: 0 });
-        if ctx.keyspace.aside(false, |keyspace| keyspace.delete(at, name.key, true))
-            && ctx.keyspace.notes_touched()
-        {
-            ctx.effects.note(name.db, name.key, Event::DEL);
-        }
-        self.replace(ctx, &mut key, None);
-        key.close(ctx.keyspace);
-    }
-
-    /// Removes whatever has arrived of a key since it expired here, and tells the other sites that it is deleted.
-    fn delete_expired(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
-        let at = At { db: key.name.db, now: 0 };
-        ctx.keyspace.aside(false, |keyspace| keyspace.delete(at, key.name.key, true));
-        key.is_done = true;
-        self.emit(ctx, key, |keyspace, key, dots, delta, _| {
-            dots.clear(keyspace, key, None, delta);
-            delta.clear.get_or_insert_default();
-            clear_evicted(keyspace, delta);
-            delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, None));
-            delta.changes.extend(dots.write(&key.header.expiry, Place::EXPIRY, None));
-        });
-        key.close(ctx.keyspace);
-    }
-
     /// Emits and applies one update, unless `build` leaves the delta empty.
     #[inline]
     pub(super) fn emit<'x>(
@@ -532,40 +467,6 @@ impl Site {
         let has_ttl = key.name.entry(ctx.keyspace, Layer::Keys).is_some_and(|entry| entry.expire_at != 0);
         if is_upgraded && has_ttl && !names.is_empty() {
             self.write_expiry(ctx, key);
-        }
-    }
-
-    /// Removes a collection whose last element a client has removed. If other sites may have more elements, the local
-    /// ones are removed by name, because deleting the whole key would remove those too.
-    fn remove_emptied(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
-        let (lifetime, Name { db, key: name }) = (key.header.lifetime(), key.name);
-        let absent = ctx.keyspace.active().and_then(|active| active.absent(key.slot));
-        // All TTL writes of a revealed remainder belong to the key that has expired here.
-        let is_remainder = lifetime.start().time == 0
-            && lifetime.since() != 0
-            && absent.is_some_and(|it| it.has_expired_after(lifetime.since(), db, name));
-        let since = if is_remainder { u64::MAX } else { lifetime.since() };
-        let dropped = absent.and_then(|it| it.dropped_before(since, db, name));
-        if let Some(cause) = dropped.filter(|_| is_upgraded(ctx.keyspace)) {
-            key.note = Some(if cause == Cause::Expired { Note::EmptiedAfterExpiry } else { Note::Emptied });
-        } else if !may_be_incomplete(ctx.keyspace, key) {
-            return self.replace(ctx, key, None);
-        }
-        let mut places = key.name.places(ctx.keyspace, Layer::Elements, |_, _| true);
-        while !places.is_empty() {
-            let batch = places.split_off(places.len().saturating_sub(MOST_ELEMENTS));
-            self.emit(ctx, key, |keyspace, key, dots, delta, _| {
-                for place in batch {
-                    delta.changes.extend(dots.write(&key.name.element(keyspace, &place), place, None));
-                }
-                if places.is_empty() {
-                    let mut records = key.header.expiry.clone();
-                    records.retain(
-                        |atom| !matches!(Record::of(atom), Some(Record::Ttl { since: then }) if then < since),
-                    );
-                    delta.changes.extend(dots.write(&records, Place::EXPIRY, None));
-                }
-            });
         }
     }
 

@@ -9,6 +9,7 @@
 // Any inconsistency in the simulation should panic and fail the test immediately.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
+mod cases;
 mod master;
 mod queue;
 mod story;

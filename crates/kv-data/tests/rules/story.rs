@@ -144,7 +144,6 @@ impl Story {
         match world.random.u8(..20) {
             0..5 if !is_visible
                 && self.kind == Type::Set
-                && !world.forgets
                 && world.sites[site].context().covers_all(&current.created)
                 && current.deleted.is_none()
                 && !current.predates_flush =>

@@ -1,0 +1,126 @@
+//! Removes whole keys that have expired, or that a client has deleted or emptied.
+
+use kv_crdt::lifetime::Record;
+use kv_crdt::note::Note;
+use kv_crdt::{Absent, Atom, Cause, Kind, Place};
+
+use super::eviction::evicted;
+use super::key::Key;
+use super::stored::Name;
+use super::write::{MOST_ELEMENTS, clear_evicted};
+use super::{Site, is_converting, is_upgraded};
+use crate::command::{Args, Ctx, Event};
+use crate::keyspace::{At, ExpiryMode, Keyspace, Layer};
+
+/// Whether a request deletes a key that has expired here. Another site may have extended the key's TTL.
+pub(super) fn deletes_expired(keyspace: &Keyspace, key: &Key<'_>, args: Args<'_>) -> bool {
+    let absent = || keyspace.active().and_then(|active| active.absent(key.slot));
+    (args.is(0, "del") || args.is(0, "unlink"))
+        && (key.kind.is_none() || key.is_hidden(keyspace))
+        && (key.kind.is_some() || !is_converting(keyspace))
+        && absent().is_some_and(|it| it.expired_last(key.name.db, key.name.key).is_some())
+}
+
+/// Whether other sites may have elements of a key that this site evicted before a client created the key again.
+fn may_be_incomplete(keyspace: &Keyspace, key: &Key<'_>) -> bool {
+    is_upgraded(keyspace) && evicted(keyspace, key.slot).is_some() && key.kind != Some(Kind::Whole)
+}
+
+impl Site {
+    /// Removes a key that has a TTL, or an orphaned TTL. If `is_early`, other sites may have added elements before
+    /// the expiry time. Sites that are not upgraded then need the TTL, so that those elements expire too.
+    pub(super) fn remove_expired(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, is_early: bool) {
+        let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
+        let (at, mode) = (At { db: name.db, now: u64::MAX }, ctx.keyspace.expiry_mode());
+        ctx.keyspace.set_expiry_mode(ExpiryMode::Delete);
+        ctx.keyspace.expire_if_due(at, name.key);
+        ctx.keyspace.set_expiry_mode(mode);
+        if name.entry(ctx.keyspace, Layer::Keys).is_none() {
+            if key.kind.is_none() && is_converting(ctx.keyspace) {
+                self.remove_unconverted(ctx.keyspace, &key);
+            }
+            key.is_done = true;
+            let time = key.header.lifetime().expiry();
+            key.note = is_upgraded(ctx.keyspace).then_some(if time == 0 {
+                Note::Cleanup
+            } else {
+                Note::Expired(time)
+            });
+            if is_early && key.note.is_none() && key.header.expiry.is_live() {
+                self.emit(ctx, &mut key, |keyspace, key, dots, delta, _| {
+                    dots.clear(keyspace, key, Some(Kind::Expiry), delta);
+                    delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, None));
+                });
+            } else {
+                self.replace(ctx, &mut key, None);
+            }
+            key.close(ctx.keyspace);
+        }
+    }
+
+    /// Deletes a key as `UNLINK` would.
+    pub(super) fn delete(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>) {
+        let (mut key, at) = (Key::for_upkeep(ctx, name), At { db: name.db, now: 0 });
+        if ctx.keyspace.aside(false, |keyspace| keyspace.delete(at, name.key, true))
+            && ctx.keyspace.notes_touched()
+        {
+            ctx.effects.note(name.db, name.key, Event::DEL);
+        }
+        self.replace(ctx, &mut key, None);
+        key.close(ctx.keyspace);
+    }
+
+    /// Removes whatever has arrived of a key since it expired here, and tells the other sites that it is deleted.
+    pub(super) fn delete_expired(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
+        let at = At { db: key.name.db, now: 0 };
+        ctx.keyspace.aside(false, |keyspace| keyspace.delete(at, key.name.key, true));
+        key.is_done = true;
+        self.emit(ctx, key, |keyspace, key, dots, delta, _| {
+            dots.clear(keyspace, key, None, delta);
+            delta.clear.get_or_insert_default();
+            clear_evicted(keyspace, delta);
+            delta.changes.extend(dots.write(&key.header.whole, Place::WHOLE, None));
+            delta.changes.extend(dots.write(&key.header.expiry, Place::EXPIRY, None));
+        });
+        key.close(ctx.keyspace);
+    }
+
+    /// Removes a collection whose last element a client has removed. If other sites may have more elements, the local
+    /// ones are removed by name, because deleting the whole key would remove those too.
+    pub(super) fn remove_emptied(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>) {
+        let (lifetime, Name { db, key: name }) = (key.header.lifetime(), key.name);
+        let absent = ctx.keyspace.active().and_then(|active| active.absent(key.slot));
+        // All TTL writes of a revealed remainder belong to the key that has expired here.
+        let is_remainder = lifetime.start().time == 0
+            && lifetime.since() != 0
+            && absent.is_some_and(|it| it.has_expired_after(lifetime.since(), db, name));
+        let since = if is_remainder { u64::MAX } else { lifetime.since() };
+        let is_earlier_ttl =
+            |atom: &Atom<'_>| matches!(Record::of(atom), Some(Record::Ttl { since: then }) if then < since);
+        // Without its tombstone, an earlier key shows only in its TTL writes, and those may not have arrived yet.
+        let may_be_unknown = absent.is_some_and(Absent::has_gaps)
+            && (self.is_catching_up || key.header.expiry.atoms().iter().any(is_earlier_ttl));
+        let assumed = if evicted(ctx.keyspace, key.slot).is_some() { Cause::Changed } else { Cause::Expired };
+        let dropped =
+            absent.and_then(|it| it.dropped_before(since, db, name)).or(may_be_unknown.then_some(assumed));
+        if let Some(cause) = dropped.filter(|_| is_upgraded(ctx.keyspace)) {
+            key.note = Some(if cause == Cause::Expired { Note::EmptiedAfterExpiry } else { Note::Emptied });
+        } else if !may_be_incomplete(ctx.keyspace, key) {
+            return self.replace(ctx, key, None);
+        }
+        let mut places = key.name.places(ctx.keyspace, Layer::Elements, |_, _| true);
+        while !places.is_empty() {
+            let batch = places.split_off(places.len().saturating_sub(MOST_ELEMENTS));
+            self.emit(ctx, key, |keyspace, key, dots, delta, _| {
+                for place in batch {
+                    delta.changes.extend(dots.write(&key.name.element(keyspace, &place), place, None));
+                }
+                if places.is_empty() {
+                    let mut records = key.header.expiry.clone();
+                    records.retain(|atom| !is_earlier_ttl(atom));
+                    delta.changes.extend(dots.write(&records, Place::EXPIRY, None));
+                }
+            });
+        }
+    }
+}
