@@ -170,14 +170,15 @@ impl Absent {
                 || self.tombstones.iter().any(|it| it.key == key && it.dot() > dot))
     }
 
-    /// Whether `key` is known to have been deleted, and not evicted since.
+    /// Whether `key` is known to have been deleted or emptied, and not evicted since.
     #[doc(hidden)]
     #[must_use]
     pub fn was_deleted_last(&self, db: usize, key: &[u8]) -> bool {
         let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MOST_SEARCHED));
-        let of_key = recent.filter(|it| it.key == key || it.key == Cause::Changed.hash(key));
-        let last = of_key.max_by_key(|it| it.dot());
-        last.is_some_and(|it| it.key == key && (self.forgotten.latest()..MINOR).contains(&it.time))
+        let (changed, emptied) = (Cause::Changed.hash(key), Cause::Emptied.hash(key));
+        let last = recent.filter(|it| [key, changed, emptied].contains(&it.key)).max_by_key(|it| it.dot());
+        last.filter(|it| it.dot().time >= self.forgotten.latest())
+            .is_some_and(|it| (it.is_deletion() && it.key == key) || it.key == emptied)
     }
 
     /// The hybrid time at which `key` was removed because it had expired, if no client has deleted it since.
@@ -212,11 +213,12 @@ impl Absent {
         (last.key != deleted).then_some(if may_be_evicted { Cause::Changed } else { Cause::Expired })
     }
 
-    /// Whether a search may miss a key's tombstone, because it was purged or there are too many.
+    /// The hybrid time up to which a search may miss a key's tombstone, because it was purged or there are too many.
     #[doc(hidden)]
     #[must_use]
-    pub fn has_gaps(&self) -> bool {
-        !self.forgotten.is_empty() || self.tombstones.len() > MOST_SEARCHED
+    pub fn unsearched_until(&self) -> u64 {
+        let skipped = self.tombstones.iter().nth_back(MOST_SEARCHED);
+        self.forgotten.latest().max(skipped.map_or(0, |it| it.dot().time))
     }
 
     /// Records a flush of one database, or all of them.

@@ -79,13 +79,23 @@ fn late_part(
     let absent = keyspace.active()?.absent(keyspace.groups().slot(name.key))?;
     let end = if header.whole.winner().is_some() || lifetime.creations().next().is_some() {
         // The key has been created again.
-        let is_extended = lifetime.records().any(|(atom, record)| {
-            matches!(record, Record::Ttl { since } if since <= oldest)
-                && expire_at(atom).is_some_and(|time| !(1..now.cutoff).contains(&time))
-        });
-        let has_ended =
-            oldest < lifetime.since() && !is_extended && absent.has_expired_after(oldest, name.db, name.key);
-        has_ended.then(|| lifetime.since() - 1)?
+        let ttls = || {
+            lifetime.records().filter_map(|(atom, record)| match record {
+                Record::Ttl { since } if since <= oldest => Some((since, expire_at(atom)?)),
+                _ => None,
+            })
+        };
+        if oldest >= lifetime.since() || ttls().any(|(_, time)| !(1..now.cutoff).contains(&time)) {
+            return None;
+        }
+        let last = if absent.has_expired_after(oldest, name.db, name.key) {
+            u64::MAX
+        } else {
+            // The part was written after the local expiration, under an extended TTL that has elapsed too.
+            let ends = ttls().filter(|(since, _)| *since != 0).map(|(_, time)| Dot::last_time_at(time));
+            ends.max().filter(|end| *end >= oldest)?
+        };
+        last.min(lifetime.since() - 1)
     } else {
         let has_no_ttl =
             arrival.was_missing && header.kinds().next().is_some() && lifetime.periods().next().is_none();
@@ -223,8 +233,7 @@ impl Arrivals {
     /// Separates data that has expired from later writes, and keeps the TTL of elements that outlive their key.
     fn apply_ttl(&self, site: &mut Site, ctx: &mut Ctx<'_>, name: Name<'_>, arrival: &Arrival) {
         let header = name.header(ctx.keyspace).0;
-        let arrived = (|dot| arrival.added.contains(&dot), arrival.oldest_part.filter(|_| self.is_merge));
-        let ended = ended_before(&header, arrived, arrival.latest, self.now);
+        let ended = ended_before(&header, |dot| arrival.added.contains(&dot), arrival.latest, self.now);
         let late = self.is_merge.then(|| late_part(ctx.keyspace, name, &header, arrival, self.now)).flatten();
         if let Some(ended) = ended.into_iter().chain(late).max_by_key(|(_, end)| *end) {
             return site.remove_ended(ctx, name, ended, None);

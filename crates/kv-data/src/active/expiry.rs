@@ -7,7 +7,6 @@ use kv_crdt::note::Note;
 use kv_crdt::{Atom, Cause, Clear, Context, Delta, Dot, Kind, Merge, Missing, Place, Register, SlotCopy};
 
 use super::Site;
-use super::eviction::evicted;
 use super::key::{Key, tombstone};
 use super::remainder::is_hidden;
 use super::stored::{Header, Name};
@@ -45,12 +44,11 @@ pub(super) fn bases(header: &Header) -> impl Iterator<Item = Dot> {
 }
 
 /// Whether a key is visible although no atom shows whether a removal affects it. Such a key was created by an earlier
-/// release, or has lost its creation record because it missed a write that another site evicted.
+/// release, or has lost its creation record to a concurrent deletion or because it missed a write that another site evicted.
 fn has_unknown_start(keyspace: &Keyspace, name: Name<'_>, header: &Header) -> bool {
-    header.lifetime().since() == 0
-        || (bases(header).next().is_none()
-            && evicted(keyspace, keyspace.groups().slot(name.key)).is_some()
-            && !is_hidden(keyspace, name, header))
+    let lifetime = header.lifetime();
+    let has_start = header.whole.winner().is_some() || lifetime.creations().any(|(_, since)| since != 0);
+    lifetime.since() == 0 || !(has_start || is_hidden(keyspace, name, header))
 }
 
 /// Whether a rescue has put the key out of reach of a removal, which `removes` only older atoms.
@@ -208,12 +206,11 @@ pub(super) fn before_merge(
 /// A key's data that expired before the rest was written: the expiry time, and the hybrid time of its last atom.
 pub(super) type Ended = (u64, u64);
 
-/// Finds a TTL that had elapsed before the key was created again, or before the write at the hybrid time `latest`, which
-/// was made without knowing of that TTL. Either the TTL has just arrived, or it covers the element or increment from the
-/// hybrid time `new_part`.
+/// Finds a newly arrived TTL that had elapsed before the key was created again, or before the write at the hybrid time
+/// `latest`, which was made without knowing of that TTL.
 pub(super) fn ended_before(
     header: &Header,
-    (is_new, new_part): (impl Fn(Dot) -> bool, Option<u64>),
+    is_new: impl Fn(Dot) -> bool,
     latest: u64,
     now: Now,
 ) -> Option<Ended> {
@@ -223,14 +220,8 @@ pub(super) fn ended_before(
     let latest = starts.fold(latest, u64::max);
     // A longer TTL of the same key may have arrived earlier, and may have elapsed too.
     let has_arrived = |start| lifetime.ttl_writes().any(|(atom, since)| since == start && is_new(atom.dot));
-    let covers_part = |ttl: &Atom<'_>, since| {
-        new_part
-            .zip(expire_at(ttl))
-            .is_some_and(|(part, time)| part >= since && part <= Dot::last_time_at(time))
-    };
     let ttls = lifetime.records().filter_map(|(atom, record)| match record {
-        Record::Ttl { .. } if is_new(atom.dot) => Some(atom),
-        Record::Ttl { since } if since != 0 && (has_arrived(since) || covers_part(atom, since)) => Some(atom),
+        Record::Ttl { since } if is_new(atom.dot) || (since != 0 && has_arrived(since)) => Some(atom),
         _ => None,
     });
     let ended = ttls.chain(header.whole.values().filter(|atom| is_new(atom.dot))).filter_map(|atom| {

@@ -68,6 +68,9 @@ pub struct Site {
     /// The Unix time up to which this site has received the writes of all other sites, or has stopped waiting
     /// for them.
     pub heard_ms: u64,
+    /// Like [`Site::heard_ms`], but does not advance while a site is unreachable.
+    #[doc(hidden)]
+    pub received_ms: u64,
     /// Updates that have been applied locally. The caller appends them to the replication stream and then
     /// clears them.
     pub written: Updates,

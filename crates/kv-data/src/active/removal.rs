@@ -1,8 +1,8 @@
 //! Removes whole keys that have expired, or that a client has deleted or emptied.
 
-use kv_crdt::lifetime::Record;
+use kv_crdt::lifetime::{Record, expire_at};
 use kv_crdt::note::Note;
-use kv_crdt::{Absent, Atom, Cause, Kind, Place};
+use kv_crdt::{Absent, Cause, Dot, Kind, Place};
 
 use super::eviction::evicted;
 use super::key::Key;
@@ -95,11 +95,14 @@ impl Site {
             && lifetime.since() != 0
             && absent.is_some_and(|it| it.has_expired_after(lifetime.since(), db, name));
         let since = if is_remainder { u64::MAX } else { lifetime.since() };
-        let is_earlier_ttl =
-            |atom: &Atom<'_>| matches!(Record::of(atom), Some(Record::Ttl { since: then }) if then < since);
-        // Without its tombstone, an earlier key shows only in its TTL writes, and those may not have arrived yet.
-        let may_be_unknown = absent.is_some_and(Absent::has_gaps)
-            && (self.is_catching_up || key.header.expiry.atoms().iter().any(is_earlier_ttl));
+        // If tombstones are missing, only a TTL write can reveal an earlier key. Assuming one is harmless while the other
+        // sites lack this key, and otherwise would let a resync keep the removed elements there.
+        let unsearched = absent.map_or(0, Absent::unsearched_until);
+        let may_be_unknown = (unsearched > 0 && since > Dot::last_time_at(self.received_ms))
+            || lifetime.records().any(|(atom, record)| {
+                matches!(record, Record::Ttl { since: then } if (1..since.min(unsearched)).contains(&then))
+                    && expire_at(atom).is_some_and(|time| !(1..ctx.now).contains(&time))
+            });
         let assumed = if evicted(ctx.keyspace, key.slot).is_some() { Cause::Changed } else { Cause::Expired };
         let dropped =
             absent.and_then(|it| it.dropped_before(since, db, name)).or(may_be_unknown.then_some(assumed));
@@ -117,7 +120,9 @@ impl Site {
                 }
                 if places.is_empty() {
                     let mut records = key.header.expiry.clone();
-                    records.retain(|atom| !is_earlier_ttl(atom));
+                    records.retain(
+                        |atom| !matches!(Record::of(atom), Some(Record::Ttl { since: then }) if then < since),
+                    );
                     delta.changes.extend(dots.write(&records, Place::EXPIRY, None));
                 }
             });

@@ -22,11 +22,18 @@ enum Transfer {
 const TRANSFERS: [Transfer; 3] = [Transfer::Stream, Transfer::Merge, Transfer::Chunks];
 
 impl Pair {
-    /// Both sites have a set with these members, which expires after 100 ms. Site 0 then extends the TTL to 10 s, and
-    /// site 1 expires the key without knowing of that.
+    /// Both sites have a set with these members, which expires after 100 ms.
+    fn with_set(members: &str, evicts: [bool; 2]) -> Self {
+        let sites = [0, 1].map(|id| Master::new(id as u64, id, evicts[id], true));
+        let mut pair = Self { sites, read: [0; 2] };
+        pair.at(0).run(0, "sadd", members).run(0, "pexpire", "100");
+        pair.at(1).send_to(1, Transfer::Stream).send_to(0, Transfer::Stream);
+        pair
+    }
+
+    /// Site 0 extends the set's TTL to 10 s, and site 1 expires the set without knowing of that.
     fn with_extended_set(members: &str) -> Self {
-        let mut pair = Self { sites: [0, 1].map(|id| Master::new(id as u64, id, false, true)), read: [0; 2] };
-        pair.at(0).run(0, "sadd", members).run(0, "pexpire", "100").send_to(1, Transfer::Stream);
+        let mut pair = Self::with_set(members, [false; 2]);
         pair.at(50).run(0, "pexpire", "9950");
         assert!(pair.at(200).sites[1].expire());
         pair
@@ -50,8 +57,18 @@ impl Pair {
             Transfer::Merge => own.merge(peer),
             Transfer::Chunks => own.merge_in_chunks(peer, 1),
         }
-        self.read[site] = peer.stream.len();
+        (self.read[site], own.site.received_ms) = (peer.stream.len(), own.now);
         self
+    }
+
+    /// Lets a cache evict another key and purge its tombstones, as any cache has after some time.
+    fn age(&mut self, site: usize) -> &mut Self {
+        let other = format!("{{06S}}other{site}");
+        self.sites[site].run(&format!("set {other} value")).expect("no error");
+        self.sites[site].commit();
+        assert!(self.sites[site].evict(&other));
+        self.sites[site].forget_tombstones();
+        self.send_to(1 - site, Transfer::Stream).send_to(site, Transfer::Stream)
     }
 
     /// Exchanges all writes, and returns the members at each site.
@@ -95,7 +112,6 @@ fn emptying_a_later_key_spares_the_extended_key_during_a_one_way_outage() {
     for transfer in TRANSFERS {
         let mut pair = Pair::with_extended_set("a b");
         pair.send_to(1, Transfer::Stream).sites[1].forget_tombstones();
-        pair.sites[1].site.is_catching_up = false;
         pair.at(300).run(1, "sadd", "x").run(1, "srem", "x");
         assert_eq!(pair.heal(transfer), ["a b"; 2], "{transfer:?}");
     }
@@ -109,5 +125,51 @@ fn deleting_a_locally_expired_key_removes_its_rescued_members_but_not_later_ones
         pair.send_to(0, Transfer::Stream).at(300).run(1, "del", "");
         pair.at(400).run(0, "sadd", "later");
         assert_eq!(pair.heal(transfer), ["later"; 2], "{transfer:?}");
+    }
+}
+
+#[test]
+fn emptying_a_key_at_a_cache_removes_exactly_its_members() {
+    for (transfer, both_evict) in TRANSFERS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut pair = Pair::with_set("a", [both_evict, true]);
+        pair.at(10).age(1).at(20).run(1, "srem", "a").at(30).run(0, "sadd", "b");
+        assert_eq!(pair.heal(transfer), ["b"; 2], "{transfer:?}, both evict: {both_evict}");
+    }
+}
+
+#[test]
+fn emptying_a_later_key_spares_the_key_that_the_cache_evicted_long_ago() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::with_set("a b", [false, true]);
+        assert!(pair.sites[1].evict(KEY));
+        pair.at(10).age(1).at(20).run(1, "sadd", "x").run(1, "srem", "x");
+        assert_eq!(pair.heal(transfer)[0], "a b", "{transfer:?}");
+    }
+}
+
+#[test]
+fn a_member_that_survives_a_concurrent_deletion_keeps_its_extended_ttl() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::with_set("a", [false; 2]);
+        pair.at(30).run(0, "del", "").at(40).run(1, "sadd", "b").run(1, "pexpire", "1000");
+        assert_eq!(pair.at(200).heal(transfer), ["b"; 2], "{transfer:?}");
+
+        pair.at(900).run(1, "pexpire", "1000");
+        assert!(pair.at(1500).sites[0].expire());
+        assert_eq!(pair.heal(transfer), ["b"; 2], "{transfer:?}, after a second partition");
+    }
+}
+
+#[test]
+fn a_late_member_does_not_take_the_members_of_the_next_key_with_it() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::with_extended_set("a");
+        pair.send_to(1, Transfer::Stream).at(300).run(0, "sadd", "late");
+        pair.at(5000).run(1, "sadd", "first").at(20_000).run(1, "sadd", "second").send_to(1, transfer);
+        assert_eq!(
+            pair.sites[1].run(&format!("sismember {KEY} first")),
+            Some(vec!["1".into()]),
+            "{transfer:?}"
+        );
     }
 }

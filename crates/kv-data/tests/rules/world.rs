@@ -41,6 +41,8 @@ pub struct World {
     pub time: u64,
     /// The position in each stream and whether its link is up, by reading and writing site.
     links: BTreeMap<(usize, usize), (usize, bool)>,
+    /// When each site last had all writes of each other site.
+    caught_up: BTreeMap<(usize, usize), u64>,
     /// Whether clients delete and flush keys.
     pub deletes: bool,
     /// Whether sites purge their tombstones.
@@ -236,6 +238,12 @@ impl World {
         }
         *position = if is_behind { other.stream.len() } else { *position };
         let (to, end) = (*position, other.stream.len());
+        if to == end {
+            self.caught_up.insert((site, peer), self.time);
+            let links = self.links.keys().filter(|(reader, _)| *reader == site);
+            let times = links.map(|link| self.caught_up.get(link).copied().unwrap_or(0));
+            self.sites[site].site.received_ms = times.min().unwrap_or(0);
+        }
         self.trace(&format_args!("site {site} reads {from}..{to} of {end} from site {peer}"));
         if is_behind {
             self.count(if is_chunked { "chunked merge" } else { "merge" });

@@ -309,7 +309,8 @@ impl Server {
         let all = (!self.routing.is_managed()).then(SlotSet::all);
         let slots = all.as_ref().or_else(|| Some(&self.routing.config()?.slots))?;
         let (sites, now) = (&mut self.replication.active, self.clock.unix_ms);
-        sites.writer.heard_ms = sites.heard_ms(now).max(now.saturating_sub(LONGEST_WAIT_MS));
+        sites.writer.received_ms = sites.heard_ms(now);
+        sites.writer.heard_ms = sites.writer.received_ms.max(now.saturating_sub(LONGEST_WAIT_MS));
         let (mut void, mut effects) = Default::default();
         let ctx = &mut Ctx {
             keyspace: &mut self.keyspace,
