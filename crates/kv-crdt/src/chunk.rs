@@ -208,7 +208,10 @@ impl Absent {
         }
         let keys: std::collections::BTreeSet<_> =
             scope.flat_map(|at| crate::eviction::hashes_of(at.db, &at.key)).collect();
-        let tombstones = self.tombstones.iter().copied().filter(|it| keys.contains(&it.key)).collect();
+        // A tombstone's dot also selects the age that accompanies it.
+        let of_keys = self.tombstones.iter().filter(|it| keys.contains(&it.key) && !seen.covers(it.dot()));
+        let dots: std::collections::BTreeSet<_> = of_keys.map(|it| it.dot()).collect();
+        let tombstones = self.tombstones.iter().copied().filter(|it| dots.contains(&it.dot())).collect();
         Self { evicted: self.evicted.clone(), forgotten: self.forgotten.clone(), tombstones }.since(seen)
     }
 

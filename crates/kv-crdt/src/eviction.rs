@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::lifetime::Record;
+use crate::lifetime::{Record, rank};
 use crate::{Amount, Atom, Change, Content, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
 
 /// A slot's metadata about evicted and removed atoms.
@@ -44,6 +44,9 @@ const MOST_SEARCHED: usize = 4096;
 
 /// Marks a tombstone that is purged before the others. The flag is not encoded.
 const MINOR: u64 = 1 << 63;
+
+/// An [age](Absent::add_age) of this many milliseconds stands for any greater one.
+const OLDEST_MS: u32 = u32::MAX / 2;
 
 /// What a tombstone records. The cause is part of the key hash, so earlier releases see only the first two.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +159,15 @@ impl Absent {
         let time = dot.time | if cause == Cause::Deleted { 0 } else { MINOR };
         self.reserve(1);
         self.tombstones.push(Tombstone::new(Dot { time, ..dot }, cause.hash(hash_of(db, key))));
+    }
+
+    /// Records since when the collection that the write `dot` has emptied had existed. The age is stored in place of the key
+    /// hash, in a second tombstone with that dot.
+    #[doc(hidden)]
+    pub fn add_age(&mut self, dot: Dot, since: u64) {
+        let age = dot.unix_ms().saturating_sub(Dot { time: since, ..dot }.unix_ms()).min(OLDEST_MS.into());
+        self.reserve(1);
+        self.tombstones.push(Tombstone::new(Dot { time: dot.time | MINOR, ..dot }, age as u32));
     }
 
     /// Whether a value of `key` that is later than `dot` may have been evicted.
@@ -317,9 +329,6 @@ pub struct Doubt {
     pub complete_since: u64,
     /// Whether the receiver may drop the key if it cannot tell whether the key has changed.
     pub may_evict: bool,
-    /// Whether the key may have been rewritten after an expiration, and so may differ from a key that the sender has
-    /// emptied. In a chunked merge, an earlier chunk may have removed the creation record that shows this.
-    pub may_be_rescued: bool,
 }
 
 /// Decides which of a slot's atoms to remove when merging a copy.
@@ -328,6 +337,8 @@ pub struct Merge<'c> {
     copy: &'c SlotCopy<'c>,
     /// The time of the latest write that the slot has missed, by key hash.
     missed: BTreeMap<u32, u64>,
+    /// The missed tombstones that share their dot with another one, by key hash. That one may be an [age](Absent::add_age).
+    companions: BTreeMap<u32, Vec<Tombstone>>,
     learnt: Absent,
 }
 
@@ -344,7 +355,17 @@ impl<'c> Merge<'c> {
                 *latest = time.max(*latest);
             }
         }
-        Self { copy, missed, learnt }
+        let mut sorted = if learnt.evicted.is_empty() { Vec::new() } else { learnt.tombstones.clone() };
+        sorted.sort_unstable_by_key(|it| (it.dot(), it.key));
+        sorted.dedup_by_key(|it| (it.dot(), it.key));
+        let mut companions = BTreeMap::<_, Vec<_>>::new();
+        for same in sorted.chunk_by(|a, b| a.dot() == b.dot()) {
+            if let [one, other] = *same {
+                companions.entry(one.key).or_default().push(other);
+                companions.entry(other.key).or_default().push(one);
+            }
+        }
+        Self { copy, missed, companions, learnt }
     }
 
     /// Whether to remove a local atom.
@@ -353,12 +374,7 @@ impl<'c> Merge<'c> {
     /// is in the copy, or was evicted, or was itself removed.
     pub fn removes(&mut self, db: usize, key: &[u8], kind: Kind, atom: &Atom<'_>) -> bool {
         let complete_since = if kind == Kind::Expiry { u64::MAX } else { 0 };
-        self.removes_despite(
-            Doubt { complete_since, may_evict: true, may_be_rescued: false },
-            (db, key),
-            kind,
-            atom,
-        )
+        self.removes_despite(Doubt { complete_since, may_evict: true }, (db, key), kind, atom)
     }
 
     /// Like [`Merge::removes`], for a sender that evicts all types.
@@ -377,12 +393,12 @@ impl<'c> Merge<'c> {
         if atom.reset().is_some()
             || !self.learnt.evicted.covers(atom.dot)
             || (!is_whole_value && atom.dot.time >= doubt.complete_since)
+            || (kind != Kind::Whole && self.was_emptied(db, key, atom))
         {
             return true;
         }
         let ([deleted, changed, outdated, _], hash) = (self.missed(db, key), hash_of(db, key));
         let missed = |cause: Cause| self.missed.get(&cause.hash(hash)).copied().unwrap_or(0);
-        let emptied = if doubt.may_be_rescued { 0 } else { missed(Cause::Emptied) };
         // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
         let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
         let unknown = match (doubt.may_evict, is_creation) {
@@ -390,13 +406,25 @@ impl<'c> Merge<'c> {
             (false, true) => missed(Cause::Changed),
             (false, false) => 0,
         };
-        let may_be_dead = atom.dot.time < deleted.max(outdated).max(emptied).max(unknown);
+        let may_be_dead = atom.dot.time < deleted.max(outdated).max(unknown);
         if may_be_dead && (is_whole_value || matches!(atom.content, Content::Expiry(_))) {
             // If the atom is actually live, this is an eviction, and a third site may still have the value
             // that it replaced.
             self.learnt.add_cause(Cause::Replaced, atom.dot, db, key);
         }
         may_be_dead
+    }
+
+    /// Whether the slot has missed a write that emptied the collection to which `atom` belongs. An atom that a client wrote
+    /// before that collection was created belongs to an earlier key.
+    fn was_emptied(&self, db: usize, key: &[u8], atom: &Atom<'_>) -> bool {
+        let hashes @ [_, changed, _, _, emptied, ..] = hashes_of(db, key);
+        let companions = [changed, emptied].into_iter().filter_map(|hash| self.companions.get(&hash));
+        companions.flatten().filter(|it| !hashes.contains(&it.key)).any(|age| {
+            let since =
+                if age.key < OLDEST_MS { age.dot().unix_ms().saturating_sub(age.key.into()) } else { 0 };
+            rank(atom).unix_ms() >= since && atom.dot.time < age.dot().time
+        })
     }
 
     /// The times of the latest missed writes to a key, or 0, in the order deleted (or replaced or flushed),

@@ -10,11 +10,11 @@ pub enum Note {
     Expired(u64),
     /// The delta removes atoms without deleting the key.
     Cleanup,
-    /// The delta removes the last elements that its site has of a collection, but does not delete the key. The site
-    /// may have evicted other elements.
-    Emptied,
-    /// Like [`Note::Emptied`], but the site has evicted no element, and has expired an earlier key with this name.
-    EmptiedAfterExpiry,
+    /// The delta removes the last elements that its site has of a collection, but does not delete the key, because other
+    /// sites may have an earlier key with this name. The collection has existed since this hybrid time.
+    Emptied(u64),
+    /// Like [`Note::Emptied`], if the site may have evicted the earlier key.
+    EmptiedAfterEviction(u64),
     /// The delta changes elements of a key that has this expiry time at the writing site.
     ExpiresAt(u64),
     /// Flushes one database, or all of them. Not sent to other sites.
@@ -42,8 +42,8 @@ impl Note {
             Self::Leave => 5_usize.encode(),
             Self::Converting(is_converting) => (6_usize, is_converting).encode(),
             Self::Converted => 7_usize.encode(),
-            Self::Emptied => 8_usize.encode(),
-            Self::EmptiedAfterExpiry => 9_usize.encode(),
+            Self::EmptiedAfterEviction(since) => (8_usize, since).encode(),
+            Self::Emptied(since) => (9_usize, since).encode(),
         };
         Change {
             place: Place::new(Kind::Expiry, name),
@@ -68,8 +68,8 @@ impl Note {
             5 => Self::Leave,
             6 => Self::Converting(from.read()?),
             7 => Self::Converted,
-            8 => Self::Emptied,
-            9 => Self::EmptiedAfterExpiry,
+            8 => Self::EmptiedAfterEviction(from.read()?),
+            9 => Self::Emptied(from.read()?),
             _ => return Err(Malformed),
         })
     }

@@ -95,12 +95,7 @@ impl<'c> Join<'c> {
         let complete_since =
             shared.chain(self.created.get(&(name.db, name.key)).copied()).min().unwrap_or(u64::MAX);
         self.merge.removes_despite(
-            Doubt {
-                complete_since,
-                may_evict: self.evicts,
-                may_be_rescued: header.lifetime().rescues().next().is_some()
-                    || header.lifetime().creations().next().is_none(),
-            },
+            Doubt { complete_since, may_evict: self.evicts },
             (name.db, name.key),
             kind,
             atom,

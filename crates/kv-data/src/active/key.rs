@@ -101,7 +101,7 @@ impl<'k> Key<'k> {
 
     /// Applies a delta to the key's CRDT state, and records the write in the slot's version vector.
     pub(super) fn apply(&mut self, keyspace: &mut Keyspace, delta: Delta<'_>) {
-        let (before, cause) = (self.kind, tombstone(&delta));
+        let (before, cause, note) = (self.kind, tombstone(&delta), delta.note());
         if cause == Some(Cause::Expired) {
             self.note_outdated(keyspace);
         }
@@ -137,7 +137,12 @@ impl<'k> Key<'k> {
             let (active, Name { db, key }) = (keyspace.active_mut(), self.name);
             active.add_write(self.slot, span.last);
             if let Some(cause) = cause {
-                active.add_absent(self.slot, |absent| absent.add_cause(cause, span.last, db, key));
+                active.add_absent(self.slot, |absent| {
+                    absent.add_cause(cause, span.last, db, key);
+                    if let Some(Note::Emptied(since) | Note::EmptiedAfterEviction(since)) = note {
+                        absent.add_age(span.last, since);
+                    }
+                });
             }
         }
     }
@@ -446,8 +451,8 @@ pub(super) fn tombstone(delta: &Delta<'_>) -> Option<Cause> {
         |change: &Change<'_>| change.place.kind == Kind::Expiry && change.adds.iter().any(Atom::is_value);
     match delta.note() {
         Some(Note::Expired(_)) => Some(Cause::Expired),
-        Some(Note::Emptied) => Some(Cause::Changed),
-        Some(Note::EmptiedAfterExpiry) => Some(Cause::Emptied),
+        Some(Note::Emptied(_)) => Some(Cause::Emptied),
+        Some(Note::EmptiedAfterEviction(_)) => Some(Cause::Changed),
         Some(Note::Cleanup) => None,
         _ => (delta.is_removal() && !delta.changes.iter().any(adds_record)).then_some(Cause::Deleted),
     }

@@ -95,19 +95,26 @@ impl Site {
             && lifetime.since() != 0
             && absent.is_some_and(|it| it.has_expired_after(lifetime.since(), db, name));
         let since = if is_remainder { u64::MAX } else { lifetime.since() };
-        // If tombstones are missing, only a TTL write can reveal an earlier key. Assuming one is harmless while the other
-        // sites lack this key, and otherwise would let a resync keep the removed elements there.
+        // If tombstones are missing, only a TTL write can reveal an earlier key, and that may not have arrived yet.
         let unsearched = absent.map_or(0, Absent::unsearched_until);
         let may_be_unknown = (unsearched > 0 && since > Dot::last_time_at(self.received_ms))
             || lifetime.records().any(|(atom, record)| {
                 matches!(record, Record::Ttl { since: then } if (1..since.min(unsearched)).contains(&then))
                     && expire_at(atom).is_some_and(|time| !(1..ctx.now).contains(&time))
             });
-        let assumed = if evicted(ctx.keyspace, key.slot).is_some() { Cause::Changed } else { Cause::Expired };
-        let dropped =
-            absent.and_then(|it| it.dropped_before(since, db, name)).or(may_be_unknown.then_some(assumed));
-        if let Some(cause) = dropped.filter(|_| is_upgraded(ctx.keyspace)) {
-            key.note = Some(if cause == Cause::Expired { Note::EmptiedAfterExpiry } else { Note::Emptied });
+        let has_evicted = evicted(ctx.keyspace, key.slot).is_some();
+        let note = |is_evicted| match is_evicted {
+            true => Note::EmptiedAfterEviction(lifetime.since()),
+            false => Note::Emptied(lifetime.since()),
+        };
+        let note = match absent.and_then(|it| it.dropped_before(since, db, name)) {
+            Some(cause) => Some(note(cause == Cause::Changed)),
+            None if may_be_unknown => Some(note(has_evicted)),
+            // A site without an eviction policy still has any key that this site evicted long ago.
+            None => (unsearched > 0 && has_evicted && self.has_lossless_peer).then(|| note(false)),
+        };
+        if note.is_some() && is_upgraded(ctx.keyspace) {
+            key.note = note;
         } else if !may_be_incomplete(ctx.keyspace, key) {
             return self.replace(ctx, key, None);
         }

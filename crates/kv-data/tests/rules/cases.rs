@@ -26,6 +26,7 @@ impl Pair {
     fn with_set(members: &str, evicts: [bool; 2]) -> Self {
         let sites = [0, 1].map(|id| Master::new(id as u64, id, evicts[id], true));
         let mut pair = Self { sites, read: [0; 2] };
+        pair.sites[1].site.has_lossless_peer = !evicts[0];
         pair.at(0).run(0, "sadd", members).run(0, "pexpire", "100");
         pair.at(1).send_to(1, Transfer::Stream).send_to(0, Transfer::Stream);
         pair
@@ -61,12 +62,16 @@ impl Pair {
         self
     }
 
+    fn evict_other(&mut self, site: usize) -> &mut Self {
+        self.sites[site].run("set {06S}other value").expect("no error");
+        self.sites[site].commit();
+        assert!(self.sites[site].evict("{06S}other"));
+        self
+    }
+
     /// Lets a cache evict another key and purge its tombstones, as any cache has after some time.
     fn age(&mut self, site: usize) -> &mut Self {
-        let other = format!("{{06S}}other{site}");
-        self.sites[site].run(&format!("set {other} value")).expect("no error");
-        self.sites[site].commit();
-        assert!(self.sites[site].evict(&other));
+        self.evict_other(site);
         self.sites[site].forget_tombstones();
         self.send_to(1 - site, Transfer::Stream).send_to(site, Transfer::Stream)
     }
@@ -139,11 +144,30 @@ fn emptying_a_key_at_a_cache_removes_exactly_its_members() {
 
 #[test]
 fn emptying_a_later_key_spares_the_key_that_the_cache_evicted_long_ago() {
-    for transfer in TRANSFERS {
+    for (transfer, is_synced) in TRANSFERS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let mut pair = Pair::with_set("a b", [false, true]);
         assert!(pair.sites[1].evict(KEY));
-        pair.at(10).age(1).at(20).run(1, "sadd", "x").run(1, "srem", "x");
-        assert_eq!(pair.heal(transfer)[0], "a b", "{transfer:?}");
+        pair.at(10).age(1).at(20).run(1, "sadd", "x");
+        if is_synced {
+            pair.at(25).heal(Transfer::Stream);
+        }
+        pair.at(30).run(1, "srem", "x");
+        assert_eq!(pair.heal(transfer)[0], "a b", "{transfer:?}, synced: {is_synced}");
+    }
+}
+
+#[test]
+fn a_job_that_a_cache_has_finished_does_not_return_at_the_other_site() {
+    for (transfer, has_heard) in TRANSFERS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut pair = Pair::with_set("a", [false, true]);
+        pair.at(5).run(1, "del", "").at(10).age(1);
+        pair.at(20).run(1, "sadd", "first").run(1, "srem", "first");
+        pair.at(30).run(1, "sadd", "job").evict_other(1).send_to(0, Transfer::Stream);
+        if has_heard {
+            pair.at(35).send_to(1, Transfer::Stream);
+        }
+        pair.at(40).run(1, "srem", "job");
+        assert_eq!(pair.heal(transfer), [""; 2], "{transfer:?}, heard: {has_heard}");
     }
 }
 

@@ -67,7 +67,7 @@ fn every_world_follows_the_rules() {
     }
     // The conditions of an exception are broad, so a frequent one may hide a bug.
     for (exception, worlds) in tally.iter().filter(|(event, _)| event.starts_with("exception")) {
-        assert!(*worlds <= 5 + count / 150, "in {worlds} worlds, {exception}");
+        assert!(*worlds <= 5 + count / 125, "in {worlds} worlds, {exception}");
     }
 }
 

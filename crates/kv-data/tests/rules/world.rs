@@ -61,6 +61,7 @@ impl World {
         let mut sites: Vec<_> =
             (0..count).map(|id| Master::new(random.u64(..), id, id < evicting, is_upgraded)).collect();
         sites.iter_mut().skip(1).for_each(|master| master.site.primary = Some("first".into()));
+        sites.iter_mut().take(evicting).for_each(|master| master.site.has_lossless_peer = evicting < count);
         let pairs = (0..count).flat_map(|site| (0..count).map(move |peer| (site, peer)));
         let links = pairs.filter(|(site, peer)| site != peer).map(|pair| (pair, (0, true))).collect();
         let (deletes, forgets) = (random.u8(..3) == 0, random.u8(..4) == 0);
