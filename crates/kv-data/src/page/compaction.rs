@@ -1,6 +1,7 @@
 //! Defragments a page and its out-of-line values.
 
-use super::{GROUP, LANES, Object, Page, size_class};
+use super::space::size_class;
+use super::{GROUP, LANES, Object, Page};
 use crate::value::Value;
 use crate::value::compaction::{Cursor, Mover, Progress, Within};
 

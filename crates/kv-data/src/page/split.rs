@@ -5,7 +5,8 @@ use std::ops::AddAssign;
 use smallvec::SmallVec;
 
 use super::entry::{Head, KEY_MAX, Meta, STRING_MAX};
-use super::{Full, GROUP, LANES, Objects, PAGE_MAX, Page, size_class};
+use super::space::size_class;
+use super::{Full, GROUP, LANES, Objects, PAGE_MAX, Page};
 
 /// The page space that a set of entries needs.
 #[derive(Clone, Copy, Debug, Default)]

@@ -162,7 +162,7 @@ fn a_page_shrinks_with_its_values() {
 #[test]
 fn little_of_a_block_is_spare() {
     for (bytes, class) in [(0, 0), (1, 16), (16, 16), (17, 32), (129, 144), (2049, 2176), (65000, 65536)] {
-        assert_eq!(size_class(bytes), class, "{bytes}");
+        assert_eq!(space::size_class(bytes), class, "{bytes}");
     }
 }
 
