@@ -87,7 +87,7 @@ impl Keyspace {
         else {
             return false;
         };
-        self.accesses.is_evicting = policy.by != By::Chance;
+        self.accesses.is_evicting = true;
         self.freer.value(gone.object, self.freer.lazily.eviction);
         if matches!(self.accesses.tracking, Tracking::Frequency { .. }) {
             if self.accesses.history.needs_size() {

@@ -5,12 +5,13 @@
 //! keyspace is divided among several hands, so that a batch never consists of a single slot's keys.
 //!
 //! Evicting from one page and inserting into another copies both pages. A new key therefore replaces a key of its own
-//! page if that key scores higher than most keys of the last batch.
+//! page if that key scores higher than most keys of the last batch. The random policies have no scores, and replace a
+//! key unless its slot receives new keys much more often than its size explains.
 
 use std::cmp::Ordering;
 
 use arrayvec::ArrayVec;
-use kv_core::slot::Slot;
+use kv_core::slot::{SLOT_COUNT, Slot};
 use smallvec::SmallVec;
 
 use super::eviction::{By, Policy};
@@ -31,6 +32,12 @@ const MOST_REJECTED: usize = 16 * MOST_VISITED;
 
 /// How long the scores of a batch are taken to represent the keyspace, in milliseconds.
 const BATCH_LIFETIME_MS: u64 = 100;
+
+/// Under a random policy, this many times the keys of a batch may be replaced by new keys until the next batch.
+const RANDOM_NEIGHBORS: usize = 4;
+
+/// Under a random policy, a slot may receive new keys this many times as often as its share of all keys.
+const RANDOM_BURST: usize = 8;
 
 /// Restricts which keys are evictable, in addition to the policy.
 pub(crate) type Filter<'a> = Option<&'a dyn Fn(&Entry<'_>) -> bool>;
@@ -101,6 +108,22 @@ struct Neighbors {
     until_ms: u64,
     /// The page that contained the last such key.
     last: Option<PageAt>,
+    /// The number of new keys under a random policy, and that number at each slot's last new key.
+    arrivals: u32,
+    last_arrivals: Vec<u32>,
+}
+
+impl Neighbors {
+    /// Counts a new key in `slot`, and returns the number of new keys since the slot's previous one.
+    fn note_arrival(&mut self, slot: Slot) -> usize {
+        self.last_arrivals.resize(SLOT_COUNT.into(), 0);
+        self.arrivals = self.arrivals.wrapping_add(1);
+        let last = self
+            .last_arrivals
+            .get_mut(usize::from(slot))
+            .map_or(0, |it| std::mem::replace(it, self.arrivals));
+        self.arrivals.wrapping_sub(last) as usize
+    }
 }
 
 impl Keyspace {
@@ -159,13 +182,21 @@ impl Keyspace {
         let address = address_of(self.memo.recall(at.db, key), db, key);
         let (slot, (pages, hash)) = (address.slot, db.pages(address)?);
         let (page, tag) = pages.home(hash).filter(|(page, tag)| page.find(*tag, key).is_none())?;
-        let (mut highest, mut found) = (rules.above, None);
-        for index in page.neighbors(tag) {
-            let score = self.score(policy, page.meta(index)?, at.now).unwrap_or(0);
-            if score > highest {
-                (highest, found) = (score, Some(index));
-            }
-        }
+        let score = |index| self.score(policy, page.meta(index)?, at.now);
+        let found =
+            if policy.by == By::Chance {
+                // Otherwise, related keys would evict each other, and a database without new keys would keep its memory.
+                let (gap, total) = (rules.note_arrival(slot), self.total());
+                let is_fair = gap * pages.len() * RANDOM_BURST >= total
+                    && (hash.order() >> 8) as usize % total.max(1) < db.len();
+                page.neighbors(tag).find(|index| is_fair && score(*index).is_some())
+            } else {
+                let scores = page.neighbors(tag).map(|index| (score(index).unwrap_or(0), index));
+                let highest = scores.fold((rules.above, None), |best, (score, index)| {
+                    if score > best.0 { (score, Some(index)) } else { best }
+                });
+                highest.1
+            };
         let index = found.filter(|_| !self.is_staged(slot))?;
         page.warm_all_of(index);
         let place = Place { page: pages.page_of(hash), index };
@@ -229,7 +260,7 @@ impl Keyspace {
         candidates.drain(..kept - wider);
         // Under LFU, a much lower score belongs to a key with more hits.
         pool.neighbors.above = wider_cutoff.max(pool.cutoff / 4 * 3);
-        pool.neighbors.left = if rules.0.by == By::Chance { 0 } else { count };
+        pool.neighbors.left = if rules.0.by == By::Chance { RANDOM_NEIGHBORS * count } else { count };
         pool.neighbors.until_ms = now + BATCH_LIFETIME_MS;
         // Removing an entry changes only the index of its page's last entry, so the highest index goes first.
         candidates.sort_unstable_by_key(|it| (it.at, it.index));

@@ -120,3 +120,21 @@ fn most_new_keys_replace_an_old_key_of_their_own_page() {
         assert!((52_000..60_000).all(|number| cache.request(0, &name(number))), "{tracking:?}");
     }
 }
+
+#[test]
+fn a_random_policy_replaces_neighbors_but_spares_a_growing_slot_and_drains_an_unused_database() {
+    let policy = Policy::named("allkeys-random").unwrap();
+    let mut cache = Cache { policy, requests_per_ms: 10, ..Cache::new(Tracking::Off, 10_000) };
+    let mut random = fastrand::Rng::with_seed(1);
+    cache.scan(1, "unused", 5000);
+    (0..45_000).for_each(|number| _ = cache.request(0, &format!("{{{}}}{number}", random.u16(..500))));
+    assert!(cache.neighbors > 22_000, "{} of 40,000", cache.neighbors);
+    assert!(cache.keyspace.len(1) < 2000, "{} unused keys remain", cache.keyspace.len(1));
+
+    cache.scan(0, "{one}", 500);
+    let at = At { db: 0, now: cache.now };
+    let kept = (0..500)
+        .filter(|it| cache.keyspace.peek_entry(at, format!("{{one}}{it}").as_bytes()).is_some())
+        .count();
+    assert!(kept >= 450, "{kept} of 500 related keys remain");
+}
