@@ -21,6 +21,8 @@ pub struct Compaction {
     at: Cursor,
     /// Position in the index of hashes with expiring fields.
     hashes: Position,
+    /// Position in the chunk table, which is visited after the databases.
+    chunk: usize,
     moved: u64,
     gained: u64,
 }
@@ -65,8 +67,11 @@ impl Keyspace {
             };
             ControlFlow::Continue(())
         });
+        let chunks = self.tier.as_ref().map(|tier| &tier.parts);
+        let is_complete = progress.is_continue()
+            && chunks.is_none_or(|chunks| chunks.compact(&mut pass.chunk, &mut mover).is_continue());
         pass.moved += mover.moved;
         pass.gained += mover.gained;
-        progress.is_continue()
+        is_complete
     }
 }

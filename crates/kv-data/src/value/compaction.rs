@@ -105,6 +105,16 @@ impl<'a> Mover<'a> {
         Arc::get_mut(block)
     }
 
+    /// Moves a buffer and its header unless they are shared with a snapshot.
+    pub(crate) fn shared_bytes(&mut self, block: &mut Arc<Vec<u8>>) {
+        // Checking for other owners takes an atomic operation, and few blocks move.
+        if (self.moves)(address(&**block)) || (self.moves)(block.as_ptr().addr()) {
+            self.shared(block, Vec::new).into_iter().for_each(|bytes| self.vec(bytes));
+        } else {
+            self.left = self.left.saturating_sub(block.capacity());
+        }
+    }
+
     pub(crate) fn slice<T: Clone>(&mut self, block: &mut Box<[T]>) {
         if self.takes(block.as_ptr(), size_of_val(&**block)) {
             *block = block.clone();

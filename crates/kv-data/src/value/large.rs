@@ -80,7 +80,10 @@ macro_rules! common {
             pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
                 match self {
                     Self::Whole(whole) => whole.compact(at, mover),
-                    Self::Chunked(chunked) => chunked.compact(at, mover),
+                    Self::Chunked(chunked) => {
+                        chunked.forget_readers();
+                        Progress::Continue(())
+                    }
                 }
             }
         }

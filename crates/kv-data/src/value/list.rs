@@ -661,7 +661,8 @@ impl List {
             Form::One(chunk) => chunk.compact(mover),
             Form::Many(chunks) => {
                 if let Some(chunked) = &mut chunks.chunked {
-                    return chunked.compact(at, mover);
+                    chunked.forget_readers();
+                    return Progress::Continue(());
                 }
                 if at.index == 0 {
                     mover.boxed(chunks);

@@ -40,11 +40,10 @@ pub use limit::ReadLimit;
 use reads::{Held, Reads};
 pub(crate) use stored::{Assembly, StoredChunk};
 pub use table::ChunkTable;
-use tree::{To, Tree};
+use tree::Tree;
 use walk::Walk;
 pub(crate) use whole::checked;
 
-use super::compaction::{Mover, Progress, Within};
 use super::stream::Node;
 use super::traversal::{Element, Reader, Tap, TapCursor, Tapped};
 
@@ -319,21 +318,7 @@ impl Chunked {
     }
 
     /// Drops the copies held for finished readers, because they keep disk records alive.
-    fn forget_readers(&mut self) {
+    pub(super) fn forget_readers(&mut self) {
         self.taps.all().for_each(drop);
-    }
-
-    /// Resumes defragmenting the chunks of the main tree (`at.stage` is 0) and then of the secondary tree (1).
-    pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
-        self.forget_readers();
-        while let Some(tree) = [&self.main, &self.marked].get(at.stage) {
-            while let Some(spot) = tree.spot(To::Position(at.index)).filter(|spot| at.index < spot.end()) {
-                self.chunks().compact(spot.leaf.slot, mover);
-                at.index = spot.end();
-                mover.pass(size_of_val(spot.leaf))?;
-            }
-            (at.stage, at.index) = (at.stage + 1, 0);
-        }
-        Progress::Continue(())
     }
 }

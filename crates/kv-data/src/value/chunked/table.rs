@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use kv_disk::{Locator, ReadError, Store};
 
 use super::block::{self, Block, Content};
-use crate::value::compaction::Mover;
+use crate::value::compaction::{Mover, Progress};
 
 /// A chunk larger than this is split. The smaller limit applies in tests with `kv-tiering-all-cold`.
 const CHUNK_BYTES: usize = 8 * 1024;
@@ -373,12 +373,13 @@ impl ChunkTable {
         missing
     }
 
-    /// Defragments the blocks of a slot.
-    pub(super) fn compact(&self, index: u32, mover: &mut Mover<'_>) {
-        if let Some(Slot { content, .. }) = self.lock().all.get_mut(index as usize) {
-            for block in content.stored.iter_mut().chain(&mut content.changes) {
-                mover.shared(block, Vec::new).into_iter().for_each(|bytes| mover.vec(bytes));
-            }
+    /// Resumes defragmenting the chunks of all collections at the slot `at`.
+    pub(crate) fn compact(&self, at: &mut usize, mover: &mut Mover<'_>) -> Progress {
+        for Slot { content, .. } in self.lock().all.iter_mut().skip(*at) {
+            content.stored.iter_mut().chain(&mut content.changes).for_each(|block| mover.shared_bytes(block));
+            *at += 1;
+            mover.pass(size_of::<Slot>() + IN_TREE)?;
         }
+        Progress::Continue(())
     }
 }

@@ -422,3 +422,14 @@ fn a_damaged_hash_holds_up_neither_the_expiry_in_others_nor_another_thread() {
     assert!(keyspace.peek_entry(AT, b"sound").is_none() && tier.parts.failures() > 0);
     assert_eq!(std::thread::spawn(move || tier.parts.failures()).join().unwrap(), 0);
 }
+
+#[test]
+fn defragmentation_moves_the_resident_chunks_and_changes_no_element() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut keyspace, tier) = tiered(dir.path());
+    (0..500).for_each(|seed| _ = act(&mut keyspace, seed));
+    let (before, mut pass) = (content(&keyspace), crate::keyspace::Compaction::default());
+    while !keyspace.compact(&mut pass, 1000, &|_| true) {}
+    assert!(pass.gained() as usize > tier.parts.totals().changes / 2);
+    assert_eq!(content(&keyspace), before);
+}

@@ -475,8 +475,7 @@ impl Stream {
             mover.each(&mut at.index, self.0.groups.values_mut(), |mover, group| group.compact(mover))?;
             at.stage = 1;
         }
-        let is_newest = at.stage == 1;
-        for (index, (id, node)) in self.0.nodes.range_mut(at.id..).enumerate().take_while(|_| is_newest) {
+        for (index, (id, node)) in self.0.nodes.range_mut(at.id..).enumerate() {
             at.id = *id;
             if index > 0 {
                 mover.go_on()?;
@@ -485,10 +484,7 @@ impl Stream {
                 node.compact(mover);
             }
         }
-        let Some(older) = &mut self.0.older else { return Progress::Continue(()) };
-        let mut within = Within { index: if is_newest { 0 } else { at.index }, ..Within::default() };
-        let progress = older.compact(&mut within, mover);
-        (at.stage, at.index) = (2, within.index);
-        progress
+        self.0.older.iter_mut().for_each(|older| older.forget_readers());
+        Progress::Continue(())
     }
 }
