@@ -191,12 +191,15 @@ impl Keyspace {
                     && (hash.order() >> 8) as usize % total.max(1) < db.len();
                 page.neighbors(tag).find(|index| is_fair && score(*index).is_some())
             } else {
-                let scores = page.neighbors(tag).map(|index| (score(index).unwrap_or(0), index));
-                let highest = scores.fold((rules.above, None), |best, (score, index)| {
-                    if score > best.0 { (score, Some(index)) } else { best }
-                });
-                highest.1
-            };
+                let (mut highest, mut found) = (rules.above, None);
+            for index in page.neighbors(tag) {
+                let score = score(index).unwrap_or(0);
+                if score > highest {
+                    (highest, found) = (score, Some(index));
+                }
+            }
+            found
+        };
         let index = found.filter(|_| !self.is_staged(slot))?;
         page.warm_all_of(index);
         let place = Place { page: pages.page_of(hash), index };
