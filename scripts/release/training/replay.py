@@ -21,7 +21,8 @@ SHOP = batches(recorded.pop("shop"))
 FRAMEWORKS = batches([request for requests in recorded.values() for request in requests])
 VISIT = SHOP[:len(SHOP) // 4]
 # Data for snapshots, replication and eviction. A fifth of the values are documents of about 1 kB.
-CATALOGUE = batches([["SET", f"{COPY}:article:{n}", f"#{20 + n % 70 if n % 5 else 900 + n % 300}.{n}"] for n in range(10_000)])
+ARTICLES = [["SET", f"{COPY}:article:{n}", f"#{20 + n % 70 if n % 5 else 900 + n % 300}.{n}"] for n in range(10_000)]
+CATALOGUE = batches(ARTICLES)
 BROWSING = batches([["GET", f"{COPY}:article:{n * 7919 % 10_000}"] for n in range(5000)])
 
 
@@ -71,12 +72,17 @@ def copies(servers: Servers) -> None:
 
 
 def full(servers: Servers) -> None:
-    with servers.node("cache", "--maxmemory 12mb") as node:
-        for policy in ("allkeys-lru", "allkeys-lfu"):
+    # Each policy replaces most of the cache, and the cache is large enough for its pages to have several keys.
+    with servers.node("cache", "--maxmemory 24mb") as node:
+        cached = batches([[*request, "EX", "3600"] for request in ARTICLES])
+        for policy in ("volatile-ttl", "allkeys-lru", "allkeys-lfu", "allkeys-random"):
             node.connect().call("CONFIG", "SET", "maxmemory-policy", policy)
-            play(node, CATALOGUE + BROWSING, 5)
+            play(node, (cached if policy.startswith("volatile") else CATALOGUE) + BROWSING, 12)
         if node.connect().info("evicted_keys") == "0":
             raise Failure("the node has evicted nothing")
+        node.connect().call("FLUSHALL")
+        play(node, batches([[*request, "PX", "200"] for request in ARTICLES]), 6)
+        until("the keys to expire", lambda: int(node.connect().call("DBSIZE")[0]) == 0)
     with servers.node("tiering", "--maxmemory 16mb --kv-tiering yes --appendonly yes") as node:
         play(node, VISIT + CATALOGUE + BROWSING, 6)
 
