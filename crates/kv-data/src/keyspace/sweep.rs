@@ -183,15 +183,14 @@ impl Keyspace {
         let (slot, (pages, hash)) = (address.slot, db.pages(address)?);
         let (page, tag) = pages.home(hash).filter(|(page, tag)| page.find(*tag, key).is_none())?;
         let score = |index| self.score(policy, page.meta(index)?, at.now);
-        let found =
-            if policy.by == By::Chance {
-                // Otherwise, related keys would evict each other, and a database without new keys would keep its memory.
-                let (gap, total) = (rules.note_arrival(slot), self.total());
-                let is_fair = gap * pages.len() * RANDOM_BURST >= total
-                    && (hash.order() >> 8) as usize % total.max(1) < db.len();
-                page.neighbors(tag).find(|index| is_fair && score(*index).is_some())
-            } else {
-                let (mut highest, mut found) = (rules.above, None);
+        let found = if policy.by == By::Chance {
+            // Otherwise, related keys would evict each other, and a database without new keys would keep its memory.
+            let (gap, total) = (rules.note_arrival(slot), self.total());
+            let is_fair = gap * pages.len() * RANDOM_BURST >= total
+                && (hash.order() >> 8) as usize % total.max(1) < db.len();
+            page.neighbors(tag).find(|index| is_fair && score(*index).is_some())
+        } else {
+            let (mut highest, mut found) = (rules.above, None);
             for index in page.neighbors(tag) {
                 let score = score(index).unwrap_or(0);
                 if score > highest {
