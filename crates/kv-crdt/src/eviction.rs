@@ -13,6 +13,7 @@
 //!   keep a deleted one. A receiver without a policy keeps its keys.
 
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 
 use crate::lifetime::{Record, rank};
 use crate::{Amount, Atom, Change, Content, Context, Delta, Dot, Kind, Origin, Register, SlotCopy};
@@ -331,14 +332,30 @@ pub struct Doubt {
     pub may_evict: bool,
 }
 
+/// Pairs each key hash with the tombstones of the same dot that may be [ages](Absent::add_age), sorted by hash and dot.
+fn companions(tombstones: &[Tombstone]) -> Vec<(u32, Tombstone)> {
+    /// One write leaves only a few tombstones.
+    const MOST_PER_DOT: usize = 8;
+    let (mut sorted, mut pairs) = (tombstones.to_vec(), Vec::new());
+    sorted.sort_unstable_by_key(|it| (it.dot(), it.key));
+    sorted.dedup_by_key(|it| (it.dot(), it.key));
+    for same in sorted.chunk_by(|a, b| a.dot() == b.dot()).filter(|same| same.len() <= MOST_PER_DOT) {
+        for age in same.iter().filter(|it| it.key <= OLDEST_MS) {
+            pairs.extend(same.iter().filter(|it| it.key != age.key).map(|it| (it.key, *age)));
+        }
+    }
+    pairs.sort_unstable_by_key(|(key, age)| (*key, age.dot()));
+    pairs
+}
+
 /// Decides which of a slot's atoms to remove when merging a copy.
 #[derive(Debug)]
 pub struct Merge<'c> {
     copy: &'c SlotCopy<'c>,
     /// The time of the latest write that the slot has missed, by key hash.
     missed: BTreeMap<u32, u64>,
-    /// The missed tombstones that share their dot with another one, by key hash. That one may be an [age](Absent::add_age).
-    companions: BTreeMap<u32, Vec<Tombstone>>,
+    /// See [`companions`]. Built on first use.
+    companions: OnceLock<Vec<(u32, Tombstone)>>,
     learnt: Absent,
 }
 
@@ -355,17 +372,7 @@ impl<'c> Merge<'c> {
                 *latest = time.max(*latest);
             }
         }
-        let mut sorted = if learnt.evicted.is_empty() { Vec::new() } else { learnt.tombstones.clone() };
-        sorted.sort_unstable_by_key(|it| (it.dot(), it.key));
-        sorted.dedup_by_key(|it| (it.dot(), it.key));
-        let mut companions = BTreeMap::<_, Vec<_>>::new();
-        for same in sorted.chunk_by(|a, b| a.dot() == b.dot()) {
-            if let [one, other] = *same {
-                companions.entry(one.key).or_default().push(other);
-                companions.entry(other.key).or_default().push(one);
-            }
-        }
-        Self { copy, missed, companions, learnt }
+        Self { copy, missed, companions: OnceLock::new(), learnt }
     }
 
     /// Whether to remove a local atom.
@@ -419,11 +426,17 @@ impl<'c> Merge<'c> {
     /// before that collection was created belongs to an earlier key.
     fn was_emptied(&self, db: usize, key: &[u8], atom: &Atom<'_>) -> bool {
         let hashes @ [_, changed, _, _, emptied, ..] = hashes_of(db, key);
-        let companions = [changed, emptied].into_iter().filter_map(|hash| self.companions.get(&hash));
-        companions.flatten().filter(|it| !hashes.contains(&it.key)).any(|age| {
-            let since =
-                if age.key < OLDEST_MS { age.dot().unix_ms().saturating_sub(age.key.into()) } else { 0 };
-            rank(atom).unix_ms() >= since && atom.dot.time < age.dot().time
+        let pairs = self.companions.get_or_init(|| companions(&self.learnt.tombstones));
+        [changed, emptied].into_iter().any(|hash| {
+            let next = pairs.partition_point(|(key, age)| (*key, age.dot().time) <= (hash, atom.dot.time));
+            let mut later = pairs.iter().skip(next).take_while(|(key, _)| *key == hash).map(|(_, age)| age);
+            later.find(|it| !hashes.contains(&it.key)).is_some_and(|age| {
+                let since =
+                    if age.key < OLDEST_MS { age.dot().unix_ms().saturating_sub(age.key.into()) } else { 0 };
+                // After an eviction, the sender also evicts the concurrent writes of other sites when they arrive.
+                let was_seen = hash == emptied || atom.dot.origin == age.origin;
+                was_seen && rank(atom).unix_ms() >= since
+            })
         })
     }
 

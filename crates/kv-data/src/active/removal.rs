@@ -1,6 +1,6 @@
 //! Removes whole keys that have expired, or that a client has deleted or emptied.
 
-use kv_crdt::lifetime::{Record, expire_at};
+use kv_crdt::lifetime::{Record, expire_at, rank};
 use kv_crdt::note::Note;
 use kv_crdt::{Absent, Cause, Dot, Kind, Place};
 
@@ -24,6 +24,17 @@ pub(super) fn deletes_expired(keyspace: &Keyspace, key: &Key<'_>, args: Args<'_>
 /// Whether other sites may have elements of a key that this site evicted before a client created the key again.
 fn may_be_incomplete(keyspace: &Keyspace, key: &Key<'_>) -> bool {
     is_upgraded(keyspace) && evicted(keyspace, key.slot).is_some() && key.kind != Some(Kind::Whole)
+}
+
+/// The hybrid time since which a collection has existed. Without a record of that, it is the time of the oldest element.
+fn creation_time(keyspace: &Keyspace, key: &Key<'_>) -> u64 {
+    let since = key.header.lifetime().since();
+    if since != 0 {
+        return since;
+    }
+    let places = key.name.places(keyspace, Layer::Elements, |_, _| true);
+    let atoms = places.iter().flat_map(|place| key.name.element(keyspace, place).into_atoms());
+    atoms.map(|atom| rank(&atom).time).min().unwrap_or(0)
 }
 
 impl Site {
@@ -103,9 +114,9 @@ impl Site {
                     && expire_at(atom).is_some_and(|time| !(1..ctx.now).contains(&time))
             });
         let has_evicted = evicted(ctx.keyspace, key.slot).is_some();
-        let note = |is_evicted| match is_evicted {
-            true => Note::EmptiedAfterEviction(lifetime.since()),
-            false => Note::Emptied(lifetime.since()),
+        let note = |is_evicted| {
+            let created = creation_time(ctx.keyspace, key);
+            if is_evicted { Note::EmptiedAfterEviction(created) } else { Note::Emptied(created) }
         };
         let note = match absent.and_then(|it| it.dropped_before(since, db, name)) {
             Some(cause) => Some(note(cause == Cause::Changed)),

@@ -197,3 +197,27 @@ fn a_late_member_does_not_take_the_members_of_the_next_key_with_it() {
         );
     }
 }
+
+#[test]
+fn a_write_survives_the_concurrent_emptying_of_a_key_that_a_cache_had_evicted() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::with_set("a b", [false, true]);
+        assert!(pair.sites[1].evict(KEY));
+        pair.at(20).run(1, "sadd", "x").at(25).run(0, "sadd", "c").at(30).run(1, "srem", "x");
+        pair.send_to(1, Transfer::Stream);
+        assert_eq!(pair.heal(transfer)[0], "a b c", "{transfer:?}");
+    }
+}
+
+#[test]
+fn emptying_part_of_a_key_at_a_cache_spares_the_rest() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::with_set("a b", [false, true]);
+        pair.run(0, "del", "").at(2).run(0, "sadd", "a b").send_to(1, Transfer::Stream);
+        assert!(pair.sites[1].evict(KEY));
+        pair.at(10).age(1).at(20).run(1, "sadd", "x").at(25).heal(Transfer::Stream);
+        pair.at(30).run(1, "srem", "x").at(40).send_to(0, Transfer::Stream).run(0, "sadd", "c");
+        pair.send_to(1, Transfer::Stream).at(50).run(1, "srem", "c");
+        assert!(pair.heal(transfer)[0].starts_with("a b"), "{transfer:?}");
+    }
+}
