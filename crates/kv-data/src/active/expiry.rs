@@ -48,7 +48,12 @@ pub(super) fn bases(header: &Header) -> impl Iterator<Item = Dot> {
 fn has_unknown_start(keyspace: &Keyspace, name: Name<'_>, header: &Header) -> bool {
     let lifetime = header.lifetime();
     let has_start = header.whole.winner().is_some() || lifetime.creations().any(|(_, since)| since != 0);
-    lifetime.since() == 0 || !(has_start || is_hidden(keyspace, name, header))
+    // A remainder is not hidden once the tombstone of its expiration is gone, and must not replace the whole key.
+    let may_be_remainder = || {
+        let absent = keyspace.active().and_then(|active| active.absent(keyspace.groups().slot(name.key)));
+        absent.is_some_and(|it| it.evicted.is_empty() && it.unsearched_until() > lifetime.since())
+    };
+    lifetime.since() == 0 || !(has_start || is_hidden(keyspace, name, header) || may_be_remainder())
 }
 
 /// Whether a rescue has put the key out of reach of a removal, which `removes` only older atoms.
