@@ -22,11 +22,16 @@ enum Transfer {
 const TRANSFERS: [Transfer; 3] = [Transfer::Stream, Transfer::Merge, Transfer::Chunks];
 
 impl Pair {
-    /// Both sites have a set with these members, which expires after 100 ms.
-    fn with_set(members: &str, evicts: [bool; 2]) -> Self {
+    fn new(evicts: [bool; 2]) -> Self {
         let sites = [0, 1].map(|id| Master::new(id as u64, id, evicts[id], true));
         let mut pair = Self { sites, read: [0; 2] };
         pair.sites[1].site.has_lossless_peer = !evicts[0];
+        pair
+    }
+
+    /// Both sites have a set with these members, which expires after 100 ms.
+    fn with_set(members: &str, evicts: [bool; 2]) -> Self {
+        let mut pair = Self::new(evicts);
         pair.at(0).run(0, "sadd", members).run(0, "pexpire", "100");
         pair.at(1).send_to(1, Transfer::Stream).send_to(0, Transfer::Stream);
         pair
@@ -76,12 +81,16 @@ impl Pair {
         self.send_to(1 - site, Transfer::Stream).send_to(site, Transfer::Stream)
     }
 
-    /// Exchanges all writes, and returns the members at each site.
-    fn heal(&mut self, transfer: Transfer) -> [String; 2] {
+    fn exchange(&mut self, transfer: Transfer) -> &mut Self {
         for site in [0, 1, 0, 1] {
             self.send_to(site, transfer);
         }
-        self.sites.each_mut().map(|master| {
+        self
+    }
+
+    /// Exchanges all writes, and returns the members at each site.
+    fn heal(&mut self, transfer: Transfer) -> [String; 2] {
+        self.exchange(transfer).sites.each_mut().map(|master| {
             let mut members = master.run(&format!("smembers {KEY}")).expect("a set");
             members.sort();
             members.join(" ")
@@ -219,5 +228,28 @@ fn emptying_part_of_a_key_at_a_cache_spares_the_rest() {
         pair.at(30).run(1, "srem", "x").at(40).send_to(0, Transfer::Stream).run(0, "sadd", "c");
         pair.send_to(1, Transfer::Stream).at(50).run(1, "srem", "c");
         assert!(pair.heal(transfer)[0].starts_with("a b"), "{transfer:?}");
+    }
+}
+
+#[test]
+fn the_later_increments_of_an_extended_counter_do_not_replace_it_after_tombstones_are_purged() {
+    // The origins break the tie between two rescues, so each site takes both roles.
+    for (transfer, [home, peer]) in TRANSFERS.into_iter().flat_map(|it| [(it, [0, 1]), (it, [1, 0])]) {
+        let mut pair = Pair::new([false; 2]);
+        pair.at(0).run(home, "hincrby", "f 1").run(home, "pexpire", "100").send_to(peer, Transfer::Stream);
+        pair.at(50).run(peer, "hincrby", "f 2");
+
+        // The peer expires the next key without knowing of its extended TTL, and then receives the later increment.
+        pair.at(200).run(home, "hincrby", "f 4").run(home, "pexpire", "100").send_to(peer, Transfer::Stream);
+        pair.at(250).run(home, "pexpire", "9750").run(home, "hincrby", "f 8");
+        assert!(pair.at(400).sites[peer].expire());
+        pair.sites[peer].forget_tombstones();
+        pair.send_to(peer, transfer);
+
+        // The home site expires the first key's late increment. In a resync, that looks like an expiration of the next key.
+        pair.at(500).send_to(home, Transfer::Stream).at(600).exchange(transfer);
+        let values =
+            pair.sites.each_mut().map(|master| master.run(&format!("hget {KEY} f")).expect("a hash"));
+        assert_eq!(values, [["12"]; 2], "{transfer:?}, home: {home}");
     }
 }
