@@ -57,11 +57,22 @@ fn states(scale: Scale) -> Vec<State> {
         State { workload: Workload::Expiring, megabytes: 0, ..full("noeviction", 100) },
         State { workload: Workload::CacheAside, ..lru },
     );
-    let mut all = vec![full("allkeys-lru", 100), lru, full("allkeys-lru", 4000), full("allkeys-lfu", 500)];
-    all.extend([full("allkeys-random", 100), full("volatile-ttl", 100), expiring, aside]);
+    let caches = [
+        full("allkeys-lru", 100),
+        lru,
+        full("allkeys-lru", 4000),
+        full("allkeys-lfu", 500),
+        full("allkeys-random", 100),
+        full("volatile-ttl", 100),
+        aside,
+    ];
     let deployed = |state: State| State { megabytes: 4 * state.megabytes, is_deployed: true, ..state };
+    let mut all = caches.to_vec();
+    all.push(expiring);
     all.extend([lru, expiring, aside].map(deployed));
-    all.extend((scale.requests >= Scale::FULL.requests).then_some(State { megabytes: 2000, ..lru }));
+    if scale.requests >= Scale::FULL.requests {
+        all.extend(caches.map(|state| State { megabytes: 2000, ..state }));
+    }
     all
 }
 
