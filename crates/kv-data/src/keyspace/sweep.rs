@@ -2,7 +2,8 @@
 //!
 //! Reading a whole page costs little more than reading one of its keys, so a batch scores the keys of several pages and
 //! selects the worst of them. Each *round* visits every key once, regardless of the size of its slot or database. The
-//! keyspace is divided among several hands, so that a batch never consists of a single slot's keys.
+//! keyspace is divided among several hands, so that a batch never consists of a single slot's keys. Rounds overlap,
+//! because a hand whose range has grown would otherwise finish alone, and compare only new keys.
 //!
 //! Evicting from one page and inserting into another copies both pages. A new key therefore replaces a key of its own
 //! page if that key scores higher than most keys of the last batch. The random policies have no scores, and replace a
@@ -24,8 +25,14 @@ const HANDS: usize = 8;
 /// The number of keys that a batch compares.
 const BATCH: usize = 256;
 
+/// The number of evictable keys that a hand visits before the other hands continue.
+const STEP: usize = BATCH / HANDS;
+
 /// If few keys are evictable, a batch stops after visiting this many.
 const MOST_VISITED: usize = 4096;
+
+/// If few of its keys are evictable, a hand visits at most this many before the other hands continue.
+const LONGEST_STEP: usize = MOST_VISITED / HANDS;
 
 /// A batch gives up after its filter has rejected this many keys, or every refused write would repeat a whole round.
 const MOST_REJECTED: usize = 16 * MOST_VISITED;
@@ -36,7 +43,7 @@ const BATCH_LIFETIME_MS: u64 = 100;
 /// Under a random policy, this many times the keys of a batch may be replaced by new keys until the next batch.
 const RANDOM_NEIGHBORS: usize = 4;
 
-/// Under a random policy, a slot may receive new keys this many times as often as its share of all keys.
+/// Under a random policy, a slot of ordinary size may receive new keys this many times as often as its share of all keys.
 const RANDOM_BURST: usize = 8;
 
 /// Restricts which keys are evictable, in addition to the policy.
@@ -55,8 +62,10 @@ struct PageAt {
 struct Hand {
     next: PageAt,
     end: PageAt,
-    /// The number of keys that the hand has visited in this round.
-    visited: usize,
+    /// The estimated number of evictable keys that the hand has visited in this round.
+    visited: f64,
+    /// Whether the hand belongs to the previous round.
+    is_late: bool,
 }
 
 /// A key that may be evicted. Its location is only a hint, since the page can change.
@@ -89,13 +98,22 @@ pub(super) struct Cutoff {
 /// The position of the sweep, and the keys that it has selected for eviction.
 #[derive(Debug, Default)]
 pub struct Pool {
-    hands: ArrayVec<Hand, HANDS>,
+    hands: ArrayVec<Hand, { 2 * HANDS }>,
+    /// The [progress](Self::progress) at which the next round starts.
+    next_round: f64,
     candidates: Vec<Candidate>,
     /// The lowest score that the last batch has selected.
     cutoff: u64,
     /// The page that contained the last key returned.
     last: Option<PageAt>,
     neighbors: Neighbors,
+}
+
+impl Pool {
+    /// The number of evictable keys that the leading hand has visited in this round.
+    fn progress(&self) -> f64 {
+        self.hands.iter().map(|hand| hand.visited).fold(0.0, f64::max)
+    }
 }
 
 /// The conditions for evicting a key from a new key's page.
@@ -178,6 +196,7 @@ impl Keyspace {
     ) -> Option<Victim> {
         let rules = &mut pool.neighbors;
         rules.last.take().into_iter().for_each(|page| self.shrink_page(page));
+        let lot = if policy.by == By::Chance { self.random.f64() } else { 0.0 };
         let db = self.db(at.db).filter(|_| rules.left > 0 && at.now <= rules.until_ms)?;
         let address = address_of(self.memo.recall(at.db, key), db, key);
         let (slot, (pages, hash)) = (address.slot, db.pages(address)?);
@@ -186,7 +205,8 @@ impl Keyspace {
         let found = if policy.by == By::Chance {
             // Otherwise, related keys would evict each other, and a database without new keys would keep its memory.
             let (gap, total) = (rules.note_arrival(slot), self.total());
-            let is_fair = gap * pages.len() * RANDOM_BURST >= total
+            let burst = if pages.len() <= 8 + 2 * total / usize::from(SLOT_COUNT) { RANDOM_BURST } else { 1 };
+            let is_fair = (gap * pages.len() * burst) as f64 >= lot * total as f64
                 && (hash.order() >> 8) as usize % total.max(1) < db.len();
             page.neighbors(tag).find(|index| is_fair && score(*index).is_some())
         } else {
@@ -290,14 +310,15 @@ impl Keyspace {
             && rejected < MOST_REJECTED
             && visited < if pool.candidates.is_empty() { patience } else { MOST_VISITED }
         {
-            if pool.hands.is_empty() {
-                if pool.candidates.len() >= samples || std::mem::replace(&mut has_started_round, true) {
-                    break;
-                }
-                pool.hands = self.place_hands(policy);
+            if pool.hands.is_empty() && (has_started_round || pool.candidates.len() >= samples) {
+                break;
+            }
+            let is_due = pool.hands.is_empty() || pool.progress() >= pool.next_round;
+            if is_due && !std::mem::replace(&mut has_started_round, true) {
+                self.start_round(policy, pool);
             }
             // The hands keep in step whatever the size of their pages, so that they finish the round together.
-            let goal = pool.hands.iter().map(|hand| hand.visited).max().unwrap_or(0) + BATCH / HANDS;
+            let goal = pool.progress() + STEP as f64;
             pool.hands.retain(|hand| self.advance(policy, hand, goal, &mut pages));
             pages.iter().for_each(|(_, page)| page.warm_heads());
             for (at, page) in pages.drain(..) {
@@ -316,8 +337,8 @@ impl Keyspace {
         }
     }
 
-    /// Starts a round, giving each hand about the same number of evictable keys.
-    fn place_hands(&self, policy: Policy) -> ArrayVec<Hand, HANDS> {
+    /// Starts a round, giving each new hand about the same number of evictable keys.
+    fn start_round(&self, policy: Policy, pool: &mut Pool) {
         let (total, mut passed) = (self.evictable_len(policy), 0);
         let mut starts = ArrayVec::<PageAt, HANDS>::new();
         for (db, found) in (0..self.databases).filter_map(|db| Some((db as u32, self.db(db)?))) {
@@ -335,24 +356,35 @@ impl Keyspace {
         }
         let ends =
             starts.iter().copied().skip(1).chain([PageAt { db: self.databases as u32, slot: 0, page: 0 }]);
-        starts.iter().zip(ends).map(|(next, end)| Hand { next: *next, end, visited: 0 }).collect()
+        let hands = starts.iter().zip(ends);
+        pool.hands.retain(|hand| !hand.is_late);
+        pool.hands.iter_mut().for_each(|hand| (hand.visited, hand.is_late) = (0.0, true));
+        pool.hands.extend(hands.map(|(next, end)| Hand { next: *next, end, visited: 0.0, is_late: false }));
+        pool.next_round = (total / HANDS * 7 / 8).saturating_sub(STEP) as f64;
     }
 
-    /// Appends pages until the hand has visited `goal` keys. Returns false if the hand has finished its round.
+    /// Appends pages until the hand has visited `goal` evictable keys. Returns false if the hand has finished its range.
     fn advance<'a>(
         &'a self,
         policy: Policy,
         hand: &mut Hand,
-        goal: usize,
+        goal: f64,
         pages: &mut Vec<(PageAt, &'a Page)>,
     ) -> bool {
-        while hand.visited < goal && hand.next < hand.end {
+        let mut step = 0;
+        while hand.visited < goal && step < LONGEST_STEP && hand.next < hand.end {
             let PageAt { db, slot, page } = hand.next;
             let slots = self.db(db as usize).map(|found| found.slots_with(policy.volatile));
             let is_wanted = slots.is_some_and(|slots| slots.contains(slot)) && !self.is_staged(slot);
-            if let Some(found) = self.page_at(hand.next).filter(|_| is_wanted) {
+            let table = self.db(db as usize).filter(|_| is_wanted).and_then(|found| found.slot(slot));
+            if let Some(table) = table
+                && let Some(found) = table.pages().get(page as usize)
+            {
                 found.warm_directory();
-                hand.visited += found.len().max(1);
+                let share =
+                    if policy.volatile { table.expiring as f64 / table.len().max(1) as f64 } else { 1.0 };
+                hand.visited += found.len() as f64 * share;
+                step += found.len().max(1);
                 pages.push((hand.next, found));
                 hand.next.page = page + 1;
             } else {

@@ -13,6 +13,8 @@ struct Cache {
     now: u64,
     requests: u64,
     requests_per_ms: u64,
+    /// The expiry of new keys.
+    expire: Expire,
     /// The number of keys that were evicted from the page of a new key.
     neighbors: usize,
 }
@@ -20,7 +22,7 @@ struct Cache {
 impl Cache {
     fn new(tracking: Tracking, capacity: usize) -> Self {
         let (keyspace, policy) =
-            (Keyspace::new(2).tracking_as(tracking), Policy::named("allkeys-lru").unwrap());
+            (Keyspace::new(8).tracking_as(tracking), Policy::named("allkeys-lru").unwrap());
         Self {
             keyspace,
             policy,
@@ -29,6 +31,7 @@ impl Cache {
             now: 1_900_000_000_000,
             requests: 0,
             requests_per_ms: 1,
+            expire: Expire::Never,
             neighbors: 0,
         }
     }
@@ -46,7 +49,7 @@ impl Cache {
                     None => _ = self.keyspace.evict_next(self.policy, 5, self.now, &mut self.pool).unwrap(),
                 }
             }
-            self.keyspace.set_str(at, key.as_bytes(), &[b'x'; 100], Expire::Never);
+            self.keyspace.set_str(at, key.as_bytes(), &[b'x'; 100], self.expire);
         }
         is_hit
     }
@@ -68,6 +71,38 @@ fn old_keys_go_first_whatever_the_size_of_their_slot_or_database() {
         cache.scan(0, "new", 3000);
         let kept = cache.scan(hot_db, hot, 2000);
         assert!(kept >= 1850, "{kept} kept with {old} and {hot} in database {hot_db}");
+    }
+}
+
+#[test]
+fn a_growing_database_or_slot_does_not_lose_its_new_keys() {
+    for (databases, tag) in [(8, ("", "")), (1, ("{", "}"))] {
+        let mut cache = Cache::new(Tracking::Recency, 11_600);
+        for pass in 0..8 {
+            let (db, prefix) = (pass % databases, format!("{}pass{pass}{}", tag.0, tag.1));
+            cache.scan(db, &prefix, 4000);
+            let kept = cache.scan(db, &prefix, 4000);
+            assert!(kept >= 3960, "{kept} of 4000 kept with {prefix} in database {db}");
+        }
+    }
+}
+
+#[test]
+fn hot_keys_among_persistent_keys_survive_a_volatile_policy() {
+    for (tracking, (db, tag)) in
+        [(Tracking::Recency, (1, "")), (Tracking::Recency, (0, "{t}")), (LFU, (0, "{t}"))]
+    {
+        let policy = Policy::named("volatile-lru").unwrap();
+        let mut cache = Cache { policy, ..Cache::new(tracking, 55_000) };
+        cache.scan(db, &format!("{tag}persistent"), 40_000);
+        cache.expire = Expire::At(u64::MAX / 2);
+        let (hot, mut lost) = (format!("{tag}hot"), 0);
+        cache.scan(db, &hot, 2000);
+        for pass in 0..30 {
+            lost += 2000 - cache.scan(db, &hot, 2000);
+            cache.scan(0, &format!("cold{pass}:"), 1500);
+        }
+        assert!(lost < 20, "{lost} misses on {hot} in database {db} with {tracking:?}");
     }
 }
 
@@ -114,10 +149,10 @@ fn most_new_keys_replace_an_old_key_of_their_own_page() {
         let mut cache = Cache { requests_per_ms: 10, ..Cache::new(tracking, 20_000) };
         cache.scan(1, "unused", 2000);
         let name = |number| format!("{{{}}}{number}", number % 500);
-        (0..60_000).for_each(|number| _ = cache.request(0, &name(number)));
-        assert!(cache.neighbors > 21_000, "{} of 42,000 with {tracking:?}", cache.neighbors);
-        assert_eq!(cache.keyspace.len(1), 0, "a database without new keys is evicted too");
-        assert!((52_000..60_000).all(|number| cache.request(0, &name(number))), "{tracking:?}");
+        (0..75_000).for_each(|number| _ = cache.request(0, &name(number)));
+        assert!(cache.neighbors > 30_000, "{} of 57,000 with {tracking:?}", cache.neighbors);
+        assert_eq!(cache.keyspace.len(1), 0, "a database without new keys is evicted too: {tracking:?}");
+        assert!((67_000..75_000).all(|number| cache.request(0, &name(number))), "{tracking:?}");
     }
 }
 
@@ -128,7 +163,7 @@ fn a_random_policy_replaces_neighbors_but_spares_a_growing_slot_and_drains_an_un
     let mut random = fastrand::Rng::with_seed(1);
     cache.scan(1, "unused", 5000);
     (0..45_000).for_each(|number| _ = cache.request(0, &format!("{{{}}}{number}", random.u16(..500))));
-    assert!(cache.neighbors > 22_000, "{} of 40,000", cache.neighbors);
+    assert!(cache.neighbors > 19_000, "{} of 40,000", cache.neighbors);
     assert!(cache.keyspace.len(1) < 2000, "{} unused keys remain", cache.keyspace.len(1));
 
     cache.scan(0, "{one}", 500);
@@ -137,4 +172,13 @@ fn a_random_policy_replaces_neighbors_but_spares_a_growing_slot_and_drains_an_un
         .filter(|it| cache.keyspace.peek_entry(at, format!("{{one}}{it}").as_bytes()).is_some())
         .count();
     assert!(kept >= 450, "{kept} of 500 related keys remain");
+}
+
+#[test]
+fn a_large_working_set_with_one_hash_tag_fills_a_cache_with_a_random_policy() {
+    let policy = Policy::named("allkeys-random").unwrap();
+    let mut cache = Cache { policy, requests_per_ms: 10, ..Cache::new(Tracking::Off, 12_000) };
+    cache.scan(0, "old", 15_000);
+    let hits = [(); 4].map(|()| cache.scan(0, "{one}", 4000));
+    assert!(hits[1] > 2600 && hits[3] > 3700, "{hits:?}");
 }
