@@ -64,9 +64,12 @@ fn more_memory_gains_nothing_for_keys_that_were_deleted_or_have_expired() {
     for_each_key(&["GET"]);
     assert_eq!(node.info("kv_estimated_hits_4x"), "0");
     for_each_key(&["SET", &value]);
+    let mut other = node.connect();
+    redis::pipe().cmd("SELECT").arg(5).set("other", 1).cmd("FLUSHDB").exec(&mut other).unwrap();
     for_each_key(&["GET"]);
     assert!(node.info("kv_estimated_hits_4x").parse::<usize>().unwrap() > 3600);
     let () = node.run(&["CONFIG", "RESETSTAT"]).unwrap();
+    assert!(!node.run::<String>(&["INFO", "stats"]).unwrap().contains("kv_estimated_hit_rate"));
     assert_eq!(node.info("kv_estimated_hits_4x"), "0");
 }
 
@@ -101,7 +104,7 @@ fn misses_on_a_key_that_never_existed_are_no_gain() {
 }
 
 #[test]
-fn an_edit_counts_as_one_access() {
+fn a_command_counts_as_one_access() {
     let node = Process::node(&[
         "--maxmemory-policy",
         "allkeys-lfu",
@@ -110,13 +113,23 @@ fn an_edit_counts_as_one_access() {
         "--lfu-decay-time",
         "0",
     ]);
-    let () = node.run(&["SET", "k", "v"]).unwrap();
-    for edit in [
-        &["APPEND", "k", "v"][..],
-        &["SETRANGE", "k", "0", "w"],
-        &["BITFIELD", "k", "INCRBY", "u8", "0", "1"],
-    ] {
-        let _: redis::Value = node.run(edit).unwrap();
+    let run = |line: &str| node.run::<redis::Value>(&Vec::from_iter(line.split(' '))).unwrap();
+    let cases = [
+        ("SET k 1", "APPEND k 1, SETRANGE k 0 2, INCR k, INCRBYFLOAT k 1, BITFIELD k INCRBY u8 0 1, SET k v"),
+        ("SET k v", "SET k v NX, SET k v XX, SET k v GET, SETNX k v, MSETNX k v, COPY k copy, EXPIRE k 900"),
+        ("RPUSH k a b c d e f g h", "LPOP k, RPOP k 1, BLPOP k 1, LMPOP 1 k LEFT, LTRIM k 0 9, LREM k 1 z"),
+        ("RPUSH k a b c", "LPUSHX k a, LSET k 0 a, LINSERT k BEFORE a z, LMOVE k list LEFT LEFT"),
+        ("HSET k a 1 b 2", "HDEL k b, HINCRBY k a 1, HSETEX k EX 900 FIELDS 1 c 1, HEXPIRE k 900 FIELDS 1 a"),
+        ("SADD k a b c d", "SREM k a, SMOVE k set b, SPOP k, SUNIONSTORE k set"),
+        ("ZADD k 1 a 2 b 3 c 4 d 5 e", "ZREM k a, ZPOPMIN k, ZREMRANGEBYRANK k 0 0, ZUNIONSTORE k 1 set"),
+        ("XGROUP CREATE k g 0 MKSTREAM", "XADD k MAXLEN 9 * a 1, XTRIM k MAXLEN 9, XAUTOCLAIM k g c 0 0"),
+        ("PFADD k a", "PFADD k b, PFCOUNT k"),
+    ];
+    for (creation, commands) in cases {
+        run("DEL k");
+        for (line, count) in [creation].into_iter().chain(commands.split(", ")).zip(5..) {
+            run(line);
+            assert_eq!(run("OBJECT FREQ k"), redis::Value::Int(count), "after {line}");
+        }
     }
-    assert_eq!(node.run::<u8>(&["OBJECT", "FREQ", "k"]).unwrap(), 8);
 }

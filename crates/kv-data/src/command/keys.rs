@@ -202,7 +202,7 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         loaded(ctx.keyspace.peek_entry(at, from))?.filter(|entry| entry.value.chunked().is_none());
     ctx.reply.ensure(in_memory.map_or(0, |entry| entry.value.memory()))?;
     let source =
-        loaded(ctx.keyspace.find_entry(at, from))?.map(|entry| (entry.value.to_value(), entry.expire_at));
+        loaded(ctx.keyspace.use_entry(at, from))?.map(|entry| (entry.value.to_value(), entry.expire_at));
     let Some((value, expire_at)) =
         source.filter(|_| replace || ctx.keyspace.find_entry(target, to).is_none())
     else {

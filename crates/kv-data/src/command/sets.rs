@@ -212,7 +212,7 @@ fn smove(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (from, to, member) = (args.at(1), args.at(2), args.at(3));
     let at = ctx.at();
     ctx.keyspace.expire_if_due(at, to);
-    let Some(entry) = ctx.keyspace.find_entry(at, from) else {
+    let Some(entry) = ctx.keyspace.use_entry(at, from) else {
         ctx.reply.integer(0);
         return Ok(());
     };

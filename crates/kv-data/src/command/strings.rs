@@ -253,7 +253,7 @@ fn set(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.notify_if_missing(key);
         reply_string(ctx, key)?;
     }
-    let found = (options.nx || options.xx) && ctx.keyspace.find_entry(at, key).is_some();
+    let found = (options.nx || options.xx) && ctx.keyspace.use_entry(at, key).is_some();
     if (options.nx && found) || (options.xx && !found) || differs {
         if !options.get {
             ctx.reply.nil();
@@ -291,7 +291,7 @@ fn store(ctx: &mut Ctx<'_>, key: &[u8], value: &[u8], expire: Expire, rewrite: b
 }
 
 fn setnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let absent = ctx.keyspace.find_entry(ctx.at(), args.at(1)).is_none();
+    let absent = ctx.keyspace.use_entry(ctx.at(), args.at(1)).is_none();
     if absent {
         ctx.check_length(args.at(2).len())?;
         store(ctx, args.at(1), args.at(2), Expire::Never, true);
@@ -450,7 +450,7 @@ fn mset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn msetnx(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let pairs = pairs(ctx, args)?;
     let at = ctx.at();
-    let free = pairs.iter().all(|(key, _)| ctx.keyspace.find_entry(at, key).is_none());
+    let free = pairs.iter().all(|(key, _)| ctx.keyspace.use_entry(at, key).is_none());
     if free {
         for (key, value) in pairs {
             store(ctx, key, value, Expire::Never, false);
@@ -471,7 +471,7 @@ fn msetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     }
     let expire = options.expire(ctx, args)?;
     let (at, pairs) = (ctx.at(), paired(ctx, words)?);
-    let mut exists = pairs.iter().map(|(key, _)| ctx.keyspace.find_entry(at, key).is_some());
+    let mut exists = pairs.iter().map(|(key, _)| ctx.keyspace.use_entry(at, key).is_some());
     let fits =
         if options.nx { !exists.any(|exists| exists) } else { !options.xx || exists.all(|exists| exists) };
     if fits {

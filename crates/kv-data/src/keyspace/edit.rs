@@ -6,7 +6,8 @@ use crate::page::entry::{self, Meta};
 use crate::value::{Collection, Kind, Str, ValueRef};
 
 impl Keyspace {
-    /// Changes the value of `key`, if the key exists. A collection that is empty afterwards is removed.
+    /// Changes the value of `key` and records the access, if the key exists. A collection that is empty afterwards is
+    /// removed.
     ///
     /// # Errors
     /// If the key holds a value of another type.
@@ -17,11 +18,13 @@ impl Keyspace {
         key: &[u8],
         change: impl FnOnce(&mut T) -> R,
     ) -> Result<Option<R>, WrongType> {
-        self.place(at, key).map(|found| self.change(at, key, found, true, change)).transpose()
+        let Some(found) = self.place(at, key) else { return Ok(None) };
+        self.record_use(at, found);
+        self.change(at, key, found, true, change).map(Some)
     }
 
     /// Like [`Keyspace::modify_value`], for changes that are invisible to readers. Clients that watch the key or
-    /// are blocked on it are not notified.
+    /// are blocked on it are not notified, and no access is recorded.
     ///
     /// # Errors
     /// If the key holds a value of another type.

@@ -33,6 +33,7 @@ pub struct HitEstimates {
 
 #[derive(Debug)]
 struct Evicted {
+    db: usize,
     hash: u64,
     expire_at: u64,
 }
@@ -71,15 +72,15 @@ impl Estimator {
         is_sampled(hash, self.bits)
     }
 
-    /// Empties the sample, because a flush would have removed its keys from a larger cache too.
-    pub(super) fn forget_evicted(&mut self) {
-        self.evicted.clear();
+    /// Removes a database's keys from the sample, because a flush would have removed them from a larger cache too.
+    pub(super) fn forget_evicted(&mut self, db: usize) {
+        self.evicted.retain(|key| key.db != db);
     }
 
     /// Records the eviction of a [sampled](Self::samples) key from a keyspace with this many `keys` and `bytes`.
     pub(super) fn note_eviction(
         &mut self,
-        hash: u64,
+        (db, hash): (usize, u64),
         expire_at: u64,
         (keys, bytes): (usize, usize),
         tracking: Tracking,
@@ -97,7 +98,7 @@ impl Estimator {
         }
         self.depth = fitting / (1_u64 << self.bits) as f64;
         self.take(hash, 0);
-        self.evicted.push_front(Evicted { hash, expire_at });
+        self.evicted.push_front(Evicted { db, hash, expire_at });
         self.evicted.truncate((3.0 * self.depth) as usize);
     }
 }

@@ -97,7 +97,7 @@ impl Keyspace {
         }
         if let Some(mut estimator) = self.accesses.estimator.take_if(|it| it.samples(address.hash())) {
             estimator.note_eviction(
-                address.hash(),
+                (db, address.hash()),
                 gone.expire_at,
                 (self.total(), self.used_memory()),
                 self.accesses.tracking,

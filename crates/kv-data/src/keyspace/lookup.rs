@@ -1,6 +1,6 @@
 //! Key lookups for commands. A lookup removes the key first if it has expired, and records the access.
 
-use super::{Address, At, Entry, Keyspace, Place, Tracking, WrongType};
+use super::{Address, At, Entry, Keyspace, Place, WrongType};
 use crate::value::{Collection, Kind, Str};
 
 /// Lookup hit and miss counters.
@@ -61,11 +61,7 @@ impl Keyspace {
     /// Like [`Keyspace::use_entry`], but returns the key's location.
     #[inline]
     pub(super) fn use_place(&mut self, at: At, key: &[u8]) -> Option<(Address, Place)> {
-        let (address, place) = self.look_up(at, key)?;
-        if self.accesses.tracking != Tracking::Off && !self.accesses.untouched {
-            self.note_use(at, address, place);
-        }
-        Some((address, place))
+        self.look_up(at, key).inspect(|found| self.record_use(at, *found))
     }
 
     /// Like [`Keyspace::peek_value`], but removes the key first if it has expired.

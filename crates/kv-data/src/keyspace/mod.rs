@@ -382,12 +382,12 @@ impl Keyspace {
     #[doc(hidden)]
     pub fn set_value(&mut self, at: At, key: &[u8], value: Value, expire: Expire) {
         let expire_at = self.expiry_after(at, key, expire);
-        self.import_value(at.db, key, value, expire_at);
-        if self.accesses.tracking != Tracking::Off
-            && let Some((address, place, _)) = self.locate(at.db, key)
-        {
-            self.note_use(at, address, place);
-        }
+        let noted = self.memo.recall(at.db, key);
+        let Some((db, _)) = self.writable(at.db) else { return };
+        let address = address_of(noted, db, key);
+        let place = db.place(address, key).map(|(place, _)| place);
+        let access = self.access_for_write(at, address, place);
+        self.put(at.db, address, place, key, value, Meta { expire_at, access });
     }
 
     /// Sets `key` to a string, replacing any existing value regardless of its type.
@@ -399,11 +399,7 @@ impl Keyspace {
         let address = address_of(noted, db, key);
         let place = db.place(address, key).map(|(place, _)| place);
         self.watches.touch(at.db, key, Change::written(place.is_some()));
-        let access = match (self.accesses.tracking, place) {
-            (Tracking::Off, _) => None,
-            (_, None) => self.access_after(address, None, at.now),
-            (_, Some(place)) => self.note_use(at, address, place),
-        };
+        let access = self.access_for_write(at, address, place);
         let Some(Some(db)) = self.dbs.get_mut(at.db) else { return };
         let mut seen = Seen { db: at.db, version: self.version, observer: self.observer.as_mut() };
         let meta = Meta { expire_at, access };
@@ -513,8 +509,8 @@ impl Keyspace {
     pub fn flush(&mut self, db: usize, lazily: bool) {
         self.memo.forget();
         self.touch_all(db, |_, _| false);
-        if self.len(db) > 0 {
-            self.accesses.estimator.iter_mut().for_each(|estimator| estimator.forget_evicted());
+        if self.db(db).is_some() {
+            self.accesses.estimator.iter_mut().for_each(|estimator| estimator.forget_evicted(db));
         }
         let mut flushed = self.dbs.get_mut(db).and_then(Option::take).map(FlushedDb::new);
         if let Some(observer) = &mut self.observer {

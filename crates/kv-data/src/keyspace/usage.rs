@@ -17,11 +17,26 @@ pub(super) struct Accesses {
     pub untouched: bool,
     /// See [`Keyspace::set_reading`].
     pub is_reading: bool,
+    /// The hashes of the last two keys whose access the running command has counted. See [`Keyspace::set_in_command`].
+    counted: Option<[u64; 2]>,
     /// Whether new keys are likely to [replace a neighbor](Keyspace::evict_neighbor).
     pub is_evicting: bool,
     pub history: History,
     pub estimator: Option<Box<Estimator>>,
     pub estimates: HitEstimates,
+}
+
+impl Accesses {
+    /// Notes an access, and returns whether the running command has already counted one for this key.
+    #[inline]
+    fn is_repeated(&mut self, address: Address) -> bool {
+        let Some(counted) = &mut self.counted else { return false };
+        let is_repeated = counted.contains(&address.hash());
+        if !is_repeated {
+            *counted = [address.hash(), counted[0]];
+        }
+        is_repeated
+    }
 }
 
 impl Keyspace {
@@ -50,6 +65,13 @@ impl Keyspace {
     #[inline]
     pub fn set_reading(&mut self, is_reading: bool) {
         self.accesses.is_reading = is_reading;
+    }
+
+    /// Marks the start or the end of a command. In between, repeated lookups of a key count as one access.
+    #[doc(hidden)]
+    #[inline]
+    pub fn set_in_command(&mut self, is_in_command: bool) {
+        self.accesses.counted = is_in_command.then_some([0; 2]);
     }
 
     /// Which access metadata is recorded.
@@ -89,16 +111,30 @@ impl Keyspace {
         self.accesses.tracking.restored(usage, now, self.accesses.history.generation())
     }
 
-    /// A key's access metadata after an access. `before` is `None` for a new key.
+    /// The access metadata for a value that is about to be written. `place` is `None` for a new key.
     #[inline]
-    pub(super) fn access_after(&mut self, address: Address, before: Option<u32>, now: u64) -> Option<u32> {
+    pub(super) fn access_for_write(&mut self, at: At, address: Address, place: Option<Place>) -> Option<u32> {
+        match (self.accesses.tracking, place) {
+            (Tracking::Off, _) => None,
+            (_, None) => self.first_access(address, at.now),
+            (_, Some(place)) => self.note_use(at, address, place),
+        }
+    }
+
+    #[inline]
+    fn first_access(&mut self, address: Address, now: u64) -> Option<u32> {
+        self.accesses.is_repeated(address);
         let was_evicted = || self.accesses.history.was_evicted(address.hash());
-        self.accesses.tracking.used(
-            before,
-            (now, self.accesses.history.generation()),
-            &mut self.random,
-            was_evicted,
-        )
+        let clock = (now, self.accesses.history.generation());
+        self.accesses.tracking.used(None, clock, &mut self.random, was_evicted)
+    }
+
+    /// Records a command's access to an existing key, unless the client has turned that off.
+    #[inline]
+    pub(super) fn record_use(&mut self, at: At, (address, place): (Address, Place)) {
+        if self.accesses.tracking != Tracking::Off && !self.accesses.untouched {
+            self.note_use(at, address, place);
+        }
     }
 
     /// Records an access to an existing key. Returns its new access metadata. Must only be called while accesses are
@@ -107,11 +143,15 @@ impl Keyspace {
     pub(super) fn note_use(&mut self, at: At, address: Address, place: Place) -> Option<u32> {
         let table = self.dbs.get_mut(at.db)?.as_mut()?.slot_mut(address.slot)?;
         let clock = (at.now, self.accesses.history.generation());
-        let used = |before| self.accesses.tracking.used(Some(before), clock, &mut self.random, || false);
+        let is_repeated = self.accesses.is_repeated(address);
+        let used = |before| match is_repeated {
+            true => Some(before),
+            false => self.accesses.tracking.used(Some(before), clock, &mut self.random, || false),
+        };
         if let Some(access) = table.page_mut(place.page)?.touch(place.index, used) {
             return Some(access);
         }
-        let access = self.access_after(address, None, at.now)?;
+        let access = self.first_access(address, at.now)?;
         self.db_mut(at.db)?.set_access(address.slot, place, access);
         Some(access)
     }

@@ -50,10 +50,13 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "current_eviction_exceeded_time:{}", exceeded.as_millis());
     line!(text, "keyspace_hits:{}", stats.lookups.hits);
     line!(text, "keyspace_misses:{}", stats.lookups.misses);
-    let lookups = (stats.lookups.hits + stats.lookups.misses).max(1);
+    let lookups = stats.lookups.hits + stats.lookups.misses;
     for estimate in estimated_hits(&server.keyspace, stats, server.replication.link().is_none()) {
         line!(text, "kv_estimated_hits_{}:{}", estimate.size, estimate.hits);
-        line!(text, "kv_estimated_hit_rate_{}:{:.4}", estimate.size, estimate.hits as f64 / lookups as f64);
+        if lookups > 0 {
+            let rate = estimate.hits as f64 / lookups as f64;
+            line!(text, "kv_estimated_hit_rate_{}:{rate:.4}", estimate.size);
+        }
     }
     line!(text, "pubsub_channels:{}", server.pubsub.of(Scope::Channel).len());
     line!(text, "pubsub_patterns:{}", server.pubsub.of(Scope::Pattern).len());

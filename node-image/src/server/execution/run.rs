@@ -96,6 +96,7 @@ impl Server {
                 (db, 0, unheard(void, Protocol::Resp2).budgeted(budget::check_incoming, false))
             }
         };
+        self.keyspace.set_in_command(true);
         let ctx = &mut Ctx {
             keyspace: &mut self.keyspace,
             db,
@@ -110,6 +111,7 @@ impl Server {
         } else {
             handler(ctx, args)
         };
+        ctx.keyspace.set_in_command(false);
         if let Err(shortfall) = ctx.reply.status() {
             result = Err(shortfall.into());
         }
