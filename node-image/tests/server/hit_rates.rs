@@ -132,4 +132,18 @@ fn a_command_counts_as_one_access() {
             assert_eq!(run("OBJECT FREQ k"), redis::Value::Int(count), "after {line}");
         }
     }
+    // The frequency belongs to the key, and follows a rename.
+    for (commands, count) in [
+        ("SET old v, GET old, GET old, RENAME old k", 8),
+        ("SET old v, RENAME old k", 6),
+        ("CLIENT NO-TOUCH ON, SUNIONSTORE k set, CLIENT NO-TOUCH OFF", 6),
+        ("MOVE k 1, SELECT 1, MOVE k 0", 8),
+    ] {
+        let mut pipeline = redis::pipe();
+        for line in commands.split(", ") {
+            pipeline.add_command(redis::Cmd::new().arg(Vec::from_iter(line.split(' '))).clone());
+        }
+        pipeline.exec(&mut node.connect()).unwrap();
+        assert_eq!(run("OBJECT FREQ k"), redis::Value::Int(count), "after {commands}");
+    }
 }

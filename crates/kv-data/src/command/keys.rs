@@ -119,15 +119,16 @@ fn type_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 fn rename_key(ctx: &mut Ctx<'_>, args: Args<'_>, replace: bool) -> Result<bool, CommandError> {
     let (from, to) = (args.at(1), args.at(2));
     let at = ctx.at();
-    if ctx.keyspace.find_entry(at, from).is_none() {
+    if ctx.keyspace.use_entry(at, from).is_none() {
         return Err(CommandError::NoSuchKey);
     }
-    if from == to || (!replace && ctx.keyspace.find_entry(at, to).is_some()) {
+    if from == to || (!replace && ctx.keyspace.use_entry(at, to).is_some()) {
         return Ok(false);
     }
-    loaded(ctx.keyspace.peek_entry(at, from))?;
+    let access = loaded(ctx.keyspace.peek_entry(at, from))?.and_then(|entry| entry.access);
     if let Some((value, expire_at)) = ctx.keyspace.take_value(at, from) {
         ctx.keyspace.set_value(at, to, value, Expire::time(expire_at));
+        ctx.keyspace.set_access(at, to, access);
         ctx.changed(from, Event::Generic("rename_from"), 1);
         ctx.notify(at.db, to, Event::Generic("rename_to"));
     }
@@ -203,8 +204,7 @@ fn copy(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ctx.reply.ensure(in_memory.map_or(0, |entry| entry.value.memory()))?;
     let source =
         loaded(ctx.keyspace.use_entry(at, from))?.map(|entry| (entry.value.to_value(), entry.expire_at));
-    let Some((value, expire_at)) =
-        source.filter(|_| replace || ctx.keyspace.find_entry(target, to).is_none())
+    let Some((value, expire_at)) = source.filter(|_| replace || ctx.keyspace.use_entry(target, to).is_none())
     else {
         ctx.reply.one_or_zero(false);
         return Ok(());
@@ -229,11 +229,13 @@ fn move_(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(SAME_OBJECT);
     }
     let free = ctx.keyspace.find_entry(target, key).is_none();
-    loaded(ctx.keyspace.peek_entry(ctx.at(), key))?;
-    let moved = if free { ctx.keyspace.take_value(ctx.at(), key) } else { None };
+    let at = ctx.at();
+    let access = loaded(ctx.keyspace.use_entry(at, key))?.and_then(|entry| entry.access);
+    let moved = if free { ctx.keyspace.take_value(at, key) } else { None };
     ctx.reply.one_or_zero(moved.is_some());
     if let Some((value, expire_at)) = moved {
         ctx.keyspace.set_value(target, key, value, Expire::time(expire_at));
+        ctx.keyspace.set_access(target, key, access);
         ctx.changed(key, Event::Generic("move_from"), 1);
         ctx.notify(target.db, key, Event::Generic("move_to"));
     }

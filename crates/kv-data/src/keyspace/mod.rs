@@ -385,9 +385,9 @@ impl Keyspace {
         let noted = self.memo.recall(at.db, key);
         let Some((db, _)) = self.writable(at.db) else { return };
         let address = address_of(noted, db, key);
-        let place = db.place(address, key).map(|(place, _)| place);
-        let access = self.access_for_write(at, address, place);
-        self.put(at.db, address, place, key, value, Meta { expire_at, access });
+        let found = db.place(address, key);
+        let access = self.access_for_write(at, address, found);
+        self.put(at.db, address, found.map(|(place, _)| place), key, value, Meta { expire_at, access });
     }
 
     /// Sets `key` to a string, replacing any existing value regardless of its type.
@@ -397,9 +397,10 @@ impl Keyspace {
         let Some(db) = self.dbs.get_mut(at.db) else { return };
         let db = db.get_or_insert_with(|| Db::new(&self.groups));
         let address = address_of(noted, db, key);
-        let place = db.place(address, key).map(|(place, _)| place);
+        let found = db.place(address, key);
+        let place = found.map(|(place, _)| place);
         self.watches.touch(at.db, key, Change::written(place.is_some()));
-        let access = self.access_for_write(at, address, place);
+        let access = self.access_for_write(at, address, found);
         let Some(Some(db)) = self.dbs.get_mut(at.db) else { return };
         let mut seen = Seen { db: at.db, version: self.version, observer: self.observer.as_mut() };
         let meta = Meta { expire_at, access };

@@ -306,15 +306,17 @@ impl Keyspace {
         let (mut random, mut visited, mut has_started_round) = (self.random.fork(), 0, false);
         let (mut pages, mut rejected) = (Vec::with_capacity(BATCH / 4), 0);
         pool.candidates.clear();
+        if !pool.hands.is_empty() && pool.progress() >= pool.next_round {
+            self.start_round(policy, pool);
+        }
         while pool.candidates.len() < BATCH / 2
             && rejected < MOST_REJECTED
             && visited < if pool.candidates.is_empty() { patience } else { MOST_VISITED }
         {
-            if pool.hands.is_empty() && (has_started_round || pool.candidates.len() >= samples) {
-                break;
-            }
-            let is_due = pool.hands.is_empty() || pool.progress() >= pool.next_round;
-            if is_due && !std::mem::replace(&mut has_started_round, true) {
+            if pool.hands.is_empty() {
+                if pool.candidates.len() >= samples || std::mem::replace(&mut has_started_round, true) {
+                    break;
+                }
                 self.start_round(policy, pool);
             }
             // The hands keep in step whatever the size of their pages, so that they finish the round together.
@@ -356,10 +358,16 @@ impl Keyspace {
         }
         let ends =
             starts.iter().copied().skip(1).chain([PageAt { db: self.databases as u32, slot: 0, page: 0 }]);
-        let hands = starts.iter().zip(ends);
+        // A hand among many persistent keys needs several rounds for its range, so its successor continues from there.
+        let hands = starts.iter().zip(ends).map(|(start, end)| {
+            let unfinished = pool.hands.iter().filter(|hand| hand.is_late).map(|hand| hand.next);
+            let next = unfinished.filter(|next| (*start..end).contains(next)).min().unwrap_or(*start);
+            Hand { next, end, visited: 0.0, is_late: false }
+        });
+        let hands = ArrayVec::<Hand, HANDS>::from_iter(hands);
         pool.hands.retain(|hand| !hand.is_late);
         pool.hands.iter_mut().for_each(|hand| (hand.visited, hand.is_late) = (0.0, true));
-        pool.hands.extend(hands.map(|(next, end)| Hand { next: *next, end, visited: 0.0, is_late: false }));
+        pool.hands.extend(hands);
         pool.next_round = (total / HANDS * 7 / 8).saturating_sub(STEP) as f64;
     }
 

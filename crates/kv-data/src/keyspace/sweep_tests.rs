@@ -107,6 +107,23 @@ fn hot_keys_among_persistent_keys_survive_a_volatile_policy() {
 }
 
 #[test]
+fn old_keys_among_very_many_persistent_keys_are_evicted() {
+    for (name, others) in [("volatile-lru", 20), ("volatile-lru", 1500), ("volatile-ttl", 1500)] {
+        let policy = Policy::named(name).unwrap();
+        let mut cache = Cache { policy, ..Cache::new(Tracking::Recency, 60_200 + others) };
+        cache.scan(0, "{b}persistent", 60_000);
+        cache.expire = Expire::At(u64::MAX / 4);
+        cache.scan(0, "{b}old", 200);
+        cache.expire = Expire::At(u64::MAX / 2);
+        cache.scan(0, if others < 200 { "{b}new" } else { "new" }, 10 * (200 + others));
+        let at = At { db: 0, now: cache.now };
+        let is_kept =
+            |it: &usize| cache.keyspace.peek_entry(at, format!("{{b}}old{it}").as_bytes()).is_some();
+        assert_eq!((0..200).filter(is_kept).count(), 0, "{name} with {others} other keys");
+    }
+}
+
+#[test]
 fn frequently_used_keys_survive_a_long_scan() {
     let mut cache = Cache::new(LFU, 2000);
     for _ in 0..400 {
@@ -181,4 +198,14 @@ fn a_large_working_set_with_one_hash_tag_fills_a_cache_with_a_random_policy() {
     cache.scan(0, "old", 15_000);
     let hits = [(); 4].map(|()| cache.scan(0, "{one}", 4000));
     assert!(hits[1] > 2600 && hits[3] > 3700, "{hits:?}");
+}
+
+#[test]
+fn a_key_does_not_inherit_the_frequency_of_an_expired_one() {
+    let mut cache = Cache::new(LFU, 10);
+    cache.expire = Expire::At(cache.now + 1000);
+    (0..500).for_each(|_| _ = cache.request(0, "key"));
+    let at = At { db: 0, now: cache.now + 1000 };
+    cache.keyspace.set_str(at, b"key", b"new", Expire::Never);
+    assert_eq!(cache.keyspace.frequency(at, b"key"), Some(5));
 }

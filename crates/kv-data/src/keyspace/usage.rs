@@ -54,7 +54,7 @@ impl Keyspace {
         }
     }
 
-    /// Sets whether subsequent reads leave access metadata unchanged (`CLIENT NO-TOUCH`).
+    /// Sets whether subsequent commands leave access metadata unchanged (`CLIENT NO-TOUCH`).
     #[inline]
     pub fn set_untouched(&mut self, untouched: bool) {
         self.accesses.untouched = untouched;
@@ -98,11 +98,16 @@ impl Keyspace {
 
     /// Sets a key's access metadata, if that kind of metadata is tracked.
     pub fn set_usage(&mut self, at: At, key: &[u8], usage: Usage) {
-        if let Some(account) = self.restored_access(Some(usage), at.now)
+        self.set_access(at, key, self.restored_access(Some(usage), at.now));
+    }
+
+    /// Replaces a key's access metadata, unless `access` is `None` or accesses are not tracked.
+    pub(crate) fn set_access(&mut self, at: At, key: &[u8], access: Option<u32>) {
+        if let Some(access) = access.filter(|_| self.accesses.tracking != Tracking::Off)
             && let Some((address, place, _)) = self.locate(at.db, key)
             && let Some(db) = self.db_mut(at.db)
         {
-            db.set_access(address.slot, place, account);
+            db.set_access(address.slot, place, access);
         }
     }
 
@@ -111,13 +116,23 @@ impl Keyspace {
         self.accesses.tracking.restored(usage, now, self.accesses.history.generation())
     }
 
-    /// The access metadata for a value that is about to be written. `place` is `None` for a new key.
+    /// The access metadata for a value that is about to be written. `found` is the location and expiry of the old value.
     #[inline]
-    pub(super) fn access_for_write(&mut self, at: At, address: Address, place: Option<Place>) -> Option<u32> {
-        match (self.accesses.tracking, place) {
-            (Tracking::Off, _) => None,
-            (_, None) => self.first_access(address, at.now),
-            (_, Some(place)) => self.note_use(at, address, place),
+    pub(super) fn access_for_write(
+        &mut self,
+        at: At,
+        address: Address,
+        found: Option<(Place, u64)>,
+    ) -> Option<u32> {
+        if self.accesses.tracking == Tracking::Off {
+            return None;
+        }
+        match found.filter(|(_, expire_at)| *expire_at == 0 || at.now <= *expire_at) {
+            None => self.first_access(address, at.now),
+            Some((place, _)) if self.accesses.untouched => {
+                self.db(at.db)?.slot(address.slot)?.pages().get(place.page)?.meta(place.index)?.access
+            }
+            Some((place, _)) => self.note_use(at, address, place),
         }
     }
 

@@ -31,7 +31,8 @@ const RETURNING_HITS: u32 = 2;
 /// A key with at least this LFU counter keeps its recent hits however long it is idle.
 const FREQUENT: u32 = LFU_INITIAL + 4;
 /// The idle time in generations after which a key loses a recent hit. The sweep visits each key at least every 10
-/// generations, so idle times stay below [`Generation::COUNT`].
+/// generations, so idle times stay below [`Generation::COUNT`]. The exception is a key with a TTL in a slot
+/// with very many persistent keys, which may then appear younger than it is.
 const LONGEST_AGE: u32 = 21;
 
 /// A clock that advances with the number of evictions.
