@@ -38,8 +38,8 @@ KvShardNotSpread:
   severity: info
   for: 1h
   expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="Spread"}) == 0
-  summary: One Kubernetes node is a single point of failure.
-  description: "One Kubernetes node hosts most of a shard, or all proxies, of {{ $labels.namespace }}/{{ $labels.kvcluster }}. See the Spread condition."
+  summary: One Kubernetes node or zone is a single point of failure.
+  description: "One Kubernetes node or zone hosts most of a shard, or all proxies, of {{ $labels.namespace }}/{{ $labels.kvcluster }}. See the Spread condition."
 KvMasterLost:
   severity: info
   for: 0s
@@ -90,6 +90,23 @@ KvTieringNearlyFull:
   expr: kv_tiering_cold_bytes{SCOPE} / (kv_tiering_disk_limit_bytes{SCOPE} > 0) > THRESHOLD unless kv_memory_evicts{SCOPE} == 1
   summary: A node's tiered storage is nearly full.
   description: "{{ $labels.namespace }}/{{ $labels.pod }} is using {{ $value | humanizePercentage }} of its disk limit and has no evictable keys."
+KvVolumeNearlyFull:
+  severity: warning
+  for: 15m
+  threshold: 0.85
+  # An AOF grows until it is rewritten, so the forecast uses a long window, and applies only to a half-full volume.
+  expr: >-
+    1 - kv_volume_available_bytes{SCOPE} / kv_volume_size_bytes{SCOPE} > THRESHOLD
+    or (1 - kv_volume_available_bytes{SCOPE} / kv_volume_size_bytes{SCOPE} > 0.5
+    and predict_linear(kv_volume_available_bytes{SCOPE}[6h], 86400) < 0)
+  summary: A node's volume is nearly full, or will be within a day.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} is using {{ $value | humanizePercentage }} of its volume."
+KvAutoscalingBlocked:
+  severity: warning
+  for: 15m
+  expr: max by (namespace, kvcluster) (kv_cluster_condition{SCOPE, condition="Autoscaling"}) == 0
+  summary: A cluster needs more capacity than the operator can add.
+  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} cannot grow any further. See the Autoscaling condition."
 KvValuesUnreadable:
   severity: critical
   for: 0s

@@ -57,7 +57,7 @@ crds:
   # Install the KvCluster and KvBackup CRDs. They are kept when the release is uninstalled.
   install: true
   # Reject misspelled fields with a ValidatingAdmissionPolicy. The CRD itself preserves unknown fields so that they survive a rollback.
-  # Without the policy, the operator reports them in the Stalled condition.
+  # Without the policy, the operator reports them in the Stalled condition. A second policy warns of risky specs.
   refuseUnknownFields: true
 
 # See docs/operating/monitoring.md. PodMonitors and rules require the Prometheus Operator.

@@ -217,6 +217,7 @@ fn spec(config: &ShardConfig) -> PlannerSpec {
         source: config.source.clone().map(|source| Sources::one(config.shard, source)),
         rebalance: Rebalance::default(),
         durable: true,
+        volumes: Default::default(),
         key_groups: Default::default(),
         config: BTreeMap::new(),
     }

@@ -27,6 +27,7 @@ pub mod quote;
 mod rebuild;
 mod restarts;
 mod restore;
+mod sizing;
 #[cfg(feature = "kubernetes")]
 mod status_reference;
 #[cfg(test)]

@@ -96,6 +96,109 @@ spec:
                     x-kubernetes-preserve-unknown-fields: true
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
+              autoscaling:
+                description: "Lets the operator choose the memory limit, shard count and replica count within bounds, based on the nodes' own reports. A dimension without bounds is not scaled. The spec is never edited: its values are the initial size, and the Autoscaling condition shows the current one. Removing this field does not shrink the cluster."
+                properties:
+                  memory:
+                    description: >-
+                      Bounds for spec.resources.limits.memory, such as `1Gi`. The memory request
+                      changes in proportion. Cannot be combined with `maxmemory` in spec.config.
+                    properties:
+                      max:
+                        description: The upper bound.
+                        maxLength: 32
+                        type: string
+                      min:
+                        description: The lower bound.
+                        maxLength: 32
+                        type: string
+                    required:
+                    - max
+                    - min
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    x-kubernetes-validations:
+                    - message: min and max must be quantities such as 1Gi, with min from 32Mi to max
+                      rule: >-
+                        isQuantity(self.min) && isQuantity(self.max) &&
+                        quantity(self.min).compareTo(quantity('32Mi')) >= 0 && quantity(self.min).compareTo(quantity(self.max)) <= 0
+                  mode:
+                    default: Auto
+                    description: "Auto: take the steps. Recommend: only report them in the Autoscaling condition."
+                    enum:
+                    - Auto
+                    - Recommend
+                    type: string
+                  replicasPerShard:
+                    description: Bounds for spec.replicasPerShard. Replicas are added when reads keep them busy.
+                    properties:
+                      max:
+                        description: The upper bound.
+                        maximum: 8
+                        minimum: 1
+                        type: integer
+                      min:
+                        description: The lower bound.
+                        maximum: 8
+                        minimum: 1
+                        type: integer
+                    required:
+                    - max
+                    - min
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    x-kubernetes-validations:
+                    - message: min must not be above max
+                      rule: self.min <= self.max
+                  scaleInAfter:
+                    description: "How long a smaller size must have been sufficient before the cluster shrinks, from 10s to 168h. Default: 1h."
+                    maxLength: 16
+                    pattern: ^([0-9]+(\.[0-9]+)?(s|m|h))+$
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.autoscaling.scaleInAfter must be from 10s to 168h
+                      rule: duration(self) >= duration('10s') && duration(self) <= duration('168h')
+                  shards:
+                    description: Bounds for spec.shards. Requires a memory limit, `maxmemory` or `memory`.
+                    properties:
+                      max:
+                        description: The upper bound.
+                        maximum: 1024
+                        minimum: 1
+                        type: integer
+                      min:
+                        description: The lower bound.
+                        maximum: 1024
+                        minimum: 1
+                        type: integer
+                    required:
+                    - max
+                    - min
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                    x-kubernetes-validations:
+                    - message: min must not be above max
+                      rule: self.min <= self.max
+                  targets:
+                    description: The utilization that steps aim for. The cluster grows when it is a tenth higher.
+                    properties:
+                      cpuPercent:
+                        description: "Percentage of time that a node's command thread is busy. Default: 60."
+                        maximum: 90
+                        minimum: 10
+                        type: integer
+                      memoryPercent:
+                        description: "Percentage of `maxmemory` in the fullest shard. Default: 70."
+                        maximum: 90
+                        minimum: 10
+                        type: integer
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+                x-kubernetes-validations:
+                - message: spec.autoscaling needs bounds for shards, replicasPerShard or memory
+                  rule: has(self.shards) || has(self.replicasPerShard) || has(self.memory)
               backup:
                 description: >-
                   Backs up the whole cluster to an object store, and archives the writes between
@@ -1045,7 +1148,8 @@ spec:
                 x-kubernetes-preserve-unknown-fields: true
               resources:
                 description: |-
-                  Compute resources for each node's container. A change triggers a rolling restart. Default: requests of
+                  Compute resources for each node's container. CPU and memory are changed in place where Kubernetes allows
+                  it, and by a rolling restart otherwise. Default: requests of
                   10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Unless `config` sets `maxmemory`, it
                   defaults to 80% of `limits.memory`, so that nodes reject writes or evict keys instead of being
                   OOM-killed.
@@ -1994,9 +2098,15 @@ spec:
                   volume:
                     description: |-
                       A persistent volume for each node. If unset, data is kept in memory only, and a restarted node is
-                      empty until it has resynchronized. Cannot be added or removed after creation.
+                      empty until it has resynchronized. Adding or removing this field replaces the nodes one at a time.
                     nullable: true
                     properties:
+                      maxSize:
+                        description: If set, the operator raises the size up to this value before the volumes fill.
+                        maxLength: 32
+                        minLength: 1
+                        nullable: true
+                        type: string
                       metadata:
                         description: >-
                           Labels and annotations of the PersistentVolumeClaims, in addition to those that
@@ -2035,9 +2145,8 @@ spec:
                         type: string
                       size:
                         description: |-
-                          Size of each node's volume, such as `10Gi`. Can be increased if the storage class allows expansion. If
-                          expansion fails, the value can be lowered again, down to the size of the smallest volume
-                          (status.volumeSize).
+                          Size of each node's volume, such as `10Gi`. A larger size expands the volumes if their storage class allows
+                          that. Otherwise, and for a smaller size, the volumes are replaced one at a time.
                         maxLength: 32
                         minLength: 1
                         type: string
@@ -2047,7 +2156,7 @@ spec:
                       storageClassName:
                         description: |-
                           Storage class of the volumes. If unset, the default storage class is used. An empty string selects no
-                          class, for manually provisioned volumes. Cannot be changed after creation.
+                          class, for manually provisioned volumes. A change replaces the volumes one at a time.
                         maxLength: 253
                         nullable: true
                         type: string
@@ -2056,10 +2165,10 @@ spec:
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
                     x-kubernetes-validations:
-                    - message: spec.storage.volume.storageClassName cannot be changed after creation
-                      rule: >-
-                        has(self.storageClassName) == has(oldSelf.storageClassName) &&
-                        (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
+                    - message: >-
+                        spec.storage.volume.maxSize must be a quantity of at least
+                        spec.storage.volume.size
+                      rule: "!has(self.maxSize) || (isQuantity(self.maxSize) && (!isQuantity(self.size) || quantity(self.maxSize).compareTo(quantity(self.size)) >= 0))"
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               tls:
@@ -2348,10 +2457,8 @@ spec:
             type: object
             x-kubernetes-preserve-unknown-fields: true
             x-kubernetes-validations:
-            - message: spec.storage.volume cannot be added or removed after creation
-              rule: >-
-                (has(self.storage) && has(self.storage.volume)) == (has(oldSelf.storage) &&
-                has(oldSelf.storage.volume))
+            - message: "spec.storage.volume cannot be removed from a hibernated cluster: set spec.state to Running first"
+              rule: "!has(oldSelf.state) || oldSelf.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))"
             - message: "spec.state Hibernated requires spec.storage.volume: without volumes, stopping the nodes would lose the data"
               rule: "!has(self.state) || self.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))"
             - message: spec.storage.tiering requires spec.storage.volume
@@ -2987,9 +3094,7 @@ spec:
                 description: Short form of the replication topology, such as `Tree(2)`.
                 type: string
               volumeSize:
-                description: >-
-                  Size of the smallest node volume, which is the minimum for
-                  spec.storage.volume.size.
+                description: Size of the smallest node volume.
                 maxLength: 32
                 nullable: true
                 type: string
@@ -3006,8 +3111,6 @@ spec:
           rule: >-
             self.metadata.name.size() <= 40 &&
             self.metadata.name.matches('^[a-z]([-a-z0-9]*[a-z0-9])?$')
-        - message: "spec.storage.volume.size must be at least the size of the smallest volume (status.volumeSize): volumes cannot shrink"
-          rule: "!(has(self.spec.storage) && has(self.spec.storage.volume) && has(oldSelf.spec.storage) && has(oldSelf.spec.storage.volume) && has(self.status) && has(self.status.volumeSize)) || self.spec.storage.volume.size == oldSelf.spec.storage.volume.size || !isQuantity(self.spec.storage.volume.size) || quantity(self.spec.storage.volume.size).compareTo(quantity(self.status.volumeSize)) >= 0"
         - message: "spec.restore cannot be combined with spec.source: a new cluster can get its data from only one of them"
           rule: "!(has(self.spec.restore) && has(self.spec.source))"
         - message: spec.restore must have a store if spec.backup is not set

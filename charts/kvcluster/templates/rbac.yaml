@@ -53,17 +53,22 @@ rules:
   resources: [controllerrevisions]
   verbs: [get]
 # get, patch: sets role labels and repairs missing labels. delete: replaces outdated pods that cannot start.
+# create: replaces pods while volumes are being added, when the StatefulSet controller cannot.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch, patch, delete]
+  verbs: [get, list, watch, create, patch, delete]
+# Changes CPU and memory without a restart.
+- apiGroups: [""]
+  resources: [pods/resize]
+  verbs: [patch]
 # Evicts outdated pods, subject to disruption budgets.
 - apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
-# patch: expands volumes. delete: rebuilds a node on request.
+# create: as for pods. patch: expands volumes. delete: replaces volumes, and rebuilds a node on request.
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
-  verbs: [list, watch, patch, delete]
+  verbs: [list, watch, create, patch, delete]
 # Detects whether the namespace sets default resources.
 - apiGroups: [""]
   resources: [limitranges]

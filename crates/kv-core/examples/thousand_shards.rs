@@ -85,6 +85,7 @@ fn main() {
             source: None,
             rebalance: Default::default(),
             durable: true,
+            volumes: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

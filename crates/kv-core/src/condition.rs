@@ -24,7 +24,7 @@ pub enum ConditionType {
     Degraded,
     /// Every node was started from the current spec.
     UpToDate,
-    /// No host runs more than half of a shard's nodes, so every shard survives the loss of one host. Present
+    /// No host or zone runs more than half of a shard's nodes, so every shard survives the loss of one. Present
     /// only if all hosts are known and shards have replicas.
     Spread,
     /// The cluster and all its nodes have external addresses. Only shown if the spec asks for them.
@@ -51,6 +51,11 @@ pub enum ConditionType {
     SitesInSync,
     /// The keys that clients use together need no key groups.
     Shardable,
+    /// The operator is able to give the cluster the size that its load needs. Present with `spec.autoscaling` or
+    /// `spec.storage.volume.maxSize`, and while a size that they chose is kept.
+    Autoscaling,
+    /// The spec is valid, but risks data loss or an outage. Absent otherwise.
+    RiskySpec,
 }
 
 impl Condition {
@@ -81,6 +86,8 @@ impl ConditionType {
             Self::Restorable => "Restorable",
             Self::SitesInSync => "SitesInSync",
             Self::Shardable => "Shardable",
+            Self::Autoscaling => "Autoscaling",
+            Self::RiskySpec => "RiskySpec",
         }
     }
 }

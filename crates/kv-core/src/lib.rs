@@ -32,6 +32,8 @@ pub mod quorum;
 pub mod rebalance;
 pub mod shard;
 pub mod sites;
+#[doc(hidden)]
+pub mod sizing;
 pub mod slot;
 pub mod source;
 pub mod spec;

@@ -100,6 +100,11 @@ impl SlotLoads {
         self.0.iter().map(|run| run.1).fold(0, u64::saturating_add)
     }
 
+    /// The highest load of any one slot.
+    pub(crate) fn largest(&self) -> u64 {
+        self.0.iter().map(|run| run.2).max().unwrap_or(0)
+    }
+
     /// A run with a higher load than this has all of its load in its last slot.
     pub(crate) fn largest_shared_run(&self) -> u64 {
         self.total() / PARTS

@@ -8,6 +8,7 @@ use crate::key_groups::KeyGroups;
 use crate::lease::Failover;
 use crate::quorum::Acknowledge;
 use crate::rebalance::Rebalance;
+use crate::sizing::volume::Replacements;
 use crate::source::{Source, Sources};
 use crate::topology::Topology;
 
@@ -34,6 +35,8 @@ pub struct PlannerSpec {
     pub rebalance: Rebalance,
     /// Whether nodes have a volume. Without one, a restarted node has no data.
     pub durable: bool,
+    /// The volumes that are being replaced. The engine fills this in from what its provider observes.
+    pub volumes: Replacements,
     /// Keys that share a slot because of their prefix.
     pub key_groups: KeyGroups,
     /// Directives for every node, validated against [`crate::directive`].

@@ -16,6 +16,7 @@ use super::admin::shared;
 use super::{Args, CommandError, CommandResult};
 use crate::resp::Reply;
 use crate::server::connections::combined::Combined;
+use crate::server::counters::load::sample;
 use crate::server::storage::Storage;
 use crate::server::{
     Accounts, ClientKey, Clock, Ending, KeyRestore, PauseReason, PauseScope, Refusal, Server, ServerHandler,
@@ -68,6 +69,15 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"damage" if args.len() == 2 => {
             return tell_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
         }
+        b"load" if args.len() == 2 => {
+            let sample = serde_json::to_vec(&sample(server)).unwrap_or_default();
+            server.reply(key).bulk(&sample);
+            return Ok(());
+        }
+        b"release" if args.len() == 2 => {
+            crate::memory::release(server.config.dir());
+            Ok(())
+        }
         b"tiering" if args.len() == 2 => {
             let directives = crate::persist::tiering::export(&server.config.dir()).map_err(|error| {
                 CommandError::text(format!("ERR no tiering directives are stored: {error}"))
@@ -83,7 +93,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
                  config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
-                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED | DAMAGE | TIERING | USERS [[CHECK] table]",
+                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED | DAMAGE | LOAD | RELEASE | TIERING | USERS [[CHECK] table]",
             ));
         }
     };
@@ -152,7 +162,7 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
                 server.shard.lease.note_new_master();
             }
             if before == Some(server.routing.id()) {
-                server.connections.passages.note_demotion();
+                server.connections.passages.note_demotion(server.clock.instant);
             }
         }
         server.shard.record_term_change(

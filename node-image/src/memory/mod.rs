@@ -2,6 +2,7 @@
 
 pub(crate) mod budget;
 mod gauge;
+mod release;
 mod reservation;
 mod spare;
 mod waste;
@@ -12,6 +13,7 @@ use std::sync::LazyLock;
 
 use gauge::Gauge;
 use kv_heap::HEAP;
+pub(crate) use release::release;
 pub(crate) use spare::SpareBuffers;
 pub(crate) use waste::{Reading, Waste};
 

@@ -109,6 +109,22 @@ fn new_clients_of_a_master_that_was_relieved_and_ends_are_connected_through() {
     a.wait_until_gone();
 }
 
+#[test]
+fn standalone_clients_of_a_service_get_no_redirect_after_a_switchover() {
+    let (a, b) = shard(&["--kv-linger", LONG]);
+    let mut client = connect_from_elsewhere(&a);
+    client.write_all(b"SET a 1\r\n").unwrap();
+    assert_eq!(read(&mut client, 5), b"+OK\r\n");
+    until("the replica has the key", || b.report().offset == a.report().offset);
+    switch_over(&a, &b);
+    assert_eq!(client.read(&mut [0]).unwrap(), 0, "the connection is closed");
+
+    let mut client = connect_from_elsewhere(&a);
+    client.write_all(b"INCR a\r\n").unwrap();
+    assert_eq!(read(&mut client, 4), b":2\r\n");
+    assert_eq!(b.run::<String>(&["GET", "a"]).unwrap(), "2");
+}
+
 /// Connects from a source address other than the node's.
 fn connect_from_elsewhere(node: &Process) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();

@@ -400,6 +400,7 @@ impl World {
             source: None,
             rebalance: Rebalance::default(),
             durable: true,
+            volumes: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

@@ -8,6 +8,7 @@ use super::KvClusterSpec;
 
 /// Fields added after commit 764e4932. The controller keeps copies of them, because an older CRD prunes them.
 pub(crate) const NEWER_FIELDS: &[&str] = &[
+    "spec.autoscaling",
     "spec.backup",
     "spec.restore",
     "spec.failover.busyAfter",
@@ -17,6 +18,7 @@ pub(crate) const NEWER_FIELDS: &[&str] = &[
     "spec.sites",
     "spec.state",
     "spec.storage.tiering",
+    "spec.storage.volume.maxSize",
     "spec.proxy.transactionsAcrossShards",
     "spec.updates",
 ];

@@ -1,13 +1,11 @@
 //! Derives the default `maxmemory` from the container's memory limit, and checks whether the data fits within
 //! a lower limit.
 
+use kv_core::directive::parse_memory;
 use kv_core::plan::Problem;
+use kv_core::sizing::MAXMEMORY_PERCENT as SHARE;
 
 use super::{KvClusterSpec, Resources, bytes};
-
-/// Percentage of the limit available for data, client buffers and the replication backlog. The rest covers
-/// fragmentation, writes during a snapshot, and the binary itself.
-const SHARE: u64 = 80;
 
 /// Once a rollout of a lower limit has started, it continues up to this percentage. The hysteresis prevents
 /// flapping when the data size is near the threshold.
@@ -16,7 +14,7 @@ const SHARE_ONCE_BEGUN: u64 = 90;
 const MI: u64 = 1 << 20;
 
 /// The memory limit in bytes; `None` if there is none.
-fn limit(resources: Option<&Resources>) -> Option<u64> {
+pub(crate) fn limit(resources: Option<&Resources>) -> Option<u64> {
     bytes(&resources?.limits.get("memory")?.0).filter(|limit| *limit > 0)
 }
 
@@ -27,7 +25,18 @@ fn kilobytes(resources: Option<&Resources>, share: u64) -> Option<u64> {
 
 /// Whether `maxmemory` is derived from the memory limit because the spec does not set it.
 pub(crate) fn is_derived(spec: &KvClusterSpec) -> bool {
-    !spec.config.keys().any(|name| name.eq_ignore_ascii_case("maxmemory"))
+    fixed_maxmemory(spec).is_none()
+}
+
+/// The `maxmemory` that the spec sets, in bytes. 0 means no limit.
+pub(crate) fn fixed_maxmemory(spec: &KvClusterSpec) -> Option<u64> {
+    let (_, value) = spec.config.iter().find(|(name, _)| name.eq_ignore_ascii_case("maxmemory"))?;
+    Some(parse_memory(&value.to_string()).unwrap_or(0))
+}
+
+/// Whether the spec limits the memory of the nodes.
+pub(crate) fn is_limited(spec: &KvClusterSpec) -> bool {
+    limit(spec.resources.as_ref()).is_some() || fixed_maxmemory(spec).is_some_and(|bytes| bytes > 0)
 }
 
 /// The default `maxmemory`, or `None` without a memory limit. It is below the limit, so that nodes reject

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 mod active_active;
 mod advice;
+mod autoscaling;
 mod backup;
 mod busy_after;
 mod document;
@@ -42,6 +43,7 @@ mod receipt;
 #[cfg(feature = "kubernetes")]
 mod reference;
 mod replication;
+mod risks;
 mod schedule;
 mod scheduling;
 mod schema;
@@ -65,6 +67,7 @@ mod validate;
 pub use kv_core::plan::{MoveState, NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
 
 pub(crate) use active_active::active_active_refusals;
+use autoscaling::Autoscaling;
 #[cfg(feature = "kubernetes")]
 pub(crate) use backup::Scratch;
 pub(crate) use backup::{
@@ -166,8 +169,8 @@ pub type MoveStep = MoveState;
 #[serde(rename_all = "camelCase", remote = "Self")]
 #[schemars(rename = "KvClusterSpec", extend("x-kubernetes-validations" = [
     {
-        "rule": "(has(self.storage) && has(self.storage.volume)) == (has(oldSelf.storage) && has(oldSelf.storage.volume))",
-        "message": "spec.storage.volume cannot be added or removed after creation",
+        "rule": "!has(oldSelf.state) || oldSelf.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))",
+        "message": "spec.storage.volume cannot be removed from a hibernated cluster: set spec.state to Running first",
     },
     {
         "rule": "!has(self.state) || self.state != 'Hibernated' || (has(self.storage) && has(self.storage.volume))",
@@ -288,7 +291,8 @@ pub(crate) struct KvClusterSpec {
     #[schemars(extend("maxProperties" = 256))]
     pub config: BTreeMap<String, Scalar>,
 
-    /// Compute resources for each node's container. A change triggers a rolling restart. Default: requests of
+    /// Compute resources for each node's container. CPU and memory are changed in place where Kubernetes allows
+    /// it, and by a rolling restart otherwise. Default: requests of
     /// 10m CPU and 32Mi memory, or the namespace's LimitRange defaults. Unless `config` sets `maxmemory`, it
     /// defaults to 80% of `limits.memory`, so that nodes reject writes or evict keys instead of being
     /// OOM-killed.
@@ -364,6 +368,14 @@ pub(crate) struct KvClusterSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "Sites::schema")]
     pub sites: Option<Sites>,
+
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "Autoscaling::schema")]
+    pub autoscaling: Option<Box<Autoscaling>>,
+
+    // Set only by `KvCluster::sized`.
+    #[serde(skip)]
+    pub sizing: Option<Box<crate::sizing::Sizing>>,
 }
 
 /// Persistent storage.
@@ -372,7 +384,7 @@ pub(crate) struct KvClusterSpec {
 #[serde(expecting = "an object")]
 pub(crate) struct Storage {
     /// A persistent volume for each node. If unset, data is kept in memory only, and a restarted node is
-    /// empty until it has resynchronized. Cannot be added or removed after creation.
+    /// empty until it has resynchronized. Adding or removing this field replaces the nodes one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<Volume>,
 
@@ -382,17 +394,16 @@ pub(crate) struct Storage {
 }
 
 /// A volume for each node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 #[schemars(extend("x-kubernetes-validations" = [{
-    "rule": "has(self.storageClassName) == has(oldSelf.storageClassName) \
-             && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)",
-    "message": "spec.storage.volume.storageClassName cannot be changed after creation",
+    "rule": "!has(self.maxSize) || (isQuantity(self.maxSize) \
+             && (!isQuantity(self.size) || quantity(self.maxSize).compareTo(quantity(self.size)) >= 0))",
+    "message": "spec.storage.volume.maxSize must be a quantity of at least spec.storage.volume.size",
 }]))]
-pub struct Volume {
-    /// Size of each node's volume, such as `10Gi`. Can be increased if the storage class allows expansion. If
-    /// expansion fails, the value can be lowered again, down to the size of the smallest volume
-    /// (status.volumeSize).
+pub(crate) struct Volume {
+    /// Size of each node's volume, such as `10Gi`. A larger size expands the volumes if their storage class allows
+    /// that. Otherwise, and for a smaller size, the volumes are replaced one at a time.
     #[schemars(
         length(min = 1, max = 32),
         extend("x-kubernetes-validations" = [
@@ -404,8 +415,13 @@ pub struct Volume {
     )]
     pub size: String,
 
+    /// If set, the operator raises the size up to this value before the volumes fill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 32))]
+    pub max_size: Option<String>,
+
     /// Storage class of the volumes. If unset, the default storage class is used. An empty string selects no
-    /// class, for manually provisioned volumes. Cannot be changed after creation.
+    /// class, for manually provisioned volumes. A change replaces the volumes one at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 253))]
     pub storage_class_name: Option<String>,
@@ -498,7 +514,7 @@ pub(crate) struct KvCluster {
 impl KvCluster {
     /// The per-node volume, or `None` for an in-memory cluster.
     #[must_use]
-    pub fn volume(&self) -> Option<&Volume> {
+    pub(crate) fn volume(&self) -> Option<&Volume> {
         self.spec.storage.as_ref().and_then(|storage| storage.volume.as_ref())
     }
 }

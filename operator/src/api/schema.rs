@@ -89,7 +89,7 @@ pub fn definition() -> Value {
     tidy(&mut value);
     let root = "/spec/versions/0/schema/openAPIV3Schema";
     if let Some(Value::Object(schema)) = value.pointer_mut(root) {
-        let rules = [name_rule(), size_rule()].into_iter().chain(super::backup::root_rules());
+        let rules = std::iter::once(name_rule()).chain(super::backup::root_rules());
         let rules = rules.chain(super::active_active::root_rules());
         schema.insert("x-kubernetes-validations".into(), rules.collect());
     }
@@ -182,22 +182,6 @@ fn name_rule() -> Value {
             "metadata.name must have at most {MAX_NAME} characters, start with a lower-case letter and \
              contain only lower-case letters, digits or '-', because Services and pods are named after it"
         ),
-    })
-}
-
-/// A rule that compares the spec with the status. It belongs at the schema root, where both are visible.
-#[cfg(feature = "kubernetes")]
-fn size_rule() -> Value {
-    let size = "spec.storage.volume.size";
-    let has = |object: &str| format!("has({object}.spec.storage) && has({object}.spec.storage.volume)");
-    json!({
-        "rule": format!(
-            "!({} && {} && has(self.status) && has(self.status.volumeSize)) || self.{size} == oldSelf.{size} \
-             || !isQuantity(self.{size}) || quantity(self.{size}).compareTo(quantity(self.status.volumeSize)) >= 0",
-            has("self"), has("oldSelf")
-        ),
-        "message": "spec.storage.volume.size must be at least the size of the smallest volume \
-             (status.volumeSize): volumes cannot shrink",
     })
 }
 

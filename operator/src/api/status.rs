@@ -94,7 +94,7 @@ pub struct KvClusterStatus {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub image: String,
 
-    /// Size of the smallest node volume, which is the minimum for spec.storage.volume.size.
+    /// Size of the smallest node volume.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(length(max = 32))]
     pub volume_size: Option<String>,

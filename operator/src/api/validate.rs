@@ -121,7 +121,8 @@ impl KvCluster {
         if spec.failover.game_days == GameDays::Allowed {
             config.insert("kv-game-days".to_owned(), "yes".to_owned());
         }
-        if found.0.is_empty() {
+        found.sizing(self);
+        if found.is_empty() {
             Ok(PlannerSpec {
                 shards: spec.shards,
                 replicas_per_shard: spec.replicas_per_shard,
@@ -132,6 +133,7 @@ impl KvCluster {
                 source,
                 rebalance,
                 durable: self.volume().is_some(),
+                volumes: Default::default(),
                 key_groups,
                 config,
             })
@@ -157,6 +159,14 @@ fn wrong_directives(config: &BTreeMap<String, String>) -> Vec<InvalidField> {
 pub(super) struct Findings(Vec<InvalidField>);
 
 impl Findings {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn describe(&self) -> String {
+        describe(&self.0)
+    }
+
     pub(super) fn add(&mut self, field: &str, reason: impl Into<String>) {
         self.0.push(InvalidField { field: field.into(), reason: reason.into() });
     }

@@ -321,6 +321,11 @@ fn receipts(layout: &Layout, form: Form) -> Result<ExitCode, Failure> {
     super::receipts::print(&layout.load_failovers()?, form)
 }
 
+/// Prints the warnings that `kubectl apply` would show.
+fn warn_of_risks(cluster: &crate::api::KvCluster) {
+    cluster.risks().iter().for_each(|risk| super::note(&format!("Warning: {}", risk.message)));
+}
+
 /// Submits a change for `up` to apply, and prints the result. `other` is true if something outside the
 /// KvCluster also changes.
 fn change(
@@ -332,6 +337,7 @@ fn change(
         .map(|(cluster, _)| (cluster.metadata.generation, DesiredTls::of(&cluster)));
     let (cluster, _) = admit()?;
     let after = (cluster.metadata.generation, DesiredTls::of(&cluster));
+    warn_of_risks(&cluster);
     let name = cluster.metadata.name.unwrap_or_default();
     let how = match before {
         None => "created",

@@ -50,10 +50,11 @@ pub(crate) fn summary(clusters: &[&KvCluster], with_namespace: bool, now: Timest
         let status = cluster.status.clone().unwrap_or_default();
         let phase = status.phase().filter(|_| !is_outdated(cluster)).map(str::to_owned);
         let state = phase.or_else(|| state(cluster).map(|state| format!("{state:?}")));
+        let (shard_count, replicas) = cluster.counts();
         rows.push(vec![
             cluster.metadata.name.clone().unwrap_or_default(),
-            cluster.spec.shards.to_string(),
-            cluster.spec.replicas_per_shard.to_string(),
+            shard_count.to_string(),
+            replicas.to_string(),
             status.ready,
             status.masters,
             state.unwrap_or_else(|| "Unknown".into()),
@@ -98,7 +99,8 @@ pub(crate) fn overview(
 ) -> Vec<String> {
     let status = cluster.status.clone().unwrap_or_default();
     let mut lines = summary(&[cluster], false, now);
-    let nodes = u32::from(cluster.spec.shards) * (u32::from(cluster.spec.replicas_per_shard) + 1);
+    let (shard_count, replicas) = cluster.counts();
+    let nodes = u32::from(shard_count) * (u32::from(replicas) + 1);
     let is_summed_up = !all && nodes > MANY_NODES;
     let (shown, well): (Vec<_>, Vec<_>) =
         status.shards.iter().partition(|shard| !is_summed_up || is_unwell(shard));
@@ -207,7 +209,7 @@ fn words_of(condition: &Condition) -> Option<&'static str> {
         ("Progressing", true) => "Progressing",
         ("UpToDate", true) if condition.message.contains("update window") => "Up to date",
         ("UpToDate", false) => "Not up to date",
-        ("Spread", false) => "Not spread across Kubernetes nodes",
+        ("Spread", false) => "Not spread across Kubernetes nodes or zones",
         ("Secure", true) => "Secure",
         ("Secure", false) => "Not secure",
         ("Exposed", false) => "Not exposed",
@@ -220,6 +222,9 @@ fn words_of(condition: &Condition) -> Option<&'static str> {
         (RESTORED, true) => RESTORED,
         (RESTORED, false) => "Not restored",
         (UNUSED_VOLUMES, true) => "Unused volumes",
+        ("Autoscaling", true) => "Autoscaling",
+        ("Autoscaling", false) => "Unable to scale",
+        ("RiskySpec", true) => "Risky spec",
         ("Rebalancing", true) => "Rebalancing",
         ("Rebalancing", false) => "Not rebalancing",
         _ => return None,

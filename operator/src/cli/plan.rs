@@ -28,6 +28,7 @@ use crate::provider::kubernetes::external::ExternalAccess;
 use crate::provider::kubernetes::hidden::Hidden;
 use crate::provider::kubernetes::lifecycle::{self, ProxyRollout};
 use crate::provider::kubernetes::orphans::Inheritance;
+use crate::provider::kubernetes::storage::Storage;
 use crate::provider::kubernetes::stores::{Stores, Wakers};
 use crate::provider::kubernetes::{explain, is_limited, names, secrets, tls, view};
 
@@ -104,7 +105,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     object.metadata.namespace = Some(namespace.clone());
     object.validate().map_err(|fields| api::describe(&fields))?;
     let (exists, object) = dry_run(&client, &namespace, &object).await?;
-    let preview = preview(&client, object, exists, &args.node_image).await?;
+    let preview = preview(&client, object.sized(), exists, &args.node_image).await?;
     match args.output {
         Format::Text => super::print(text(&preview).trim_end())?,
         Format::Json => super::print(&serde_json::to_string_pretty(&preview)?)?,
@@ -172,7 +173,10 @@ async fn preview(
     let changes = match refused.into_iter().next() {
         _ if is_paused => lifecycle::pause_changes(&cluster, &stores),
         Some(error) => return Err(error.into()),
-        None => adoptions.chain(changes.iter().map(ToString::to_string)).collect(),
+        None => adoptions
+            .chain(Storage::of(&cluster, &stores).describe_operations(&plan.workloads))
+            .chain(changes.iter().map(ToString::to_string))
+            .collect(),
     };
     let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
     Ok(Preview {
@@ -202,6 +206,9 @@ async fn observe(
         let settling = exposure.settling(hidden);
         inventory.nodes.iter_mut().for_each(|node| node.renewed |= settling.contains(&node.name));
     }
+    let storage = Storage::of(cluster, stores);
+    storage.add_to(&mut inventory);
+    inventory.lacks_volumes = storage.lacks_volumes();
     let identity = Identity {
         uid: ClusterUid(nodes_uid.to_owned()),
         name: cluster.name.clone(),

@@ -70,7 +70,7 @@ impl Rebuild {
             return Err(self.refused(&super::IS_HIBERNATED));
         }
         let (shard, node) = self.find(cluster).ok_or_else(|| self.refused(&Refusal::NoNode))?;
-        let spec = cluster.validate().map_err(|fields| self.refused(&api::describe(&fields)))?;
+        let spec = cluster.sized().validate().map_err(|fields| self.refused(&api::describe(&fields)))?;
         rebuild::check(shard, spec.acknowledge, &self.node).map_err(|refusal| self.refused(&refusal))?;
         Ok((shard, node))
     }

@@ -73,7 +73,7 @@ impl Restart {
                  after a switchover"
                 .to_owned(),
         })?;
-        if cluster.spec.replicas_per_shard == 0 && cluster.volume().is_some() {
+        if cluster.counts().1 == 0 && cluster.volume().is_some() {
             note("note: a shard without replicas is unavailable while its node restarts");
         }
         if cluster.spec.updates.at(Timestamp::now()).is_closed() {
@@ -178,7 +178,8 @@ fn is_specified(cluster: &KvCluster, name: &str) -> bool {
         shard.parse::<u16>().ok().zip(ordinal.parse::<u16>().ok())
     };
     seat().is_some_and(|(shard, ordinal)| {
-        shard < cluster.spec.shards && ordinal <= cluster.spec.replicas_per_shard
+        let (shards, replicas) = cluster.counts();
+        shard < shards && ordinal <= replicas
     })
 }
 

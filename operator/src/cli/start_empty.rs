@@ -95,7 +95,7 @@ impl StartEmpty {
             if let Some(nodes) = shard.and_then(EmptyNodes::of) {
                 return Ok(nodes);
             }
-            if shard.is_none() && index >= cluster.spec.shards {
+            if shard.is_none() && index >= cluster.counts().0 {
                 return Err(format!("there is no shard {index}").into());
             }
             if shard.is_some_and(serves) || Instant::now() > deadline {

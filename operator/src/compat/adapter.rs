@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kv_archive::Report;
 use kv_core::id::Epoch;
-use kv_core::plan::{Template, Vote, Workload};
+use kv_core::plan::{Problem, Template, Vote, Workload};
 use kv_core::source::Source;
 
 use super::provider::Provider;
@@ -37,6 +37,10 @@ impl<P: Provider> Workloads for Adapter<P> {
         self.0.replace(node, seen).await
     }
 
+    async fn replace_storage(&self, node: &str, seen: Template) -> Result<bool, Self::Error> {
+        self.0.replace(node, seen).await
+    }
+
     async fn wipe(&self, node: &str) -> Result<(), Self::Error> {
         self.0.wipe(node).await
     }
@@ -53,6 +57,12 @@ impl<P: Provider> Workloads for Adapter<P> {
 impl<P: Provider> Capacity for Adapter<P> {
     fn limit_memory(&self, used: u64) -> MemoryLimits {
         self.0.limit_memory(used)
+    }
+
+    fn allow_shrinking(&self, _: BTreeSet<String>) {}
+
+    fn limit_volumes(&self, _: u64) -> Option<Problem> {
+        None
     }
 
     fn volume_sizes(&self) -> BTreeMap<String, u64> {

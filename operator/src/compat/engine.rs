@@ -53,6 +53,8 @@ impl Wanted {
             problems,
             wishes,
             force,
+            sizing: None,
+            risks: Vec::new(),
         })
     }
 }

@@ -4,8 +4,8 @@ use kv_core::spec::ClusterSpec;
 
 use super::convert::{delegate, released_struct};
 use super::entries;
-use crate::api::{self, Access, InvalidField, KvClusterStatus, ReadError, Volume};
-use crate::compat::spec::{KvClusterSpec, Proxy};
+use crate::api::{self, Access, InvalidField, KvClusterStatus, ReadError};
+use crate::compat::spec::{KvClusterSpec, Proxy, Volume};
 use crate::force::Force;
 use crate::object::ObjectMeta;
 use crate::provider::proxy::ProxySettings;

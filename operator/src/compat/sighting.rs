@@ -33,6 +33,7 @@ released_struct! {
         /// The proxies, or `None` if none are configured.
         pub proxies: Option<SightedProxies>,
     }
+    newer { ..Default::default() }
 }
 
 impl Sighting {

@@ -8,8 +8,8 @@ use super::convert::{boxed, delegate, optional, released_struct};
 use crate::api::{
     self, Auth, ClientCertificates, ExternalType, Failback, GameDays, IpFamily, IpFamilyPolicy, IssuerRef,
     MachineAddress, Metadata, NetworkPolicy, OnIsolation, OnQuorumLoss, Placeholders, Plaintext, PodTemplate,
-    Preferred, ProxyResources, Reads, Rebalance, Replication, Resources, Scalar, Scheduling, SecretRef,
-    ServiceTemplate, Source, User, Volume,
+    Preferred, ProxyResources, Reads, Rebalance, Replication, Resources, Retention, Scalar, Scheduling,
+    SecretRef, ServiceTemplate, Source, User,
 };
 
 released_struct! {
@@ -46,9 +46,22 @@ released_struct! {
     #[allow(missing_docs)]
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub struct Storage for api::Storage {
-        pub volume: Option<Volume>,
+        pub volume: Option<Volume> => optional,
     }
     newer { ..Default::default() }
+}
+
+released_struct! {
+    /// The value of `spec.storage.volume`.
+    #[allow(missing_docs)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Volume for api::Volume {
+        pub size: String,
+        pub storage_class_name: Option<String>,
+        pub retention: Retention,
+        pub metadata: Metadata,
+    }
+    newer { max_size: None }
 }
 
 released_struct! {
@@ -132,8 +145,8 @@ released_struct! {
 }
 
 delegate!(Default: Storage, Failover, Proxy, Service);
-delegate!(serde: KvClusterSpec, Storage, Failover, Tls, Proxy, Service, External);
-delegate!(JsonSchema: KvClusterSpec, Storage, Failover, Tls, Proxy, Service, External);
+delegate!(serde: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External);
+delegate!(JsonSchema: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External);
 
 /// Copies the fields that the released structs lack into `config`.
 fn pack(mut spec: api::KvClusterSpec) -> api::KvClusterSpec {

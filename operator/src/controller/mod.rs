@@ -320,7 +320,7 @@ impl Operator {
         if let Err(error) = self.release(&object).await {
             tracing::warn!(cluster = %object.name_any(), %error, "cannot remove an obsolete finalizer; it will be removed when the cluster is deleted");
         }
-        let object = self.in_force(&key, object).await?;
+        let object = self.in_force(&key, self.sized(&key, &object)).await?;
         let generation = object.metadata.generation.unwrap_or_default();
         let checked = self.check(&object);
         if self.update(&key, &object, generation, &checked) {
@@ -357,6 +357,14 @@ impl Operator {
                 Err(error)
             }
         }
+    }
+
+    /// Returns the KvCluster with the sizes in effect. Its running engine remembers them if their record was lost.
+    fn sized(&self, key: &Key, object: &KvCluster) -> Arc<KvCluster> {
+        let engines = lock(&self.engines);
+        let running = engines.get(key).filter(|running| Some(&running.uid) == object.uid().as_ref());
+        let last = running.and_then(|running| Some(running.wanted.borrow().sizing.as_ref()?.record.clone()));
+        Arc::new(object.sized_or(last.as_ref().filter(|record| !record.is_empty())))
     }
 
     /// Validates a spec, including against this operator's `externalIPs` policy. A cluster's last valid spec
@@ -618,6 +626,8 @@ fn wanted(object: &KvCluster, mut spec: PlannerSpec) -> DesiredState {
         problems: kept::problem(object).into_iter().chain(unknown::problem(object)).collect(),
         wishes: wishes(&object.metadata),
         force: Force::requested_by(object),
+        sizing: object.spec.sizing.clone(),
+        risks: object.risks(),
     }
 }
 

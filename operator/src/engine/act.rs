@@ -48,7 +48,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.applied = wanted.generation;
         }
         let have_configs = self.start_configs(&wanted.spec, plan, observed);
-        self.start_steps(plan, observed);
+        self.start_steps(&wanted.spec, plan, observed);
         self.start_maps(plan);
         self.start_groups(observed);
         let have_users = self.start_users(wanted, observed);
@@ -90,7 +90,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Starts the next step for every shard that has none in progress. While a master has paused writes, its
     /// shard is probed continuously, so that the switchover proceeds as soon as the successor has caught up.
-    fn start_steps(&mut self, plan: &Plan, observed: &Observed) {
+    fn start_steps(&mut self, spec: &PlannerSpec, plan: &Plan, observed: &Observed) {
         for shard in &plan.shards {
             let job = Job::Shard(shard.index);
             if let Step::Do(action, reason) = &shard.step {
@@ -102,8 +102,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 let handles = execute::handles(&action, &self.sight.prober);
                 let provider = Arc::clone(&self.provider);
                 let vote = vote(shard, &action);
+                // Only the plan knows whether the shard can spare this node's data.
+                let replaces_storage =
+                    matches!(&action, Action::Replace { node, .. } if spec.volumes.outdated.contains(node));
                 self.jobs.start(job, async move {
-                    match execute::execute(&action, index, vote, &handles, &*provider).await {
+                    match execute::execute(&action, index, vote, replaces_storage, &handles, &*provider).await
+                    {
                         Ok(true) => Ok(Done::Stepped(Box::new(action), reason)),
                         Ok(false) => Ok(Done::Postponed),
                         Err(error) => Err(JobError::Step { reason, error }),
@@ -199,10 +203,15 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let shared = &mut self.shared_directives;
         shared.keep(&reports.clone().map(|report| report.id).collect());
         // The process at a node's address may belong to another cluster.
-        let mut outdated = BTreeSet::new();
+        let (mut outdated, mut prepared) = (BTreeSet::new(), BTreeSet::new());
         let targets: BTreeMap<NodeId, String> = reports
             .filter(|report| report.uid == observed.uid)
             .map(|report| (report, wanted(report)))
+            .inspect(|(report, wanted)| {
+                let is_prepared =
+                    report.config_digest == wanted.digest && limits.shrinking.contains(&report.name);
+                prepared.extend(is_prepared.then(|| report.name.clone()));
+            })
             .filter(|(report, wanted)| report.config_digest != wanted.digest || shared.differs(report.id))
             .map(|(report, wanted)| {
                 outdated.extend((report.config_digest != wanted.digest).then_some(report.id));
@@ -223,6 +232,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 }
             }
         }
+        self.prepare_shrinking(observed, prepared);
         are_notified
     }
 
@@ -366,6 +376,10 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                     Done::Saved(saves) => {
                         self.take_saves(saves);
                         true
+                    }
+                    Done::Sampled(samples) => {
+                        self.sizer.take_samples(samples);
+                        false
                     }
                     Done::Notified => matches!(job, Job::Shard(_)),
                 }

@@ -10,7 +10,6 @@ use kv_core::control::{Consent, STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
 use kv_core::directive::SharedDirectives;
 use kv_core::heartbeat::Heartbeat;
 use kv_core::id::{ClusterUid, Epoch};
-use kv_core::key_groups::advice::Combination;
 use kv_core::key_groups::protocol::{Order, Report};
 use kv_core::opinion::Trouble;
 use kv_core::pulse::{Answer, ReportExtension};
@@ -382,11 +381,11 @@ impl NodeClient {
         }
     }
 
-    /// The key prefixes that the node's clients have used together, or `None` if there is no reply. A failure
-    /// does not close the connection, which is also used for reports.
-    pub(super) async fn combinations(&self) -> Option<Vec<Combination>> {
+    /// Sends a command that older nodes may reject, and returns `None` if there is no valid reply. A failure does not
+    /// close the connection, which is also used for reports.
+    pub(super) async fn try_ask<T: DeserializeOwned>(&self, command: &'static str) -> Option<T> {
         let line = self.line.lock().await.clone()?;
-        let reply = line.call(&Command::new("KV COMBINED").finish(), HEARTBEAT_TIMEOUT).await.ok()?;
+        let reply = line.call(&Command::new(command).finish(), HEARTBEAT_TIMEOUT).await.ok()?;
         serde_json::from_slice(reply.value().bytes()).ok()
     }
 

@@ -49,11 +49,12 @@ pub(crate) fn handles(action: &Action, prober: &Prober) -> Handles {
 
 /// Persists `vote`, then executes an action on a shard's nodes. On return, the prober has recorded every
 /// reply. Returns false if the provider defers the action. Fails if a node that the action depends on fails;
-/// the next pass detects failures of other nodes.
+/// the next pass detects failures of other nodes. `replaces_storage` makes a restart discard the node's volume.
 pub(crate) async fn execute<P: Platform>(
     action: &Action,
     shard: u16,
     vote: Option<Vote>,
+    replaces_storage: bool,
     handles: &Handles,
     provider: &P,
 ) -> Result<bool, ExecuteError<P::Error>> {
@@ -92,6 +93,9 @@ pub(crate) async fn execute<P: Platform>(
                 milliseconds: *milliseconds,
             };
             one(*master, handles)?.call(&request).await?;
+        }
+        Action::Replace { node, template } if replaces_storage => {
+            return provider.replace_storage(node, *template).await.map_err(ExecuteError::Provider);
         }
         Action::Replace { node, template } => {
             return provider.replace(node, *template).await.map_err(ExecuteError::Provider);

@@ -17,6 +17,7 @@ use tracing::Instrument;
 use super::client::ClientError;
 use super::execute::ExecuteError;
 use super::lifecycle::Saves;
+use super::sizing::Samples;
 use super::tls::Outcome;
 use super::users::Exchanged;
 use crate::provider::Login;
@@ -60,6 +61,12 @@ pub enum Job {
     Damage(NodeId),
     /// Pause writes and persist the nodes' data before they stop.
     Hibernate,
+    /// Poll the nodes' load counters.
+    Sample,
+    /// Record the size that the operator has chosen.
+    Size,
+    /// Ask a node to release memory before its limit is lowered.
+    Release(NodeId),
 }
 
 impl Job {
@@ -82,6 +89,9 @@ impl Job {
             | Self::PartialRestore
             | Self::Damage(_)
             | Self::Hibernate
+            | Self::Sample
+            | Self::Size
+            | Self::Release(_)
             | Self::Force => None,
         }
     }
@@ -106,6 +116,7 @@ impl Job {
             Self::Rebuild(_) => "RebuildFailed",
             Self::Damage(_) => "DamageUnknown",
             Self::Hibernate => "CannotHibernate",
+            Self::Sample | Self::Size | Self::Release(_) => "SizingFailed",
         }
     }
 
@@ -129,6 +140,9 @@ impl Job {
             | Self::Rebuild(_)
             | Self::Damage(_)
             | Self::Hibernate
+            | Self::Sample
+            | Self::Size
+            | Self::Release(_)
             | Self::Force => Duration::from_secs(1),
         }
     }
@@ -143,9 +157,11 @@ impl Job {
             | Self::Record
             | Self::Restarts
             | Self::Consent(_)
+            | Self::Release(_)
             | Self::Rebuild(_) => Some(Duration::from_secs(1)),
+            Self::Sample => Some(Duration::from_secs(2)),
             Self::Map(_) | Self::Config(_) | Self::Groups(_) | Self::Users => Some(Duration::from_millis(50)),
-            Self::Tls | Self::Hibernate | Self::Restore | Self::PartialRestore => {
+            Self::Tls | Self::Hibernate | Self::Restore | Self::PartialRestore | Self::Size => {
                 Some(Duration::from_millis(200))
             }
             // These Secrets are not watched, so the credentials are reread periodically.
@@ -198,6 +214,8 @@ pub enum Done {
     Tls(Box<Outcome>),
     /// Nodes reported how much of their data is persisted.
     Saved(Saves),
+    /// Nodes reported their load counters.
+    Sampled(Samples),
     /// Nodes replied, and the prober has recorded the replies.
     Notified,
 }

@@ -5,8 +5,8 @@
 //! the first pass waits for nodes. Later passes start background jobs, at most one of each kind per shard or
 //! node, so a hung node delays only its own shard's next step.
 //!
-//! `sight` observes the cluster, `act` executes the plan, `report` produces the status and events, and
-//! `next_pass` schedules the next pass.
+//! `sight` observes the cluster, `act` executes the plan, `sizing` runs the autoscaler, `report` produces the status
+//! and events, and `next_pass` schedules the next pass.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,11 +30,13 @@ use crate::lifecycle::Lifecycle;
 use crate::provider::backup::Archiving;
 use crate::provider::{Login, MemoryLimits, Platform};
 use crate::restarts;
+use crate::sizing::Sizing;
 use crate::tls::DesiredTls;
 
 mod act;
 mod advice;
 mod backup;
+mod capacity;
 pub mod client;
 mod conditions;
 mod config;
@@ -69,6 +71,7 @@ mod shardable;
 mod shared_directives;
 mod sight;
 mod site_directives;
+mod sizing;
 mod steady;
 mod tiering;
 mod tls;
@@ -82,7 +85,7 @@ pub(crate) use backup::{
     BACKUP_NOT_RUNNING, INITIAL_SYNC, RESTORE_FAILS, backup_client, hindrance, moment, percent,
 };
 pub use hook::{BadHook, Hook};
-use jobs::{Job, Jobs};
+use jobs::Jobs;
 #[cfg(feature = "kubernetes")]
 pub(crate) use lifecycle::preview::{Preview, Provided};
 use losses::Losses;
@@ -155,6 +158,10 @@ pub(crate) struct DesiredState {
     pub wishes: BTreeMap<u16, String>,
     /// Whether shards may fail over without a quorum.
     pub force: Force,
+    /// Set if the operator chooses or has chosen part of the size in `spec`.
+    pub sizing: Option<Box<Sizing>>,
+    /// Settings that are valid but risky.
+    pub risks: Vec<Problem>,
 }
 
 /// Reconciles one cluster. Dropping the engine or the [`ClusterEngine::run`] future stops it immediately and safely.
@@ -210,6 +217,8 @@ pub(crate) struct ClusterEngine<P: Platform + 'static> {
     hibernation: lifecycle::Hibernation,
     /// The requests for `kv-backup`, and restore progress.
     backups: backup::Backups,
+    /// Autoscaling and volume growth.
+    sizer: sizing::Sizer,
 }
 
 impl<P: Platform + 'static> ClusterEngine<P> {
@@ -251,6 +260,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             tls: tls::Tls::new(),
             hibernation: lifecycle::Hibernation::default(),
             backups: backup::Backups::of(before),
+            sizer: sizing::Sizer::default(),
             apply_again: false,
             retry_apply: None,
             applied: generation,
@@ -300,6 +310,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             tracing::warn!(cluster = %self.identity.name, %error, "cannot load the cluster's TLS state; retrying");
             return Instant::now() + BLIND;
         }
+        let refused_volumes = self.provider.limit_volumes(self.usage.last_largest().0);
         let inventory = match self.provider.observe().await {
             Ok(inventory) => inventory,
             Err(error) => {
@@ -314,6 +325,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             &self.sight.prober.dialer,
         );
         let mut observed = self.sight.observe(&self.identity, &inventory, wanted).await;
+        let stored = capacity::with_storage(wanted, &inventory);
+        let wanted = stored.as_ref().unwrap_or(wanted);
         let shaped = self.look_at_restore(wanted, &observed);
         let wanted = shaped.as_ref().unwrap_or(wanted);
         let asked = if self.is_restoring() { wanted.spec.shards } else { asked };
@@ -325,6 +338,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             tracing::debug!(shard = shard.index, step = ?shard.step, "planned");
         }
         self.act(wanted, &observed, &plan);
+        self.tend_size(wanted, &inventory, &observed, &plan);
+        self.reporter.note_update(&inventory);
         self.proxies.tell(&plan, self.groups.state(), &inventory.nodes);
         self.proxies.note(&observed, &plan, &self.sight.prober.busy(), Instant::now());
         self.reporter.keep_receipts(&observed, &plan, &self.sight.prober);
@@ -344,7 +359,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.reporter.groups.clone_from(&self.groups.plan);
         self.reporter.combinations = self.sight.prober.combinations();
         self.reporter.note_busy(self.sight.prober.busy());
-        let problems = faults.into_iter().chain(refusals).chain(inventory.problems).collect();
+        let problems =
+            faults.into_iter().chain(refusals).chain(refused_volumes).chain(inventory.problems).collect();
         let problems = (problems, inventory.waits.as_slice(), inventory.conditions);
         self.reporter.status(
             wanted,
@@ -355,18 +371,6 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             problems,
         );
         self.next_pass(&wanted.spec, &observed, &plan)
-    }
-
-    /// Chooses the nodes' memory limits and tiering. Returns the reasons for any deviation from the spec.
-    fn fit_data(&mut self, spec: &PlannerSpec, observed: &Observed) -> Vec<Problem> {
-        let (bytes, keys) = self.usage.largest(spec.shards, observed);
-        self.limits = self.provider.limit_memory(self.tiering.needed_memory(spec, observed, bytes, keys));
-        let refusals = self.reporter.failures.iter().filter(|(job, _)| matches!(job, Job::Config(_)));
-        let problem = self.tiering.decide(spec, &self.limits, bytes, refusals.map(|(_, error)| error));
-        if self.tiering.is_on() {
-            self.tiering.volumes = self.provider.volume_sizes();
-        }
-        problem.into_iter().chain(self.limits.refusal.clone()).collect()
     }
 
     /// Computes the plan for a pass, ensuring that no shard that had data starts empty without confirmation.

@@ -43,7 +43,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let retries = retry.chain(self.jobs.next_retry());
         let changes = until_down.chain(until_free).chain(self.reporter.health.next_change());
         let changes = changes.chain(self.proxies.next_change()).chain(self.reporter.lifecycle.next_change());
-        changes.chain(retries).chain(progress).chain(grants).fold(now + TICK, Instant::min)
+        let sizing = self.sizer.interval.map(|interval| now + interval);
+        changes.chain(retries).chain(sizing).chain(progress).chain(grants).fold(now + TICK, Instant::min)
     }
 }
 

@@ -17,6 +17,7 @@ use kv_core::key_groups::protocol::{Order, Report};
 use kv_core::plan::{NodeObserved, Presence, Site};
 use kv_core::shard::NodeAddress;
 use kv_core::shard::ShardConfig;
+use kv_core::sizing::load::Sample;
 use kv_core::terms::TermHistory;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
@@ -117,6 +118,16 @@ impl NodeHandle {
         self.client.damage().await
     }
 
+    /// The node's load counters, or `None` if it does not report them.
+    pub(super) async fn sample(&self) -> Option<Sample> {
+        self.client.try_ask("KV LOAD").await
+    }
+
+    /// Asks the node to release unused memory and its page cache.
+    pub(super) async fn release(&self) {
+        self.client.try_ask::<serde::de::IgnoredAny>("KV RELEASE").await;
+    }
+
     /// Whether the node runs a release without heartbeat support.
     pub(super) fn refuses_heartbeats(&self) -> bool {
         lock(&self.seen).refuses_heartbeats
@@ -131,7 +142,7 @@ impl NodeHandle {
     async fn list_forever(&self) {
         loop {
             self.combines.notified().await;
-            if let Some(list) = Box::pin(self.client.combinations()).await
+            if let Some(list) = Box::pin(self.client.try_ask::<Vec<Combination>>("KV COMBINED")).await
                 && std::mem::replace(&mut lock(&self.seen).combinations, list.clone()) != list
             {
                 self.wake.notify_one();

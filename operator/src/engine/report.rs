@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use kv_core::capacity::PinnedByShard;
-use kv_core::condition::Condition;
+use kv_core::condition::{Condition, ConditionType};
 use kv_core::key_groups::advice::Combination;
 use kv_core::plan::{Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, Step, assess};
 use kv_core::quorum::Acknowledge;
@@ -28,6 +28,7 @@ use super::transitions::{self, Transitions};
 use super::{DesiredState, FAILED_OVER, HANDED_OVER, MASTER_RETURNED, backup, steady};
 use crate::api::{KvClusterStatus, Lost, Receipt, ReceiptKind};
 use crate::provider::backup::PROGRAM;
+use crate::provider::{Inventory, list_nodes};
 use crate::restarts::Record;
 
 /// Composes the status and events, and tracks what has already been reported.
@@ -53,6 +54,10 @@ pub(super) struct Reporter {
     busy: BTreeMap<String, String>,
     /// The pinned memory that the last plan was based on.
     pub pinned: PinnedByShard,
+    /// The Autoscaling condition, if it applies.
+    pub autoscaling: Option<Condition>,
+    /// Describes a change of the nodes' storage or resources that is in progress.
+    update: Option<Problem>,
     failing_work: FailingWork,
     receipts: Receipts,
     moves: Moves,
@@ -78,6 +83,8 @@ impl Reporter {
             groups: GroupsPlan::default(),
             combinations: Vec::new(),
             pinned: PinnedByShard::new(),
+            autoscaling: None,
+            update: None,
             failing_work: FailingWork::default(),
             lifecycle: LifecycleStatus::of(before, Instant::now()),
             backups: backup::Findings::default(),
@@ -164,6 +171,22 @@ impl Reporter {
         self.busy = busy;
     }
 
+    /// Records how the nodes are being updated, if not by an ordinary rolling update.
+    pub fn note_update(&mut self, inventory: &Inventory) {
+        let replacements = &inventory.replacements;
+        let message = match list_nodes(replacements.outdated.iter().map(String::as_str)) {
+            nodes if !nodes.is_empty() => Some(format!(
+                "the storage of {nodes} differs from the spec; each shard gets a temporary node, and then its nodes \
+                 are replaced one at a time, replicas first"
+            )),
+            _ => (!replacements.in_progress.is_empty())
+                .then(|| "the temporary nodes are removed when all other nodes are in sync".to_owned()),
+        };
+        let of_storage =
+            message.map(|message| Problem { reason: transitions::REPLACING_VOLUMES.to_owned(), message });
+        self.update = of_storage.or_else(|| inventory.update.clone());
+    }
+
     /// Makes the shard's next failover record report that the shard started empty with this configuration.
     pub fn note_loss(&mut self, config: &ShardConfig) {
         self.receipts.note_loss(config, Timestamp::now());
@@ -242,6 +265,7 @@ impl Reporter {
             problems: &diagnostics.problems,
             delays: waits,
             provided: &conditions,
+            update: self.update.as_ref(),
             key_groups: self.groups.delay.as_ref(),
             restore: self.backups.unfinished_restore(),
             site_wait: self.backups.site_wait.as_ref(),
@@ -252,6 +276,11 @@ impl Reporter {
         let events = self.lifecycle.advance(inputs.is_healthy(), Instant::now());
         let mut conditions = inputs.conditions(&self.lifecycle);
         conditions.extend(of_backups);
+        conditions.extend(self.autoscaling.clone());
+        conditions.extend(wanted.risks.first().map(|first| {
+            let messages: Vec<_> = wanted.risks.iter().map(|risk| risk.message.as_str()).collect();
+            Condition::new(ConditionType::RiskySpec, true, &first.reason, messages.join("; "))
+        }));
         if !self.combinations.is_empty() {
             conditions.extend(super::shardable::condition(&wanted.spec.key_groups, &self.combinations));
         }

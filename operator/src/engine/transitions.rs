@@ -5,9 +5,13 @@ use std::collections::BTreeMap;
 use kv_core::condition::{Condition, ConditionType};
 
 use crate::api::RESTARTING;
+use crate::provider::RESIZE_NEEDS_RESTART;
 
 /// Reason of UpToDate during a rolling update, and of the event that announces one.
 const OUTDATED_NODES: &str = "OutdatedNodes";
+
+/// Reason of UpToDate while nodes get new storage.
+pub(super) const REPLACING_VOLUMES: &str = "ReplacingVolumes";
 
 /// The status of each condition in the last pass.
 #[derive(Debug, Default)]
@@ -62,7 +66,9 @@ pub(super) fn settled(conditions: &[Condition], is_weakened: bool) -> Vec<Condit
     let is = |kind, status| conditions.iter().any(|one| (one.kind, one.status) == (kind, status));
     // An update can be deferred for days by a maintenance window or a pause.
     let is_updated = conditions.iter().any(|one| {
-        one.kind == ConditionType::UpToDate && [OUTDATED_NODES, RESTARTING].contains(&one.reason.as_str())
+        one.kind == ConditionType::UpToDate
+            && [OUTDATED_NODES, RESTARTING, REPLACING_VOLUMES, RESIZE_NEEDS_RESTART]
+                .contains(&one.reason.as_str())
     });
     let passes = |condition: &&Condition| match (condition.kind, condition.status) {
         (ConditionType::Ready, true) => is_updated || is(ConditionType::Rebalancing, true),
@@ -80,7 +86,7 @@ fn event(condition: &Condition) -> Option<(bool, &str)> {
         (ConditionType::UpToDate, true) => (false, "UpToDate"),
         (ConditionType::UpToDate, false) => (false, OUTDATED_NODES),
         (ConditionType::Spread, true) => (false, "OnSeveralMachines"),
-        (ConditionType::Spread, false) => (true, "SharedMachine"),
+        (ConditionType::Spread, false) => (true, condition.reason.as_str()),
         (ConditionType::Exposed, true) => (false, "Exposed"),
         (ConditionType::Exposed, false) => (false, condition.reason.as_str()),
         (ConditionType::Durable, true) => (false, "Durable"),

@@ -30,6 +30,11 @@ impl Usage {
             let used = masters.map(|report| (report.usage.used_bytes, report.keys)).max();
             self.0.extend(used.map(|used| (shard.index, used)));
         }
+        self.last_largest()
+    }
+
+    /// Like [`Self::largest`], for the sizes that are already known.
+    pub fn last_largest(&self) -> (u64, u64) {
         self.0.values().fold((0, 0), |(bytes, keys), one| (one.0.max(bytes), one.1.max(keys)))
     }
 }

@@ -206,7 +206,7 @@ pub(crate) async fn inject_faults<G: ClusterAccess>(
     if cluster.spec.failover.game_days != GameDays::Allowed {
         return Err(GameDayError::Forbidden(name(&cluster)));
     }
-    let all: Vec<u16> = (0..cluster.spec.shards).collect();
+    let all: Vec<u16> = (0..cluster.counts().0).collect();
     let shards = if options.shards.is_empty() { &all } else { &options.shards };
     if let Some(none) = shards.iter().find(|shard| !all.contains(shard)) {
         return Err(GameDayError::NoShard(*none));
@@ -216,7 +216,7 @@ pub(crate) async fn inject_faults<G: ClusterAccess>(
         for fault in &options.faults {
             // A shard with a single node has no replica that could replace a frozen master, and does not notice if it
             // is isolated.
-            if cluster.spec.replicas_per_shard == 0 && *fault != Fault::Kill {
+            if cluster.counts().1 == 0 && *fault != Fault::Kill {
                 continue;
             }
             let outcome = inflict(access, *shard, *fault, options.within, stop.as_mut()).await?;

@@ -7,6 +7,7 @@ use std::time::Instant;
 use kv_core::condition::Condition;
 use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
 use kv_core::shard::NodeAddress;
+use kv_core::sizing::volume::Replacements;
 
 #[allow(deprecated)]
 pub use crate::compat::provider::Provider;
@@ -44,6 +45,7 @@ pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
             rebuild::PREFIX,
             restore::ANNOTATION,
             crate::restarts::ANNOTATION,
+            crate::sizing::ANNOTATION,
         ]
         .iter()
         .any(|own| name.starts_with(own))
@@ -67,6 +69,24 @@ pub struct MemoryLimits {
     pub(crate) maxmemory: BTreeMap<String, Option<String>>,
     /// Why the spec's limit is not being applied.
     pub(crate) refusal: Option<Problem>,
+    /// The running nodes whose memory limit is about to be lowered.
+    pub(crate) shrinking: BTreeSet<String>,
+}
+
+/// The reason reported when the data does not fit in a new volume size.
+pub(crate) const VOLUME_SIZE_REFUSED: &str = "VolumeSizeRefused";
+
+/// The reason reported when new resources need a rolling update.
+pub(crate) const RESIZE_NEEDS_RESTART: &str = "ResizeNeedsRestart";
+
+/// Lists the first few nodes for a message, and counts the rest.
+pub(crate) fn list_nodes<'a>(mut names: impl Iterator<Item = &'a str>) -> String {
+    const SHOWN: usize = 3;
+    let shown = names.by_ref().take(SHOWN).collect::<Vec<_>>().join(", ");
+    match names.count() {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
 }
 
 /// The reason reported when a node would lose its volume if it stopped.
@@ -166,6 +186,12 @@ pub(crate) struct Inventory {
     pub conditions: Vec<Condition>,
     /// The proxies, or `None` if none are configured.
     pub proxies: Option<SightedProxies>,
+    /// The nodes whose storage differs from the spec, and the shards that have a temporary node for that reason.
+    pub replacements: Replacements,
+    /// Whether the spec has volumes, but a node is still running without one.
+    pub lacks_volumes: bool,
+    /// Describes a change of the nodes' resources that is in progress.
+    pub update: Option<Problem>,
 }
 
 impl Inventory {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kv_archive::Report;
 use kv_core::id::Epoch;
-use kv_core::plan::{Template, Vote, Workload};
+use kv_core::plan::{Problem, Template, Vote, Workload};
 use kv_core::sites::SiteReport;
 use kv_core::source::Source;
 
@@ -59,6 +59,17 @@ pub(crate) trait Workloads: ErrorType {
     /// Fails if the provider rejects the request.
     fn replace(&self, node: &str, seen: Template) -> impl Future<Output = Result<bool, Self::Error>> + Send;
 
+    /// Like [`Workloads::replace`], for a node in [`Inventory::replacements`]. The node gets the storage of the spec,
+    /// and loses its data. A stuck node keeps any volume that may hold data.
+    ///
+    /// # Errors
+    /// Fails if the provider rejects the request.
+    fn replace_storage(
+        &self,
+        node: &str,
+        seen: Template,
+    ) -> impl Future<Output = Result<bool, Self::Error>> + Send;
+
     /// Restarts a node with an empty volume.
     ///
     /// # Errors
@@ -77,6 +88,14 @@ pub(crate) trait Capacity {
     /// Records the memory needed by the largest shard's data, and returns the resulting node limits. From
     /// then on, [`Workloads::apply`] will not lower the memory limit below what that data needs.
     fn limit_memory(&self, used: u64) -> MemoryLimits;
+
+    /// Sets which of the nodes in [`MemoryLimits::shrinking`] have applied their lower `maxmemory`, so that their
+    /// memory limit may follow.
+    fn allow_shrinking(&self, nodes: BTreeSet<String>);
+
+    /// Records the size of the largest shard's data. Returns a problem if it does not fit in a new volume size in the
+    /// spec, which is then not applied.
+    fn limit_volumes(&self, data_bytes: u64) -> Option<Problem>;
 
     /// Returns each node's volume size in bytes, keyed by node name and capped at the spec's size. Uses only
     /// cached state.

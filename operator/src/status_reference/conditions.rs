@@ -66,16 +66,53 @@ pub(super) const SECTIONS: &[Section] = &[
             ("AsSpecified", "No node needs a restart."),
             ("OutdatedNodes", "A spec change requires a restart of the listed nodes."),
             ("Restarting", "A user has requested a restart."),
+            ("ReplacingVolumes", "The listed nodes need new storage, and are replaced one at a time."),
+            ("Resizing", "The CPU or memory of pods is changing without a restart."),
+            (
+                "ResizeNeedsRestart",
+                "New resources are applied by a rolling update, for the reason in the message.",
+            ),
             ("WaitingForWindow", "The update is waiting for a window in `spec.updates.windows`."),
             ("Paused", "The restart is deferred until `spec.state` is `Running`."),
         ],
     },
     Section {
         heading: "### Spread",
-        text: "True when no Kubernetes node hosts more than half of a shard's pods, or all proxies if there is more than one.",
+        text: "True when no Kubernetes node hosts more than half of a shard's pods, or all proxies if there is more than one. \
+                If the zones are known, no zone may have more than half of a shard's pods either.",
         reasons: &[
             ("OnSeveralMachines", "The pods are spread across Kubernetes nodes."),
             ("SharedMachine", "Losing one Kubernetes node would stop a shard or all proxies."),
+            ("SharedZone", "Losing one zone would stop a shard."),
+        ],
+    },
+    Section {
+        heading: "### RiskySpec",
+        text: "Present while the spec is valid but risks data loss or an outage. The reason is that of the most \
+                serious risk, and the message lists all of them.",
+        reasons: &[
+            ("ImportWithoutVolumes", "`spec.source` or `spec.restore` fills a cluster that has no volumes."),
+            ("QuorumNeedsAllNodes", "`Quorum` cannot acknowledge writes while one node restarts."),
+            ("NoMemoryLimit", "Neither a memory limit nor `maxmemory` is set."),
+        ],
+    },
+    Section {
+        heading: "### Autoscaling",
+        text: "False when the cluster needs more capacity than the operator can add. Present with `spec.autoscaling` or \
+                `spec.storage.volume.maxSize`, and while a size that they led to is in effect. Each reason but the \
+                first also emits an event.",
+        reasons: &[
+            ("SizeSufficient", "No step is needed, and the message gives the current size."),
+            ("ScalingOut", "The cluster is growing."),
+            ("ScaleInPlanned", "The cluster is about to shrink."),
+            ("ScalingIn", "The cluster is shrinking."),
+            ("Recommendation", "`mode: Recommend` reports the step that `Auto` would take."),
+            ("SizeKept", "The bounds were removed, and the cluster keeps a size above that of its spec."),
+            ("AtMaximum", "No step within the bounds would help."),
+            ("VolumeAtMaximum", "A volume is filling up, and has reached `maxSize`."),
+            ("HotSlot", "One key or hash tag causes most of a shard's load, so more shards would not help."),
+            ("LargeSlot", "One key or hash tag has most of a shard's data, so more shards would not help."),
+            ("SingleServerClients", "A second shard would help, but some clients need a single server."),
         ],
     },
     Section {

@@ -147,6 +147,10 @@ pub(super) const SECTIONS: &[Section] = &[
                 "A running node's PVC is being deleted, and will be gone once the node stops.",
             ),
             ("VolumeTooSmall", "A volume has not been expanded to the specified size."),
+            (
+                "VolumeSizeRefused",
+                "The data does not fit in the specified volume size, which is not applied.",
+            ),
             ("SlotsUnserved", "Some slots are not assigned to any shard."),
             ("SourceRefused", "`spec.source` is ignored because it would replace existing data."),
             ("RestoreFails", "The restore has failed and is being retried."),
@@ -174,6 +178,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("NoLogin", "The credentials for `spec.source` cannot be read."),
             ("CannotHibernate", "The nodes cannot be stopped without losing writes."),
             ("RebuildFailed", "A node cannot be rebuilt from an empty volume."),
+            ("SizingFailed", "An automatically chosen size cannot be stored."),
             ("DamageUnknown", "A node cannot be queried for corrupt files."),
             ("WishNotEnded", "A finished switchover request cannot be removed."),
             ("ConsentNotRemoved", "An obsolete confirmation to start empty cannot be removed."),

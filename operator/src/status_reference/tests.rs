@@ -33,18 +33,18 @@ const SKIPPED: &[&str] = &[
 
 /// Other CamelCase literals, such as Kubernetes kinds, pod states and spec values.
 const OTHER_WORDS: &str = "
-    ActiveActive Age Always Approved Async BlobArchived Bound Bytes Certificate CertificateRequest Cluster ClusterIP
-    Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Delete
+    ActiveActive Age Always Approved Async Auto BlobArchived Bound Bytes Certificate CertificateRequest Cluster ClusterIP
+    Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Deferred Delete
     DeletionByPodGC Deployment Do Empty ErrImageNeverPull ErrImagePull Error Evicted ExternalIP ExternalName
-    Failed FailedBinding FailedScheduling False FileSystemResizePending Give IfArchiveExists Image
+    Failed FailedBinding FailedScheduling False FileSystemResizePending Gi Give IfArchiveExists Image
     ImageInspectError
     ImagePullBackOff Infeasible Insufficient InternalIP InvalidImageName Issued Issuing Keys KvBackupStatus
-    KvCluster KvClusterSpec KvClusterStatus Lease List Live LoadBalancer Login Master Masters Message Moved
+    KvCluster KvClusterSpec KvClusterStatus Lease List Live LoadBalancer Login Master Masters Message Mi Moved
     NodeResizeError Normal Nothing Off Opaque Orphan Outcome PartialEq PascalCase PersistentVolumeClaim
-    Phase Pod PodDisruptionBudget PodInitializing PodScheduled Progress Pulled Pulling Quorum Refuse
-    RegistryUnavailable Replica ReplicaFailure ReplicaSet Replicas Required Retain Running SchedulingGated Secret
+    Phase Pod PodDisruptionBudget PodInitializing PodResize PodScheduled Progress Pulled Pulling Quorum Recommend Refuse
+    RegistryUnavailable Replica ReplicaFailure ReplicaSet Replicas Required RestartContainer Retain Running SchedulingGated Secret
     Self SemiSync Service Shards SignatureValidationFailed SlowDown Split Standby Star Started StatefulSet Status
-    String Succeeded Syncing Time ToBeDeletedByClusterAutoscaler Topology True Unknown Wait Warning";
+    String Succeeded Syncing Ti Time ToBeDeletedByClusterAutoscaler Topology True Unknown Wait Warning";
 
 fn literals(path: &Path) -> BTreeSet<String> {
     if SKIPPED.iter().any(|name| path.ends_with(name)) {

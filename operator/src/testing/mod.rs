@@ -37,6 +37,7 @@ pub(crate) fn spec() -> PlannerSpec {
         source: None,
         rebalance: Rebalance::default(),
         durable: true,
+        volumes: Default::default(),
         key_groups: Default::default(),
         config: BTreeMap::new(),
     }

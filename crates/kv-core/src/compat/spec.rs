@@ -76,6 +76,7 @@ impl From<ClusterSpec> for PlannerSpec {
             durable: spec.durable,
             config: spec.config,
             key_groups,
+            volumes: Default::default(),
         }
     }
 }

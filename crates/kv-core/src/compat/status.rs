@@ -50,8 +50,13 @@ pub enum ConditionKind {
 }
 
 /// The types that are encoded as `TYPE/REASON`.
-const PREFIXED: [ConditionType; 3] =
-    [ConditionType::Restorable, ConditionType::Restored, ConditionType::SitesInSync];
+const PREFIXED: [ConditionType; 5] = [
+    ConditionType::Restorable,
+    ConditionType::Restored,
+    ConditionType::SitesInSync,
+    ConditionType::Autoscaling,
+    ConditionType::RiskySpec,
+];
 
 #[doc(hidden)]
 impl From<condition::Condition> for Condition {

@@ -1,4 +1,4 @@
-//! Rolling restarts of nodes that were started from an older spec (image, resources, or directives that need
+//! Rolling restarts of nodes that were started from an older spec (image, storage, or directives that need
 //! a restart).
 //!
 //! Nodes restart one at a time: replicas first, then the master after a switchover. Each restart waits until
@@ -47,10 +47,10 @@ fn restart(seen: &Seen<'_>, reason: impl Fn(String) -> Reason) -> Step {
 /// The outdated replica with the highest ordinal, if all nodes are in sync. A replica with a failing sidecar
 /// goes first.
 ///
-/// A shard's only node has no successor. It is restarted in place if its data is on a volume; otherwise a
+/// A shard's only node has no successor. It is restarted in place if it keeps its volume; otherwise a
 /// second node takes over first (`spare.rs`).
 fn next<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'a>> {
-    let alone = view.spec.nodes_per_shard() == 1 && view.spec.durable;
+    let alone = view.nodes_wanted() == 1 && view.spec.durable;
     let may_go = |seen: &&Seen<'_>| is_outdated(seen) && (alone || seen.id() != Some(config.master));
     let found = view
         .nodes

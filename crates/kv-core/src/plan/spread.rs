@@ -95,41 +95,55 @@ fn better_place(view: &View<'_>, crowds: &Crowds<'_>) -> Option<NodeId> {
     (crowds.get(place).copied().unwrap_or_default() + 1 < crowd).then_some(id)
 }
 
-/// The `Spread` condition: whether every shard would survive the loss of any one host. `None` if a node's
-/// host is unknown or there are no replicas.
+/// The `Spread` condition: whether every shard would survive the loss of any one host, and of any one zone if the
+/// zones are known. `None` if a node's host is unknown or there are no replicas.
 pub(super) fn condition(views: &[View<'_>]) -> Option<Condition> {
-    const SHOWN: usize = 3;
     let nodes = || views.iter().flat_map(|view| &view.nodes);
     let copies = views.first().is_some_and(|view| view.spec.replicas_per_shard > 0);
     if !copies || nodes().next().is_none() || nodes().any(|seen| machine(seen).is_none()) {
         return None;
     }
-    let shared: Vec<_> = views.iter().filter_map(crowded).collect();
-    let kind = ConditionType::Spread;
-    if shared.is_empty() {
-        let message = "no Kubernetes node runs more than half of a shard's pods".to_owned();
-        return Some(Condition { kind, status: true, reason: "OnSeveralMachines".to_owned(), message });
+    let failed =
+        |reason, message: String| Some(Condition::new(ConditionType::Spread, false, reason, message));
+    if let Some(shared) = describe_crowded(views, machine, "on the Kubernetes node") {
+        let advice = "losing that Kubernetes node would stop the shard; free up capacity on another one, and delete one of these pods";
+        return failed("SharedMachine", format!("{shared}: {advice}"));
     }
-    let shown: Vec<_> = shared.iter().take(SHOWN).cloned().collect();
-    let more = match shared.len().saturating_sub(SHOWN) {
-        0 => String::new(),
-        more => format!("; and {more} more shards"),
+    if let Some(shared) = describe_crowded(views, zone, "in the zone") {
+        let advice = "losing that zone would stop the shard; a shard of three nodes needs three zones";
+        return failed("SharedZone", format!("{shared}: {advice}"));
+    }
+    let message = match nodes().all(|seen| zone(seen).is_some()) {
+        true => "no Kubernetes node or zone runs more than half of a shard's pods",
+        false => "no Kubernetes node runs more than half of a shard's pods; their zones are unknown",
     };
-    let message = format!(
-        "{}{more}: losing that Kubernetes node would stop the shard; free up capacity on another one, and \
-         delete one of these pods",
-        shown.join("; ")
-    );
-    Some(Condition { kind, status: false, reason: "SharedMachine".to_owned(), message })
+    Some(Condition::new(ConditionType::Spread, true, "OnSeveralMachines", message))
 }
 
-/// Describes the nodes that share a host, if they make up more than half of the shard.
-fn crowded(view: &View<'_>) -> Option<String> {
-    let mut by_machine: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+/// Returns a node's host or zone.
+type Place = for<'a> fn(&Seen<'a>) -> Option<&'a str>;
+
+fn zone<'a>(seen: &Seen<'a>) -> Option<&'a str> {
+    seen.node.site.zone.as_deref()
+}
+
+/// Lists the first few shards that have more than half of their nodes in one place.
+fn describe_crowded(views: &[View<'_>], place: Place, preposition: &str) -> Option<String> {
+    const SHOWN: usize = 3;
+    let describe =
+        |(place, nodes): (&str, Vec<&str>)| format!("{} are {preposition} {place}", nodes.join(" and "));
+    let mut shared: Vec<_> = views.iter().filter_map(|view| crowded(view, place)).map(describe).collect();
+    let more = shared.len().saturating_sub(SHOWN);
+    shared.truncate(SHOWN);
+    shared.extend((more > 0).then(|| format!("and {more} more shards")));
+    (!shared.is_empty()).then(|| shared.join("; "))
+}
+
+/// The place that has more than half of a shard's nodes, and the names of those nodes.
+fn crowded<'a>(view: &View<'a>, place: Place) -> Option<(&'a str, Vec<&'a str>)> {
+    let mut by_place: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for seen in &view.nodes {
-        by_machine.entry(machine(seen)?).or_default().push(&seen.node.name);
+        by_place.entry(place(seen)?).or_default().push(&seen.node.name);
     }
-    let most = |nodes: &Vec<&str>| nodes.len() > 1 && 2 * nodes.len() > view.nodes.len();
-    let (machine, nodes) = by_machine.into_iter().find(|(_, nodes)| most(nodes))?;
-    Some(format!("{} are on the Kubernetes node {machine}", nodes.join(" and ")))
+    by_place.into_iter().find(|(_, nodes)| nodes.len() > 1 && 2 * nodes.len() > view.nodes.len())
 }

@@ -192,8 +192,8 @@ pub(super) fn wish_end(view: &View<'_>, config: &ShardConfig) -> Option<WishEnd>
 /// Picks a successor for a serving master from the replicas that satisfy `may`.
 ///
 /// The successor must be in sync, able to write to its disk, and not about to stop. `wanted` is preferred,
-/// then nodes that external clients can reach, then nodes in the preferred location, unless they lag far
-/// behind.
+/// then nodes that external clients can reach, then nodes that are not temporary, then nodes in the
+/// preferred location, unless they lag far behind.
 fn successor<'v, 'a>(
     view: &'v View<'a>,
     config: &ShardConfig,
@@ -203,7 +203,8 @@ fn successor<'v, 'a>(
 ) -> Option<(&'v Seen<'a>, &'a NodeReport)> {
     let suits = |seen: &Seen<'_>, report: &NodeReport| {
         let near = master.offset.saturating_sub(report.offset) < MAX_LAG;
-        (!seen.node.site.draining, near && is_reached(seen), near && view.prefers(seen))
+        let stays = seen.node.ordinal < view.spec.nodes_per_shard();
+        (!seen.node.site.draining, near && is_reached(seen), near && stays, near && view.prefers(seen))
     };
     view.answering()
         .filter(|(seen, _)| may(seen))

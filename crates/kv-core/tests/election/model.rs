@@ -174,6 +174,7 @@ impl Model {
             source: None,
             rebalance: Rebalance::default(),
             durable: true,
+            volumes: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `spec shards=1 replicas=2 topology=star\|chain\|tree:2 acknowledge=async\|semisync:1\|quorum:2 down-after=2000 durable=yes preferred=zone:eu:60000` | the spec |
 //! | `spec batch=100 at-once=2 paused=yes` | slots per batch, concurrent migrations, and whether rebalancing is paused |
+//! | `spec old-volumes=0,1 replacing=yes` | the nodes of shard 0 whose storage is outdated, and whether it has a temporary node for that reason |
 //! | `spec single-server=refuse` | cross-slot clients do not block migration. `node 0 across-slots=5000 database=1`: the last cross-slot request was 5 s ago, and database 1 has keys |
 //! | `spec strategy=memory weights=1:3,2:2` | the rebalancing strategy and shard weights |
 //! | `shard 1 workload=3` | selects the shard for the following lines, and sets its workload's node count. `bound=500:0`: the operator may not vote against node 0 for 500 ms (`bound=500`: the lease holder is unknown). `witness=18:1`: it voted for node 1 in epoch 18. `wish=a-0-1`: a user requested this master. `forced=17`: a forced failover is allowed for epoch 17 |
@@ -77,6 +78,7 @@ impl Default for Scene {
             source: None,
             rebalance: Rebalance::default(),
             durable: true,
+            volumes: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };
@@ -248,6 +250,12 @@ impl Scene {
                     _ = self.spec.config.insert("cluster-preferred-endpoint-type".into(), value.into())
                 }
                 "durable" => self.spec.durable = value == "yes",
+                "old-volumes" => {
+                    self.spec.volumes.outdated = value.split(',').map(|node| format!("a-0-{node}")).collect();
+                }
+                "replacing" => {
+                    self.spec.volumes.in_progress = (value == "yes").then_some(0).into_iter().collect()
+                }
                 "topology" => {
                     self.spec.topology = match value.split_once(':') {
                         Some((_, fanout)) => Topology::Tree { fanout: number(fanout) },

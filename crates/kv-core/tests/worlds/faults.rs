@@ -85,9 +85,15 @@ impl Climate {
                 ..Rebalance::default()
             },
             durable: true,
+            volumes: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         }
+    }
+
+    /// A retained volume would have to be deleted with its temporary node, which the model does not do.
+    fn replaces_volumes(&self) -> bool {
+        !self.keeps_volumes
     }
 
     /// Picks a replica count. Single-shard clusters are tested with more replicas.
@@ -173,6 +179,10 @@ impl World {
         if self.one_in(300) {
             self.template += 1;
             say!(self, "all nodes are outdated");
+            if self.climate.replaces_volumes() && self.template.is_multiple_of(2) {
+                self.storage += 1;
+                say!(self, "all volumes are outdated");
+            }
         }
         if self.one_in(200) {
             self.draining = self.rng.bool().then(|| self.rng.u16(0..4));
@@ -212,7 +222,8 @@ impl World {
     pub fn lose_volume(&mut self, i: usize) {
         say!(self, "{} loses its volume", self.nodes[i].name);
         let id = self.new_id();
-        self.nodes[i] = Node { running: false, ..Node::new(self.nodes[i].place(), id, self.now) };
+        self.nodes[i] =
+            Node { running: false, storage: self.storage, ..Node::new(self.nodes[i].place(), id, self.now) };
     }
 
     fn hurt_links(&mut self, i: usize) {
@@ -305,7 +316,8 @@ impl World {
             let id = self.new_id();
             let retained = self.volumes.remove(&place);
             self.retained.extend(retained.as_ref().map(|_| place.0));
-            let node = retained.unwrap_or_else(|| Node::new(place, id, self.now));
+            let node =
+                retained.unwrap_or_else(|| Node { storage: self.storage, ..Node::new(place, id, self.now) });
             self.nodes.push(Node { template: self.template, full: false, ..node });
         }
         self.nodes.sort_by_key(Node::place);

@@ -46,6 +46,10 @@ pub struct Node {
     pub leaving: bool,
     /// Which version of the spec the node was started from.
     pub template: u32,
+    /// The version of the storage spec that the volume was created from.
+    pub storage: u32,
+    /// Whether the volume is deleted when the node has stopped.
+    pub discards_volume: bool,
     /// The disk is full.
     pub full: bool,
     // Persistent state.
@@ -129,6 +133,8 @@ impl Node {
             life: 0,
             leaving: false,
             template: 0,
+            storage: 0,
+            discards_volume: false,
             full: false,
             promised: Epoch(0),
             renewing: false,
@@ -213,6 +219,7 @@ impl Node {
         *self = Self {
             life: self.life + 1,
             template: self.template,
+            storage: self.storage,
             full: self.full,
             promised: self.promised,
             renewing: self.renewing,

@@ -10,6 +10,7 @@ use kv_core::plan::{
     plan_cluster,
 };
 use kv_core::shard::{ClusterMap, ShardConfig};
+use kv_core::sizing::volume::Replacements;
 use kv_core::terms::{RestartMonitor, TermHistory};
 
 use crate::node::{Node, Place};
@@ -131,9 +132,23 @@ impl World {
         known && self.nodes[i].acts(self.now) && !lost
     }
 
+    /// Does the provider's part of replacing volumes.
+    fn observe_storage(&mut self) {
+        let outdated =
+            || self.nodes.iter().filter(|node| node.storage != self.storage && node.shard < self.spec.shards);
+        let has_extra =
+            |shard: &u16| self.sets.get(shard).is_some_and(|nodes| *nodes > self.spec.nodes_per_shard());
+        let involved = outdated().map(|node| node.shard).chain(self.spec.volumes.in_progress.iter().copied());
+        self.spec.volumes = Replacements {
+            in_progress: involved.filter(has_extra).collect(),
+            outdated: outdated().map(|node| node.name.clone()).collect(),
+        };
+    }
+
     fn pass(&mut self, operator: &mut Operator) -> bool {
         self.listen(operator);
         let observed = self.observed(operator);
+        self.observe_storage();
         let plan = plan_cluster(&self.spec, &observed);
         let violations = check_plan(&self.spec, &observed, &plan);
         assert!(violations.is_empty(), "{violations:#?}\n{:#?}\n{}", plan.shards, self.history());
@@ -265,7 +280,11 @@ impl World {
             report: heard.report.clone(),
             silent_ms: self.now - heard.at,
             address: None,
-            template: if node.template == self.template { Template::Current } else { Template::Outdated },
+            template: if (node.template, node.storage) == (self.template, self.storage) {
+                Template::Current
+            } else {
+                Template::Outdated
+            },
             site: Site {
                 zone: None,
                 draining: self.draining == Some(node.ordinal),
@@ -319,6 +338,11 @@ impl World {
             if self.one_in(2) {
                 return;
             }
+        }
+        if let Step::Do(Action::Replace { node: name, .. }, _) = &shard.step
+            && let Some(node) = self.nodes.iter_mut().find(|node| node.name == *name)
+        {
+            node.discards_volume |= self.spec.volumes.outdated.contains(name);
         }
         self.execute(&shard.step, None);
     }
@@ -387,7 +411,9 @@ impl World {
                 }
             }
             Action::Replace { node: name, .. } => {
-                let outdated = |node: &&mut Node| node.name == *name && node.template != self.template;
+                let outdated = |node: &&mut Node| {
+                    node.name == *name && (node.template, node.storage) != (self.template, self.storage)
+                };
                 self.nodes.iter_mut().find(outdated).into_iter().for_each(|node| node.leaving = true);
             }
             Action::CutOver { .. } => panic!("nobody follows a source"),

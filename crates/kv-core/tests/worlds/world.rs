@@ -69,6 +69,8 @@ pub struct World {
     pub plans: Vec<ShardPlan>,
     /// The current template version. Nodes started from another version are outdated.
     pub template: u32,
+    /// The current version of the storage spec. Volumes of another version must be replaced.
+    pub storage: u32,
     /// Nodes with this ordinal run on Kubernetes nodes that are being drained.
     pub draining: Option<u16>,
     pub next_key: u32,
@@ -106,6 +108,7 @@ impl World {
             settled: false,
             plans: Vec::new(),
             template: 0,
+            storage: 0,
             draining: None,
             next_key: 0,
             next_number: 0,
@@ -156,7 +159,10 @@ impl World {
                 node.synced = node.data.len();
                 node.end_term();
                 node.crash();
-                node.template = self.template;
+                if node.discards_volume {
+                    self.lose_volume(i);
+                }
+                self.nodes[i].template = self.template;
             } else if !self.nodes[i].running && self.one_in(40) {
                 let history = self.new_number();
                 self.nodes[i].start(self.now, history);

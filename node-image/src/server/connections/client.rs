@@ -113,6 +113,8 @@ pub struct Client {
     pub readonly: bool,
     /// The client sent CLUSTER, READONLY or READWRITE, so it understands MOVED.
     pub knows_cluster: bool,
+    /// The client has run a data command.
+    pub(in crate::server) has_accessed_keys: bool,
     /// The client sent `CLIENT CAPA redirect`, so it follows a redirection to the master.
     pub follows_redirects: bool,
     /// The replica sent `REPLCONF capa kv-staging`, so it can apply the staging updates of a chunked merge.
@@ -249,6 +251,7 @@ impl Client {
             lib_version: String::new(),
             readonly: false,
             knows_cluster: false,
+            has_accessed_keys: false,
             follows_redirects: false,
             can_stage: false,
             is_node: false,

@@ -31,6 +31,8 @@ pub struct Clients {
     next_id: u64,
     /// The index at which the next periodic scan of the clients begins.
     swept: usize,
+    /// When a non-cluster-aware client that has since disconnected was last active.
+    pub(super) last_closed_plain: Option<Instant>,
 }
 
 impl Clients {
@@ -128,6 +130,9 @@ impl Clients {
         self.replicas.retain(|replica| *replica != key);
         let removed = self.slab.try_remove(key.0)?;
         self.totals.change(removed.counted, (removed.counted.0, 0));
+        if removed.is_plain() {
+            self.last_closed_plain = self.last_closed_plain.max(Some(removed.active));
+        }
         Some(removed)
     }
 

@@ -1,4 +1,4 @@
-//! Forwards new connections to the new master while a former master shuts down. A Kubernetes Service may keep
+//! Forwards new connections to the new master after a switchover or failover. A Kubernetes Service may keep
 //! routing clients here until every Kubernetes node has seen the new endpoint, and non-cluster-aware clients
 //! would not understand a redirect. A forwarded connection is called a "passage".
 
@@ -33,8 +33,8 @@ const IDLE: Duration = Duration::from_millis(50);
 /// All forwarded connections.
 #[derive(Debug, Default)]
 pub(crate) struct Passages {
-    /// Whether another node has taken over as master from this one.
-    was_master: bool,
+    /// When another node last took over as master from this one.
+    demoted_at: Option<Instant>,
     open: Arc<Open>,
 }
 
@@ -47,8 +47,13 @@ impl Passages {
     }
 
     /// Records that another node has taken over as master.
-    pub(crate) fn note_demotion(&mut self) {
-        self.was_master = true;
+    pub(crate) fn note_demotion(&mut self, now: Instant) {
+        self.demoted_at = Some(now);
+    }
+
+    /// Whether another node took over as master less than `linger` ago, so that clients may still be routed here.
+    pub(in crate::server) fn is_recently_demoted(&self, now: Instant, linger: Duration) -> bool {
+        self.demoted_at.is_some_and(|at| now.saturating_duration_since(at) < linger)
     }
 }
 
@@ -96,9 +101,10 @@ impl Server {
         // The operator and nodes are recognised by their AUTH command, so this requires a control password.
         let knows_peers = self.config.control_password.is_some();
         let leaves = matches!(self.ending, Ending::Leaving { .. });
-        let lingers = leaves && !self.tunables.patience.linger.is_zero();
-        let may =
-            lingers && self.connections.passages.was_master && knows_peers && self.routing.has_all_slots();
+        let (passages, linger) = (&self.connections.passages, self.tunables.patience.linger);
+        let lingers = leaves && !linger.is_zero() && passages.demoted_at.is_some();
+        let is_sought = lingers || passages.is_recently_demoted(self.clock.instant, linger);
+        let may = is_sought && knows_peers && self.routing.has_all_slots();
         let master = self.routing.config()?.master;
         let passes = may && master != self.routing.id();
         passes.then(|| Address { hosts: self.routing.addresses(master), ..Address::default() })

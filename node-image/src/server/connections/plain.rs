@@ -6,9 +6,10 @@
 //!
 //! After a failover or switchover, these clients must find the new master through the Sentinel protocol,
 //! because they do not understand redirects. Real Sentinel triggers this by closing the old master's
-//! connections. We also close all plain clients if any of them made cross-slot requests. If none did, they
-//! may all be cluster clients, so they first get MOVED and are closed shortly afterwards. This is harmless to
-//! a cluster client: its in-flight requests have been answered, and it knows the new master.
+//! connections. We also close all plain clients if any of them made cross-slot requests, or if they may have come
+//! through a Kubernetes Service. Otherwise they may all be cluster clients, so they first get MOVED and are closed
+//! shortly afterwards. This is harmless to a cluster client: its in-flight requests have been answered, and it
+//! knows the new master.
 //!
 //! A client that sent `CLIENT CAPA redirect` also gets standalone semantics, but receives MOVED instead of
 //! being closed when the master changes.
@@ -22,10 +23,13 @@ use super::combined::Combined;
 use crate::command::CommandError;
 use crate::server::shard::lease::Lease;
 use crate::server::shard::moves::Moves;
-use crate::server::{Client, ClientKey, Clients, Clock, Kind, Routing};
+use crate::server::{Client, ClientKey, Clients, Clock, Kind, Routing, Side};
 
 /// How long a redirected client stays connected.
 const GRACE: Duration = Duration::from_millis(100);
+
+/// How long a plain client that has disconnected still counts, since some connect for each request.
+const RECENT: Duration = Duration::from_secs(600);
 
 impl Routing {
     /// Whether a client gets standalone semantics. Cluster-aware clients never do, so they see the same
@@ -36,7 +40,27 @@ impl Routing {
     }
 }
 
+impl Client {
+    /// Whether the client has accessed keys like a client of a standalone server. The data connections of some
+    /// cluster clients look the same.
+    pub(super) fn is_plain(&self) -> bool {
+        let is_ordinary = matches!(self.kind, Kind::Normal) && !self.user.is_peer() && !self.is_proxy;
+        is_ordinary && self.has_accessed_keys && !self.knows_cluster
+    }
+
+    /// Whether the client may have connected through the Service for the master.
+    fn may_use_service(&self) -> bool {
+        !self.is_proxy && !self.sentinel && self.side == Side::Internal && self.peer.ip() != self.local.ip()
+    }
+}
+
 impl Clients {
+    /// Whether a plain client is connected, or was active recently.
+    pub(in crate::server) fn has_plain_clients(&self, now: Instant) -> bool {
+        self.last_closed_plain.is_some_and(|at| now.saturating_duration_since(at) < RECENT)
+            || self.iter().any(|(_, client)| client.is_plain())
+    }
+
     /// Closes a client once its remaining output has been sent.
     pub(in crate::server) fn close_when_answered(&mut self, key: ClientKey) {
         if let Some(client) = self.get_mut(key) {
@@ -118,10 +142,16 @@ impl Combined {
     /// Called when another node becomes the master. If clients used this node as a standalone server, closes
     /// all non-cluster-aware clients, as Sentinel does. Their libraries reconnect to the new master and retry
     /// requests, none of which ran here. A redirect would surface as an error and could crash a worker.
-    /// Clients that connect later get MOVED.
-    pub(in crate::server) fn close_non_cluster_clients(&mut self, clients: &mut Clients, routing: &Routing) {
+    /// `is_behind_service` means that this node has just been demoted while a Service routes clients to it. Remote
+    /// clients are then closed in any case, and are forwarded if they connect again.
+    pub(in crate::server) fn close_non_cluster_clients(
+        &mut self,
+        clients: &mut Clients,
+        routing: &Routing,
+        is_behind_service: bool,
+    ) {
         let used = std::mem::take(self).last().is_some();
-        if !used || !routing.has_all_slots() {
+        if !(used || is_behind_service) || !routing.has_all_slots() {
             return;
         }
         // Subscribers stay connected, because they still receive all messages on this node.
@@ -130,6 +160,7 @@ impl Combined {
                 && !client.user.is_peer()
                 && !client.can_be_redirected()
                 && !client.is_subscriber()
+                && (used || client.may_use_service())
         });
         for key in plain {
             clients.close_when_answered(key);

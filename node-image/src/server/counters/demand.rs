@@ -108,6 +108,12 @@ impl Demand {
         self.rates.get(usize::from(slot)).copied().unwrap_or(0) * MINUTE / u64::from(PERIODS)
     }
 
+    /// The slot with the most commands, and its percentage of all commands on keys.
+    pub(super) fn hottest(&self) -> (Slot, u8) {
+        let (slot, rate) = (0..).zip(&self.rates).max_by_key(|(_, rate)| **rate).unwrap_or((0, &0));
+        (slot, (rate * 100 / self.rates.iter().sum::<u64>().max(1)) as u8)
+    }
+
     /// Sets the rate of a migrated slot to the value reported by the source.
     pub(in crate::server) fn set(&mut self, slot: Slot, rate: u64) {
         // Cap the rate at a value that no node can reach, to keep sums from overflowing.

@@ -194,6 +194,16 @@ impl Server {
             ),
             counter("kv_full_syncs_served_total", "Full resyncs served to replicas.", stats.sync_full),
         ];
+        if let Some((total, available)) = self.counters.file_system.space {
+            metrics.extend([
+                gauge("kv_volume_size_bytes", "Size of the file system that holds the AOF.", total as f64),
+                gauge(
+                    "kv_volume_available_bytes",
+                    "Available space in the file system that holds the AOF.",
+                    available as f64,
+                ),
+            ]);
+        }
         metrics.extend(self.storage.tiering_metrics(&self.clients, &self.keyspace));
         metrics.extend(memory.by_kind(self).map(|(kind, bytes)| Metric {
             labels: vec![("kind", kind.to_owned())],

@@ -5,6 +5,7 @@ mod costs;
 mod demand;
 pub(crate) mod hit_rates;
 pub(super) mod latency;
+pub(crate) mod load;
 pub(super) mod memory;
 mod metrics;
 pub(super) mod stats;
@@ -35,6 +36,7 @@ pub(crate) struct Counters {
     demand: demand::Demand,
     /// Per-slot command costs. Empty unless per-slot statistics are enabled.
     costs: Vec<costs::Costs>,
+    file_system: load::FileSystem,
 }
 
 impl Counters {
@@ -50,6 +52,7 @@ impl Counters {
             loads: None,
             demand: demand::Demand::new(clock.instant),
             costs: Vec::new(),
+            file_system: load::FileSystem::default(),
         }
     }
 

@@ -180,6 +180,7 @@ impl Server {
         self.counters.rates.count(&self.stats, now);
         self.stats.peak_memory = self.stats.peak_memory.max(self.footprint().used());
         self.time_excess();
+        self.counters.file_system.measure(|| self.log.file().is_in_use().then(|| self.config.dir()), now);
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master);
         self.counters.demand.tend(config.map(|config| config.slots.len()), now);
         self.counters.measure_slots(&self.keyspace, &self.routing, self.tunables.maxmemory, now);

@@ -246,6 +246,7 @@ impl Server {
         if let Some(client) = self.clients.get_mut(key) {
             client.last_command = spec.full_name;
             client.commands += 1;
+            client.has_accessed_keys |= matches!(spec.handler, Handler::Data(_));
         }
         if self.counters.has_monitors() && spec.runs_script() {
             self.counters.feed_monitors(&mut self.clients, &self.tunables, key, spec, args); // before the commands that the script runs

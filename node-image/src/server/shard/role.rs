@@ -148,7 +148,15 @@ impl Server {
         );
         self.settle_moves();
         if role != Some(Role::Master) {
-            self.connections.combined.close_non_cluster_clients(&mut self.clients, &self.routing);
+            let is_behind_service = self
+                .connections
+                .passages
+                .is_recently_demoted(self.clock.instant, self.tunables.patience.linger);
+            self.connections.combined.close_non_cluster_clients(
+                &mut self.clients,
+                &self.routing,
+                is_behind_service,
+            );
         }
         self.resume(PauseReason::Switchover);
     }

@@ -236,7 +236,7 @@ impl<'a, R: Reach> Pool<'a, R> {
         let cluster = self.reach.cluster().await.map_err(|error| Error::Unknown(error.to_string()))?;
         self.refresh().await?;
         let name = self.first()?;
-        if cluster.spec.shards > 1 || self.nodes.iter().any(|node| shard(&node.name) != shard(&name)) {
+        if cluster.counts().0 > 1 || self.nodes.iter().any(|node| shard(&node.name) != shard(&name)) {
             let text = format!(
                 "cannot discover the shards; grant the user the ACL rule +cluster|slots, or select a node \
                  with --node: {why}"

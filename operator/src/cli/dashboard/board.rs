@@ -75,7 +75,7 @@ impl Seen {
         let sum = |of: fn(&crate::api::ShardUsage) -> u64| usages().map(of).fold(0, u64::saturating_add);
         json!({
             "id": id, "name": self.name(), "place": self.place,
-            "shardCount": spec.shards, "replicas": spec.replicas_per_shard,
+            "shardCount": self.cluster.counts().0, "replicas": self.cluster.counts().1,
             "state": status.phase().map_or_else(|| json!(status.state), Value::from),
             "isOutdated": status.observed_generation.zip(meta.generation).is_some_and(|(seen, asked)| seen < asked),
             "hasTiering": spec.has_tiering(), "isDeleted": meta.deletion_timestamp.is_some(),

@@ -123,7 +123,9 @@ impl Follower<'_> {
                 .chain(old.iter().filter(|one| !new.contains(one)));
             let names: BTreeSet<_> = differ.map(|(name, _)| name.as_str()).collect();
             let names: Vec<_> = names.into_iter().collect();
-            let why = if names.is_empty() {
+            let why = if launch.durable != before.durable {
+                "to change their storage".to_owned()
+            } else if names.is_empty() {
                 "as requested".to_owned()
             } else {
                 format!("to apply {}", names.join(", "))
@@ -249,5 +251,7 @@ pub(crate) fn wanted(
         problems: Vec::new(),
         wishes: wishes(&cluster.metadata),
         force: Force::requested_by(cluster),
+        sizing: cluster.spec.sizing.clone(),
+        risks: cluster.risks(),
     })
 }

@@ -95,8 +95,8 @@ impl StatusSink for LocalPublisher {
 pub(crate) fn all_processes(layout: &Layout, cluster: &KvCluster, base_port: u16) -> Vec<ProcessRow> {
     let name = cluster.metadata.name.clone().unwrap_or_default();
     let uid = cluster.metadata.uid.as_deref().unwrap_or_default();
-    let nodes = (0..cluster.spec.shards)
-        .flat_map(|shard| (0..=cluster.spec.replicas_per_shard).map(move |ordinal| (shard, ordinal)));
+    let (shards, replicas) = cluster.counts();
+    let nodes = (0..shards).flat_map(|shard| (0..=replicas).map(move |ordinal| (shard, ordinal)));
     let mut names: Vec<_> = nodes.map(|(shard, ordinal)| node_name(&name, shard, ordinal)).collect();
     let shown = cluster.status.iter().flat_map(|status| &status.shards).flat_map(|shard| &shard.nodes);
     let beyond: Vec<_> = shown.map(|node| node.name.clone()).filter(|node| !names.contains(node)).collect();
@@ -147,7 +147,7 @@ pub(crate) fn how_to_connect(
         proxy.map_or_else(String::new, |proxy| how_to_use_proxy(layout, proxy, &format!("{tls}{login}")));
     // With several shards, clients must support Redis Cluster, or use the proxy.
     let plain =
-        rows.first().filter(|_| cluster.spec.shards == 1 && rows.len() > 1).map_or_else(String::new, |row| {
+        rows.first().filter(|_| cluster.counts().0 == 1 && rows.len() > 1).map_or_else(String::new, |row| {
             format!("\nSentinel clients: port {}, name {name}", row.sentinel_port)
         });
     let fleeting = loses_data(cluster).map_or_else(String::new, |text| format!("\n{text}"));

@@ -60,6 +60,7 @@ pub(crate) async fn look_at(layout: &Layout) -> Result<(KvCluster, u16), Failure
 pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
     let (mut cluster, spec) =
         admit::load_cluster(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
+    let spec = cluster.sized().validate().unwrap_or(spec);
     let settings = layout.load_settings()?.unwrap_or_default();
     let base_port = if settings.base_port == 0 { DEFAULT_BASE } else { settings.base_port };
     let holder = layout.lock_holder();

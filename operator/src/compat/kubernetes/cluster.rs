@@ -3,10 +3,10 @@
 use kv_core::plan::Workload;
 use serde_json::Value;
 
-use crate::api::{Placeholders, Volume};
+use crate::api::Placeholders;
 use crate::compat::convert::released_struct;
 use crate::compat::resource::KvCluster;
-use crate::compat::spec::KvClusterSpec;
+use crate::compat::spec::{KvClusterSpec, Volume};
 use crate::provider::kubernetes::build::{Built, ClaimTemplate, DesiredCluster};
 
 released_struct! {

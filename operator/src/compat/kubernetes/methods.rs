@@ -82,7 +82,7 @@ impl Witness {
         cluster: &Cluster,
         sets: &[Arc<StatefulSet>],
     ) -> Result<BTreeMap<u16, Vote>, WitnessError> {
-        self.load_votes(client, &cluster.clone().into(), sets).await
+        self.load_votes(client, &cluster.clone().into(), sets, Vec::new).await
     }
 
     /// Adds the shard's vote to a change that creates a StatefulSet, in case the StatefulSet that stored it

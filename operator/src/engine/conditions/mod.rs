@@ -30,6 +30,8 @@ pub(super) struct Inputs<'a> {
     pub delays: &'a [Problem],
     /// The provider's conditions: Exposed, and Spread for the proxies.
     pub provided: &'a [Condition],
+    /// A change of the nodes' storage or resources that is in progress.
+    pub update: Option<&'a Problem>,
     /// Why the spec's key groups are not in effect yet.
     pub key_groups: Option<&'a GroupsDelay>,
     /// The restore, unless it has finished.
@@ -120,7 +122,10 @@ impl Inputs<'_> {
         let tls = || self.secure.filter(|(_, is_changing)| *is_changing).map(|(secure, _)| Cause::of(secure));
         // The planner has no step while a terminating replica still responds. Helm and Flux must keep waiting.
         let is_idle = self.nodes.progressing.reason == "AsSpecified";
-        let rolling_update = || Cause::when(&self.nodes.up_to_date, false).filter(|_| is_idle);
+        let is_deferred = lifecycle.facts.pause.is_some() || !lifecycle.facts.deferred.is_empty();
+        let update = || Cause::of_problems(self.update).filter(|_| !is_deferred);
+        let rolling_update =
+            || update().or_else(|| Cause::when(&self.nodes.up_to_date, false)).filter(|_| is_idle);
         // A new cluster has no shards until its first certificate is issued.
         let first_certificate = tls().filter(|_| !self.has_shards);
         let cause = first_certificate
@@ -161,9 +166,10 @@ impl Inputs<'_> {
 
     fn up_to_date(&self, lifecycle: &LifecycleStatus) -> Condition {
         let nodes = &self.nodes.up_to_date;
-        let (status, reason, message) = match lifecycle.facts.restarts() {
-            Some((reason, message)) => (false, reason, message),
-            None => (nodes.status, nodes.reason.as_str(), nodes.message.clone()),
+        let (status, reason, message) = match (lifecycle.facts.restarts(), self.update) {
+            (Some((reason, message)), _) => (false, reason, message),
+            (None, Some(update)) => (false, update.reason.as_str(), update.message.clone()),
+            (None, None) => (nodes.status, nodes.reason.as_str(), nodes.message.clone()),
         };
         let window = lifecycle.facts.window().map(|window| format!("; {window}")).unwrap_or_default();
         Condition::new(UpToDate, status, reason, message + &window)

@@ -16,6 +16,7 @@ impl<'a> Inputs<'a> {
             failing_work: &[],
             delays: &[],
             provided: &[],
+            update: None,
             key_groups: None,
             restore: None,
             site_wait: None,

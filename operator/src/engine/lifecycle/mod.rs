@@ -37,6 +37,8 @@ const HOLD_MS: u64 = 10_000;
 /// The entry for the proxies in the list of deferred updates.
 const PROXIES: &str = "the proxies";
 
+const LACKS_VOLUMES: &str = "some nodes have no volume yet, and would lose their data; set spec.state to Running until the cluster is UpToDate";
+
 /// Retry delay when a node cannot save its data.
 const AFTER_FAILURE: Duration = Duration::from_secs(2);
 
@@ -113,10 +115,13 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             WantedState::Hibernated => {
                 // Do not add or remove shards while their slot ownership cannot be observed.
                 plan.workloads.clone_from(&inventory.workloads);
-                match inventory.problems.iter().find(|problem| problem.reason == VOLUME_BEING_DELETED) {
-                    Some(problem) if !has_stopped => {
+                let deleted =
+                    inventory.problems.iter().find(|problem| problem.reason == VOLUME_BEING_DELETED);
+                let lacking = inventory.lacks_volumes.then(|| LACKS_VOLUMES.to_owned());
+                match deleted.map(|problem| problem.message.clone()).or(lacking) {
+                    Some(message) if !has_stopped => {
                         self.cancel_hibernation(spec, has_stopped, observed, &plan);
-                        Some(Progress::Blocked(problem.message.clone()))
+                        Some(Progress::Blocked(message))
                     }
                     _ => Some(self.hibernate(spec, has_stopped, observed, &mut plan)),
                 }

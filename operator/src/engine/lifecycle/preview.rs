@@ -10,7 +10,7 @@ use super::{PROXIES, defer, hold_moves, pause};
 use crate::api::{KvCluster, WantedState};
 use crate::engine::dialer::Dialer;
 use crate::engine::losses::Losses;
-use crate::engine::{Identity, Prober, backup, groups, sight};
+use crate::engine::{Identity, Prober, backup, capacity, groups, sight};
 use crate::lifecycle::Lifecycle;
 use crate::provider::backup::Archiving;
 use crate::provider::{Inventory, own_annotations};
@@ -40,9 +40,10 @@ impl Preview {
         dialer: Dialer,
         identity: &Identity,
         inventory: &Inventory,
-        spec: PlannerSpec,
+        mut spec: PlannerSpec,
         provided: &Provided<'_>,
     ) -> Self {
+        capacity::apply_storage(&mut spec, inventory);
         let prober = sight::probe_once(dialer, identity, inventory).await;
         let observed = sight::combine_reports(identity, inventory, &prober);
         Self::planned(spec, observed, &inventory.workloads, &prober, provided).await

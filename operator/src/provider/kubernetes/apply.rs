@@ -19,6 +19,7 @@ use super::hidden::missing_labels;
 use super::lifecycle::{self, ProxyRollout};
 use super::orphans::Inheritance;
 use super::retries::Object;
+use super::storage::{NOT_EXPANDABLE, Operation, Storage};
 use super::stores::{Key, Stores};
 use super::{explain, lock, names, volumes};
 use crate::api::ExternalType;
@@ -283,6 +284,8 @@ pub(crate) fn changes_for(
     let (mut changes, mut refused) = (Vec::new(), Vec::new());
     let of_nodes = inheritance.of_nodes(cluster);
     let mut objects = of_nodes.objects_for(operator_namespace, backup, workloads, claims_of);
+    let storage = Storage::of(cluster, stores);
+    storage.adjust(&of_nodes, workloads, &mut objects);
     lifecycle::adjust(cluster, rollout, &mut objects);
     for owners in objects.iter_mut().filter_map(|built| built.object.pointer_mut("/metadata/ownerReferences"))
     {
@@ -334,7 +337,8 @@ pub(crate) fn changes_for(
             goes.then_some(Change::Delete { kind: Kind::NetworkPolicy, name, uid })
         }));
     }
-    let claims = stores.claims_of(&key);
+    let mut claims = stores.claims_of(&key);
+    claims.retain(|claim| !storage.is_outdated(claim));
     changes.extend(volumes::changes(cluster, workloads, &claims));
     changes.extend(unlabelled(&of_nodes, &stores.pods_of(&key)));
     changes.extend(unlabelled(&of_nodes, hidden));
@@ -413,7 +417,7 @@ fn unlabelled<'a>(cluster: &'a DesiredCluster, pods: &'a [Arc<Pod>]) -> impl Ite
     })
 }
 
-fn claim_template(set: &StatefulSet) -> Option<ClaimTemplate> {
+pub(super) fn claim_template(set: &StatefulSet) -> Option<ClaimTemplate> {
     let template = set.spec.as_ref()?.volume_claim_templates.as_ref()?.first()?;
     let ObjectMeta { name, labels, annotations, .. } = template.metadata.clone();
     let metadata = ObjectMeta { name, labels, annotations, ..ObjectMeta::default() };
@@ -479,6 +483,14 @@ pub(crate) async fn write_change(
         }
         Change::Grow { name, size } => match resize(client, cluster, name, size).await {
             Ok(()) => Ok(true),
+            Err(kube::Error::Api(status))
+                if status.code == 403 && status.message.contains("must support resize") =>
+            {
+                let annotation = (NOT_EXPANDABLE, size.clone());
+                Operation::AnnotateClaim { name: name.clone(), uid: None, annotation }
+                    .write(client, &cluster.namespace)
+                    .await
+            }
             Err(source) => {
                 Err(ApplyError::Growth { name: name.clone(), size: size.clone(), why: explain(&source) })
             }

@@ -9,7 +9,7 @@ use kube::ResourceExt;
 use kv_core::plan::Problem;
 
 use super::build::DesiredCluster;
-use super::stores::Stores;
+use super::stores::{Stores, is_in_memory};
 use super::{names, view};
 use crate::api::{KvClusterStatus, UNUSED_VOLUMES};
 use crate::provider::VOLUME_BEING_DELETED;
@@ -57,8 +57,10 @@ pub(super) fn is_deleted(cluster: &DesiredCluster, stores: &Stores, node: &str) 
 pub(super) fn deleted_in_use(cluster: &DesiredCluster, stores: &Stores) -> Option<Problem> {
     let doomed = of_nodes(cluster, stores).filter(|(claim, shard, ordinal)| {
         let pod = || stores.pods.get(&cluster.namespace, &node(cluster, *shard, *ordinal));
+        // The PVC of a temporary node is deleted just before its pod.
         claim.metadata.deletion_timestamp.is_some()
-            && pod().is_some_and(|pod| pod.metadata.deletion_timestamp.is_none())
+            && *ordinal <= cluster.spec.replicas_per_shard
+            && pod().is_some_and(|pod| pod.metadata.deletion_timestamp.is_none() && !is_in_memory(&pod))
     });
     let (claims, more) = shown(doomed.map(|(claim, ..)| claim.name_any()).collect());
     let first = claims.first()?.strip_prefix(&name(""))?;
@@ -89,10 +91,11 @@ fn unused(cluster: &DesiredCluster, stores: &Stores) -> Option<String> {
             nodes.is_some_and(|nodes| *ordinal < nodes || (nodes == 0 && *shard >= cluster.spec.shards))
                 || stores.pods.get(&cluster.namespace, &node(cluster, *shard, *ordinal)).is_some()
         };
-        !is_specified
+        let pod = || stores.pods.get(&cluster.namespace, &node(cluster, *shard, *ordinal));
+        let is_unmounted = cluster.volume().is_none() && pod().is_some_and(|pod| is_in_memory(&pod));
+        (is_unmounted || !(is_specified || is_held()))
             && claim.metadata.deletion_timestamp.is_none()
             && claim.owner_references().is_empty()
-            && !is_held()
     });
     let (claims, more) = shown(unused.map(|(claim, ..)| claim.name_any()).collect());
     (!claims.is_empty()).then(|| {

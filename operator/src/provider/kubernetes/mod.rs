@@ -7,6 +7,7 @@
 //! - `settling` determines when external addresses can be expected to work.
 //! - `backup` finds the `kv-backup` pod, and `deployed` diagnoses why it or a proxy is not running.
 //! - `volumes` compares volume sizes with the spec, and `claims` finds deleted and unused PVCs.
+//! - `storage` replaces volumes, `resize` changes the resources of running pods, and `update` combines both.
 //! - `memory` compares pod memory limits with the spec and the data size.
 //!
 //! Modules that talk to the API server:
@@ -36,7 +37,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use kv_archive::Report;
 use kv_core::id::{ClusterUid, Epoch};
-use kv_core::plan::{Template, Vote, Workload};
+use kv_core::plan::{Problem, Template, Vote, Workload};
 use kv_core::sites::SiteReport;
 use kv_core::source::Source;
 use tokio::sync::Semaphore;
@@ -81,17 +82,20 @@ mod reconcile;
 mod recovery;
 mod refused;
 mod removal;
+mod resize;
 mod retired;
 pub mod retries;
 pub mod revisions;
 pub mod secrets;
 mod settling;
 mod sight;
+pub(crate) mod storage;
 pub mod stores;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod tls;
 pub mod trouble;
+mod update;
 pub mod view;
 pub mod volumes;
 pub mod witness;
@@ -115,6 +119,7 @@ use retries::Retries;
 use revisions::{Relabelling, Revisions};
 use secrets::{Passwords, SecretError};
 use settling::NewPods;
+use storage::Storage;
 use stores::{Key, SecretWatch, Stores};
 use trouble::inquiry::Inquiry;
 use witness::{Witness, WitnessError};
@@ -132,8 +137,9 @@ pub struct KubernetesProvider {
     /// Warnings about keys without a value in the last applied manifest.
     keys_without_value: Mutex<Vec<String>>,
     annotations: Mutex<Annotations>,
-    /// Data size of the largest shard, in bytes.
+    /// The memory that the largest shard needs, and the size of its data including tiered values, in bytes.
     used: AtomicU64,
+    data_bytes: AtomicU64,
     memory: Mutex<Memory>,
     secrets: Mutex<OwnSecrets>,
     inheritance: Inheritance,
@@ -165,6 +171,8 @@ struct Memory {
     refused: Vec<String>,
     /// Pods that differ from the current template only in labels and annotations.
     relabellings: Vec<Relabelling>,
+    /// Pods whose nodes are ready for a lower memory limit.
+    may_shrink: BTreeSet<String>,
 }
 
 impl KubernetesProvider {
@@ -184,6 +192,7 @@ impl KubernetesProvider {
             hidden: Vec::new(),
             refused: Vec::new(),
             relabellings: Vec::new(),
+            may_shrink: BTreeSet::new(),
         };
         Self {
             evictions: Evictions::new(client.clone()),
@@ -194,6 +203,7 @@ impl KubernetesProvider {
             keys_without_value: Mutex::default(),
             annotations: Mutex::default(),
             used: AtomicU64::new(0),
+            data_bytes: AtomicU64::new(0),
             memory: Mutex::new(memory),
             secrets: Mutex::new(OwnSecrets::new()),
             inheritance: Inheritance::default(),
@@ -339,7 +349,11 @@ impl Workloads for KubernetesProvider {
     }
 
     async fn replace(&self, node: &str, seen: Template) -> Result<bool, Error> {
-        self.replace_pod(node, seen).await
+        self.replace_pod(node, seen, false).await
+    }
+
+    async fn replace_storage(&self, node: &str, seen: Template) -> Result<bool, Error> {
+        self.replace_pod(node, seen, true).await
     }
 
     async fn wipe(&self, node: &str) -> Result<(), Error> {
@@ -365,11 +379,21 @@ impl Capacity for KubernetesProvider {
         let cluster = self.desired();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let pods = self.stores.pods_of(&key);
-        memory::limits(&cluster, &pods, memory::refused(&cluster, &self.stores.sets_of(&key), &pods, used))
+        let refused = memory::refused(&cluster, &self.stores.sets_of(&key), &pods, used);
+        memory::limits(&cluster, &pods, &resize::find(&cluster, &self.stores, Timestamp::now()), refused)
+    }
+
+    fn allow_shrinking(&self, nodes: BTreeSet<String>) {
+        lock(&self.memory).may_shrink = nodes;
+    }
+
+    fn limit_volumes(&self, data_bytes: u64) -> Option<Problem> {
+        self.data_bytes.store(data_bytes, Ordering::Relaxed);
+        Storage::of(&self.desired(), &self.stores).refused(data_bytes).map(|(_, problem)| problem)
     }
 
     fn volume_sizes(&self) -> BTreeMap<String, u64> {
-        let cluster = self.desired();
+        let cluster = self.with_applicable_storage();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let pods = self.stores.pods_of(&key);
         let nodes = pods.iter().filter_map(|pod| pod.metadata.name.clone());

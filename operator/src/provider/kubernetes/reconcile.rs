@@ -8,11 +8,14 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
+use kv_core::control::digest;
 use kv_core::plan::Workload;
 
 use super::apply::{self, Change};
 use super::build::{DesiredCluster, Kind};
+use super::resize::{self, Resize};
 use super::retries::Object;
+use super::storage::{Operation, Storage};
 use super::stores::Key;
 use super::{Error, KubernetesProvider, WRITERS, hidden, lock, memory, names, revisions, witness};
 use crate::provider::Applied;
@@ -34,7 +37,13 @@ impl KubernetesProvider {
         let backup = self.backup_work();
         let fingerprint = (self.fingerprint(Arc::clone(&cluster), wanted, &hidden), backup.clone());
         let mut applied = Applied::default();
-        if lock(&self.memory).clean.as_ref() != Some(&fingerprint) {
+        let operations = Storage::of(&cluster, &self.stores).operations(wanted);
+        let mut resizes = resize::find(&cluster, &self.stores, Timestamp::now());
+        resizes.retain(|resize| resize.is_due(&lock(&self.memory).may_shrink));
+        let has_other_work = !operations.is_empty() || !resizes.is_empty();
+        if has_other_work || lock(&self.memory).clean.as_ref() != Some(&fingerprint) {
+            self.write_storage(&cluster, &operations, &mut applied).await;
+            self.write_resizes(&cluster, &resizes, &mut applied).await;
             // Inside a pod, the client's default namespace is the pod's namespace.
             let own_namespace = Some(self.client.default_namespace());
             let (changes, refused) = apply::changes_for(
@@ -53,8 +62,10 @@ impl KubernetesProvider {
             let (passing, refused): (Vec<_>, Vec<_>) =
                 refused.into_iter().map(Error::from).partition(Error::is_in_passing);
             // A change stays pending until the watches reflect it, even if it was just written.
-            applied.pending =
-                !(changes.iter().all(Change::is_courtesy) && passing.is_empty() && orphans.is_empty());
+            applied.pending = !(changes.iter().all(Change::is_courtesy)
+                && passing.is_empty()
+                && orphans.is_empty()
+                && operations.is_empty());
             let own: Object = ("KvCluster", cluster.name.clone());
             let due = |change: &Change| {
                 lock(&self.memory).retries.may_try(&change.object(), &change.digest(), Instant::now())
@@ -117,11 +128,16 @@ impl KubernetesProvider {
             let needed = |object: &Object| {
                 [&secrets, &own, &adoption].contains(&object)
                     || changes.iter().any(|change| change.object() == *object)
+                    || operations.iter().any(|operation| operation.object() == *object)
+                    || resizes.iter().any(|resize| resize.object() == *object)
             };
             memory.retries.keep(needed, Instant::now());
-            memory.clean =
-                (changes.is_empty() && passing.is_empty() && refused.is_empty() && orphans.is_empty())
-                    .then_some(fingerprint);
+            memory.clean = (changes.is_empty()
+                && passing.is_empty()
+                && refused.is_empty()
+                && orphans.is_empty()
+                && !has_other_work)
+                .then_some(fingerprint);
             applied.failures.extend(refused);
         }
         let relabellings = lock(&self.memory).relabellings.clone();
@@ -143,10 +159,52 @@ impl KubernetesProvider {
         applied
     }
 
+    async fn write_storage(
+        &self,
+        cluster: &DesiredCluster,
+        operations: &[Operation],
+        applied: &mut Applied<Error>,
+    ) {
+        for operation in operations {
+            let (object, what) = (operation.object(), digest(format!("{operation:?}").as_bytes()));
+            let write = async || Ok(operation.write(&self.client, &cluster.namespace).await?);
+            let Some(is_written) = self.attempt(object.clone(), what.clone(), write).await else { continue };
+            if is_written {
+                self.metrics.wrote(object.0);
+                applied.changes.push(operation.to_string());
+            }
+            lock(&self.memory).retries.wrote(object, what, None, Instant::now());
+        }
+    }
+
+    async fn write_resizes(
+        &self,
+        cluster: &DesiredCluster,
+        resizes: &[Resize],
+        applied: &mut Applied<Error>,
+    ) {
+        for resize in resizes {
+            let what = digest(format!("{resize:?}").as_bytes());
+            let write = async || Ok(resize.write(&self.client, &cluster.namespace).await?);
+            if let Some(change) = self.attempt(resize.object(), what.clone(), write).await {
+                self.metrics.wrote("Pod");
+                applied.changes.extend(change);
+                lock(&self.memory).retries.wrote(resize.object(), what, None, Instant::now());
+            }
+        }
+    }
+
+    /// Returns the desired cluster, with its present storage while a new volume size is rejected.
+    pub(super) fn with_applicable_storage(&self) -> Arc<DesiredCluster> {
+        let cluster = self.desired();
+        let refused = Storage::of(&cluster, &self.stores).refused(self.data_bytes.load(Ordering::Relaxed));
+        refused.map_or(cluster, |(kept, _)| Arc::new(kept))
+    }
+
     /// Returns the cluster to build objects from. While a lower memory limit is rejected, it keeps the pods'
     /// previous resources.
     pub(super) fn applicable(&self) -> Arc<DesiredCluster> {
-        let mut cluster = self.desired();
+        let mut cluster = self.with_applicable_storage();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let (sets, pods) = (self.stores.sets_of(&key), self.stores.pods_of(&key));
         if let Some(refused) = memory::refused(&cluster, &sets, &pods, self.used.load(Ordering::Relaxed)) {

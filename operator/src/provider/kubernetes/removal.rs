@@ -5,32 +5,68 @@ use kube::api::{Api, DeleteParams, Preconditions};
 use kube::{Resource, ResourceExt};
 use kv_core::plan::Template;
 
+use super::build::DesiredCluster;
 use super::evict::Outcome;
-use super::{Error, KubernetesProvider, apply, claims, hidden, names, view};
+use super::storage::Storage;
+use super::{Error, KubernetesProvider, apply, claims, hidden, names, view, volumes};
+use crate::provider::SightedNode;
 
 impl KubernetesProvider {
     /// Removes a pod, provided that it has not changed since it was observed. A pod that never worked is
     /// deleted regardless of disruption budgets, because nothing depends on it.
-    pub(super) async fn replace_pod(&self, node: &str, seen: Template) -> Result<bool, Error> {
-        let cluster = self.desired();
+    ///
+    /// `replaces_storage` also deletes an outdated PVC. That happens only after an eviction was allowed, so an
+    /// operator that stops in between leaves a node that is still outdated.
+    pub(super) async fn replace_pod(
+        &self,
+        node: &str,
+        seen: Template,
+        replaces_storage: bool,
+    ) -> Result<bool, Error> {
+        let cluster = self.with_applicable_storage();
         let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
         let Some(pod) = hidden::shown(&self.stores, &cluster.namespace, node) else { return Ok(true) };
         let mut now = view::node(&cluster.name, &cluster.namespace, &pod, &sets);
-        now.iter_mut().for_each(|now| self.mark_restart(&cluster.namespace, now));
+        if let Some(now) = &mut now {
+            self.mark_update(&cluster, now);
+            self.mark_restart(&cluster.namespace, now);
+        }
         let Some(now) = now.filter(|now| now.template == seen && seen != Template::Current) else {
             return Ok(true);
         };
-        if cluster.spec.replicas_per_shard == 0 && claims::is_deleted(&cluster, &self.stores, node) {
+        let claim = Storage::of(&cluster, &self.stores).replaceable_claim(&now);
+        let claim = claim.filter(|claim| {
+            replaces_storage && (seen == Template::Outdated || volumes::capacity(claim).is_none())
+        });
+        if cluster.spec.replicas_per_shard == 0
+            && claim.is_none()
+            && claims::is_deleted(&cluster, &self.stores, node)
+        {
             // Removing the pod would destroy the only copy of the data.
             return Ok(false);
         }
-        if seen == Template::Outdated {
+        let is_removed = self.remove_pod(&cluster, &pod, &now).await?;
+        if let Some(claim) = claim.filter(|_| is_removed) {
+            self.delete::<PersistentVolumeClaim>("PersistentVolumeClaim", &claim).await?;
+        }
+        Ok(is_removed)
+    }
+
+    /// Evicts an outdated pod, or deletes a stuck one. Returns false if that must be retried later.
+    async fn remove_pod(
+        &self,
+        cluster: &DesiredCluster,
+        pod: &Pod,
+        seen: &SightedNode,
+    ) -> Result<bool, Error> {
+        let node = seen.name.as_str();
+        if seen.template == Template::Outdated {
             if self.revisions.holds_back(node) {
                 return Ok(false);
             }
-            let budget = self.stores.budget(&cluster.namespace, &names::shard(&cluster.name, now.shard));
+            let budget = self.stores.budget(&cluster.namespace, &names::shard(&cluster.name, seen.shard));
             let version = budget.and_then(|budget| budget.resource_version());
-            match self.evictions.evict(&pod, version).await {
+            match self.evictions.evict(pod, version).await {
                 Ok(Outcome::Evicted) => {
                     self.metrics.wrote("Pod");
                     return Ok(true);
@@ -44,7 +80,8 @@ impl KubernetesProvider {
         let only = Preconditions { uid: pod.uid(), resource_version: pod.resource_version() };
         match api.delete(node, &DeleteParams { preconditions: Some(only), ..DeleteParams::default() }).await {
             Ok(_) => self.metrics.wrote("Pod"),
-            Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => {}
+            Err(kube::Error::Api(status)) if status.code == 409 => return Ok(false),
+            Err(kube::Error::Api(status)) if status.code == 404 => {}
             Err(source) => return Err(apply::failed("delete", "Pod", node, source).into()),
         }
         Ok(true)

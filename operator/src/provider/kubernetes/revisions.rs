@@ -1,5 +1,6 @@
 //! Updates labels and annotations on running pods in place. Kubernetes considers a pod outdated after any
-//! change to its StatefulSet's template, but a restart is pointless if only labels and annotations changed.
+//! change to its StatefulSet's template, but a restart is pointless if only labels and annotations changed. If
+//! resources have changed too, the pod is marked for `resize`.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join};
 use k8s_openapi::api::apps::v1::ControllerRevision;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod};
 use kube::api::{Api, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use kv_core::plan::Template;
@@ -18,7 +19,8 @@ use super::apply::{ApplyError, failed};
 use super::build::DesiredCluster;
 use super::stores::{Key, Stores};
 use super::view::REVISION;
-use super::{lock, names};
+use super::{lock, names, resize};
+use crate::api::template::NODE;
 use crate::provider::SightedNode;
 
 /// Maximum number of revision pairs compared per reconciliation pass.
@@ -45,11 +47,23 @@ pub struct Relabelling {
     metadata: Value,
 }
 
+/// What a pod needs to get from one revision to another.
+#[derive(Clone, Debug, PartialEq)]
+enum Difference {
+    /// These label and annotation changes, and possibly other resources.
+    InPlace {
+        metadata: Value,
+        resizes: bool,
+    },
+    /// A restart, only because its resources cannot be changed in place for this reason.
+    NotResizable(&'static str),
+    Restart,
+}
+
 /// Tracks how outdated pods differ from the current template.
 #[derive(Debug, Default)]
 pub struct Revisions {
-    /// The label and annotation changes for each compared pair, or `None` if anything else differs.
-    known: Mutex<BTreeMap<Pair, Option<Value>>>,
+    known: Mutex<BTreeMap<Pair, Difference>>,
     /// The pods whose revisions could not be compared yet, and since when.
     undecided: Mutex<BTreeMap<String, Instant>>,
 }
@@ -86,7 +100,11 @@ impl Revisions {
                 undecided.insert(node.name.clone(), since);
                 return None;
             };
-            let mut metadata = changes.clone()?;
+            let Difference::InPlace { mut metadata, resizes } = changes.clone() else { return None };
+            if resizes {
+                // The resize records its real start. This value keeps the patch the same from one pass to the next.
+                names::merge(metadata.get_mut("annotations")?, json!({ resize::ANNOTATION: resize::DUE }));
+            }
             node.template = Template::Current;
             names::merge(metadata.get_mut("labels")?, json!({ REVISION: pair.1 }));
             names::merge(
@@ -96,6 +114,19 @@ impl Revisions {
             Some(Relabelling { pod: node.name.clone(), metadata })
         });
         settled.collect()
+    }
+
+    /// Whether a pod is about to be marked for a resize.
+    pub(super) fn has_resizes(&self) -> bool {
+        lock(&self.known).values().any(|known| matches!(known, Difference::InPlace { resizes: true, .. }))
+    }
+
+    /// Why outdated pods need a restart although only their resources differ.
+    pub(super) fn resize_obstacle(&self) -> Option<&'static str> {
+        lock(&self.known).values().find_map(|known| match known {
+            Difference::NotResizable(why) => Some(*why),
+            Difference::InPlace { .. } | Difference::Restart => None,
+        })
     }
 
     /// Whether a pod's restart should wait because relabelling may turn out to be enough.
@@ -133,10 +164,29 @@ impl Revisions {
         let compared = unknown.into_iter().map(async |pair: Pair| {
             let (old, new) =
                 timeout(LIMIT, try_join(template(&pair.0), template(&pair.1))).await.ok()?.ok()?;
-            Some((pair, old.zip(new).and_then(|(old, new)| relabelled(&old, &new))))
+            Some((pair, old.zip(new).map_or(Difference::Restart, |(old, new)| difference(old, new))))
         });
         let compared = join_all(compared).await;
         lock(&self.known).extend(compared.into_iter().flatten());
+    }
+}
+
+/// Compares two pod templates.
+fn difference(mut old: Value, mut new: Value) -> Difference {
+    let take_resources = |template: &mut Value| {
+        let containers = template.pointer_mut("/spec/containers")?.as_array_mut()?;
+        let node =
+            containers.iter_mut().find(|container| container.get("name").is_some_and(|name| name == NODE))?;
+        let container: Container = serde_json::from_value(node.clone()).ok()?;
+        node.as_object_mut()?.remove("resources");
+        Some(container)
+    };
+    let containers = take_resources(&mut old).zip(take_resources(&mut new));
+    let resized = containers.filter(|(old, new)| old.resources != new.resources);
+    match (relabelled(&old, &new), resized.as_ref().and_then(|(old, new)| resize::obstacle(old, new))) {
+        (None, _) => Difference::Restart,
+        (Some(_), Some(why)) => Difference::NotResizable(why),
+        (Some(metadata), None) => Difference::InPlace { metadata, resizes: resized.is_some() },
     }
 }
 

@@ -14,7 +14,7 @@ use crate::provider::Inventory;
 impl KubernetesProvider {
     /// Returns the cluster's current state.
     pub(super) async fn look(&self) -> Result<Inventory, Error> {
-        let cluster = self.desired();
+        let cluster = self.with_applicable_storage();
         let hidden =
             self.hidden.find_pods(&self.client, &self.inheritance.of_nodes(&cluster), &self.stores).await;
         let mut inventory = view::inventory(&self.stores, &cluster.namespace, &cluster.name, &hidden);
@@ -22,7 +22,8 @@ impl KubernetesProvider {
         let relabellings =
             self.revisions.plan_relabelling(&self.client, &cluster, &self.stores, &mut inventory.nodes).await;
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
-        inventory.votes = self.witness.load_votes(&self.client, &cluster, &self.stores.sets_of(&key)).await?;
+        let (sets, budgets) = (self.stores.sets_of(&key), || self.stores.budgets_of(&key));
+        inventory.votes = self.witness.load_votes(&self.client, &cluster, &sets, budgets).await?;
         let mut found =
             trouble::diagnose(&cluster, &self.stores, &hidden, &self.inquiry.answers(), Timestamp::now());
         found.questions.extend(self.backup_question(Timestamp::now()));
@@ -37,6 +38,7 @@ impl KubernetesProvider {
             exposure.add_to(&mut inventory, &hidden);
         }
         proxies::add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
+        self.see_updates(&cluster, &mut inventory);
         self.see_lifecycle(&cluster, &mut inventory);
         let advice = cluster.spec.proxy_advice();
         inventory

@@ -336,6 +336,10 @@ pub fn watch_config() -> watcher::Config {
 
 /// Strips the fields that the operator does not use, which make up most of a pod.
 fn trim_pod(pod: &mut Pod) {
+    super::resize::keep_resources(pod);
+    if let Some(mount) = mount(pod) {
+        pod.annotations_mut().insert(HAS_CLAIM.to_owned(), (mount == Mount::Claim).to_string());
+    }
     let Some(spec) = &mut pod.spec else { return };
     (spec.affinity, spec.tolerations, spec.topology_spread_constraints, spec.volumes) =
         (None, None, None, None);
@@ -368,6 +372,32 @@ fn trim_pod(pod: &mut Pod) {
         (container.container_id, container.user) = (None, None);
         container.image_id = String::new();
     }
+}
+
+/// What a pod mounts as its data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Mount {
+    EmptyDir,
+    Claim,
+}
+
+/// Cache-only annotation that replaces a pod's volumes.
+const HAS_CLAIM: &str = "has claim";
+
+/// Returns `None` if the pod has no data directory.
+pub(super) fn mount(pod: &Pod) -> Option<Mount> {
+    let of_spec = || {
+        let volume =
+            pod.spec.as_ref()?.volumes.as_ref()?.iter().find(|volume| volume.name == names::VOLUME)?;
+        Some(volume.persistent_volume_claim.is_some())
+    };
+    let has_claim = of_spec().or_else(|| pod.annotations().get(HAS_CLAIM)?.parse().ok())?;
+    Some(if has_claim { Mount::Claim } else { Mount::EmptyDir })
+}
+
+/// Whether a pod's data exists only in memory.
+pub(super) fn is_in_memory(pod: &Pod) -> bool {
+    mount(pod) == Some(Mount::EmptyDir)
 }
 
 /// Returns a cached pod's containers, with the fields that survived trimming.

@@ -96,7 +96,7 @@ fn shard_of(cluster: &str, set: &StatefulSet) -> Option<u16> {
 }
 
 /// Whether a StatefulSet's status reflects its current spec.
-fn is_observed(set: &StatefulSet) -> bool {
+pub(super) fn is_observed(set: &StatefulSet) -> bool {
     set.status.as_ref().is_some_and(|status| status.observed_generation >= set.metadata.generation)
 }
 
@@ -129,8 +129,7 @@ fn is_stuck(pod: &Pod) -> bool {
     let waiting =
         containers.filter_map(|container| container.state.as_ref()?.waiting.as_ref()?.reason.as_deref());
     let loops = waiting.into_iter().any(|reason| reason == "CrashLoopBackOff");
-    let is_ready = ready_condition(status).is_some_and(|ready| ready.status == "True");
-    never_ready(status) || (loops && !is_ready)
+    never_ready(status) || (loops && !is_ready(pod))
 }
 
 /// Whether a container other than the node is keeping the pod unready. A completed init container counts as
@@ -143,6 +142,10 @@ fn is_sidecar_down(pod: &Pod) -> bool {
 
 pub(super) fn ready_condition(status: &PodStatus) -> Option<&PodCondition> {
     status.conditions.iter().flatten().find(|condition| condition.type_ == "Ready")
+}
+
+pub(super) fn is_ready(pod: &Pod) -> bool {
+    pod.status.as_ref().and_then(ready_condition).is_some_and(|ready| ready.status == "True")
 }
 
 fn never_ready(status: &PodStatus) -> bool {

@@ -1,6 +1,7 @@
 //! Pure functions that compare node volumes with the size in the spec.
 //!
-//! Volumes can grow but never shrink. However, a failed expansion request can be reverted.
+//! This module expands volumes, and reverts failed expansion requests. `storage` replaces those that cannot reach
+//! the size.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use serde_json::json;
 use super::apply::Change;
 use super::build::DesiredCluster;
 use super::names;
+use super::storage::NOT_EXPANDABLE;
 use crate::api::{Metadata, Volume, bytes, quantity};
 #[allow(deprecated)]
 pub use crate::compat::kubernetes::volumes::smallest;
@@ -37,7 +39,7 @@ pub fn requested(claim: &PersistentVolumeClaim) -> Option<&str> {
 }
 
 /// Returns a PVC's actual capacity, or `None` if it has no volume yet.
-fn capacity(claim: &PersistentVolumeClaim) -> Option<&str> {
+pub(super) fn capacity(claim: &PersistentVolumeClaim) -> Option<&str> {
     let capacity = claim.status.as_ref()?.capacity.as_ref()?;
     capacity.get("storage").map(|quantity| quantity.0.as_str())
 }
@@ -96,7 +98,8 @@ fn resize(claim: &PersistentVolumeClaim, size: &str) -> Option<Change> {
     let has = quantity(capacity(claim)?)?;
     let (wanted, asked) = (quantity(size)?, quantity(requested(claim)?)?);
     if asked < wanted {
-        return Some(Change::Grow { name, size: size.to_owned() });
+        let is_refused = claim.annotations().get(NOT_EXPANDABLE).is_some_and(|refused| refused == size);
+        return (!is_refused).then(|| Change::Grow { name, size: size.to_owned() });
     }
     // Leave the request alone if someone raised it manually and the expansion may still be in progress.
     let in_vain =
@@ -129,7 +132,7 @@ fn is_refused(claim: &PersistentVolumeClaim) -> bool {
     failure(claim).is_some() || statuses.into_iter().any(|(_, status)| status.ends_with("Infeasible"))
 }
 
-/// Reports volumes that cannot be provisioned or do not reach the size in the spec.
+/// Reports volumes that do not reach the size in the spec.
 pub(super) fn problems(
     cluster: &DesiredCluster,
     claims: &[Arc<PersistentVolumeClaim>],
@@ -149,17 +152,7 @@ pub(super) fn problems(
 
 fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<String> {
     let (name, wanted) = (claim.name_any(), quantity(size)?);
-    let Some(has) = capacity(claim) else {
-        let asked = requested(claim)?;
-        return (quantity(asked)? > wanted).then(|| {
-            let node = name.trim_start_matches(names::VOLUME).trim_start_matches('-');
-            let set = node.rsplit_once('-').map_or(node, |(set, _)| set);
-            format!(
-                "PersistentVolumeClaim {name} is waiting for a volume of {asked}, and its request cannot \
-                 be reduced: delete it, StatefulSet {set} and pod {node}; they will be recreated"
-            )
-        });
-    };
+    let has = capacity(claim)?;
     if quantity(has)? >= wanted {
         return None;
     }
@@ -180,8 +173,7 @@ fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<
     })
 }
 
-/// Returns the size of the smallest volume among the desired nodes, which is the minimum that the spec may
-/// request.
+/// Returns the size of the smallest volume among the desired nodes.
 #[must_use]
 pub(crate) fn smallest_size(
     cluster: &DesiredCluster,
@@ -305,8 +297,6 @@ mod tests {
         assert_eq!(told(claim("20Gi", Some("20Gi"), pending), 999), None);
         assert_eq!(told(claim("20Gi", Some("10Gi"), None), 999), None);
         assert_eq!(told(claim("20Gi", None, None), 999), None, "the pod tells what it waits for");
-        let text = told(claim("100Ti", None, None), 0).unwrap();
-        assert!(text.contains("delete it, StatefulSet shop-0 and pod shop-0-1"), "{text}");
     }
 
     #[test]

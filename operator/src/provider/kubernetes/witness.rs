@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use kv_core::plan::Vote;
@@ -76,7 +77,8 @@ impl Witness {
     }
 
     /// Returns all votes. The first call reads them from the API server. Later calls merge in the votes from
-    /// `sets`, in case another operator has voted or the response to a write was lost.
+    /// `sets`, in case another operator has voted or the response to a write was lost. `budgets` are the cluster's
+    /// disruption budgets; see [`save`].
     ///
     /// # Errors
     /// Fails if the votes cannot be read.
@@ -85,12 +87,13 @@ impl Witness {
         client: &Client,
         cluster: &DesiredCluster,
         sets: &[Arc<StatefulSet>],
+        budgets: impl FnOnce() -> Vec<Arc<PodDisruptionBudget>>,
     ) -> Result<BTreeMap<u16, Vote>, WitnessError> {
         let mut votes = self.votes.lock().await;
         if let Some(votes) = votes.as_mut() {
             for set in sets {
                 let shard = names::shard_of_set(&cluster.name, &set.name_any());
-                if let Some((shard, vote)) = shard.zip(vote_of(set)) {
+                if let Some((shard, vote)) = shard.zip(vote_of(&**set)) {
                     let kept = votes.entry(shard).or_insert(vote);
                     *kept = if vote.epoch > kept.epoch { vote } else { *kept };
                 }
@@ -103,7 +106,17 @@ impl Witness {
         let sets = sets.map_err(|source| apply::failed("list", "StatefulSet", &cluster.name, source))?;
         let kept =
             |set: &StatefulSet| Some((names::shard_of_set(&cluster.name, &set.name_any())?, vote_of(set)?));
-        let found: BTreeMap<u16, Vote> = sets.iter().filter_map(kept).collect();
+        let mut found: BTreeMap<u16, Vote> = sets.iter().filter_map(kept).collect();
+        let api: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &cluster.namespace);
+        for name in budgets().iter().map(|budget| budget.name_any()) {
+            let shard = names::shard_of_set(&cluster.name, &name);
+            if let Some(shard) = shard.filter(|_| sets.iter().all(|set| set.name_any() != name)) {
+                let budget = api.get_opt(&name).await;
+                let budget =
+                    budget.map_err(|source| apply::failed("get", "PodDisruptionBudget", &name, source))?;
+                found.extend(budget.as_ref().and_then(vote_of).map(|vote| (shard, vote)));
+            }
+        }
         *votes = Some(found.clone());
         Ok(found)
     }
@@ -157,6 +170,8 @@ impl Witness {
         for _ in 0..TRIES {
             let set = api.get(&name).await.map_err(fail("get"))?;
             match vote_of(&set) {
+                // The vote would be deleted with the StatefulSet.
+                _ if set.metadata.deletion_timestamp.is_some() => break,
                 Some(kept) if kept == vote => return Ok(()),
                 Some(kept) if kept.epoch >= vote.epoch => {
                     return Err(WitnessError::Outvoted { shard, vote: kept });
@@ -203,6 +218,16 @@ pub(super) async fn hold(client: &Client, set: &StatefulSet) -> Result<(), apply
     }
 }
 
-fn vote_of(set: &StatefulSet) -> Option<Vote> {
-    serde_json::from_str(set.annotations().get(VOTE)?).ok()
+/// Copies a StatefulSet's vote to the shard's disruption budget, where an operator finds it if it starts while the
+/// StatefulSet is being recreated.
+pub(super) async fn save(client: &Client, set: &StatefulSet) -> Result<(), kube::Error> {
+    let Some(vote) = set.annotations().get(VOTE) else { return Ok(()) };
+    let api: Api<PodDisruptionBudget> = Api::namespaced(client.clone(), &set.namespace().unwrap_or_default());
+    let params = PatchParams { field_manager: Some(KEEPER.into()), ..PatchParams::default() };
+    let patch = Patch::Merge(json!({ "metadata": { "annotations": { VOTE: vote } } }));
+    api.patch_metadata(&set.name_any(), &params, &patch).await.map(drop)
+}
+
+fn vote_of(object: &impl ResourceExt) -> Option<Vote> {
+    serde_json::from_str(object.annotations().get(VOTE)?).ok()
 }

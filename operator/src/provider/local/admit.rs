@@ -5,11 +5,12 @@ use std::path::PathBuf;
 
 use crate::object::{ObjectMeta, Time};
 use jiff::Timestamp;
+use kv_core::sizing::Bounds;
 use kv_core::spec::PlannerSpec;
 
 use super::files::{create_dir, random_hex, read, write};
 use super::layout::{Layout, LayoutError};
-use crate::api::{self, InvalidField, KvCluster, ReadError, Restore};
+use crate::api::{self, InvalidField, KvCluster, ReadError, Restore, WantedState};
 #[allow(deprecated)]
 pub use crate::compat::admit::{admit, load, parse, restore};
 use crate::quote::quoted_path;
@@ -21,7 +22,7 @@ const OURS: &str = "kvcluster.io/";
 
 /// Maximum number of nodes in a local cluster. A higher number must be a mistake, because no single host
 /// could run that many.
-const MOST_NODES: u32 = 200;
+const MOST_NODES: u64 = 200;
 
 /// Why a KvCluster was rejected.
 #[derive(Debug, thiserror::Error)]
@@ -100,8 +101,14 @@ pub(crate) fn admit_manifest(
     let _alone = layout.edit()?;
     let old = load_cluster(layout)?.map(|(old, _)| old);
     let invalid = |fields| AdmitError::Invalid { place: place.to_owned(), fields };
-    let mut fields = old.as_ref().map(|old| forbidden_changes(old, &cluster)).unwrap_or_default();
-    fields.extend(too_many(&spec));
+    let nodes = layout.node_names()?;
+    let is_running = |old: &KvCluster| {
+        let uid = old.metadata.uid.as_deref().unwrap_or_default();
+        nodes.is_empty() || nodes.iter().any(|node| super::running(layout, uid, node).is_some())
+    };
+    let mut fields =
+        old.as_ref().map(|old| forbidden_changes(old, &cluster, || is_running(old))).unwrap_or_default();
+    fields.extend(too_many(&cluster));
     if generation.is_some() && old.as_ref().is_some_and(|old| old.metadata.generation != generation) {
         fields.push(InvalidField {
             field: "spec".into(),
@@ -121,7 +128,7 @@ pub(crate) fn admit_manifest(
             meta.generation = Some(old.metadata.generation.unwrap_or(1) + changed);
             keep_ours(old, meta);
         }
-        None if !layout.node_names()?.is_empty() => {
+        None if !nodes.is_empty() => {
             // A new UID would create a different cluster while the old nodes may still be running.
             return Err(AdmitError::Gone { path: layout.cluster(), dir: layout.dir().to_owned() });
         }
@@ -209,8 +216,11 @@ pub fn now() -> Timestamp {
     Timestamp::from_second(now.as_second()).unwrap_or(now)
 }
 
-fn too_many(spec: &PlannerSpec) -> Option<InvalidField> {
-    let nodes = u32::from(spec.shards) * u32::from(spec.nodes_per_shard());
+fn too_many(cluster: &KvCluster) -> Option<InvalidField> {
+    let (spec, policy) = (&cluster.spec, cluster.spec.sizing_policy());
+    let most = |count: u16, bounds: Option<Bounds>| bounds.map_or(0, |bounds| bounds.max).max(count.into());
+    let nodes =
+        most(spec.shards, policy.shards) * (most(spec.replicas_per_shard, policy.replicas_per_shard) + 1);
     let reason = || {
         format!(
             "would need {nodes} processes including replicas; the limit for a local cluster is {MOST_NODES}"
@@ -220,7 +230,7 @@ fn too_many(spec: &PlannerSpec) -> Option<InvalidField> {
 }
 
 /// Returns the changes to immutable fields, limited to the fields that apply to local clusters.
-fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
+fn forbidden_changes(old: &KvCluster, new: &KvCluster, is_running: impl Fn() -> bool) -> Vec<InvalidField> {
     let mut fields = Vec::new();
     let mut require = |holds: bool, field: &str, reason: String| {
         if !holds {
@@ -237,20 +247,13 @@ fn forbidden_changes(old: &KvCluster, new: &KvCluster) -> Vec<InvalidField> {
             name(new)
         ),
     );
-    let volumes = (old.volume(), new.volume());
     require(
-        volumes.0.is_some() == volumes.1.is_some(),
+        new.volume().is_some()
+            || old.volume().is_none()
+            || (is_running() && old.spec.state != WantedState::Hibernated),
         "spec.storage.volume",
-        match volumes.0 {
-            Some(volume) => format!(
-                "cannot be removed after creation; keep `storage: {{volume: {{size: {}}}}}` in the spec",
-                volume.size
-            ),
-            None => "cannot be added after creation; create a new cluster in another --dir".into(),
-        },
+        "can only be removed while the cluster is running, because its nodes would start empty".into(),
     );
-    let size = |cluster: &KvCluster| cluster.volume().and_then(|volume| api::quantity(&volume.size));
-    require(size(new) >= size(old), "spec.storage.volume.size", "can only be increased".into());
     fields.extend(
         restore_refusal(old, new)
             .map(|why| InvalidField { field: "spec.restore".into(), reason: why.into() }),
@@ -325,7 +328,6 @@ mod tests {
             ("b", "{shards: 2}", "metadata.name"),
             ("a", "{shards: 0}", "spec.shards"),
             ("a", "{shards: 101, replicasPerShard: 1}", "spec.shards: would need 202 processes"),
-            ("a", "{shards: 2, storage: {volume: {size: 1Gi}}}", "spec.storage.volume"),
             ("a", "{shards: 2, config: {nonsense: 1}}", "spec.config.nonsense"),
             ("a", "{shards: 2, replica: 1}", "spec.replica"),
         ] {
@@ -395,15 +397,19 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_may_grow_and_not_shrink() {
+    fn volumes_can_be_removed_only_while_the_nodes_are_running() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::new(dir.path());
-        let admit = |size: &str| {
-            apply(&layout, &text("a", &format!("{{shards: 2, storage: {{volume: {{size: {size}}}}}}}")), "f")
-        };
-        assert!(admit("1Gi").is_ok());
-        assert!(admit("1500Mi").is_ok());
-        let error = admit("1Gi").unwrap_err().to_string();
-        assert!(error.contains("spec.storage.volume.size: can only be increased"), "{error}");
+        let admit =
+            |storage: &str| apply(&layout, &text("a", &format!("{{shards: 2, storage: {storage}}}")), "f");
+        for storage in ["{}", "{volume: {size: 2Gi}}", "{volume: {size: 1Gi}}"] {
+            admit(storage).unwrap();
+        }
+        create_dir(&layout.node("a-0-0")).unwrap();
+        let error = admit("{}").unwrap_err().to_string();
+        assert!(
+            error.contains("spec.storage.volume: can only be removed while the cluster is running"),
+            "{error}"
+        );
     }
 }

@@ -13,7 +13,7 @@ use super::{Inner, LocalError, LocalProvider};
 use crate::api::{KvCluster, KvClusterSpec, WantedState};
 use crate::lifecycle::Lifecycle;
 
-/// Returns the effective KvCluster. A paused cluster keeps its pre-pause spec, which is saved in the
+/// Returns the effective KvCluster, with the sizes that the operator has chosen. A paused cluster keeps its pre-pause spec, which is saved in the
 /// directory. `before` is used as that spec if the pause is just starting. Fails if the directory cannot be
 /// read or written.
 pub(crate) fn in_force(
@@ -24,13 +24,13 @@ pub(crate) fn in_force(
     let file = layout.spec_before_pause();
     if cluster.spec.state != WantedState::Paused {
         remove(&file)?;
-        return Ok(cluster.clone());
+        return Ok(cluster.sized());
     }
     if let Some(kept) = read_json(&file)? {
-        return Ok(cluster.paused_at(kept));
+        return Ok(cluster.paused_at(kept).sized());
     }
     write_json(&file, before)?;
-    Ok(cluster.paused_at(before.clone()))
+    Ok(cluster.paused_at(before.clone()).sized())
 }
 
 /// When the process with this record was started.

@@ -93,6 +93,15 @@ struct Inner {
     backup: Option<ProgramSupervisor>,
     /// Whether the engine lets the nodes of a hibernating cluster stop.
     stops_nodes: bool,
+    /// The shards whose nodes are being given volumes, or losing them.
+    replacing: BTreeSet<u16>,
+}
+
+impl Inner {
+    /// Whether a node exists only for the replacement of its shard's storage.
+    fn is_temporary(&self, seat: Seat) -> bool {
+        self.replacing.contains(&seat.shard) && seat.ordinal == self.object.replicas_per_shard + 1
+    }
 }
 
 /// Manages one cluster's processes. The provider writes to the cluster directory, so the caller must hold its
@@ -139,6 +148,7 @@ impl LocalProvider {
                 proxy: None,
                 backup: None,
                 stops_nodes: false,
+                replacing: BTreeSet::new(),
             }),
         };
         provider.check_ports(&settings.workloads)?;
@@ -275,7 +285,13 @@ impl LocalProvider {
             (None, Order::Run) => Presence::Starting,
             (None, _) => Presence::Exited,
         };
-        let state = Arc::new(Mutex::new(State { presence, record, problem: None, renewed: false }));
+        let state = Arc::new(Mutex::new(State {
+            presence,
+            record,
+            problem: None,
+            renewed: false,
+            discards_files: false,
+        }));
         let order = watch::Sender::new(order);
         let wipe = Arc::new(Notify::new());
         let supervisor = Supervisor {
@@ -307,7 +323,7 @@ impl LocalProvider {
         let gone = inner.nodes.iter().filter(|(_, node)| has_left(node));
         let gone: Vec<_> = gone.map(|(name, node)| (name.clone(), node.seat)).collect();
         for (name, seat) in gone {
-            if !*self.retain.borrow() {
+            if !*self.retain.borrow() || inner.is_temporary(seat) {
                 let path = self.layout.node(&name);
                 fs::remove_dir_all(&path).map_err(|source| LayoutError::Write { path, source })?;
             }
@@ -334,7 +350,7 @@ impl ErrorType for LocalProvider {
 
 impl Workloads for LocalProvider {
     async fn observe(&self) -> Result<Inventory, LocalError> {
-        let inner = self.inner();
+        let mut inner = self.inner();
         let votes = inner.votes.clone();
         let workloads = inner.settings.workloads.clone();
         let mut inventory = Inventory { workloads, votes, ..Inventory::default() };
@@ -346,11 +362,24 @@ impl Workloads for LocalProvider {
             let state = node.state();
             let mut seen = sighted(name, node.seat, node.ports, &state);
             seen.template = self.template(name, &state, &launch);
+            let has_volume = || state.record.as_ref()?.has_volume();
+            if seen.template != Template::Current && has_volume() == Some(!launch.durable) {
+                inventory.replacements.outdated.insert(name.clone());
+            }
             inventory.nodes.push(seen);
             if let Some(message) = state.problem {
                 inventory.problems.push(Problem { reason: "NodeNotStarted".into(), message });
             }
         }
+        let outdated = &inventory.replacements.outdated;
+        let involved = inner
+            .nodes
+            .iter()
+            .filter(|(name, node)| outdated.contains(*name) || inner.is_temporary(node.seat));
+        inner.replacing = involved.map(|(_, node)| node.seat.shard).collect();
+        inventory.lacks_volumes = launch.durable && !outdated.is_empty();
+        let temporary = inner.nodes.values().filter(|node| inner.is_temporary(node.seat));
+        inventory.replacements.in_progress = temporary.map(|node| node.seat.shard).collect();
         Ok(inventory)
     }
 
@@ -364,17 +393,13 @@ impl Workloads for LocalProvider {
         }
     }
 
-    /// Signals the process once. A second signal would make a master stop without waiting for its successor.
     async fn replace(&self, name: &str, seen: Template) -> Result<bool, LocalError> {
-        let (inner, launch) = (self.inner(), self.launch_config());
-        let Some(node) = inner.nodes.get(name) else { return Ok(true) };
-        let mut state = node.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = seen != Template::Current && self.template(name, &state, &launch) == seen;
-        if is_due && !state.renewed && state.presence == Presence::Running {
-            let process = state.record.clone().and_then(Process::adopt);
-            state.renewed = process.is_some();
-            process.iter().for_each(|process| process.signal(Signal::TERM));
-        }
+        self.restart(name, seen, false);
+        Ok(true)
+    }
+
+    async fn replace_storage(&self, name: &str, seen: Template) -> Result<bool, LocalError> {
+        self.restart(name, seen, true);
         Ok(true)
     }
 
@@ -398,6 +423,13 @@ impl Capacity for LocalProvider {
     fn limit_memory(&self, used: u64) -> MemoryLimits {
         let Inner { object, nodes, .. } = &mut *self.inner();
         object.limit_memory(nodes.keys(), used)
+    }
+
+    /// Local processes have no enforced memory limit.
+    fn allow_shrinking(&self, _: BTreeSet<String>) {}
+
+    fn limit_volumes(&self, data_bytes: u64) -> Option<Problem> {
+        self.inner().object.limit_volumes(data_bytes)
     }
 
     fn volume_sizes(&self) -> BTreeMap<String, u64> {
@@ -552,6 +584,20 @@ impl LocalProvider {
         match lifecycle::is_restart_due(&self.layout, launch, name) {
             true => Template::Outdated,
             false => launched_as(state.record.as_ref(), launch),
+        }
+    }
+
+    /// Signals the process once. A second signal would make a master stop without waiting for its successor.
+    fn restart(&self, name: &str, seen: Template, discards_files: bool) {
+        let (inner, launch) = (self.inner(), self.launch_config());
+        let Some(node) = inner.nodes.get(name) else { return };
+        let mut state = node.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = seen != Template::Current && self.template(name, &state, &launch) == seen;
+        if is_due && !state.renewed && state.presence == Presence::Running {
+            let process = state.record.clone().and_then(Process::adopt);
+            state.renewed = process.is_some();
+            state.discards_files = discards_files && state.renewed;
+            process.iter().for_each(|process| process.signal(Signal::TERM));
         }
     }
 

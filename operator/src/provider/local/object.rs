@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::plan::{Vote, Workload};
+use kv_core::plan::{Problem, Vote, Workload};
+use kv_core::sizing::volume;
 
 use super::admit::{self, AdmitError};
 use super::layout::Layout;
 use crate::api::{KvCluster, Resources, bytes, memory};
 use crate::founded;
-use crate::provider::{Annotations, MemoryLimits, own_annotations};
+use crate::provider::{Annotations, MemoryLimits, VOLUME_SIZE_REFUSED, own_annotations};
 
 #[derive(Debug, Default)]
 pub(super) struct Object {
@@ -19,8 +20,11 @@ pub(super) struct Object {
     /// The resources in effect: the latest ones that were large enough for the data.
     in_force: Option<Resources>,
     derives: bool,
-    /// Size of each volume in bytes, or `None` for an in-memory cluster.
+    /// Size of each volume in bytes according to the spec, or `None` for an in-memory cluster.
+    wanted_volume_size: Option<u64>,
+    /// The size in effect: the latest one that was large enough for the data.
     pub volume_size: Option<u64>,
+    pub replicas_per_shard: u16,
 }
 
 impl Object {
@@ -54,7 +58,8 @@ impl Object {
 
     pub fn take(&mut self, cluster: &KvCluster) {
         self.annotations = own_annotations(&cluster.metadata);
-        self.volume_size = cluster.volume().and_then(|volume| bytes(&volume.size));
+        self.replicas_per_shard = cluster.spec.replicas_per_shard;
+        self.wanted_volume_size = cluster.volume().and_then(|volume| bytes(&volume.size));
         self.derives = memory::is_derived(&cluster.spec);
         self.wanted = cluster.spec.resources.clone().filter(|_| self.derives);
     }
@@ -76,6 +81,17 @@ impl Object {
         MemoryLimits {
             maxmemory: nodes.filter(|_| self.derives).map(|node| (node.clone(), most.clone())).collect(),
             refusal,
+            ..MemoryLimits::default()
         }
+    }
+
+    /// Applies the spec's volume size, unless it is a lower one that the data does not fit in.
+    pub fn limit_volumes(&mut self, data_bytes: u64) -> Option<Problem> {
+        let lower = self.wanted_volume_size.filter(|wanted| Some(*wanted) < self.volume_size);
+        let refusal = lower.and_then(|size| volume::refusal(size, data_bytes));
+        if refusal.is_none() {
+            self.volume_size = self.wanted_volume_size;
+        }
+        refusal.map(|message| Problem { reason: VOLUME_SIZE_REFUSED.to_owned(), message })
     }
 }

@@ -81,6 +81,11 @@ impl Record {
         arguments(self.pid).is_some_and(|args| args.iter().any(|arg| arg == "--kv-tls-file"))
     }
 
+    /// Whether a node was started with an AOF. `None` if it has exited.
+    pub(super) fn has_volume(&self) -> Option<bool> {
+        Some(arguments(self.pid)?.iter().skip_while(|arg| *arg != "--appendonly").nth(1)? == "yes")
+    }
+
     /// Whether the command line has exactly these arguments after the program.
     #[must_use]
     pub fn has_arguments(&self, wanted: &[&str]) -> bool {

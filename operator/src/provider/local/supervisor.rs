@@ -58,6 +58,8 @@ pub struct State {
     pub problem: Option<String>,
     /// Whether the process was told to exit so that it can be replaced.
     pub renewed: bool,
+    /// Whether the node's files are deleted before it starts again.
+    pub discards_files: bool,
 }
 
 /// An event about a process.
@@ -131,6 +133,9 @@ impl Supervisor {
             };
             if *self.order.borrow() != Order::Run {
                 return;
+            }
+            if std::mem::take(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner).discards_files) {
+                self.delete_files();
             }
             if self.is_renewed() {
                 continue;

@@ -25,7 +25,7 @@ pub(crate) fn observe_processes(layout: &Layout, uid: &str, cluster: &str, setti
             let Some(ports) = ports else { continue };
             let record = running(layout, uid, &name);
             let presence = if record.is_some() { Presence::Running } else { Presence::Exited };
-            let state = State { presence, record, problem: None, renewed: false };
+            let state = State { presence, record, problem: None, renewed: false, discards_files: false };
             inventory.nodes.push(sighted(&name, seat, ports, &state));
         }
     }

@@ -84,10 +84,11 @@ impl<'a> Facts<'a> {
     }
 
     /// Maximum number of nodes in the shard. A single-node, in-memory shard may have a temporary second node
-    /// to take over its data.
+    /// to take over its data, and any shard may have a temporary node while volumes are replaced.
     pub fn most_nodes(&self) -> usize {
         let alone = self.spec.replicas_per_shard == 0 && !self.spec.durable;
-        usize::from(self.spec.nodes_per_shard()) + usize::from(alone)
+        usize::from(self.spec.nodes_per_shard())
+            + usize::from(alone || self.spec.volumes != Default::default())
     }
 
     /// Whether another node of the shard runs on a host with at least two fewer masters than this master's

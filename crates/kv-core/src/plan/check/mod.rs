@@ -135,6 +135,13 @@ fn check_replace(facts: &Facts<'_>, node: &str, template: Template, rules: &mut 
             let leads = facts.newest.is_some_and(|config| config.master == report.id);
             let alone = facts.spec.replicas_per_shard == 0 && facts.spec.durable;
             rules.must(!leads || alone, "a master may be replaced only if no other node could take over");
+            if facts.spec.volumes.outdated.contains(node) {
+                let has_extra = nodes.len() > usize::from(facts.spec.nodes_per_shard());
+                rules.must(
+                    !leads && has_extra,
+                    "a volume may be replaced only on a replica, with a temporary node in sync",
+                );
+            }
         }
     }
 }

@@ -188,6 +188,11 @@ impl Storage {
         tunables.maxmemory + tiering.map_or(0, |tiering| tiering.room.disk_limit)
     }
 
+    /// Size of the files with tiered values.
+    pub(in crate::server) fn tiered_file_bytes(&self) -> u64 {
+        self.tiering().map_or(0, |tiering| tiering.store.space().files)
+    }
+
     /// Writes the lines of `INFO tiering`.
     pub(crate) fn describe_tiering(&self, clients: &Clients, keyspace: &Keyspace, text: &mut String) {
         let _ = write!(text, "tiering_enabled:{}\r\n", u8::from(self.spills()));

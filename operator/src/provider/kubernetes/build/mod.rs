@@ -111,7 +111,7 @@ pub struct Built {
 impl DesiredCluster {
     /// Returns the volume spec for each node, or `None` for an in-memory cluster.
     #[must_use]
-    pub fn volume(&self) -> Option<&Volume> {
+    pub(crate) fn volume(&self) -> Option<&Volume> {
         self.spec.storage.as_ref().and_then(|storage| storage.volume.as_ref())
     }
 
@@ -152,7 +152,7 @@ impl DesiredCluster {
         let selector = names::selector(&self.name, None);
         let wishes = self.spec.service.clone().unwrap_or_default();
         let mut objects = vec![
-            self.config_map(),
+            self.config_map(self.volume().is_some()),
             self.service(self.name.clone(), json!({ "selector": selector }), wishes.cluster.as_ref()),
         ];
         if self.is_whole != Some(false) {
@@ -186,13 +186,14 @@ impl DesiredCluster {
         Built { kind, name, object }
     }
 
-    fn config_map(&self) -> Built {
+    /// `has_volumes` enables the AOF.
+    pub(super) fn config_map(&self, has_volumes: bool) -> Built {
         let valid_spec = serde_json::to_string(&self.spec).unwrap_or_default();
         let mut built = self.finish(
             Kind::ConfigMap,
             names::config(&self.name),
             None,
-            json!({ "data": { "node.conf": self.node_conf() } }),
+            json!({ "data": { "node.conf": self.node_conf(has_volumes) } }),
         );
         if let Some(metadata) = built.object.get_mut("metadata") {
             names::merge(metadata, json!({ "annotations": { names::VALID_SPEC: valid_spec } }));
@@ -202,8 +203,8 @@ impl DesiredCluster {
 
     /// Renders the node configuration file. Directives that can be changed at runtime are omitted and sent to
     /// the nodes instead, so that removing one from the spec restores its default.
-    fn node_conf(&self) -> String {
-        let appendonly = if self.volume().is_some() { "yes" } else { "no" };
+    fn node_conf(&self, has_volumes: bool) -> String {
+        let appendonly = if has_volumes { "yes" } else { "no" };
         let mut lines = vec![
             format!("# Written by {}; changes belong into spec.config of the KvCluster.", names::MANAGER),
             format!("appendonly {appendonly}"),
@@ -266,7 +267,7 @@ impl DesiredCluster {
         self.service(names::nodes(&self.name), extra, None)
     }
 
-    fn disruption_budget(&self, shard: u16) -> Built {
+    pub(super) fn disruption_budget(&self, shard: u16) -> Built {
         let selector = names::selector(&self.name, Some(shard));
         // Block eviction of the only in-memory copy until another node has taken over the data or a user
         // deletes the pod.
@@ -282,7 +283,7 @@ impl DesiredCluster {
         self.finish(Kind::PodDisruptionBudget, name, Some(shard), json!({ "spec": spec }))
     }
 
-    fn stateful_set(&self, workload: Workload, claims: Option<ClaimTemplate>) -> Built {
+    pub(super) fn stateful_set(&self, workload: Workload, claims: Option<ClaimTemplate>) -> Built {
         let Workload { shard, nodes } = workload;
         let mut spec = json!({
             "replicas": nodes,

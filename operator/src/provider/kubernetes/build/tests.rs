@@ -266,7 +266,7 @@ fn nodes_start_with_every_empty_value_that_the_spec_takes() {
     let names: Vec<_> = names.filter(|name| is_fixed(name)).filter(is_taken).collect();
     assert!(names.contains(&"hash-seed"));
     for (name, value) in names.iter().flat_map(|name| [(name, ""), (name, " ")]) {
-        let text = cluster(&format!("{{shards: 1, config: {{{name}: '{value}'}}}}")).node_conf();
+        let text = cluster(&format!("{{shards: 1, config: {{{name}: '{value}'}}}}")).node_conf(false);
         let last = parse_file(&text, "node.conf").unwrap().pop().unwrap();
         assert_eq!(last.directive.name, *name);
     }
@@ -364,7 +364,7 @@ fn nothing_that_a_node_needs_can_be_changed() {
 fn a_value_cannot_smuggle_in_a_directive() {
     let mut cluster = cluster("{shards: 1}");
     cluster.spec.config = [("databases".to_owned(), api::Scalar::Text("4\nport 1".into()))].into();
-    assert!(cluster.node_conf().ends_with("\ndatabases 4 port 1\n"), "{}", cluster.node_conf());
+    assert!(cluster.node_conf(false).ends_with("\ndatabases 4 port 1\n"), "{}", cluster.node_conf(false));
 }
 
 #[test]

@@ -353,13 +353,9 @@ const ADVICE: [(&str, &str); 10] = [
     ("security context constraint", "allow the pods' service account to use the SCC nonroot-v2"),
     (
         "storageclass.storage.k8s.io",
-        "create that StorageClass, or recreate the KvCluster with a different \
-         spec.storage.volume.storageClassName",
+        "create that StorageClass, or change spec.storage.volume.storageClassName",
     ),
-    (
-        "no storage class is set",
-        "set a default StorageClass, or recreate the KvCluster with spec.storage.volume.storageClassName",
-    ),
+    ("no storage class is set", "set a default StorageClass, or set spec.storage.volume.storageClassName"),
     (
         "Multi-Attach error",
         "the volume will be detached a few minutes after its previous Kubernetes node is known to be down",

@@ -1,0 +1,53 @@
+{{- if and .Values.crds.install .Values.crds.refuseUnknownFields }}
+# Shows the risks of the RiskySpec condition as warnings when a spec is applied. It rejects nothing.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: risky-specs.kvcluster.io
+  labels:
+    {{- include "kvcluster.labels" . | nindent 4 }}
+spec:
+  failurePolicy: Ignore
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [kvcluster.io]
+      apiVersions: ["*"]
+      operations: [CREATE, UPDATE]
+      resources: [kvclusters]
+  matchConditions:
+  - name: spec-changed
+    expression: oldObject == null || object.spec != oldObject.spec
+  variables:
+  - name: spec
+    expression: dyn(object).spec
+  - name: bounds
+    expression: "variables.spec.?autoscaling.?mode.orValue('Recommend') == 'Auto' ? variables.spec.autoscaling : {}"
+  - name: replicas
+    expression: variables.bounds.?replicasPerShard.?min.orValue(variables.spec.replicasPerShard)
+  validations:
+  - expression: >-
+      !(has(variables.spec.source) || has(variables.spec.restore)) || variables.spec.?storage.?volume.hasValue()
+    message: >-
+      data is copied into a cluster without volumes, which loses it if a shard's nodes stop together:
+      set spec.storage.volume
+  - expression: >-
+      variables.spec.?replication.?acknowledge.?mode.orValue('') != 'Quorum'
+      || variables.spec.replication.acknowledge.?copies.orValue((variables.replicas + 1) / 2 + 1) <= variables.replicas
+    message: >-
+      Quorum needs all nodes of a shard, so writes stop during every rolling update and node failure:
+      add a replica
+  - expression: >-
+      variables.spec.?resources.?limits.?memory.hasValue() || has(variables.bounds.memory)
+      || string(variables.spec.?config.?maxmemory.orValue('0')) != '0'
+    message: "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory"
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: risky-specs.kvcluster.io
+  labels:
+    {{- include "kvcluster.labels" . | nindent 4 }}
+spec:
+  policyName: risky-specs.kvcluster.io
+  validationActions: [Warn]
+{{- end }}

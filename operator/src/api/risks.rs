@@ -1,0 +1,71 @@
+//! Finds settings that are valid, but risk data loss or an outage. The chart's `risky-specs.yaml` has the same
+//! rules as admission warnings.
+
+use kv_core::plan::Problem;
+
+use super::{AcknowledgeMode, KvCluster, memory};
+
+impl KvCluster {
+    /// Returns the risks of the spec, the most serious first.
+    pub(crate) fn risks(&self) -> Vec<Problem> {
+        let spec = &self.spec;
+        let import =
+            spec.source.as_ref().map(|_| "spec.source").or(spec.restore.as_ref().map(|_| "spec.restore"));
+        let without_volumes = import.filter(|_| self.volume().is_none()).map(|field| {
+            let message = format!(
+                "{field} copies data into a cluster without volumes, which loses it if a shard's nodes stop together: \
+                 set spec.storage.volume"
+            );
+            ("ImportWithoutVolumes", message)
+        });
+        let policy = spec.sizing_policy();
+        let scaled = policy.replicas_per_shard.filter(|_| !policy.only_recommends);
+        let replicas = scaled.map_or(spec.replicas_per_shard.into(), |bounds| bounds.min);
+        let acknowledge = &spec.replication.acknowledge;
+        let copies = acknowledge.copies.map_or(replicas.div_ceil(2) + 1, u64::from);
+        let quorum = (acknowledge.mode == AcknowledgeMode::Quorum && copies > replicas).then(|| {
+            let message = format!(
+                "Quorum needs all {copies} nodes of a shard, so writes stop during every rolling update and node \
+                 failure: use at least {copies} replicas per shard"
+            );
+            ("QuorumNeedsAllNodes", message)
+        });
+        let is_limited = memory::is_limited(spec) || (policy.memory.is_some() && !policy.only_recommends);
+        let no_limit = (!is_limited).then(|| {
+            let message = "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory";
+            ("NoMemoryLimit", message.to_owned())
+        });
+        let risks = [without_volumes, quorum, no_limit].into_iter().flatten();
+        risks.map(|(reason, message)| Problem { reason: reason.to_owned(), message }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::cluster;
+
+    #[test]
+    fn each_risk_is_named_until_it_is_removed() {
+        let limit = "resources: {limits: {memory: 1Gi}}";
+        let quorum = "replication: {acknowledge: {mode: Quorum}}";
+        let cases: [(String, &[&str]); 8] = [
+            ("config: {maxmemory: 0}".into(), &["NoMemoryLimit"]),
+            ("config: {maxmemory: 1gb}".into(), &[]),
+            ("autoscaling: {memory: {min: 1Gi, max: 2Gi}}".into(), &[]),
+            ("source: {host: old}".into(), &["ImportWithoutVolumes", "NoMemoryLimit"]),
+            (format!("{limit}, source: {{host: old}}, storage: {{volume: {{size: 4Gi}}}}"), &[]),
+            (format!("{limit}, {quorum}"), &["QuorumNeedsAllNodes"]),
+            (format!("{limit}, {quorum}, replicasPerShard: 2"), &[]),
+            (
+                format!(
+                    "{limit}, {quorum}, replicasPerShard: 2, autoscaling: {{replicasPerShard: {{min: 1, max: 2}}}}"
+                ),
+                &["QuorumNeedsAllNodes"],
+            ),
+        ];
+        for (fields, expected) in cases {
+            let reasons: Vec<_> = cluster(&fields).risks().into_iter().map(|risk| risk.reason).collect();
+            assert_eq!(reasons, expected, "{fields}");
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! Changes the storage of a running cluster. This module is pure; `operation` talks to the API server.
+//!
+//! A StatefulSet's PVC template is immutable, so the StatefulSet is deleted without its pods and created again. The
+//! planner then replaces the nodes whose storage is outdated, like any rolling update but with a temporary node.
+//! All progress is read from the objects, so any operator can continue it.
+
+mod operation;
+mod stand_in;
+
+use std::sync::Arc;
+
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use kube::ResourceExt;
+use kv_core::plan::{Problem, Template, Workload};
+use kv_core::sizing::quantity;
+use kv_core::sizing::volume::{self, Request, Volume};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+pub(super) use self::operation::Operation;
+use super::apply::claim_template;
+use super::build::{Built, DesiredCluster, Kind};
+use super::stores::{Mount, Stores, is_in_memory, mount};
+use super::{claims, lifecycle, names, view, volumes};
+use crate::api::{self, WantedState, bytes};
+use crate::provider::{Inventory, SightedNode};
+
+/// Annotation on a PVC: the last size and class in the spec that the PVC satisfied. Without it, those of the
+/// StatefulSet's template apply.
+const ACCEPTED: &str = "kvcluster.io/accepted-storage";
+
+/// Annotation on a PVC: the size that it could not be expanded to, because its class does not support expansion.
+pub(super) const NOT_EXPANDABLE: &str = "kvcluster.io/not-expandable-to";
+
+/// Annotation on a StatefulSet: the ordinal of its temporary node.
+const TEMPORARY: &str = "kvcluster.io/temporary-node";
+
+#[derive(Serialize, Deserialize)]
+struct Accepted {
+    /// The KvCluster's UID. Volumes retained from an earlier cluster are used as they are.
+    uid: String,
+    #[serde(flatten)]
+    request: Request,
+}
+
+/// The storage of a cluster.
+pub(crate) struct Storage<'a> {
+    cluster: &'a DesiredCluster,
+    stores: &'a Stores,
+    /// The spec's request, or `None` for a cluster without volumes.
+    wanted: Option<Request>,
+}
+
+/// The request of a StatefulSet's PVC template.
+fn request_of(set: &StatefulSet) -> Option<Request> {
+    let template = set.spec.as_ref()?.volume_claim_templates.as_ref()?.first()?;
+    Some(Request { size: bytes(volumes::requested(template)?)?, class: class_of(template) })
+}
+
+fn class_of(claim: &PersistentVolumeClaim) -> Option<String> {
+    claim.spec.as_ref()?.storage_class_name.clone()
+}
+
+fn replicas_of(set: &StatefulSet) -> u16 {
+    set.spec.as_ref().and_then(|spec| spec.replicas?.try_into().ok()).unwrap_or(0)
+}
+
+fn temporary_ordinal(set: &StatefulSet) -> Option<u16> {
+    set.annotations().get(TEMPORARY)?.parse().ok()
+}
+
+impl<'a> Storage<'a> {
+    pub fn of(cluster: &'a DesiredCluster, stores: &'a Stores) -> Self {
+        let request = |volume: &api::Volume| {
+            Some(Request { size: bytes(&volume.size)?, class: volume.storage_class_name.clone() })
+        };
+        Self { cluster, stores, wanted: cluster.volume().and_then(request) }
+    }
+
+    fn key(&self) -> (String, String) {
+        (self.cluster.namespace.clone(), self.cluster.name.clone())
+    }
+
+    fn set(&self, shard: u16) -> Option<Arc<StatefulSet>> {
+        self.stores.set(&self.cluster.namespace, &names::shard(&self.cluster.name, shard))
+    }
+
+    /// The names of a StatefulSet's nodes.
+    fn nodes(set: &StatefulSet) -> impl Iterator<Item = String> {
+        (0..replicas_of(set)).map(|ordinal| format!("{}-{ordinal}", set.name_any()))
+    }
+
+    fn pod(&self, node: &str) -> Option<Arc<Pod>> {
+        self.stores.pods.get(&self.cluster.namespace, node)
+    }
+
+    fn claim(&self, node: &str) -> Option<Arc<PersistentVolumeClaim>> {
+        self.stores.claims.get(&self.cluster.namespace, &claims::name(node))
+    }
+
+    fn accepted(&self, claim: &PersistentVolumeClaim) -> Option<Request> {
+        let accepted: Accepted = serde_json::from_str(claim.annotations().get(ACCEPTED)?).ok()?;
+        (accepted.uid == self.cluster.uid).then_some(accepted.request)
+    }
+
+    fn volume(&self, claim: &PersistentVolumeClaim) -> Option<Volume> {
+        let (shard, _) = names::node_of_claim(&self.cluster.name, &claim.name_any())?;
+        let of_set = || request_of(&*self.set(shard)?);
+        let refused_size = claim.annotations().get(NOT_EXPANDABLE).and_then(|size| bytes(size));
+        Some(Volume {
+            accepted: self.accepted(claim).or_else(of_set).or_else(|| self.wanted.clone())?,
+            class: class_of(claim),
+            capacity: volumes::capacity(claim).and_then(bytes),
+            is_fixed: self.wanted.as_ref().is_some_and(|wanted| refused_size == Some(wanted.size)),
+        })
+    }
+
+    /// Whether a PVC must be replaced to match the spec.
+    pub fn is_outdated(&self, claim: &PersistentVolumeClaim) -> bool {
+        self.wanted
+            .as_ref()
+            .zip(self.volume(claim))
+            .is_some_and(|(wanted, volume)| volume.is_outdated(wanted))
+    }
+
+    /// A node's PVC, if it must be replaced and its StatefulSet would create the right one in its place.
+    pub fn replaceable_claim(&self, node: &SightedNode) -> Option<Arc<PersistentVolumeClaim>> {
+        let set = self.set(node.shard).filter(|set| set.metadata.deletion_timestamp.is_none())?;
+        self.claim(&node.name).filter(|claim| request_of(&set) == self.wanted && self.is_outdated(claim))
+    }
+
+    /// Marks a node as outdated if its storage differs from the spec, and returns whether it does. The shards that
+    /// are being removed keep their storage.
+    pub fn mark(&self, node: &mut SightedNode) -> bool {
+        let mount = self.pod(&node.name).and_then(|pod| mount(&pod));
+        let claim = self.claim(&node.name).filter(|claim| self.is_outdated(claim));
+        let has_wrong_mount = mount.is_some_and(|mount| (mount == Mount::Claim) != self.wanted.is_some());
+        if node.shard >= self.cluster.spec.shards || !(has_wrong_mount || claim.is_some()) {
+            return false;
+        }
+        if !has_wrong_mount && claim.is_some_and(|claim| volumes::capacity(&claim).is_none()) {
+            node.template = Template::Stuck;
+        } else if node.template == Template::Current {
+            node.template = Template::Outdated;
+        }
+        true
+    }
+
+    /// Adds the replacements that are due or in progress.
+    pub fn add_to(&self, inventory: &mut Inventory) {
+        let outdated =
+            inventory.nodes.iter_mut().filter_map(|node| self.mark(node).then(|| node.name.clone()));
+        inventory.replacements.outdated = outdated.collect();
+        let sets = self.stores.sets_of(&self.key());
+        let in_progress = sets.iter().filter(|set| temporary_ordinal(set).is_some());
+        inventory.replacements.in_progress =
+            in_progress.filter_map(|set| names::shard_of_set(&self.cluster.name, &set.name_any())).collect();
+    }
+
+    /// Whether the spec has volumes, but a pod has none.
+    pub fn lacks_volumes(&self) -> bool {
+        self.wanted.is_some() && self.stores.pods_of(&self.key()).iter().any(|pod| is_in_memory(pod))
+    }
+
+    /// Rejects a change that has not begun if `data_bytes` do not fit in the new size. Returns the cluster with its
+    /// present storage, and the reason.
+    pub fn refused(&self, data_bytes: u64) -> Option<(DesiredCluster, Problem)> {
+        let wanted = self.wanted.as_ref()?;
+        let message = volume::refusal(wanted.size, data_bytes)?;
+        let present: Vec<_> = self.stores.sets_of(&self.key()).iter().map(|set| request_of(set)).collect();
+        if present.iter().flatten().any(|request| request.size <= wanted.size) {
+            return None;
+        }
+        let kept = present.into_iter().max_by_key(|request| request.as_ref().map(|request| request.size))?;
+        Some((
+            self.with_request(kept),
+            Problem { reason: crate::provider::VOLUME_SIZE_REFUSED.to_owned(), message },
+        ))
+    }
+
+    /// The cluster with this storage in place of the spec's.
+    fn with_request(&self, request: Option<Request>) -> DesiredCluster {
+        let volume = request.map(|request| api::Volume {
+            size: quantity(request.size),
+            storage_class_name: request.class,
+            ..self.cluster.volume().cloned().unwrap_or_default()
+        });
+        let mut cluster = self.cluster.clone();
+        cluster.spec.storage.get_or_insert_default().volume = volume;
+        cluster
+    }
+
+    /// Whether a StatefulSet must now be created again with the spec's PVC template.
+    fn needs_new_set(&self, shard: u16, set: &StatefulSet) -> bool {
+        let present = request_of(set);
+        let is_running =
+            self.cluster.spec.state == WantedState::Running && lifecycle::hibernated_nodes(set).is_none();
+        if present == self.wanted || !is_running || shard >= self.cluster.spec.shards {
+            return false;
+        }
+        match (present, &self.wanted) {
+            // The data must be in memory before pods can start without their volumes.
+            (_, None) => Self::nodes(set).filter_map(|node| self.pod(&node)).any(|pod| view::is_ready(&pod)),
+            // New pods get the old size until it is known that the new one can be provided.
+            (Some(present), Some(wanted)) if present.class == wanted.class && present.size < wanted.size => {
+                let volumes: Vec<_> =
+                    Self::nodes(set).filter_map(|node| self.volume(&*self.claim(&node)?)).collect();
+                volumes.iter().any(|volume| volume.is_outdated(wanted))
+                    || volumes
+                        .iter()
+                        .all(|volume| volume.capacity.is_none_or(|capacity| capacity >= wanted.size))
+            }
+            _ => true,
+        }
+    }
+
+    fn has_outdated_nodes(&self, set: &StatefulSet) -> bool {
+        Self::nodes(set).any(|node| {
+            let mount = self.pod(&node).and_then(|pod| mount(&pod));
+            mount.is_some_and(|mount| (mount == Mount::Claim) != self.wanted.is_some())
+                || self.claim(&node).is_some_and(|claim| self.is_outdated(&claim))
+        })
+    }
+
+    /// The ordinal of the workload's temporary node, if it has one because of a replacement.
+    fn temporary_node(&self, workload: Workload, set: &StatefulSet) -> Option<u16> {
+        let ordinal = self.cluster.spec.replicas_per_shard + 1;
+        let is_added = || replicas_of(set) <= ordinal && self.has_outdated_nodes(set);
+        (workload.nodes > ordinal && (temporary_ordinal(set) == Some(ordinal) || is_added()))
+            .then_some(ordinal)
+    }
+
+    /// Adapts the desired objects to the storage that the shards still have. `nodes` is the cluster that they were
+    /// built from.
+    pub fn adjust(&self, nodes: &DesiredCluster, workloads: &[Workload], objects: &mut Vec<Built>) {
+        let as_nodes = |cluster: DesiredCluster| DesiredCluster { uid: nodes.uid.clone(), ..cluster };
+        let mut replace = |kind: Kind, name: &str, change: &dyn Fn(Built) -> Option<Built>| {
+            if let Some(index) = objects.iter().position(|built| built.kind == kind && built.name == name) {
+                let built = objects.remove(index);
+                change(built).into_iter().for_each(|built| objects.insert(index, built));
+            }
+        };
+        for (workload, set) in
+            workloads.iter().filter_map(|workload| Some((*workload, self.set(workload.shard)?)))
+        {
+            let (name, present) = (set.name_any(), request_of(&set));
+            if self.needs_new_set(workload.shard, &set) {
+                replace(Kind::StatefulSet, &name, &|_| None);
+            } else if present != self.wanted {
+                let built =
+                    as_nodes(self.with_request(present.clone())).stateful_set(workload, claim_template(&set));
+                replace(Kind::StatefulSet, &name, &|_| Some(built.clone()));
+            }
+            if let Some(ordinal) = self.temporary_node(workload, &set) {
+                replace(Kind::StatefulSet, &name, &|mut built| {
+                    names::merge(
+                        built.object.get_mut("metadata")?,
+                        json!({ "annotations": { TEMPORARY: ordinal.to_string() } }),
+                    );
+                    Some(built)
+                });
+            }
+            if self.wanted.is_some()
+                && Self::nodes(&set).filter_map(|node| self.pod(&node)).any(|pod| is_in_memory(&pod))
+            {
+                let built = self.with_request(None).disruption_budget(workload.shard);
+                replace(Kind::PodDisruptionBudget, &name, &|_| Some(built.clone()));
+            }
+            if self.wanted.is_none() && present.is_some() {
+                // Pods that start with a volume must load their AOF.
+                let built = self.cluster.config_map(true);
+                replace(Kind::ConfigMap, &built.name, &|_| Some(built.clone()));
+            }
+        }
+    }
+
+    /// Describes [`Self::operations`] for a preview.
+    pub fn describe_operations(&self, workloads: &[Workload]) -> Vec<String> {
+        self.operations(workloads).iter().map(ToString::to_string).collect()
+    }
+
+    /// Returns the writes that are due in addition to the desired objects. They must be made first.
+    pub(super) fn operations(&self, workloads: &[Workload]) -> Vec<Operation> {
+        let mut operations = Vec::new();
+        for (workload, set) in
+            workloads.iter().filter_map(|workload| Some((*workload, self.set(workload.shard)?)))
+        {
+            if set.metadata.deletion_timestamp.is_some()
+                || !super::orphans::is_owned(self.cluster, &set.metadata)
+            {
+                continue;
+            }
+            let needs_new_set = self.needs_new_set(workload.shard, &set);
+            let annotations = self.acceptances(&set, needs_new_set);
+            if needs_new_set && annotations.is_empty() {
+                operations.push(Operation::OrphanPods { set: set.name_any(), uid: set.uid() });
+            }
+            operations.extend(annotations);
+            if let Some(ordinal) = temporary_ordinal(&set).filter(|ordinal| workload.nodes <= *ordinal) {
+                let claim = self.claim(&format!("{}-{ordinal}", set.name_any()));
+                let claim = claim.filter(|claim| claim.metadata.deletion_timestamp.is_none());
+                operations.extend(
+                    claim.map(|claim| Operation::DeleteClaim { name: claim.name_any(), uid: claim.uid() }),
+                );
+            }
+            operations.extend(stand_in::operations(self, &set));
+        }
+        operations
+    }
+
+    /// Records the request that each PVC of a StatefulSet satisfies. If its template is about to change, this includes
+    /// the PVCs that rely on that template, even those of removed nodes.
+    fn acceptances(&self, set: &StatefulSet, needs_new_set: bool) -> Vec<Operation> {
+        let ordinals = if needs_new_set { MOST_NODES } else { replicas_of(set) };
+        let claims = (0..ordinals).filter_map(|ordinal| self.claim(&format!("{}-{ordinal}", set.name_any())));
+        let alive = claims.filter(|claim| claim.metadata.deletion_timestamp.is_none());
+        let due = alive.filter_map(|claim| {
+            let volume = self.volume(&claim)?;
+            let request = match self.wanted.clone().filter(|wanted| !volume.is_outdated(wanted)) {
+                Some(wanted) if wanted != volume.accepted => wanted,
+                _ if needs_new_set && self.accepted(&claim).is_none() => volume.accepted,
+                _ => return None,
+            };
+            let value = json!(Accepted { uid: self.cluster.uid.clone(), request }).to_string();
+            Some(Operation::AnnotateClaim {
+                name: claim.name_any(),
+                uid: claim.uid(),
+                annotation: (ACCEPTED, value),
+            })
+        });
+        due.collect()
+    }
+}
+
+/// The most nodes that a shard can have, including a temporary one.
+const MOST_NODES: u16 = 10;
