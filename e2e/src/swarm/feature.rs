@@ -74,7 +74,16 @@ pub enum Feature {
     ArchiveDamage,
     /// The whole cluster is lost, and is created again with the restore policy `IfArchiveExists`.
     ClusterLoss,
+    /// The bounds in `spec.autoscaling` require another shard.
+    Autoscaling,
+    /// The volumes start too small, and grow with the data.
+    VolumeGrowth,
+    /// The volumes are removed and added again.
+    StorageChange,
 }
+
+/// The features with which the operator sizes the cluster.
+pub(super) const SIZING: [Feature; 3] = [Feature::Autoscaling, Feature::VolumeGrowth, Feature::StorageChange];
 
 /// The features that act on the archive after all rounds.
 pub(super) const RECOVERIES: [Feature; 4] =
@@ -84,7 +93,8 @@ pub(super) const RECOVERIES: [Feature; 4] =
 pub type Features = BTreeSet<Feature>;
 
 /// Pairs that the product rejects, or after which it waits for a decision by the user.
-const CONFLICTS: [(Feature, Feature); 7] = [
+const CONFLICTS: [(Feature, Feature); 8] = [
+    (Feature::StorageChange, Feature::Tiering),
     (Feature::ShardRestore, Feature::Standby),
     (Feature::ShardRestore, Feature::SiteSwitchover),
     (Feature::ShardRestore, Feature::ActiveActive),

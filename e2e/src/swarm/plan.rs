@@ -4,12 +4,15 @@ use fastrand::Rng;
 use serde_json::{Value, json};
 
 use super::data::Kind;
-use super::feature::{self, Feature, Features, RECOVERIES};
+use super::feature::{self, Feature, Features, RECOVERIES, SIZING};
 use crate::cluster::containers::Limits;
 
 pub(super) const MIB: usize = 1 << 20;
 pub(super) const LIMITS: Limits = Limits { node: 64 << 20, proxy: 64 << 20, backup: 128 << 20 };
 pub(super) const KEY_GROUP: &str = "group:";
+
+/// The initial volume size with `VolumeGrowth`.
+pub(super) const SMALL_VOLUME: &str = "1Mi";
 
 /// The usual `downAfter`, which keeps a slow master on a busy host from being replaced.
 pub(super) const PATIENT: &str = "15s";
@@ -56,8 +59,10 @@ pub(super) struct Plan {
 impl Plan {
     pub fn draw(seed: u64) -> Self {
         let mut random = Rng::with_seed(seed);
-        let mut candidates: Vec<_> =
-            feature::all().into_iter().filter(|one| !RECOVERIES.contains(one)).collect();
+        let mut candidates: Vec<_> = feature::all()
+            .into_iter()
+            .filter(|one| !RECOVERIES.contains(one) && !SIZING.contains(one))
+            .collect();
         random.shuffle(&mut candidates);
         candidates.sort_by_key(|feature| feature.prerequisite().is_some());
         let mut features = Features::new();
@@ -69,7 +74,7 @@ impl Plan {
             // The master would refuse the restore, which needs several times the size of the key.
             features.remove(&Feature::KeyRestore);
         }
-        Self {
+        let mut plan = Self {
             seed,
             shards: random.usize(1..=2),
             other_shards: random.usize(1..=2),
@@ -78,8 +83,27 @@ impl Plan {
             kills_peer: random.bool(),
             rounds: draw_rounds(&features, &mut random),
             features,
+        };
+        plan.draw_sizing(&mut Rng::with_seed(seed.rotate_left(32)));
+        plan.without(&Features::new())
+    }
+
+    /// Adds the sizing features, whose rounds come last.
+    fn draw_sizing(&mut self, random: &mut Rng) {
+        draw_features(&mut self.features, SIZING.repeat(2), random);
+        let faults: Vec<_> =
+            FAULTS.into_iter().filter(|one| self.has(*one) && *one != Feature::Flush).collect();
+        // The other faults wait for a particular master to restart, which a temporary node never does.
+        let rounds = [
+            (Feature::StorageChange, Some(Feature::KillServices)),
+            (Feature::Autoscaling, random.choice(faults)),
+        ];
+        for (change, fault) in rounds {
+            let (delay_ms, target) = (random.u64(..600), random.u8(..));
+            if self.has(change) {
+                self.rounds.push(Round { fills: false, change: Some(change), delay_ms, fault, target });
+            }
         }
-        .without(&Features::new())
     }
 
     /// Switches off features and those that depend on them. All other choices stay the same.
@@ -127,6 +151,9 @@ impl Plan {
             if self.has(feature) {
                 merge(&mut spec, json!({"replication": {"acknowledge": {"mode": mode, "timeout": "10s"}}}));
             }
+        }
+        if self.has(Feature::VolumeGrowth) {
+            merge(&mut spec, json!({"storage": {"volume": {"size": SMALL_VOLUME, "maxSize": "2Gi"}}}));
         }
         spec
     }

@@ -95,7 +95,7 @@ impl Site {
     }
 
     pub fn shards(&self) -> usize {
-        self.number("/shards")
+        self.number("/shards").max(self.number("/autoscaling/shards/min"))
     }
 
     pub fn replicas(&self) -> usize {

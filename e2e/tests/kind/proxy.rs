@@ -1,50 +1,18 @@
 //! Non-cluster-aware clients use the proxy sample on Kubernetes.
 
 use std::collections::BTreeSet;
-use std::process::Stdio;
 
 use kube::ResourceExt;
 use kv_e2e::cluster::kind::faults::Cordoned;
 use kv_e2e::cluster::kind::{Kind, eventually, owned};
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result};
-use kv_e2e::plain::Report;
 use kv_e2e::scenario::{SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::process::{Child, ChildStdout};
+
+use crate::plain::Clients;
 
 const SIZE: Size = Size { shards: 2, nodes: 3 };
-
-/// The clients in their pod.
-struct Clients {
-    process: Child,
-    output: Lines<BufReader<ChildStdout>>,
-}
-
-impl Clients {
-    async fn start(kind: &Kind) -> Result<Self> {
-        let line = ["/kv-e2e", "plain", "--address", "shop-proxy:6379", "--password-file", "/auth/password"];
-        let mut command = kind.client_command(&line).await?;
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
-        let output = BufReader::new(process.stdout.take().unwrap()).lines();
-        Ok(Self { process, output })
-    }
-
-    async fn go_on(&mut self, after: &str) -> Result<()> {
-        self.process.stdin.as_mut().unwrap().write_all(b"\n").await?;
-        println!(
-            "{after}: the longest wait was {} ms",
-            self.output.next_line().await?.expect("clients that run")
-        );
-        Ok(())
-    }
-
-    async fn finish(mut self) -> Result<Report> {
-        drop(self.process.stdin.take());
-        Ok(serde_json::from_str(&self.output.next_line().await?.expect("a report")).unwrap())
-    }
-}
 
 /// Waits for the cluster to converge, and returns the names of the two proxies.
 async fn proxies(kind: &Kind) -> Result<BTreeSet<String>> {
@@ -64,7 +32,7 @@ async fn no_request_fails_during_a_drain_and_an_update_of_the_proxies() -> Resul
     let mut kind = Kind::new("proxy").await?;
     kind.apply(&sample).await?;
     let first = proxies(&kind).await?;
-    let mut clients = Clients::start(&kind).await?;
+    let mut clients = Clients::start(&kind, "shop-proxy").await?;
     clients.go_on("no fault").await?;
 
     let cordoned = Cordoned::begin(&kind.worker_of(first.first().unwrap()).await?).await?;
@@ -79,9 +47,7 @@ async fn no_request_fails_during_a_drain_and_an_update_of_the_proxies() -> Resul
     kind.apply(&sample).await?;
     assert!(proxies(&kind).await?.is_disjoint(&second), "all proxies were replaced");
     clients.go_on("an update of the proxies").await?;
-    let report = clients.finish().await?;
-    println!("{report:?}");
-    assert!(report.failures.is_empty() && report.uncertain.is_empty(), "{report:#?}");
+    clients.finish_without_errors().await?;
 
     sample["spec"].as_object_mut().unwrap().remove("proxy");
     kind.apply(&sample).await?;

@@ -13,7 +13,7 @@ use tokio::process::Command;
 const NAME: &str = "shop";
 
 /// Waits until a condition is true for this reason, and returns its message.
-async fn told(kind: &Kind, condition: &str, reason: &str) -> Result<String> {
+pub async fn told(kind: &Kind, condition: &str, reason: &str) -> Result<String> {
     let holds = |view: &View| view.holds(condition) && view.condition(condition).unwrap().reason == reason;
     Ok(kind.wait(reason, SETTLE_WITHIN, holds).await?.condition(condition).unwrap().message.clone())
 }
@@ -109,6 +109,6 @@ async fn a_memory_limit_below_the_data_waits_until_they_fit() -> Result<()> {
         Ok(if most.contains("40222720") { Ok(()) } else { Err(most) })
     })
     .await?;
-    assert_ne!(kind.pod(node).await?.uid(), uid);
+    assert_eq!(kind.pod(node).await?.uid(), uid, "the pod is resized in place");
     Ok(())
 }

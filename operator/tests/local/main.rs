@@ -21,6 +21,7 @@ mod policy;
 mod proxy;
 mod restore;
 mod restore_limits;
+mod sizing;
 mod state;
 mod tiering;
 mod usage;

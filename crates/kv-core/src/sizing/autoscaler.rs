@@ -190,7 +190,12 @@ impl Autoscaler {
             Ok(None) => None,
             Err(obstacle) => Some(obstacle),
         };
-        let Some(step) = scale_in::plan(now, &self.history) else {
+        // The load is measured per shard, so it applies to the new size only if the shards stay the same.
+        let would_be_reversed = |step: &Step| {
+            let next = scale_out::plan(&Situation { size: step.to, ..*now }, &self.history);
+            step.to.shards == step.from.shards && next.is_ok_and(|next| next.is_some())
+        };
+        let Some(step) = scale_in::plan(now, &self.history).filter(|step| !would_be_reversed(step)) else {
             self.announced = None;
             return obstacle.map_or(Verdict::Steady, Verdict::Blocked);
         };

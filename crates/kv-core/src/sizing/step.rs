@@ -86,7 +86,9 @@ impl fmt::Display for Step {
             let [from, to] = [self.from, self.to].map(|size| dimension.format(size.get(dimension)));
             format!("{name} from {from} to {to}")
         });
-        write!(f, "{}, because {}", changes.collect::<Vec<_>>().join(" and "), self.cause)
+        let prepares = self.is_scale_in() && self.to.memory > self.from.memory;
+        let purpose = if prepares { " in order to remove shards" } else { "" };
+        write!(f, "{}{purpose}, because {}", changes.collect::<Vec<_>>().join(" and "), self.cause)
     }
 }
 

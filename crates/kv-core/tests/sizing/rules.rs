@@ -56,6 +56,20 @@ fn memory_grows_before_shards_are_added() {
 }
 
 #[test]
+fn a_short_scale_in_period_does_not_undo_a_step_that_recent_growth_still_requires() {
+    let mut operator = Operator::new(Policy { shards: None, scale_in_after_ms: 10_000, ..policy() }, START);
+    let mut has_shrunk = false;
+    for seconds in 0..200 {
+        let gibibytes = 0.5 + 0.04 * f64::from(seconds.min(60));
+        if let Verdict::Take(step) = operator.evaluate(seconds as u64, load(2, gibibytes), |_| ()) {
+            assert!(step.is_scale_in() || !has_shrunk, "at {seconds} s: {step}");
+            has_shrunk |= step.is_scale_in();
+        }
+    }
+    assert!(has_shrunk);
+}
+
+#[test]
 fn a_slow_migration_starts_earlier() {
     let largest = Size { memory: 10 * GI, ..START };
     let size_at_step = |migration_rate: f64| {

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::client::{Client, Route};
 use super::failure::{Failure, Result, eventually};
 use super::feature::{Feature, Features};
-use super::plan::{LIMITS, PATIENT, Plan, Round, merge};
+use super::plan::{LIMITS, PATIENT, Plan, Round, SMALL_VOLUME, merge};
 use super::site::{Endpoint, Site};
 use super::workload::Workload;
 use super::{checks, faults, now};
@@ -208,9 +208,16 @@ impl Trial<'_> {
             }
             Some(Feature::Resharding) => {
                 let shards = self.plan.shards + usize::from(self.main.shards() == self.plan.shards);
-                self.main.patch(json!({"shards": shards})).await?;
-                let has_begun = |view: &View| view.holds("Rebalancing") || self.main.is_settled(view);
-                self.main.wait("slot migration", has_begun).await.map(drop)
+                self.reshard(json!({"shards": shards})).await
+            }
+            Some(Feature::Autoscaling) => {
+                let shards = self.main.shards() + 1;
+                self.reshard(json!({"autoscaling": {"shards": {"min": shards, "max": shards}}})).await
+            }
+            Some(Feature::StorageChange) => {
+                self.main.patch(json!({"storage": {"volume": null}})).await?;
+                self.main.settled().await?;
+                self.main.patch(json!({"storage": self.plan.spec(1, 0).get("storage")})).await
             }
             Some(Feature::Hibernation) => {
                 self.main.patch(json!({"state": "Hibernated"})).await?;
@@ -223,6 +230,12 @@ impl Trial<'_> {
             }
             _ => Ok(()),
         }
+    }
+
+    async fn reshard(&mut self, patch: Value) -> Result<()> {
+        self.main.patch(patch).await?;
+        let has_begun = |view: &View| view.holds("Rebalancing") || self.main.is_settled(view);
+        self.main.wait("slot migration", has_begun).await.map(drop)
     }
 
     async fn add_peer(&mut self) -> Result<()> {
@@ -299,6 +312,12 @@ impl Trial<'_> {
         let mut client = Client::new(&self.main.endpoint, Route::Masters);
         let infos = eventually("INFO", async || client.infos().await).await?;
         self.exercised.extend(infos.iter().flat_map(|info| checks::evidence_in_info(info)));
+        let size = self.main.endpoint.view()?.condition("Autoscaling").map(|one| one.message.clone());
+        if size
+            .is_some_and(|size| size.contains("volume size") && !size.ends_with(&format!(" {SMALL_VOLUME}")))
+        {
+            self.exercised.insert(Feature::VolumeGrowth);
+        }
         Ok(())
     }
 }

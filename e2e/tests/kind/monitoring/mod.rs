@@ -96,6 +96,8 @@ impl Watched {
 
         self.kind.ask(&master, &["SETRANGE", "ballast", "28500000", "x"]).await?;
         self.firing(&["KvMemoryNearlyFull"]).await?;
+        self.apply(json!({"autoscaling": {"shards": {"min": 1, "max": 1}}})).await?;
+        self.firing(&["KvMemoryNearlyFull", "KvAutoscalingBlocked"]).await?;
         // A full cache must not trigger an alert.
         self.apply(json!({"config": {"maxmemory": "30mb", "maxmemory-policy": "allkeys-lru"}})).await?;
         let (master, _) = self.healthy().await?;
@@ -212,6 +214,15 @@ impl Watched {
         self.firing(&[]).await
     }
 
+    /// Volumes on kind share the host's file system, whose usage the test does not control. So this evaluates the
+    /// alert's expression with a threshold that any usage exceeds.
+    async fn the_volume_is_measured(&self) -> Result<()> {
+        let rules = json!({"enabled": true, "overrides": {"KvVolumeNearlyFull": {"threshold": 0.0001}}});
+        let objects = chart::render(&json!({"monitoring": {"rules": rules}})).unwrap();
+        let rule = chart::rules(&objects).find(|rule| rule["alert"] == "KvVolumeNearlyFull").unwrap();
+        self.has_values(rule["expr"].as_str().unwrap()).await
+    }
+
     async fn the_volume_fills_up_and_is_damaged(&mut self) -> Result<()> {
         let (master, _) = self.healthy().await?;
         tiering::fill(&self.kind, &master, 10_000).await?;
@@ -258,6 +269,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
         "KvDrillFailing": {"threshold": 15},
         "KvTieringNearlyFull": {"threshold": 0.3},
         "KvValuesUnreadable": {"threshold": 15},
+        "KvVolumeNearlyFull": {"enabled": false}, // see `the_volume_is_measured`
     });
     let monitoring = json!({
         "podMonitor": {"enabled": true},
@@ -294,6 +306,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
         watched.has_values(expression).await?;
     }
     println!("{} expressions of dashboards have values", expressions.len());
+    watched.the_volume_is_measured().await?;
     watched.the_volume_fills_up_and_is_damaged().await?;
     watched.healthy().await?;
 

@@ -15,6 +15,7 @@ use crate::sizing::Sizing;
 const SHOWN_FOR: Duration = Duration::from_secs(10);
 
 const SUFFICIENT: &str = "SizeSufficient";
+const PLANNED: &str = "ScaleInPlanned";
 const SCALING: [&str; 2] = ["ScalingOut", "ScalingIn"];
 
 #[derive(Debug, Default)]
@@ -51,7 +52,8 @@ impl Report {
             let is_same = reason == condition.reason && shown.size == size && !is_steady;
             let is_recent = reason != SUFFICIENT && shown.since.elapsed() < SHOWN_FOR;
             let is_in_progress = SCALING.contains(&reason) && is_steady && !is_settled && shown.size == size;
-            is_same || shown.condition == condition || is_in_progress || (is_recent && !is_taken)
+            let is_urgent = is_taken || condition.reason == PLANNED;
+            is_same || shown.condition == condition || is_in_progress || (is_recent && !is_urgent)
         };
         if self.0.as_ref().is_some_and(stays) {
             return None;
@@ -78,7 +80,7 @@ fn describe(sizing: &Sizing, verdict: Verdict, is_taken: bool) -> Option<(Condit
             (true, "Recommendation", format!("mode Auto would change {step}"), step.to)
         }
         Verdict::Take(step) | Verdict::Announce(step) => {
-            (true, "ScaleInPlanned", format!("about to change {step}"), step.to)
+            (true, PLANNED, format!("about to change {step}"), step.to)
         }
         Verdict::Blocked(obstacle) => {
             (false, obstacle.code(), format!("{obstacle} (now: {})", describe_size(&size)), size)

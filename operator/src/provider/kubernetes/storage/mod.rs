@@ -215,8 +215,9 @@ impl<'a> Storage<'a> {
         }
     }
 
-    fn has_outdated_nodes(&self, set: &StatefulSet) -> bool {
-        Self::nodes(set).any(|node| {
+    fn has_outdated_nodes(&self, workload: Workload) -> bool {
+        let set = names::shard(&self.cluster.name, workload.shard);
+        (0..workload.nodes).map(|ordinal| format!("{set}-{ordinal}")).any(|node| {
             let mount = self.pod(&node).and_then(|pod| mount(&pod));
             mount.is_some_and(|mount| (mount == Mount::Claim) != self.wanted.is_some())
                 || self.claim(&node).is_some_and(|claim| self.is_outdated(&claim))
@@ -224,10 +225,12 @@ impl<'a> Storage<'a> {
     }
 
     /// The ordinal of the workload's temporary node, if it has one because of a replacement.
-    fn temporary_node(&self, workload: Workload, set: &StatefulSet) -> Option<u16> {
-        let ordinal = self.cluster.spec.replicas_per_shard + 1;
-        let is_added = || replicas_of(set) <= ordinal && self.has_outdated_nodes(set);
-        (workload.nodes > ordinal && (temporary_ordinal(set) == Some(ordinal) || is_added()))
+    fn temporary_node(&self, workload: Workload) -> Option<u16> {
+        let (ordinal, set) = (self.cluster.spec.replicas_per_shard + 1, self.set(workload.shard));
+        let is_recorded = set.as_deref().and_then(temporary_ordinal) == Some(ordinal);
+        // A StatefulSet that is being created again has lost its annotation.
+        let is_new = set.is_none_or(|set| replicas_of(&set) <= ordinal);
+        (workload.nodes > ordinal && (is_recorded || (is_new && self.has_outdated_nodes(workload))))
             .then_some(ordinal)
     }
 
@@ -252,15 +255,6 @@ impl<'a> Storage<'a> {
                     as_nodes(self.with_request(present.clone())).stateful_set(workload, claim_template(&set));
                 replace(Kind::StatefulSet, &name, &|_| Some(built.clone()));
             }
-            if let Some(ordinal) = self.temporary_node(workload, &set) {
-                replace(Kind::StatefulSet, &name, &|mut built| {
-                    names::merge(
-                        built.object.get_mut("metadata")?,
-                        json!({ "annotations": { TEMPORARY: ordinal.to_string() } }),
-                    );
-                    Some(built)
-                });
-            }
             if self.wanted.is_some()
                 && Self::nodes(&set).filter_map(|node| self.pod(&node)).any(|pod| is_in_memory(&pod))
             {
@@ -272,6 +266,14 @@ impl<'a> Storage<'a> {
                 let built = self.cluster.config_map(true);
                 replace(Kind::ConfigMap, &built.name, &|_| Some(built.clone()));
             }
+        }
+        for workload in workloads {
+            let Some(ordinal) = self.temporary_node(*workload) else { continue };
+            replace(Kind::StatefulSet, &names::shard(&self.cluster.name, workload.shard), &|mut built| {
+                let annotations = json!({ "annotations": { TEMPORARY: ordinal.to_string() } });
+                names::merge(built.object.get_mut("metadata")?, annotations);
+                Some(built)
+            });
         }
     }
 

@@ -30,6 +30,9 @@ use inquiry::{About, Answer, Answers, Question};
 /// reported as a problem.
 const PATIENCE_SECONDS: i64 = 30;
 
+/// A provisioner that is not running causes no warning, so a PVC that stays unbound for this long is a problem.
+const PROVISIONING_SECONDS: i64 = 90;
+
 /// Most pods have a running container by this age, so only older pods trigger queries.
 const PROMPT_SECONDS: i64 = 5;
 
@@ -239,7 +242,7 @@ impl Scene<'_> {
         if age < PROMPT_SECONDS || is_gated || containers::has_begun(pod) {
             return None;
         }
-        let mut known = self.of_waiting(pod);
+        let mut known = self.of_waiting(pod, age);
         known.trouble.iter_mut().for_each(|trouble| trouble.passing |= age < PATIENCE_SECONDS);
         Some(known)
     }
@@ -277,7 +280,7 @@ impl Scene<'_> {
 
     /// Diagnoses a pod whose containers have not been created because a Secret, volume, mount or image is
     /// missing.
-    fn of_waiting(&self, pod: &Pod) -> Known {
+    fn of_waiting(&self, pod: &Pod, age: i64) -> Known {
         let secret = self.cluster.spec.password_secret();
         let of_secret = secret.map(Question::secret);
         let claim = self.unbound_claim(pod);
@@ -302,6 +305,9 @@ impl Scene<'_> {
             (_, _, Some(Answer::Hidden)) => {
                 let why = format!("see `kubectl describe pod {}`", pod.name_any());
                 Some(Trouble::lasting(Kind::NotStarting, why))
+            }
+            (_, _, Some(Answer::Fine)) if kind == Kind::NoVolume && age >= PROVISIONING_SECONDS => {
+                Some(Trouble::lasting(kind, "check that the provisioner of the StorageClass is running"))
             }
             (_, _, Some(Answer::Fine) | None) => None,
         };

@@ -1,0 +1,159 @@
+//! Changes to the CPU and memory of a running cluster, and the warnings about risky specs.
+
+use std::time::Instant;
+
+use kube::ResourceExt;
+use kv_e2e::cluster::kind::{Kind, eventually};
+use kv_e2e::cluster::{Cluster, Result, info_number, patient_manifest};
+use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::plain::Clients;
+use crate::tiering;
+use crate::volumes::told;
+
+const NAME: &str = "shop";
+const SIZE: Size = Size { shards: 1, nodes: 2 };
+
+fn with_memory(mebibytes: u64) -> Value {
+    let resources = json!({"requests": {"cpu": "10m"}, "limits": {"memory": format!("{mebibytes}Mi")}});
+    patient_manifest(NAME, 1, 1, &json!({"resources": resources}))
+}
+
+/// The UID and restart count of each pod.
+async fn containers(kind: &Kind) -> Result<Vec<Value>> {
+    let pods = kind.pods().await?;
+    Ok(pods
+        .iter()
+        .map(|pod| json!([pod.uid(), json!(pod.status)["containerStatuses"][0]["restartCount"]]))
+        .collect())
+}
+
+/// Waits until the kubelet has applied this limit to every pod, and each node has the matching `maxmemory`.
+async fn has_memory(kind: &Kind, mebibytes: u64) -> Result<()> {
+    let began = Instant::now();
+    eventually(&format!("a limit of {mebibytes}Mi"), SETTLE_WITHIN, async || {
+        for pod in kind.pods().await? {
+            let limit = json!(pod.status)["containerStatuses"][0]["resources"]["limits"]["memory"].take();
+            let maxmemory = info_number(&kind.ask(&pod.name_any(), &["INFO", "memory"]).await?, "maxmemory");
+            let percent = maxmemory.unwrap_or(0) * 100 / (mebibytes << 20);
+            if limit != format!("{mebibytes}Mi") || !(79..=80).contains(&percent) {
+                return Ok(Err(format!("{}: {limit} and {maxmemory:?}", pod.name_any())));
+            }
+        }
+        let view = kind.view().await?;
+        Ok(if view.settled(SIZE.shards, SIZE.nodes) && view.holds("UpToDate") {
+            Ok(())
+        } else {
+            Err(view.summary())
+        })
+    })
+    .await?;
+    println!("a limit of {mebibytes}Mi after {:.1} s", began.elapsed().as_secs_f64());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_doubles_and_halves_without_a_restart() -> Result<()> {
+    let mut kind = Kind::new("resize").await?;
+    kind.apply(&with_memory(96)).await?;
+    let view = scenario::settled(&kind, SIZE).await?;
+    let (master, before) = (view.master(0).unwrap(), containers(&kind).await?);
+    let mut clients = Clients::start(&kind, "shop-master").await?;
+    clients.go_on("96Mi").await?;
+
+    kind.apply(&with_memory(192)).await?;
+    has_memory(&kind, 192).await?;
+    // This needs the higher limit, and leaves more page cache behind than the lower one allows.
+    tiering::fill(&kind, master, 6000).await?;
+    kind.ask(
+        master,
+        &["EVAL", "for key = 1000, 5999 do redis.call('DEL', 'cold:' .. key) end return 1", "0"],
+    )
+    .await?;
+    clients.go_on("192Mi").await?;
+
+    kind.apply(&with_memory(96)).await?;
+    has_memory(&kind, 96).await?;
+    clients.go_on("96Mi again").await?;
+    assert_eq!(clients.finish_without_errors().await?.closed, 0);
+    assert_eq!(containers(&kind).await?, before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_qos_class_needs_a_rolling_update_during_which_plain_clients_get_no_error() -> Result<()> {
+    let mut kind = Kind::new("qos").await?;
+    let mut manifest = with_memory(96);
+    kind.apply(&manifest).await?;
+    scenario::settled(&kind, SIZE).await?;
+    let before = containers(&kind).await?;
+    let mut clients = Clients::start(&kind, "shop-master").await?;
+    clients.go_on("Burstable").await?;
+
+    manifest["spec"]["resources"] = json!({"limits": {"cpu": "300m", "memory": "96Mi"}});
+    kind.apply(&manifest).await?;
+    kind.wait("the reason for the restart", SETTLE_WITHIN, |view| {
+        view.condition("UpToDate")
+            .is_some_and(|one| one.reason == "ResizeNeedsRestart" && one.message.contains("QOS"))
+    })
+    .await?;
+    kind.wait("the rolling update", SETTLE_WITHIN, |view| view.settled(1, 2) && view.holds("UpToDate"))
+        .await?;
+    assert!(containers(&kind).await?.iter().all(|container| !before.contains(container)));
+    clients.go_on("Guaranteed").await?;
+    clients.finish_without_errors().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_autoscaler_resizes_pods_and_a_new_pod_gets_the_same_size() -> Result<()> {
+    let mut kind = Kind::new("autoscaling").await?;
+    let mut manifest = with_memory(64);
+    manifest["spec"]["autoscaling"] = json!({"memory": {"min": "64Mi", "max": "96Mi"}});
+    kind.apply(&manifest).await?;
+    let view = scenario::settled(&kind, SIZE).await?;
+    let before = containers(&kind).await?;
+    tiering::fill(&kind, view.master(0).unwrap(), 2500).await?;
+    has_memory(&kind, 96).await?;
+    assert_eq!(containers(&kind).await?, before);
+
+    // GitOps applies the manifest again, this time without the bounds.
+    kind.apply(&with_memory(64)).await?;
+    told(&kind, "Autoscaling", "SizeKept").await?;
+    kind.delete_pod("shop-0-1", None).await?;
+    kind.wait("the restart", SETTLE_WITHIN, |view| !view.ready()).await?;
+    scenario::settled(&kind, SIZE).await?;
+    has_memory(&kind, 96).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kubectl_warns_of_risky_specs() -> Result<()> {
+    let (kind, directory) = (Kind::new("risks").await?, tempfile::tempdir()?);
+    let quorum = json!({"acknowledge": {"mode": "Quorum"}});
+    let limit = json!({"limits": {"memory": "1Gi"}});
+    let cases = [
+        (json!({}), Some("no memory limit")),
+        (json!({"config": {"maxmemory": 0}}), Some("no memory limit")),
+        (json!({"config": {"maxmemory": "1gb"}}), None),
+        (json!({"autoscaling": {"memory": {"min": "1Gi", "max": "2Gi"}}}), None),
+        (json!({"resources": limit, "replication": quorum}), Some("Quorum needs all")),
+        (json!({"resources": limit, "replication": quorum, "replicasPerShard": 2}), None),
+        (
+            json!({"resources": limit, "source": {"host": "127.0.0.1"}, "storage": {}}),
+            Some("without volumes"),
+        ),
+        (json!({"resources": limit, "source": {"host": "127.0.0.1"}}), None),
+    ];
+    for (fields, expected) in cases {
+        let file = directory.path().join("cluster.json");
+        std::fs::write(&file, patient_manifest(NAME, 1, 1, &fields).to_string())?;
+        let arguments = ["apply", "--dry-run=server", "--namespace", kind.namespace(), "--filename"];
+        let output = Command::new("kubectl").args(arguments).arg(file).output().await?;
+        let warnings = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{fields}: {warnings}");
+        assert_eq!(warnings.lines().count(), expected.iter().count(), "{fields}: {warnings}");
+        assert!(warnings.contains(expected.unwrap_or_default()), "{fields}: {warnings}");
+    }
+    Ok(())
+}
