@@ -5,19 +5,24 @@
 
 use kv_core::sizing::record::Record;
 use kv_core::sizing::{Dimension, Policy, Size, quantity};
-use serde::{Deserialize, Serialize};
 
 use crate::api::{KvCluster, KvClusterSpec, bytes, memory};
-use crate::object::Quantity;
+use crate::object::{ObjectMeta, Quantity};
 
 /// The name of the annotation.
 pub(crate) const ANNOTATION: &str = "kvcluster.io/size";
 
-#[derive(Serialize, Deserialize)]
-struct Stored {
-    /// Detects a record that was copied from another KvCluster along with its manifest.
-    uid: String,
-    sizes: Record,
+/// A local cluster's annotation with the volume size in bytes that stays in effect while the spec's is refused.
+pub(crate) const KEPT_VOLUME_SIZE: &str = "kvcluster.io/kept-volume-size";
+
+/// The record in an object's annotation.
+pub(crate) fn record_in(metadata: &ObjectMeta) -> Option<Record> {
+    serde_json::from_str(metadata.annotations.as_ref()?.get(ANNOTATION)?).ok()
+}
+
+/// The annotation's value for a record, or `None` if no annotation is needed.
+pub(crate) fn serialize(record: &Record) -> Option<String> {
+    serde_json::to_string(record).ok().filter(|_| !record.is_empty())
 }
 
 /// How the size of a sized spec came about.
@@ -32,19 +37,12 @@ pub(crate) struct Sizing {
     pub stored: Option<String>,
     /// The `maxmemory` in the spec, in bytes.
     pub fixed_maxmemory: Option<u64>,
-    uid: String,
 }
 
 impl Sizing {
     /// The size in effect.
     pub fn size(&self) -> Size {
         self.record.size(&self.requested)
-    }
-
-    /// The annotation's value for a record, or `None` if no annotation is needed.
-    pub fn serialize(&self, record: &Record) -> Option<String> {
-        let stored = Stored { uid: self.uid.clone(), sizes: record.clone() };
-        serde_json::to_string(&stored).ok().filter(|_| !record.is_empty())
     }
 }
 
@@ -54,27 +52,25 @@ impl KvCluster {
         self.sized_or(None)
     }
 
-    /// Like [`Self::sized`]. `last` is used if the annotation was lost, for example through `kubectl replace`.
+    /// Like [`Self::sized`]. `last` is used if the annotation was lost, for example with the KvCluster itself.
     pub(crate) fn sized_or(&self, last: Option<&Record>) -> Self {
-        let (policy, uid) = (self.spec.sizing_policy(), self.metadata.uid.clone().unwrap_or_default());
+        let policy = self.spec.sizing_policy();
         let stored = self.metadata.annotations.as_ref().and_then(|all| all.get(ANNOTATION)).cloned();
         if self.spec.sizing.is_some() || (policy == Policy::default() && stored.is_none() && last.is_none()) {
             return self.clone();
         }
         let requested = self.spec.size();
-        let parsed = stored.as_ref().and_then(|text| serde_json::from_str::<Stored>(text).ok());
         let of_status = || {
             let shards = self.status.as_ref()?.target_shards.filter(|_| policy.manages(Dimension::Shards))?;
             Some(Record::of_shards(&requested, shards.into()))
         };
-        let record = parsed.filter(|parsed| parsed.uid == uid).map(|parsed| parsed.sizes);
-        let record = record
+        let record = record_in(&self.metadata)
             .or_else(|| last.cloned())
             .or_else(of_status)
             .unwrap_or_default()
             .for_spec(&requested, &policy);
         let fixed_maxmemory = memory::fixed_maxmemory(&self.spec);
-        let sizing = Sizing { policy, requested, record, stored, fixed_maxmemory, uid };
+        let sizing = Sizing { policy, requested, record, stored, fixed_maxmemory };
         let mut sized = self.clone();
         sized.spec.resize(&requested, &sizing.size());
         sized.spec.sizing = Some(Box::new(sizing));
@@ -135,7 +131,7 @@ mod tests {
     fn scaled(fields: &str) -> KvCluster {
         let sizing = cluster(&format!("{RESOURCES}, {BOUNDS}")).sized().spec.sizing.unwrap();
         let to = Size { shards: 5, memory: 4 << 30, ..sizing.size() };
-        let text = sizing.serialize(&sizing.record.after_step(&sizing.requested, &to, 1)).unwrap();
+        let text = serialize(&sizing.record.after_step(&sizing.requested, &to, 1)).unwrap();
         let mut object = cluster(fields);
         object.metadata.annotations = Some([(ANNOTATION.to_owned(), text)].into());
         object
@@ -159,12 +155,5 @@ mod tests {
         assert_eq!(replaced.sized_or(Some(&last)).spec.size(), scaled(RESOURCES).sized().spec.size());
         replaced.status = Some(KvClusterStatus { target_shards: Some(5), ..KvClusterStatus::default() });
         assert_eq!(replaced.counts(), (5, 1));
-    }
-
-    #[test]
-    fn an_annotation_of_another_cluster_is_ignored() {
-        let mut copy = scaled(RESOURCES);
-        copy.metadata.uid = Some("another".into());
-        assert_eq!(copy.counts(), (1, 1));
     }
 }

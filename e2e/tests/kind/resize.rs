@@ -128,6 +128,27 @@ async fn the_autoscaler_resizes_pods_and_a_new_pod_gets_the_same_size() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_is_recreated_on_its_volumes_gets_its_chosen_size_back() -> Result<()> {
+    let size = Size { shards: 2, nodes: 1 };
+    let manifest = |least: u8| {
+        let fields = json!({
+            "resources": {"limits": {"memory": "64Mi"}}, "storage": {"volume": {"size": "1Gi"}},
+            "autoscaling": {"shards": {"min": least, "max": 4}},
+        });
+        patient_manifest(NAME, 1, 0, &fields)
+    };
+    let mut kind = Kind::new("recreate").await?;
+    kind.apply(&manifest(2)).await?;
+    scenario::settled(&kind, size).await?;
+    let stock = kind.stock(true).await?;
+    kind.delete(SETTLE_WITHIN).await?;
+    kind.apply(&manifest(1)).await?;
+    scenario::settled(&kind, size).await?;
+    assert_eq!(kind.stock(false).await?, stock);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_warns_of_risky_specs() -> Result<()> {
     let (kind, directory) = (Kind::new("risks").await?, tempfile::tempdir()?);
     let quorum = json!({"acknowledge": {"mode": "Quorum"}});

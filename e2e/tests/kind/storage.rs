@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
@@ -178,5 +179,35 @@ async fn the_volume_of_a_single_node_grows_up_to_its_maximum_and_can_be_removed(
     })
     .await?;
     assert_eq!(kind.ask("shop-0-0", &["DBSIZE"]).await?.trim(), "2000");
+    assert!(!has_aof(&kind).await?);
+    Ok(())
+}
+
+async fn has_aof(kind: &Kind) -> Result<bool> {
+    Ok(kind.ask("shop-0-0", &["INFO", "persistence"]).await?.contains("aof_enabled:1"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_keeps_its_aof_while_the_removal_of_its_volume_is_pending() -> Result<()> {
+    let never = json!({"windows": [{"start": "0 3 29 2 *", "duration": "1h"}]});
+    let manifest =
+        |storage: Value| patient_manifest(NAME, 1, 0, &json!({"storage": storage, "updates": never}));
+    let mut kind = Kind::new("pending").await?;
+    kind.apply(&manifest(volume(DEFAULT_CLASS, "1Gi"))).await?;
+    scenario::settled(&kind, Size { shards: 1, nodes: 1 }).await?;
+    kind.ask("shop-0-0", &["SET", "key", "value"]).await?;
+    kind.apply(&manifest(json!({}))).await?;
+    eventually("the StatefulSet has no PVC template", SETTLE_WITHIN, async || {
+        let set = kind.api::<StatefulSet>().get_opt("shop-0").await?.and_then(|set| set.spec);
+        Ok(set.filter(|spec| spec.volume_claim_templates.is_none()).map(drop).ok_or_else(String::new))
+    })
+    .await?;
+    let config = kind.api::<ConfigMap>().get("shop-config").await?.data.unwrap();
+    assert!(config["node.conf"].contains("appendonly yes"), "{config:?}");
+
+    kind.apply(&manifest(volume(DEFAULT_CLASS, "1Gi"))).await?;
+    has_volumes(&kind, Size { shards: 1, nodes: 1 }, DEFAULT_CLASS, "1Gi").await?;
+    assert!(has_aof(&kind).await?);
+    assert_eq!(kind.ask("shop-0-0", &["GET", "key"]).await?.trim(), "value");
     Ok(())
 }

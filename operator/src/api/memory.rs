@@ -34,6 +34,13 @@ pub(crate) fn fixed_maxmemory(spec: &KvClusterSpec) -> Option<u64> {
     Some(parse_memory(&value.to_string()).unwrap_or(0))
 }
 
+/// The `maxmemory` that results from the spec, in bytes.
+#[cfg(feature = "kubernetes")]
+pub(crate) fn capacity(spec: &KvClusterSpec) -> Option<u64> {
+    let derived = || Some(kilobytes(spec.resources.as_ref(), SHARE)? * 1024);
+    fixed_maxmemory(spec).or_else(derived).filter(|bytes| *bytes > 0)
+}
+
 /// Whether the spec limits the memory of the nodes.
 pub(crate) fn is_limited(spec: &KvClusterSpec) -> bool {
     limit(spec.resources.as_ref()).is_some() || fixed_maxmemory(spec).is_some_and(|bytes| bytes > 0)

@@ -61,7 +61,7 @@ impl<P: Provider> Capacity for Adapter<P> {
 
     fn allow_shrinking(&self, _: BTreeSet<String>) {}
 
-    fn limit_volumes(&self, _: u64) -> Option<Problem> {
+    fn limit_volumes(&self, _: kv_core::sizing::volume::DataSize) -> Option<Problem> {
         None
     }
 

@@ -359,11 +359,13 @@ impl Operator {
         }
     }
 
-    /// Returns the KvCluster with the sizes in effect. Its running engine remembers them if their record was lost.
+    /// Returns the KvCluster with the sizes in effect. If their record was lost, its running engine or its
+    /// objects have a copy.
     fn sized(&self, key: &Key, object: &KvCluster) -> Arc<KvCluster> {
         let engines = lock(&self.engines);
         let running = engines.get(key).filter(|running| Some(&running.uid) == object.uid().as_ref());
         let last = running.and_then(|running| Some(running.wanted.borrow().sizing.as_ref()?.record.clone()));
+        let last = last.or_else(|| crate::provider::kubernetes::storage::copied_sizes(&self.stores, key));
         Arc::new(object.sized_or(last.as_ref().filter(|record| !record.is_empty())))
     }
 

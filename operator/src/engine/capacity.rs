@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kv_core::directive::parse_memory;
 use kv_core::plan::{Observed, Problem};
+use kv_core::sizing::volume::DataSize;
 use kv_core::spec::PlannerSpec;
 
 use super::act::MAXMEMORY;
@@ -31,11 +32,17 @@ pub(super) fn apply_storage(spec: &mut PlannerSpec, inventory: &Inventory) {
 }
 
 impl<P: Platform + 'static> ClusterEngine<P> {
+    /// Tells the provider how much data the volumes must hold. Returns the reason if the spec's storage is too small.
+    pub(super) fn limit_volumes(&self) -> Option<Problem> {
+        self.provider
+            .limit_volumes(DataSize { bytes: self.usage.last_largest().0, is_tiered: self.tiering.is_on() })
+    }
+
     /// Chooses the nodes' memory limits and tiering. Returns the reasons for any deviation from the spec.
     pub(super) fn fit_data(&mut self, spec: &PlannerSpec, observed: &Observed) -> Vec<Problem> {
         let (bytes, keys) = self.usage.largest(spec.shards, observed);
         self.limits = self.provider.limit_memory(self.tiering.needed_memory(spec, observed, bytes, keys));
-        if let Some(wanted) = spec.config.get(MAXMEMORY).filter(|_| self.sizer.resizes_cache) {
+        if let Some(wanted) = spec.config.get(MAXMEMORY).filter(|_| self.sizer.shrinks_cache) {
             // The cache evicts keys until the provider accepts the lower limit.
             let is_higher = |own: &Option<String>| {
                 own.as_deref().is_none_or(|own| parse_memory(own) > parse_memory(wanted))

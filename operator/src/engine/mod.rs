@@ -310,7 +310,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             tracing::warn!(cluster = %self.identity.name, %error, "cannot load the cluster's TLS state; retrying");
             return Instant::now() + BLIND;
         }
-        let refused_volumes = self.provider.limit_volumes(self.usage.last_largest().0);
+        let refused_volumes = self.limit_volumes();
         let inventory = match self.provider.observe().await {
             Ok(inventory) => inventory,
             Err(error) => {

@@ -46,6 +46,7 @@ pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
             restore::ANNOTATION,
             crate::restarts::ANNOTATION,
             crate::sizing::ANNOTATION,
+            crate::sizing::KEPT_VOLUME_SIZE,
         ]
         .iter()
         .any(|own| name.starts_with(own))
@@ -190,6 +191,8 @@ pub(crate) struct Inventory {
     pub replacements: Replacements,
     /// Whether the spec has volumes, but a node is still running without one.
     pub lacks_volumes: bool,
+    /// Whether a node was OOM-killed and has not recovered.
+    pub is_out_of_memory: bool,
     /// Describes a change of the nodes' resources that is in progress.
     pub update: Option<Problem>,
 }

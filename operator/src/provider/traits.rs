@@ -8,6 +8,7 @@ use kv_archive::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Problem, Template, Vote, Workload};
 use kv_core::sites::SiteReport;
+use kv_core::sizing::volume::DataSize;
 use kv_core::source::Source;
 
 use super::tenure::Tenure;
@@ -93,9 +94,9 @@ pub(crate) trait Capacity {
     /// memory limit may follow.
     fn allow_shrinking(&self, nodes: BTreeSet<String>);
 
-    /// Records the size of the largest shard's data. Returns a problem if it does not fit in a new volume size in the
-    /// spec, which is then not applied.
-    fn limit_volumes(&self, data_bytes: u64) -> Option<Problem>;
+    /// Records the size of the largest shard's data. Returns a problem if it does not fit in the spec's new
+    /// storage, which is then not applied.
+    fn limit_volumes(&self, data: DataSize) -> Option<Problem>;
 
     /// Returns each node's volume size in bytes, keyed by node name and capped at the spec's size. Uses only
     /// cached state.

@@ -149,7 +149,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("VolumeTooSmall", "A volume has not been expanded to the specified size."),
             (
                 "VolumeSizeRefused",
-                "The data does not fit in the specified volume size, which is not applied.",
+                "The data does not fit in the specified storage, so the nodes keep their volumes.",
             ),
             ("SlotsUnserved", "Some slots are not assigned to any shard."),
             ("SourceRefused", "`spec.source` is ignored because it would replace existing data."),

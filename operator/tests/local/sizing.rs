@@ -97,6 +97,46 @@ fn recommendations_change_nothing() {
 }
 
 #[test]
+fn a_cache_keeps_its_keys_when_it_gets_its_first_memory_bounds() {
+    let spec = |more: &str| {
+        format!("{{shards: 1, replicasPerShard: 0, config: {{maxmemory-policy: allkeys-lru}}, {more}}}")
+    };
+    let cluster = Cluster::ready(&spec(""));
+    let mut connection = cluster.connect("shop-0-0");
+    write(&mut connection, 0..40, 100);
+    eventually("the status shows the data", || {
+        cluster.status()?["cluster"]["status"]["shards"][0]["usage"]["usedBytes"]
+            .as_u64()
+            .filter(|used| *used > 40_000_000)
+    });
+    assert!(cluster.apply(&spec("autoscaling: {memory: {min: 32Mi, max: 1Gi}}")).status.success());
+    autoscaling(&cluster, "ScalingOut");
+    cluster.wait_ready();
+    assert_eq!(redis::cmd("DBSIZE").query(&mut connection), Ok(40 * KEYS_PER_MB));
+}
+
+#[test]
+fn tiered_data_keeps_the_volume_that_it_needs() {
+    let spec = |storage: &str| {
+        format!("{{shards: 1, replicasPerShard: 0, config: {{maxmemory: 8mb}}, storage: {storage}}}")
+    };
+    let mut cluster = Cluster::ready(&spec("{volume: {size: 1Gi}, tiering: {}}"));
+    write(&mut cluster.connect("shop-0-0"), 0..20, 10);
+    let error = String::from_utf8(cluster.apply(&spec("{}")).stderr).unwrap();
+    assert!(error.contains("remove spec.storage.tiering first"), "{error}");
+
+    assert!(cluster.apply(&spec("{volume: {size: 16Mi}, tiering: {}}")).status.success());
+    let is_refused = |cluster: &Cluster| {
+        condition(&cluster.status()?, "Degraded").filter(|one| one.0 == "VolumeSizeRefused")
+    };
+    eventually("the refusal", || is_refused(&cluster));
+    assert!(cluster.stop_up());
+    assert!(cluster.run(&["down"]).status.success());
+    cluster.up();
+    eventually("the refusal after a restart", || is_refused(&cluster));
+}
+
+#[test]
 fn a_tiered_volume_grows_until_its_maximum() {
     let cluster = Cluster::ready(
         "{shards: 1, replicasPerShard: 0, config: {maxmemory: 8mb}, \

@@ -17,7 +17,7 @@ pub struct Sample {
     pub operations: u64,
     /// Keys that clients have read or tried to read.
     pub lookups: u64,
-    /// Whether the node makes space for new keys by evicting most kinds of its keys.
+    /// Whether the eviction policy applies to nearly all keys of the node.
     pub is_cache: bool,
     /// Estimated additional hits with twice `maxmemory`, or half of those with four times if that is more.
     pub gained_hits: u64,

@@ -93,6 +93,12 @@ impl Record {
         kept.map(|(dimension, entry)| (*dimension, entry.value))
     }
 
+    /// Whether the last step in this dimension was a step down.
+    #[must_use]
+    pub fn has_shrunk(&self, dimension: Dimension) -> bool {
+        self.shrank_at(dimension) > self.grew_at(dimension)
+    }
+
     pub(super) fn grew_at(&self, dimension: Dimension) -> Option<u64> {
         self.0.get(&dimension)?.grew_at
     }

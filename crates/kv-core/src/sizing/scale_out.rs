@@ -100,9 +100,13 @@ fn threshold(target: f64) -> f64 {
 
 fn for_memory(now: &Situation<'_>, load: &Load, history: &History) -> Option<Need> {
     now.policy.memory.or(now.policy.shards)?;
+    // A cache that gets its first memory limit may already hold more than that, and keeps its keys.
+    let exceeds_first_limit = now.policy.memory.is_some()
+        && !now.record.has_shrunk(Dimension::Memory)
+        && load.fullest_bytes > now.capacity(now.size.memory) * TOLERANCE;
     match load.contents {
-        Contents::Cache(_) => for_hits(now, load, history),
-        Contents::Data | Contents::Tiered { .. } => for_data(now, load, history),
+        Contents::Cache(_) if !exceeds_first_limit => for_hits(now, load, history),
+        Contents::Cache(_) | Contents::Data | Contents::Tiered { .. } => for_data(now, load, history),
     }
 }
 

@@ -52,6 +52,28 @@ pub fn refusal(size: u64, data_bytes: u64) -> Option<String> {
     })
 }
 
+/// The data of a cluster's largest shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DataSize {
+    /// Includes tiered values.
+    pub bytes: u64,
+    /// Whether tiering is known to be in use.
+    pub is_tiered: bool,
+}
+
+/// Explains why nodes with this `maxmemory` cannot do without their volumes, or returns `None` if they can.
+#[must_use]
+pub fn refusal_of_removal(data: DataSize, maxmemory: Option<u64>) -> Option<String> {
+    // A full node without tiering exceeds its limit only slightly.
+    let exceeds_memory = maxmemory.is_some_and(|most| data.bytes > most.saturating_add(most / 20));
+    (data.is_tiered || exceeds_memory).then(|| {
+        format!(
+            "the volumes are kept until the {}Mi of data in the largest shard fit in memory without tiering",
+            data.bytes.div_ceil(MI)
+        )
+    })
+}
+
 /// The disk usage of one node, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct DiskUsage {

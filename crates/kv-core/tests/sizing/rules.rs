@@ -70,6 +70,12 @@ fn a_short_scale_in_period_does_not_undo_a_step_that_recent_growth_still_require
 }
 
 #[test]
+fn a_cache_that_exceeds_its_first_limit_gets_the_memory_for_its_keys() {
+    let cache = Load { contents: Contents::Cache(Hits::default()), ..load(2, 3.5) };
+    assert_eq!(first_step(Size { memory: 0, ..START }, cache), Some(Size { memory: 6400 << 20, ..START }));
+}
+
+#[test]
 fn a_slow_migration_starts_earlier() {
     let largest = Size { memory: 10 * GI, ..START };
     let size_at_step = |migration_rate: f64| {

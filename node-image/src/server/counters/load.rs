@@ -47,7 +47,7 @@ pub(crate) fn sample(server: &Server) -> Sample {
         lookups: stats.lookups.hits + stats.lookups.misses,
         is_cache: tunables
             .eviction_policy
-            .is_some_and(|policy| !policy.volatile || expiring * 2 > keyspace.total()),
+            .is_some_and(|policy| !policy.volatile || expiring * 20 > keyspace.total() * 19),
         gained_hits: gained_at("2x").max(gained_at("4x") / 2),
         lost_hits: hits_at("half").map(|hits| stats.lookups.hits.saturating_sub(hits)),
         hottest_slot: counters.demand.hottest(),

@@ -21,7 +21,7 @@ use super::jobs::{Done, Job};
 use super::{ClusterEngine, DesiredState, INVALID_SPEC};
 use crate::api::WantedState;
 use crate::provider::{Inventory, Platform};
-use crate::sizing::{ANNOTATION, Sizing};
+use crate::sizing::{ANNOTATION, Sizing, serialize};
 
 /// Interval between evaluations, which grows with the cost of a reconciliation pass.
 const LEAST_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,8 +30,8 @@ const INTERVAL_PER_SHARD: Duration = Duration::from_millis(10);
 /// A cautious estimate of the speed of one slot migration, in bytes per second.
 const MIGRATION_RATE: u64 = 20 << 20;
 
-/// Reasons of problems and conditions that show that a node needs more memory.
-const OUT_OF_MEMORY: [&str; 2] = ["OOMKilled", "NoRoomForData"];
+/// The reason with which a restore or a cross-site copy reports that a node needs more memory.
+const NO_ROOM: &str = "NoRoomForData";
 
 /// The engine's sizing state.
 #[derive(Debug, Default)]
@@ -40,8 +40,8 @@ pub(super) struct Sizer {
     volumes: VolumeGrowth,
     sampler: Sampler,
     report: Report,
-    /// Whether the autoscaler manages the memory of a cache, which must evict keys before its limit can fall.
-    pub resizes_cache: bool,
+    /// Whether the autoscaler has lowered the memory of a cache, which must evict keys before its limit can fall.
+    pub shrinks_cache: bool,
     /// When the next pass is needed. `None` if nothing is sized automatically.
     pub interval: Option<Duration>,
 }
@@ -89,7 +89,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         self.reporter.autoscaling = self.sizer.report.condition();
         let record = step.map(|step| sizing.record.after_step(&sizing.requested, &step.to, now_ms()));
-        let text = sizing.serialize(record.as_ref().unwrap_or(&sizing.record));
+        let text = serialize(record.as_ref().unwrap_or(&sizing.record));
         if text == sizing.stored {
             self.reporter.failures.remove(&Job::Size);
         } else {
@@ -107,7 +107,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     ) -> Verdict {
         let (policy, size, now_ms) = (&sizing.policy, sizing.size(), now_ms());
         if !policy.has_autoscaling() && policy.max_volume.is_none() {
-            self.sizer.resizes_cache = false;
+            self.sizer.shrinks_cache = false;
             return Verdict::Steady;
         }
         self.sizer.interval = Some(LEAST_INTERVAL.max(INTERVAL_PER_SHARD * u32::from(wanted.spec.shards)));
@@ -120,8 +120,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             ..load
         });
         if let Some(load) = &load {
-            self.sizer.resizes_cache =
-                policy.manages(Dimension::Memory) && matches!(load.contents, Contents::Cache(_));
+            self.sizer.shrinks_cache = policy.manages(Dimension::Memory)
+                && sizing.record.has_shrunk(Dimension::Memory)
+                && matches!(load.contents, Contents::Cache(_));
         }
         let of_backups = self.reporter.backups.conditions().map(|condition| condition.reason);
         let mut reasons = inventory.problems.iter().map(|problem| problem.reason.clone()).chain(of_backups);
@@ -134,7 +135,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             load,
             is_settled,
             is_healthy: inventory.problems.is_empty() && self.reporter.failures.is_empty(),
-            is_out_of_memory: reasons.any(|reason| OUT_OF_MEMORY.contains(&reason.as_str())),
+            is_out_of_memory: inventory.is_out_of_memory || reasons.any(|reason| reason == NO_ROOM),
             migration_rate: migration_rate(&wanted.spec),
         });
         let growth = policy.max_volume.map_or(Ok(None), |most| {

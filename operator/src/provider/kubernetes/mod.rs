@@ -39,6 +39,7 @@ use kv_archive::Report;
 use kv_core::id::{ClusterUid, Epoch};
 use kv_core::plan::{Problem, Template, Vote, Workload};
 use kv_core::sites::SiteReport;
+use kv_core::sizing::volume::DataSize;
 use kv_core::source::Source;
 use tokio::sync::Semaphore;
 
@@ -137,9 +138,9 @@ pub struct KubernetesProvider {
     /// Warnings about keys without a value in the last applied manifest.
     keys_without_value: Mutex<Vec<String>>,
     annotations: Mutex<Annotations>,
-    /// The memory that the largest shard needs, and the size of its data including tiered values, in bytes.
+    /// The memory that the largest shard needs, in bytes.
     used: AtomicU64,
-    data_bytes: AtomicU64,
+    data: Mutex<DataSize>,
     memory: Mutex<Memory>,
     secrets: Mutex<OwnSecrets>,
     inheritance: Inheritance,
@@ -203,7 +204,7 @@ impl KubernetesProvider {
             keys_without_value: Mutex::default(),
             annotations: Mutex::default(),
             used: AtomicU64::new(0),
-            data_bytes: AtomicU64::new(0),
+            data: Mutex::default(),
             memory: Mutex::new(memory),
             secrets: Mutex::new(OwnSecrets::new()),
             inheritance: Inheritance::default(),
@@ -387,9 +388,9 @@ impl Capacity for KubernetesProvider {
         lock(&self.memory).may_shrink = nodes;
     }
 
-    fn limit_volumes(&self, data_bytes: u64) -> Option<Problem> {
-        self.data_bytes.store(data_bytes, Ordering::Relaxed);
-        Storage::of(&self.desired(), &self.stores).refused(data_bytes).map(|(_, problem)| problem)
+    fn limit_volumes(&self, data: DataSize) -> Option<Problem> {
+        *lock(&self.data) = data;
+        Storage::of(&self.desired(), &self.stores).refused(data).map(|(_, problem)| problem)
     }
 
     fn volume_sizes(&self) -> BTreeMap<String, u64> {

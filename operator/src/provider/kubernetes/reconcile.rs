@@ -197,7 +197,8 @@ impl KubernetesProvider {
     /// Returns the desired cluster, with its present storage while a new volume size is rejected.
     pub(super) fn with_applicable_storage(&self) -> Arc<DesiredCluster> {
         let cluster = self.desired();
-        let refused = Storage::of(&cluster, &self.stores).refused(self.data_bytes.load(Ordering::Relaxed));
+        let data = *lock(&self.data);
+        let refused = Storage::of(&cluster, &self.stores).refused(data);
         refused.map_or(cluster, |(kept, _)| Arc::new(kept))
     }
 

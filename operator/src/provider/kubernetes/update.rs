@@ -7,6 +7,7 @@ use super::KubernetesProvider;
 use super::build::DesiredCluster;
 use super::resize::{self, Resize, State};
 use super::storage::Storage;
+use super::trouble;
 use crate::provider::{Inventory, RESIZE_NEEDS_RESTART, SightedNode, list_nodes};
 
 impl KubernetesProvider {
@@ -15,6 +16,8 @@ impl KubernetesProvider {
     pub(super) fn see_updates(&self, cluster: &DesiredCluster, inventory: &mut Inventory) {
         Storage::of(cluster, &self.stores).add_to(inventory);
         inventory.lacks_volumes = Storage::of(&self.desired(), &self.stores).lacks_volumes();
+        let pods = self.stores.pods_of(&(cluster.namespace.clone(), cluster.name.clone()));
+        inventory.is_out_of_memory = pods.iter().any(|pod| trouble::is_node_out_of_memory(pod));
         let resizes = resize::find(cluster, &self.stores, Timestamp::now());
         inventory.nodes.iter_mut().for_each(|node| mark_failed_resize(&resizes, node));
         let failure = resizes.iter().find_map(|resize| match &resize.state {

@@ -109,6 +109,13 @@ pub(crate) fn admit_manifest(
     let mut fields =
         old.as_ref().map(|old| forbidden_changes(old, &cluster, || is_running(old))).unwrap_or_default();
     fields.extend(too_many(&cluster));
+    if cluster.volume().is_none()
+        && old.as_ref().is_some_and(|old| old.volume().is_some() && is_tiered(layout, old))
+    {
+        let reason = "cannot be removed while tiering is in use: remove spec.storage.tiering first, and wait until the \
+                      cluster is Ready";
+        fields.push(InvalidField { field: "spec.storage.volume".into(), reason: reason.into() });
+    }
     if generation.is_some() && old.as_ref().is_some_and(|old| old.metadata.generation != generation) {
         fields.push(InvalidField {
             field: "spec".into(),
@@ -214,6 +221,13 @@ pub fn annotate(
 pub fn now() -> Timestamp {
     let now = Timestamp::now();
     Timestamp::from_second(now.as_second()).unwrap_or(now)
+}
+
+/// Whether the nodes use tiering, which outlasts its removal from the spec until the data fits in memory.
+fn is_tiered(layout: &Layout, cluster: &KvCluster) -> bool {
+    let conditions = layout.load_status().ok().flatten().into_iter().flat_map(|file| file.status.conditions);
+    cluster.spec.has_tiering()
+        || conditions.map(|one| one.reason).any(|reason| reason == "TieringStillNeeded")
 }
 
 fn too_many(cluster: &KvCluster) -> Option<InvalidField> {

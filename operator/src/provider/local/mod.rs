@@ -10,6 +10,7 @@ use kv_core::id::Epoch;
 use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
 use kv_core::shard::NodeAddress;
 use kv_core::sites::SiteReport;
+use kv_core::sizing::volume::DataSize;
 use kv_core::source::Source;
 use rustix::process::Signal;
 use tokio::sync::mpsc::UnboundedSender;
@@ -428,8 +429,8 @@ impl Capacity for LocalProvider {
     /// Local processes have no enforced memory limit.
     fn allow_shrinking(&self, _: BTreeSet<String>) {}
 
-    fn limit_volumes(&self, data_bytes: u64) -> Option<Problem> {
-        self.inner().object.limit_volumes(data_bytes)
+    fn limit_volumes(&self, data: DataSize) -> Option<Problem> {
+        self.inner().object.limit_volumes(&self.layout, data.bytes)
     }
 
     fn volume_sizes(&self) -> BTreeMap<String, u64> {

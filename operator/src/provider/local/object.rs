@@ -11,6 +11,7 @@ use super::layout::Layout;
 use crate::api::{KvCluster, Resources, bytes, memory};
 use crate::founded;
 use crate::provider::{Annotations, MemoryLimits, VOLUME_SIZE_REFUSED, own_annotations};
+use crate::sizing::KEPT_VOLUME_SIZE;
 
 #[derive(Debug, Default)]
 pub(super) struct Object {
@@ -39,6 +40,7 @@ impl Object {
         let Some((cluster, spec)) = admit::load_cluster(layout)? else { return Ok(object) };
         object.take(&super::lifecycle::in_force(layout, &cluster, &cluster.spec)?);
         object.in_force.clone_from(&object.wanted);
+        object.volume_size = object.annotations.get(KEPT_VOLUME_SIZE).and_then(|size| size.parse().ok());
         let uid = cluster.metadata.uid.unwrap_or_default();
         if spec.durable
             && object
@@ -86,11 +88,22 @@ impl Object {
     }
 
     /// Applies the spec's volume size, unless it is a lower one that the data does not fit in.
-    pub fn limit_volumes(&mut self, data_bytes: u64) -> Option<Problem> {
+    pub fn limit_volumes(&mut self, layout: &Layout, data_bytes: u64) -> Option<Problem> {
         let lower = self.wanted_volume_size.filter(|wanted| Some(*wanted) < self.volume_size);
+        if lower.is_some() && data_bytes == 0 {
+            return None; // no node has reported yet
+        }
         let refusal = lower.and_then(|size| volume::refusal(size, data_bytes));
         if refusal.is_none() {
             self.volume_size = self.wanted_volume_size;
+        }
+        let kept = self.volume_size.filter(|_| refusal.is_some()).map(|size| size.to_string());
+        if self.annotations.get(KEPT_VOLUME_SIZE) != kept.as_ref() {
+            match (admit::annotate(layout, KEPT_VOLUME_SIZE, |_| Some(kept.clone())), kept) {
+                (Ok(()), Some(kept)) => _ = self.annotations.insert(KEPT_VOLUME_SIZE.to_owned(), kept),
+                (Ok(()), None) => _ = self.annotations.remove(KEPT_VOLUME_SIZE),
+                (Err(error), _) => tracing::warn!(%error, "cannot store the volume size in effect; retrying"),
+            }
         }
         refusal.map(|message| Problem { reason: VOLUME_SIZE_REFUSED.to_owned(), message })
     }

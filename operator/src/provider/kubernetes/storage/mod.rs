@@ -14,17 +14,20 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use kv_core::plan::{Problem, Template, Workload};
 use kv_core::sizing::quantity;
-use kv_core::sizing::volume::{self, Request, Volume};
+use kv_core::sizing::record::Record;
+use kv_core::sizing::volume::{self, DataSize, Request, Volume};
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub(super) use self::operation::Operation;
 use super::apply::claim_template;
 use super::build::{Built, DesiredCluster, Kind};
-use super::stores::{Mount, Stores, is_in_memory, mount};
+use super::stores::{Key, Mount, Stores, is_in_memory, mount, unfolded};
 use super::{claims, lifecycle, names, view, volumes};
-use crate::api::{self, WantedState, bytes};
-use crate::provider::{Inventory, SightedNode};
+use crate::api::template::NODE;
+use crate::api::{self, WantedState, bytes, memory};
+use crate::provider::{Inventory, SightedNode, VOLUME_SIZE_REFUSED};
+use crate::sizing;
 
 /// Annotation on a PVC: the last size and class in the spec that the PVC satisfied. Without it, those of the
 /// StatefulSet's template apply.
@@ -35,6 +38,9 @@ pub(super) const NOT_EXPANDABLE: &str = "kvcluster.io/not-expandable-to";
 
 /// Annotation on a StatefulSet: the ordinal of its temporary node.
 const TEMPORARY: &str = "kvcluster.io/temporary-node";
+
+/// Arguments for pods that replace ones with volumes, whose shared configuration file enables the AOF.
+const WITHOUT_AOF: [&str; 2] = ["--appendonly", "no"];
 
 #[derive(Serialize, Deserialize)]
 struct Accepted {
@@ -70,6 +76,36 @@ fn temporary_ordinal(set: &StatefulSet) -> Option<u16> {
     set.annotations().get(TEMPORARY)?.parse().ok()
 }
 
+fn first_node(cluster: &str) -> String {
+    format!("{}-0", names::shard(cluster, 0))
+}
+
+/// Returns the chosen sizes as last copied to the first StatefulSet or PVC. These objects can outlive the KvCluster,
+/// and a new one with the same name needs the same size for their data.
+pub(crate) fn copied_sizes(stores: &Stores, (namespace, name): &Key) -> Option<Record> {
+    let of_set =
+        stores.set(namespace, &names::shard(name, 0)).and_then(|set| sizing::record_in(&set.metadata));
+    of_set.or_else(|| {
+        sizing::record_in(&stores.claims.get(namespace, &claims::name(&first_node(name)))?.metadata)
+    })
+}
+
+fn annotated(mut built: Built, name: &str, value: &str) -> Built {
+    if let Some(metadata) = built.object.get_mut("metadata") {
+        names::merge(metadata, json!({ "annotations": { name: value } }));
+    }
+    built
+}
+
+fn without_aof(mut set: Built) -> Built {
+    let containers = set.object.pointer_mut("/spec/template/spec/containers").and_then(Value::as_array_mut);
+    let node = containers.into_iter().flatten().find(|one| one.get("name").is_some_and(|name| name == NODE));
+    if let Some(Value::Array(args)) = node.and_then(|node| node.get_mut("args")) {
+        args.extend(WITHOUT_AOF.map(Value::from));
+    }
+    set
+}
+
 impl<'a> Storage<'a> {
     pub fn of(cluster: &'a DesiredCluster, stores: &'a Stores) -> Self {
         let request = |volume: &api::Volume| {
@@ -78,7 +114,7 @@ impl<'a> Storage<'a> {
         Self { cluster, stores, wanted: cluster.volume().and_then(request) }
     }
 
-    fn key(&self) -> (String, String) {
+    fn key(&self) -> Key {
         (self.cluster.namespace.clone(), self.cluster.name.clone())
     }
 
@@ -163,20 +199,24 @@ impl<'a> Storage<'a> {
         self.wanted.is_some() && self.stores.pods_of(&self.key()).iter().any(|pod| is_in_memory(pod))
     }
 
-    /// Rejects a change that has not begun if `data_bytes` do not fit in the new size. Returns the cluster with its
+    /// Rejects a change that has not begun if the data does not fit in the new storage. Returns the cluster with its
     /// present storage, and the reason.
-    pub fn refused(&self, data_bytes: u64) -> Option<(DesiredCluster, Problem)> {
-        let wanted = self.wanted.as_ref()?;
-        let message = volume::refusal(wanted.size, data_bytes)?;
+    pub fn refused(&self, data: DataSize) -> Option<(DesiredCluster, Problem)> {
+        let message = match &self.wanted {
+            Some(wanted) => volume::refusal(wanted.size, data.bytes)?,
+            None => volume::refusal_of_removal(data, memory::capacity(&self.cluster.spec))?,
+        };
+        let size = |request: &Option<Request>| request.as_ref().map(|request| request.size);
         let present: Vec<_> = self.stores.sets_of(&self.key()).iter().map(|set| request_of(set)).collect();
-        if present.iter().flatten().any(|request| request.size <= wanted.size) {
+        let has_begun = |request: &Option<Request>| match &self.wanted {
+            Some(wanted) => size(request).is_some_and(|size| size <= wanted.size),
+            None => request.is_none(),
+        };
+        if present.iter().any(has_begun) {
             return None;
         }
-        let kept = present.into_iter().max_by_key(|request| request.as_ref().map(|request| request.size))?;
-        Some((
-            self.with_request(kept),
-            Problem { reason: crate::provider::VOLUME_SIZE_REFUSED.to_owned(), message },
-        ))
+        let kept = present.into_iter().max_by_key(size)?;
+        Some((self.with_request(kept), Problem { reason: VOLUME_SIZE_REFUSED.to_owned(), message }))
     }
 
     /// The cluster with this storage in place of the spec's.
@@ -261,20 +301,65 @@ impl<'a> Storage<'a> {
                 let built = self.with_request(None).disruption_budget(workload.shard);
                 replace(Kind::PodDisruptionBudget, &name, &|_| Some(built.clone()));
             }
-            if self.wanted.is_none() && present.is_some() {
-                // Pods that start with a volume must load their AOF.
-                let built = self.cluster.config_map(true);
-                replace(Kind::ConfigMap, &built.name, &|_| Some(built.clone()));
-            }
+        }
+        // A node with a volume must never start without its AOF, since the removal of the volumes may be reverted.
+        let is_removing = self.wanted.is_none() && self.has_volumes();
+        if is_removing {
+            let built = self.cluster.config_map(true);
+            replace(Kind::ConfigMap, &built.name, &|_| Some(built.clone()));
+        }
+        for workload in workloads.iter().filter(|workload| self.overrides_aof(workload.shard, is_removing)) {
+            replace(Kind::StatefulSet, &names::shard(&self.cluster.name, workload.shard), &|built| {
+                Some(without_aof(built))
+            });
+        }
+        if let Some(record) = self.size_record().filter(|record| !record.is_empty()) {
+            replace(Kind::StatefulSet, &names::shard(&self.cluster.name, 0), &|built| {
+                Some(annotated(built, sizing::ANNOTATION, &json!(record).to_string()))
+            });
         }
         for workload in workloads {
             let Some(ordinal) = self.temporary_node(*workload) else { continue };
-            replace(Kind::StatefulSet, &names::shard(&self.cluster.name, workload.shard), &|mut built| {
-                let annotations = json!({ "annotations": { TEMPORARY: ordinal.to_string() } });
-                names::merge(built.object.get_mut("metadata")?, annotations);
-                Some(built)
+            replace(Kind::StatefulSet, &names::shard(&self.cluster.name, workload.shard), &|built| {
+                Some(annotated(built, TEMPORARY, &ordinal.to_string()))
             });
         }
+    }
+
+    /// Whether any pod or StatefulSet has a volume.
+    fn has_volumes(&self) -> bool {
+        self.stores.pods_of(&self.key()).iter().any(|pod| mount(pod) == Some(Mount::Claim))
+            || self.stores.sets_of(&self.key()).iter().any(|set| request_of(set).is_some())
+    }
+
+    /// Whether a shard's pods need [`WITHOUT_AOF`]. The flag stays after the removal, to avoid another restart.
+    fn overrides_aof(&self, shard: u16, is_removing: bool) -> bool {
+        let is_set_by_user =
+            self.cluster.spec.config.keys().any(|name| name.eq_ignore_ascii_case("appendonly"));
+        let has_flag = |set: Arc<StatefulSet>| {
+            let containers =
+                unfolded(&set).spec.and_then(|spec| spec.template.spec).map(|spec| spec.containers);
+            let node = containers.into_iter().flatten().find(|container| container.name == NODE);
+            node.and_then(|node| node.args).is_some_and(|args| args.iter().any(|arg| arg == WITHOUT_AOF[0]))
+        };
+        self.wanted.is_none() && !is_set_by_user && self.set(shard).map_or(is_removing, has_flag)
+    }
+
+    fn size_record(&self) -> Option<&Record> {
+        self.cluster.spec.sizing.as_ref().map(|sizing| &sizing.record)
+    }
+
+    /// Updates the first PVC's copy of the chosen sizes; see [`copied_sizes`].
+    fn copy_sizes(&self) -> Option<Operation> {
+        let record = self.size_record()?;
+        let claim = self.claim(&first_node(&self.cluster.name))?;
+        (sizing::record_in(&claim.metadata).unwrap_or_default() != *record).then(|| {
+            Operation::AnnotateClaim {
+                name: claim.name_any(),
+                uid: claim.uid(),
+                annotation: (sizing::ANNOTATION, json!(record).to_string()),
+            }
+        })
     }
 
     /// Describes [`Self::operations`] for a preview.
@@ -284,7 +369,7 @@ impl<'a> Storage<'a> {
 
     /// Returns the writes that are due in addition to the desired objects. They must be made first.
     pub(super) fn operations(&self, workloads: &[Workload]) -> Vec<Operation> {
-        let mut operations = Vec::new();
+        let mut operations = Vec::from_iter(self.copy_sizes());
         for (workload, set) in
             workloads.iter().filter_map(|workload| Some((*workload, self.set(workload.shard)?)))
         {

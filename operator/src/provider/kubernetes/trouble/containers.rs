@@ -14,6 +14,14 @@ const LONG_SECONDS: i64 = 600;
 /// Maximum number of characters quoted from a container's last line of output.
 const LAST_WORDS: usize = 600;
 
+/// Whether the node itself, as opposed to a sidecar, was OOM-killed and has not recovered.
+pub(in crate::provider::kubernetes) fn is_node_out_of_memory(pod: &Pod) -> bool {
+    all(pod).filter(|container| container.name == NODE && !container.ready).any(|node| {
+        last_end(node).is_some_and(|ended| ended.reason.as_deref() == Some("OOMKilled"))
+            && !has_been_ready(pod, node)
+    })
+}
+
 /// Returns the problem indicated by a pod's container states, if any.
 pub(super) fn trouble(cluster: &DesiredCluster, pod: &Pod) -> Option<Trouble> {
     let status = pod.status.as_ref()?;

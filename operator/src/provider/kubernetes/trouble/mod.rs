@@ -24,6 +24,7 @@ mod tests;
 
 #[allow(deprecated)]
 pub use crate::compat::kubernetes::trouble::look;
+pub(super) use containers::is_node_out_of_memory;
 use inquiry::{About, Answer, Answers, Question};
 
 /// Startup grace period. Until then, a pod may be unscheduled or lack a volume or container without being
