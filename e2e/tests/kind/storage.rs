@@ -169,7 +169,7 @@ async fn the_volume_of_a_single_node_grows_up_to_its_maximum_and_can_be_removed(
     tiering::fill(&kind, "shop-0-0", 2000).await?;
     has_volumes(&kind, size, DEFAULT_CLASS, "100Mi").await?;
     assert_eq!(kind.ask("shop-0-0", &["DBSIZE"]).await?.trim(), "2000");
-    assert_eq!(kind.kvclusters().get(NAME).await?.data["spec"]["storage"], storage);
+    assert_eq!(kind.kvclusters().get(NAME).await?.data["spec"]["storage"]["volume"]["size"], "64Mi");
 
     kind.apply(&patient_manifest(NAME, 1, 0, &json!({"storage": {}}))).await?;
     eventually("the node has no volume", REPLACED_WITHIN, async || {

@@ -23,6 +23,13 @@ fn autoscaling(cluster: &Cluster, reason: &str) -> String {
     eventually(reason, || condition(&cluster.status()?, "Autoscaling").filter(|found| found.0 == reason)).1
 }
 
+/// Waits until the operator has seen this much data.
+fn wait_for_usage(cluster: &Cluster, megabytes: u64) {
+    cluster.wait_for("the data in the status", |status| {
+        status["cluster"]["status"]["shards"][0]["usage"]["usedBytes"].as_u64() > Some(megabytes * 1_000_000)
+    });
+}
+
 fn proxy(cluster: &Cluster) -> Connection {
     cluster.wait_for("a proxy", |status| status["cluster"]["status"]["proxy"]["ready"] == "1/1");
     connect(cluster.base_port + 4500)
@@ -104,11 +111,7 @@ fn a_cache_keeps_its_keys_when_it_gets_its_first_memory_bounds() {
     let cluster = Cluster::ready(&spec(""));
     let mut connection = cluster.connect("shop-0-0");
     write(&mut connection, 0..40, 100);
-    eventually("the status shows the data", || {
-        cluster.status()?["cluster"]["status"]["shards"][0]["usage"]["usedBytes"]
-            .as_u64()
-            .filter(|used| *used > 40_000_000)
-    });
+    wait_for_usage(&cluster, 40);
     assert!(cluster.apply(&spec("autoscaling: {memory: {min: 32Mi, max: 1Gi}}")).status.success());
     autoscaling(&cluster, "ScalingOut");
     cluster.wait_ready();
@@ -122,6 +125,7 @@ fn tiered_data_keeps_the_volume_that_it_needs() {
     };
     let mut cluster = Cluster::ready(&spec("{volume: {size: 1Gi}, tiering: {}}"));
     write(&mut cluster.connect("shop-0-0"), 0..20, 10);
+    wait_for_usage(&cluster, 20);
     let error = String::from_utf8(cluster.apply(&spec("{}")).stderr).unwrap();
     assert!(error.contains("remove spec.storage.tiering first"), "{error}");
 

@@ -192,7 +192,8 @@ impl Autoscaler {
         };
         // The load is measured per shard, so it applies to the new size only if the shards stay the same.
         let would_be_reversed = |step: &Step| {
-            let next = scale_out::plan(&Situation { size: step.to, ..*now }, &self.history);
+            let record = &now.record.after_step(&step.from, &step.to, now.now_ms);
+            let next = scale_out::plan(&Situation { size: step.to, record, ..*now }, &self.history);
             step.to.shards == step.from.shards && next.is_ok_and(|next| next.is_some())
         };
         let Some(step) = scale_in::plan(now, &self.history).filter(|step| !would_be_reversed(step)) else {

@@ -91,8 +91,8 @@ pub(crate) fn copied_sizes(stores: &Stores, (namespace, name): &Key) -> Option<R
 }
 
 fn annotated(mut built: Built, name: &str, value: &str) -> Built {
-    if let Some(metadata) = built.object.get_mut("metadata") {
-        names::merge(metadata, json!({ "annotations": { name: value } }));
+    if let Some(Value::Object(metadata)) = built.object.get_mut("metadata") {
+        names::merge(metadata.entry("annotations").or_insert_with(|| json!({})), json!({ name: value }));
     }
     built
 }
@@ -383,8 +383,12 @@ impl<'a> Storage<'a> {
             if needs_new_set && annotations.is_empty() {
                 operations.push(Operation::OrphanPods { set: set.name_any(), uid: set.uid() });
             }
+            // Until its deletion, the old StatefulSet would create the temporary node's PVC again.
+            let awaits_deletion = needs_new_set && !annotations.is_empty();
             operations.extend(annotations);
-            if let Some(ordinal) = temporary_ordinal(&set).filter(|ordinal| workload.nodes <= *ordinal) {
+            let removed =
+                temporary_ordinal(&set).filter(|ordinal| workload.nodes <= *ordinal && !awaits_deletion);
+            if let Some(ordinal) = removed {
                 let claim = self.claim(&format!("{}-{ordinal}", set.name_any()));
                 let claim = claim.filter(|claim| claim.metadata.deletion_timestamp.is_none());
                 operations.extend(
