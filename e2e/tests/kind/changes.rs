@@ -107,9 +107,8 @@ async fn bad_specs_touch_nothing_and_deletion_takes_only_what_is_owned() -> Resu
     refused_or_shown(&mut kind, &patient_manifest(NAME, 0, 1, &json!({})), &["spec.shards"]).await?;
     refused_or_shown(&mut kind, &patient_manifest(NAME, SHARDS, 9, &json!({})), &["spec.replicasPerShard"])
         .await?;
-    let smaller = json!({"storage": {"volume": {"size": "1Mi", "retention": "Delete"}}});
-    refused_or_shown(&mut kind, &patient_manifest(NAME, SHARDS, 1, &smaller), &["spec.storage.volume.size"])
-        .await?;
+    let bounded = json!({"storage": {"volume": {"size": "1Gi", "maxSize": "1Mi", "retention": "Delete"}}});
+    refused_or_shown(&mut kind, &patient_manifest(NAME, SHARDS, 1, &bounded), &["maxSize"]).await?;
     let unknown = json!({"config": {"maxmemroy": "1gb"}});
     refused_or_shown(&mut kind, &patient_manifest(NAME, SHARDS, 1, &unknown), &["maxmemroy"]).await?;
     let keyless = json!({"scheduling": {"tolerations": [{"value": "fast"}]}});

@@ -128,6 +128,40 @@ async fn the_autoscaler_resizes_pods_and_a_new_pod_gets_the_same_size() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_closed_update_window_does_not_delay_more_memory() -> Result<()> {
+    let reason = async |kind: &Kind, reason: &str| {
+        kind.wait(reason, SETTLE_WITHIN, |view| {
+            view.condition("UpToDate").is_some_and(|one| one.reason == reason)
+        })
+        .await
+    };
+    let mut kind = Kind::new("window").await?;
+    let mut manifest = with_memory(64);
+    manifest["spec"]["autoscaling"] = json!({"memory": {"min": "64Mi", "max": "96Mi"}});
+    manifest["spec"]["updates"] = json!({"windows": [{"start": "0 3 29 2 *", "duration": "1h"}]});
+    kind.apply(&manifest).await?;
+    let view = scenario::settled(&kind, SIZE).await?;
+    let before = containers(&kind).await?;
+
+    // A change of the QoS class that is reverted leaves nothing to do.
+    let mut guaranteed = manifest.clone();
+    guaranteed["spec"]["resources"] = json!({"limits": {"cpu": "300m", "memory": "64Mi"}});
+    kind.apply(&guaranteed).await?;
+    reason(&kind, "WaitingForWindow").await?;
+    kind.apply(&manifest).await?;
+    reason(&kind, "AsSpecified").await?;
+
+    manifest["spec"]["config"] = json!({"tcp-backlog": 256});
+    kind.apply(&manifest).await?;
+    reason(&kind, "WaitingForWindow").await?;
+    let master = view.master(0).unwrap();
+    tiering::fill(&kind, master, 4000).await?;
+    assert_eq!(kind.ask(master, &["DBSIZE"]).await?.trim(), "4000");
+    assert_eq!(containers(&kind).await?, before);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_that_is_recreated_on_its_volumes_gets_its_chosen_size_back() -> Result<()> {
     let size = Size { shards: 2, nodes: 1 };
     let manifest = |least: u8| {

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use kv_e2e::cluster::kind::{Kind, eventually};
+use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
@@ -188,7 +188,7 @@ async fn has_aof(kind: &Kind) -> Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_keeps_its_aof_while_the_removal_of_its_volume_is_pending() -> Result<()> {
+async fn a_node_keeps_its_volume_while_the_removal_waits_for_a_window() -> Result<()> {
     let never = json!({"windows": [{"start": "0 3 29 2 *", "duration": "1h"}]});
     let manifest =
         |storage: Value| patient_manifest(NAME, 1, 0, &json!({"storage": storage, "updates": never}));
@@ -197,11 +197,11 @@ async fn a_node_keeps_its_aof_while_the_removal_of_its_volume_is_pending() -> Re
     scenario::settled(&kind, Size { shards: 1, nodes: 1 }).await?;
     kind.ask("shop-0-0", &["SET", "key", "value"]).await?;
     kind.apply(&manifest(json!({}))).await?;
-    eventually("the StatefulSet has no PVC template", SETTLE_WITHIN, async || {
-        let set = kind.api::<StatefulSet>().get_opt("shop-0").await?.and_then(|set| set.spec);
-        Ok(set.filter(|spec| spec.volume_claim_templates.is_none()).map(drop).ok_or_else(String::new))
-    })
-    .await?;
+    let is_waiting =
+        |view: &View| view.condition("UpToDate").is_some_and(|one| one.reason == "WaitingForWindow");
+    kind.wait("the closed window", SETTLE_WITHIN, is_waiting).await?;
+    kind.delete_pod("shop-0-0", None).await?;
+    kind.wait("the restart", SETTLE_WITHIN, |view| !view.ready()).await?;
     let config = kind.api::<ConfigMap>().get("shop-config").await?.data.unwrap();
     assert!(config["node.conf"].contains("appendonly yes"), "{config:?}");
 

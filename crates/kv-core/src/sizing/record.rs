@@ -56,6 +56,11 @@ impl Record {
                 Some(bounds) if dimension == Dimension::Volume => {
                     Some(entry.value.min(bounds.max)).filter(|value| *value > spec)?
                 }
+                // Pods of a higher size may be unschedulable, so this cannot wait for a healthy cluster. Like any lower
+                // limit, it is applied only if the data fits.
+                Some(bounds) if dimension == Dimension::Memory && policy.manages(dimension) => {
+                    bounds.clamp(entry.value)
+                }
                 Some(bounds) => entry.value.max(bounds.min),
                 // A memory limit of 0 means no limit, which is not less than the chosen one.
                 None if spec == 0 && dimension != Dimension::ReplicasPerShard => return None,
@@ -148,6 +153,13 @@ mod tests {
         let record = Record::default().for_spec(&one, &auto());
         assert_eq!(size(&record, one, Policy::default()).shards, 2);
         assert_eq!(size(&Record::default(), one, Policy { only_recommends: true, ..auto() }), one);
+    }
+
+    #[test]
+    fn a_lower_maximum_for_memory_applies_immediately() {
+        let policy = |min, max| Policy { memory: Some(Bounds { min, max }), ..Policy::default() };
+        let record = Record::default().for_spec(&SPEC, &policy(9000, 9999));
+        assert_eq!(size(&record, SPEC, policy(100, 200)).memory, 200);
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub(super) fn plan(now: &Situation<'_>, history: &History) -> Option<Step> {
         .or_else(|| step(smallest(now, &load, history)?, cause))
 }
 
-/// Applies a lowered maximum, unless the data would no longer fit within the target.
+/// Applies a lowered maximum count, unless the data would no longer fit within the target.
 fn within_maximums(now: &Situation<'_>, load: &Load) -> Size {
     let lowered = |size: Size, dimension| {
         let most = now.policy.bounds(dimension).map_or(u64::MAX, |bounds| bounds.max);
@@ -42,7 +42,7 @@ fn within_maximums(now: &Situation<'_>, load: &Load) -> Size {
         };
         if fits { next } else { size }
     };
-    [Dimension::Memory, Dimension::Shards, Dimension::ReplicasPerShard].into_iter().fold(now.size, lowered)
+    [Dimension::Shards, Dimension::ReplicasPerShard].into_iter().fold(now.size, lowered)
 }
 
 /// The size that the load of the last `scaleInAfter` needs, or `None` if it has not been observed for that long.

@@ -57,7 +57,7 @@ pub fn refusal(size: u64, data_bytes: u64) -> Option<String> {
 pub struct DataSize {
     /// Includes tiered values.
     pub bytes: u64,
-    /// Whether tiering is known to be in use.
+    /// Whether tiering is known to be enabled on the nodes.
     pub is_tiered: bool,
 }
 
@@ -68,8 +68,10 @@ pub fn refusal_of_removal(data: DataSize, maxmemory: Option<u64>) -> Option<Stri
     let exceeds_memory = maxmemory.is_some_and(|most| data.bytes > most.saturating_add(most / 20));
     (data.is_tiered || exceeds_memory).then(|| {
         format!(
-            "the volumes are kept until the {}Mi of data in the largest shard fit in memory without tiering",
-            data.bytes.div_ceil(MI)
+            "spec.storage.volume cannot be removed yet: the largest shard has {}Mi of data, and maxmemory is {}Mi. The \
+             nodes keep their volumes until tiering is no longer needed: raise the memory, delete keys, or add shards",
+            data.bytes.div_ceil(MI),
+            maxmemory.unwrap_or(0) / MI,
         )
     })
 }

@@ -40,7 +40,7 @@ pub(super) struct Sizer {
     volumes: VolumeGrowth,
     sampler: Sampler,
     report: Report,
-    /// Whether the autoscaler has lowered the memory of a cache, which must evict keys before its limit can fall.
+    /// Whether a cache must evict keys to fit its memory, because the autoscaler has lowered it or cannot raise it.
     pub shrinks_cache: bool,
     /// When the next pass is needed. `None` if nothing is sized automatically.
     pub interval: Option<Duration>,
@@ -120,8 +120,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             ..load
         });
         if let Some(load) = &load {
+            let is_at_maximum = policy.memory.is_some_and(|bounds| size.memory >= bounds.max);
             self.sizer.shrinks_cache = policy.manages(Dimension::Memory)
-                && sizing.record.has_shrunk(Dimension::Memory)
+                && (is_at_maximum || sizing.record.has_shrunk(Dimension::Memory))
                 && matches!(load.contents, Contents::Cache(_));
         }
         let of_backups = self.reporter.backups.conditions().map(|condition| condition.reason);

@@ -127,8 +127,8 @@ pub(super) fn adjust(cluster: &DesiredCluster, rollout: &ProxyRollout, objects: 
             // Otherwise scaling to zero would delete the volumes if the retention policy is Delete.
             set("/spec/persistentVolumeClaimRetentionPolicy", json!({ "whenScaled": "Retain" }));
             let nodes = object.pointer_mut("/spec/replicas").map(|nodes| std::mem::replace(nodes, json!(0)));
-            if let Some((metadata, nodes)) = object.get_mut("metadata").zip(nodes) {
-                names::merge(metadata, json!({ "annotations": { HIBERNATED_NODES: nodes.to_string() } }));
+            if let Some(nodes) = nodes {
+                names::annotate(object, HIBERNATED_NODES, &nodes.to_string());
             }
         }
     }

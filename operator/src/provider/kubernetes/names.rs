@@ -308,6 +308,13 @@ pub(super) fn merge(into: &mut Value, from: Value) {
     }
 }
 
+/// Sets one annotation of an object, and keeps the others.
+pub(super) fn annotate(object: &mut Value, name: &str, value: &str) {
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        merge(metadata.entry("annotations").or_insert_with(|| json!({})), json!({ name: value }));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

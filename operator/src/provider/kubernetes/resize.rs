@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Container, Pod, PodCondition, ResourceRequirements};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, Patch, PatchParams};
@@ -16,8 +15,8 @@ use serde_json::{Value, json};
 use super::apply::{ApplyError, failed};
 use super::build::DesiredCluster;
 use super::retries::Object;
-use super::stores::{Stores, unfolded};
-use super::view::REVISION;
+use super::stores::{Stores, containers, unfolded};
+use super::view::{self, REVISION};
 use super::{explain, names};
 use crate::api::quantity;
 use crate::api::template::NODE;
@@ -30,8 +29,8 @@ const FAILED: &str = "failed: ";
 /// Cache-only annotation with the node container's resources in the spec and in the status, which are trimmed.
 const TRIMMED: &str = "trimmed resources";
 
-/// Seconds after which a resize is given up, by the reason of the kubelet's condition. Even an infeasible resize
-/// gets a moment, because the condition may belong to an earlier one.
+/// Seconds after which a resize is abandoned, by the reason of the kubelet's condition. Even an infeasible resize
+/// gets a grace period, because the condition may belong to an earlier one.
 const INFEASIBLE_SECONDS: i64 = 10;
 const DEFERRED_SECONDS: i64 = 60;
 const LONGEST_SECONDS: i64 = 180;
@@ -123,7 +122,7 @@ pub(super) enum State {
     Due,
     InProgress,
     Complete,
-    /// The resize should be given up for this reason.
+    /// The resize should be abandoned for this reason.
     Overdue(String),
     /// The pod must be replaced for this reason.
     Failed(String),
@@ -131,25 +130,50 @@ pub(super) enum State {
 
 /// Returns the resizes of a cluster's pods.
 pub(super) fn find(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> Vec<Resize> {
+    let is_autoscaled = cluster.spec.sizing.is_some();
     let pods = stores.pods_of(&(cluster.namespace.clone(), cluster.name.clone()));
-    let annotated = pods.iter().filter(|pod| pod.annotations().contains_key(ANNOTATION));
-    let resizes = annotated.filter(|pod| pod.metadata.deletion_timestamp.is_none()).filter_map(|pod| {
+    let is_candidate = |pod: &Pod| is_autoscaled || pod.annotations().contains_key(ANNOTATION);
+    let candidates = pods.iter().filter(|pod| is_candidate(pod) && pod.metadata.deletion_timestamp.is_none());
+    let resizes = candidates.filter_map(|pod| {
         let (shard, _) = names::node_of(&cluster.name, &pod.name_any())?;
-        Resize::of(pod, shard, &*stores.set(&cluster.namespace, &names::shard(&cluster.name, shard))?, now)
+        let set = stores.set(&cluster.namespace, &names::shard(&cluster.name, shard))?;
+        let revision = set.status.as_ref().filter(|_| view::is_observed(&set))?.update_revision.as_ref();
+        let is_current = pod.labels().get(REVISION) == revision;
+        let wanted = || node_container(unfolded(&set).spec?.template.spec?.containers);
+        match pod.annotations().get(ANNOTATION) {
+            Some(value) if is_current || is_autoscaled => {
+                Some(Resize::of(pod, shard, &wanted()?, value, now))
+            }
+            None if !is_current => Resize::before_restart(pod, shard, &wanted()?),
+            _ => None,
+        }
     });
     resizes.collect()
 }
 
+pub(super) fn node_container(containers: Vec<Container>) -> Option<Container> {
+    containers.into_iter().find(|container| container.name == NODE)
+}
+
 impl Resize {
-    /// Returns `None` if the StatefulSet has changed again, so that the pod is outdated anyway.
-    fn of(pod: &Pod, shard: u16, set: &StatefulSet, now: Timestamp) -> Option<Self> {
-        let revision =
-            set.status.as_ref().filter(|_| super::view::is_observed(set))?.update_revision.as_ref();
-        pod.labels().get(REVISION).filter(|own| Some(*own) == revision)?;
-        let containers = unfolded(set).spec?.template.spec?.containers;
-        let target = with_defaults(containers.iter().find(|container| container.name == NODE)?);
+    /// Gives more memory to a pod that needs a restart for another reason, which may have to wait for days.
+    fn before_restart(pod: &Pod, shard: u16, wanted: &Container) -> Option<Self> {
+        let (present, target) = (node_container(containers(pod))?, with_defaults(wanted));
+        let grows = memory_limit(&target) > memory_limit(&with_defaults(&present));
+        (grows && obstacle(&present, wanted).is_none()).then(|| Self {
+            pod: pod.name_any(),
+            shard,
+            uid: pod.uid(),
+            target,
+            shrinks: false,
+            state: State::Due,
+        })
+    }
+
+    /// `value` is that of the pod's annotation.
+    fn of(pod: &Pod, shard: u16, wanted: &Container, value: &str, now: Timestamp) -> Self {
+        let target = with_defaults(wanted);
         let [spec, status] = resources_of(pod).map(Option::unwrap_or_default);
-        let value = pod.annotations().get(ANNOTATION)?;
         let seconds = value.parse().map_or(i64::MAX, |since: Timestamp| now.as_second() - since.as_second());
         let state = if satisfies(&spec, &target) && satisfies(&status, &target) {
             State::Complete
@@ -161,7 +185,7 @@ impl Resize {
             overdue(pod, seconds).map_or(State::InProgress, State::Overdue)
         };
         let shrinks = memory_limit(&target) < memory_limit(&status);
-        Some(Self { pod: pod.name_any(), shard, uid: pod.uid(), target, shrinks, state })
+        Self { pod: pod.name_any(), shard, uid: pod.uid(), target, shrinks, state }
     }
 
     /// The key for retries.
@@ -218,14 +242,14 @@ fn overdue(pod: &Pod, seconds: i64) -> Option<String> {
     let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
     let condition: Option<&PodCondition> =
         conditions.find(|one| one.type_.starts_with("PodResize") && one.status == "True");
-    let patience = match condition.and_then(|one| one.reason.as_deref()) {
+    let timeout = match condition.and_then(|one| one.reason.as_deref()) {
         Some("Infeasible") => INFEASIBLE_SECONDS,
         Some("Deferred") => DEFERRED_SECONDS,
         _ => LONGEST_SECONDS,
     };
     let message = condition.and_then(|one| one.message.clone()).filter(|message| !message.is_empty());
-    (seconds >= patience)
-        .then(|| message.unwrap_or_else(|| format!("the kubelet has not applied it within {patience} s")))
+    (seconds >= timeout)
+        .then(|| message.unwrap_or_else(|| format!("the kubelet has not applied it within {timeout} s")))
 }
 
 /// Explains an error after which only a new pod can get the resources. A quota or an admission policy would reject

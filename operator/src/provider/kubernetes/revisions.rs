@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::apply::{ApplyError, failed};
 use super::build::DesiredCluster;
-use super::stores::{Key, Stores};
+use super::stores::{Key, Stores, containers};
 use super::view::REVISION;
 use super::{lock, names, resize};
 use crate::api::template::NODE;
@@ -55,8 +55,12 @@ enum Difference {
         metadata: Value,
         resizes: bool,
     },
-    /// A restart, only because its resources cannot be changed in place for this reason.
-    NotResizable(&'static str),
+    /// A restart, only because the resources cannot be changed in place to those of `target`.
+    NotResizable {
+        metadata: Value,
+        target: Box<Container>,
+        why: &'static str,
+    },
     Restart,
 }
 
@@ -100,7 +104,15 @@ impl Revisions {
                 undecided.insert(node.name.clone(), since);
                 return None;
             };
-            let Difference::InPlace { mut metadata, resizes } = changes.clone() else { return None };
+            let (mut metadata, resizes) = match changes.clone() {
+                Difference::InPlace { metadata, resizes } => (metadata, resizes),
+                // A pod never got the resources of its revision if the resize failed.
+                Difference::NotResizable { metadata, target, .. } => {
+                    let present = resize::node_container(containers(&pod))?;
+                    resize::obstacle(&present, &target).is_none().then_some((metadata, true))?
+                }
+                Difference::Restart => return None,
+            };
             if resizes {
                 // The resize records its real start. This value keeps the patch the same from one pass to the next.
                 names::merge(metadata.get_mut("annotations")?, json!({ resize::ANNOTATION: resize::DUE }));
@@ -124,7 +136,7 @@ impl Revisions {
     /// Why outdated pods need a restart although only their resources differ.
     pub(super) fn resize_obstacle(&self) -> Option<&'static str> {
         lock(&self.known).values().find_map(|known| match known {
-            Difference::NotResizable(why) => Some(*why),
+            Difference::NotResizable { why, .. } => Some(*why),
             Difference::InPlace { .. } | Difference::Restart => None,
         })
     }
@@ -183,10 +195,12 @@ fn difference(mut old: Value, mut new: Value) -> Difference {
     };
     let containers = take_resources(&mut old).zip(take_resources(&mut new));
     let resized = containers.filter(|(old, new)| old.resources != new.resources);
-    match (relabelled(&old, &new), resized.as_ref().and_then(|(old, new)| resize::obstacle(old, new))) {
+    let resizes = resized.is_some();
+    let obstacle = resized.and_then(|(old, new)| Some((resize::obstacle(&old, &new)?, Box::new(new))));
+    match (relabelled(&old, &new), obstacle) {
         (None, _) => Difference::Restart,
-        (Some(_), Some(why)) => Difference::NotResizable(why),
-        (Some(metadata), None) => Difference::InPlace { metadata, resizes: resized.is_some() },
+        (Some(metadata), Some((why, target))) => Difference::NotResizable { metadata, target, why },
+        (Some(metadata), None) => Difference::InPlace { metadata, resizes },
     }
 }
 

@@ -4,8 +4,8 @@
 //! planner then replaces the nodes whose storage is outdated, like any rolling update but with a temporary node.
 //! All progress is read from the objects, so any operator can continue it.
 
+mod blocked_set;
 mod operation;
-mod stand_in;
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub(super) const NOT_EXPANDABLE: &str = "kvcluster.io/not-expandable-to";
 /// Annotation on a StatefulSet: the ordinal of its temporary node.
 const TEMPORARY: &str = "kvcluster.io/temporary-node";
 
-/// Arguments for pods that replace ones with volumes, whose shared configuration file enables the AOF.
+/// Disables the AOF in pods without a volume, while the shared configuration file still enables it for other pods.
 const WITHOUT_AOF: [&str; 2] = ["--appendonly", "no"];
 
 #[derive(Serialize, Deserialize)]
@@ -91,9 +91,7 @@ pub(crate) fn copied_sizes(stores: &Stores, (namespace, name): &Key) -> Option<R
 }
 
 fn annotated(mut built: Built, name: &str, value: &str) -> Built {
-    if let Some(Value::Object(metadata)) = built.object.get_mut("metadata") {
-        names::merge(metadata.entry("annotations").or_insert_with(|| json!({})), json!({ name: value }));
-    }
+    names::annotate(&mut built.object, name, value);
     built
 }
 
@@ -232,16 +230,22 @@ impl<'a> Storage<'a> {
     }
 
     /// Whether a StatefulSet must now be created again with the spec's PVC template.
-    fn needs_new_set(&self, shard: u16, set: &StatefulSet) -> bool {
+    fn needs_new_set(&self, workload: Workload, set: &StatefulSet) -> bool {
         let present = request_of(set);
         let is_running =
             self.cluster.spec.state == WantedState::Running && lifecycle::hibernated_nodes(set).is_none();
-        if present == self.wanted || !is_running || shard >= self.cluster.spec.shards {
+        if present == self.wanted || !is_running || workload.shard >= self.cluster.spec.shards {
             return false;
         }
         match (present, &self.wanted) {
-            // The data must be in memory before pods can start without their volumes.
-            (_, None) => Self::nodes(set).filter_map(|node| self.pod(&node)).any(|pod| view::is_ready(&pod)),
+            // A pod that restarts from now on loses its volume, so the data must be in memory, and the update must
+            // have begun with the temporary node.
+            (_, None) => {
+                let pods: Vec<_> = Self::nodes(set).filter_map(|node| self.pod(&node)).collect();
+                let has_begun = workload.nodes > self.cluster.spec.replicas_per_shard + 1;
+                pods.iter().any(|pod| view::is_ready(pod))
+                    && (has_begun || pods.iter().all(|pod| is_in_memory(pod)))
+            }
             // New pods get the old size until it is known that the new one can be provided.
             (Some(present), Some(wanted)) if present.class == wanted.class && present.size < wanted.size => {
                 let volumes: Vec<_> =
@@ -288,7 +292,7 @@ impl<'a> Storage<'a> {
             workloads.iter().filter_map(|workload| Some((*workload, self.set(workload.shard)?)))
         {
             let (name, present) = (set.name_any(), request_of(&set));
-            if self.needs_new_set(workload.shard, &set) {
+            if self.needs_new_set(workload, &set) {
                 replace(Kind::StatefulSet, &name, &|_| None);
             } else if present != self.wanted {
                 let built =
@@ -378,26 +382,33 @@ impl<'a> Storage<'a> {
             {
                 continue;
             }
-            let needs_new_set = self.needs_new_set(workload.shard, &set);
+            let needs_new_set = self.needs_new_set(workload, &set);
             let annotations = self.acceptances(&set, needs_new_set);
             if needs_new_set && annotations.is_empty() {
                 operations.push(Operation::OrphanPods { set: set.name_any(), uid: set.uid() });
             }
-            // Until its deletion, the old StatefulSet would create the temporary node's PVC again.
-            let awaits_deletion = needs_new_set && !annotations.is_empty();
             operations.extend(annotations);
-            let removed =
-                temporary_ordinal(&set).filter(|ordinal| workload.nodes <= *ordinal && !awaits_deletion);
-            if let Some(ordinal) = removed {
-                let claim = self.claim(&format!("{}-{ordinal}", set.name_any()));
-                let claim = claim.filter(|claim| claim.metadata.deletion_timestamp.is_none());
-                operations.extend(
-                    claim.map(|claim| Operation::DeleteClaim { name: claim.name_any(), uid: claim.uid() }),
-                );
-            }
-            operations.extend(stand_in::operations(self, &set));
+            let leftover = self.leftover_claim(workload, &set);
+            operations.extend(
+                leftover.map(|claim| Operation::DeleteClaim { name: claim.name_any(), uid: claim.uid() }),
+            );
+            operations.extend(blocked_set::operations(self, &set));
         }
         operations
+    }
+
+    /// The PVC of a temporary node that is no longer needed.
+    fn leftover_claim(&self, workload: Workload, set: &StatefulSet) -> Option<Arc<PersistentVolumeClaim>> {
+        let ordinal = temporary_ordinal(set).unwrap_or(self.cluster.spec.replicas_per_shard + 1);
+        let claim_of = |ordinal: u16| self.claim(&format!("{}-{ordinal}", set.name_any()));
+        let claim = claim_of(ordinal)
+            .filter(|claim| workload.nodes <= ordinal && claim.metadata.deletion_timestamp.is_none())?;
+        // When a change is reverted, the old StatefulSet may create the PVC again just before its own deletion.
+        let differs = |first: Arc<PersistentVolumeClaim>| {
+            class_of(&first) != class_of(&claim) || volumes::requested(&first) != volumes::requested(&claim)
+        };
+        let is_abandoned = volumes::capacity(&claim).is_none() && claim_of(0).is_some_and(differs);
+        (temporary_ordinal(set).is_some() || is_abandoned).then_some(claim)
     }
 
     /// Records the request that each PVC of a StatefulSet satisfies. If its template is about to change, this includes
