@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use kv_core::directive::parse_memory;
 use kv_core::plan::{Observed, Problem};
+use kv_core::sizing::Dimension;
 use kv_core::sizing::volume::DataSize;
 use kv_core::spec::PlannerSpec;
 
@@ -39,10 +40,14 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     }
 
     /// Chooses the nodes' memory limits and tiering. Returns the reasons for any deviation from the spec.
-    pub(super) fn fit_data(&mut self, spec: &PlannerSpec, observed: &Observed) -> Vec<Problem> {
+    pub(super) fn fit_data(&mut self, wanted: &DesiredState, observed: &Observed) -> Vec<Problem> {
+        let spec = &wanted.spec;
+        let is_autoscaled =
+            wanted.sizing.as_ref().is_some_and(|sizing| sizing.policy.manages(Dimension::Memory));
         let (bytes, keys) = self.usage.largest(spec.shards, observed);
         self.limits = self.provider.limit_memory(self.tiering.needed_memory(spec, observed, bytes, keys));
-        if let Some(wanted) = spec.config.get(MAXMEMORY).filter(|_| self.sizer.shrinks_cache) {
+        if let Some(wanted) = spec.config.get(MAXMEMORY).filter(|_| is_autoscaled && self.sizer.shrinks_cache)
+        {
             // The cache evicts keys until the provider accepts the lower limit.
             let is_higher = |own: &Option<String>| {
                 own.as_deref().is_none_or(|own| parse_memory(own) > parse_memory(wanted))

@@ -331,7 +331,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let wanted = shaped.as_ref().unwrap_or(wanted);
         let asked = if self.is_restoring() { wanted.spec.shards } else { asked };
         settling::hold_back(&mut observed, &self.provider.settling_nodes(), &wanted.spec);
-        let refusals = self.fit_data(&wanted.spec, &observed);
+        let refusals = self.fit_data(wanted, &observed);
         let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &inventory, &mut observed);
         self.tend_backups(wanted, &observed, &mut plan);
         for shard in &plan.shards {

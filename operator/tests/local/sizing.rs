@@ -104,7 +104,7 @@ fn recommendations_change_nothing() {
 }
 
 #[test]
-fn a_cache_keeps_its_keys_when_it_gets_its_first_memory_bounds() {
+fn a_cache_keeps_its_keys_under_its_first_bounds_unless_they_are_too_low() {
     let spec = |more: &str| {
         format!("{{shards: 1, replicasPerShard: 0, config: {{maxmemory-policy: allkeys-lru}}, {more}}}")
     };
@@ -116,6 +116,12 @@ fn a_cache_keeps_its_keys_when_it_gets_its_first_memory_bounds() {
     autoscaling(&cluster, "ScalingOut");
     cluster.wait_ready();
     assert_eq!(redis::cmd("DBSIZE").query(&mut connection), Ok(40 * KEYS_PER_MB));
+
+    assert!(cluster.apply(&spec("autoscaling: {memory: {min: 32Mi, max: 32Mi}}")).status.success());
+    cluster.wait_ready();
+    eventually("evictions", || {
+        redis::cmd("DBSIZE").query(&mut connection).ok().filter(|keys: &usize| *keys < 27 * KEYS_PER_MB)
+    });
 }
 
 #[test]

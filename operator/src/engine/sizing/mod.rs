@@ -119,12 +119,6 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             needs_one_server: load.needs_one_server && protects_clients(&wanted.spec),
             ..load
         });
-        if let Some(load) = &load {
-            let is_at_maximum = policy.memory.is_some_and(|bounds| size.memory >= bounds.max);
-            self.sizer.shrinks_cache = policy.manages(Dimension::Memory)
-                && (is_at_maximum || sizing.record.has_shrunk(Dimension::Memory))
-                && matches!(load.contents, Contents::Cache(_));
-        }
         let of_backups = self.reporter.backups.conditions().map(|condition| condition.reason);
         let mut reasons = inventory.problems.iter().map(|problem| problem.reason.clone()).chain(of_backups);
         let scaling = self.sizer.autoscaler.evaluate(&Situation {
@@ -139,6 +133,13 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             is_out_of_memory: inventory.is_out_of_memory || reasons.any(|reason| reason == NO_ROOM),
             migration_rate: migration_rate(&wanted.spec),
         });
+        if let Some(load) = &load {
+            let gets_shards =
+                !plan.moves.is_empty() || load.shards < size.shards || matches!(scaling, Verdict::Take(_));
+            let cannot_grow = policy.memory.is_some_and(|bounds| size.memory >= bounds.max) && !gets_shards;
+            self.sizer.shrinks_cache = matches!(load.contents, Contents::Cache(_))
+                && (cannot_grow || sizing.record.has_shrunk(Dimension::Memory));
+        }
         let growth = policy.max_volume.map_or(Ok(None), |most| {
             let disks = self.sizer.sampler.disks(
                 observed,

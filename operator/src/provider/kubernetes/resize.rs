@@ -70,11 +70,12 @@ pub(super) fn obstacle(old: &Container, new: &Container) -> Option<&'static str>
     let resources = [old, new].map(with_defaults);
     let (before, after) = (values(&resources[0]), values(&resources[1]));
     let is_fixed = |key: &&(&str, &str)| !["cpu", "memory"].contains(&key.1);
+    let mut policies = [old, new].into_iter().flat_map(|container| container.resize_policy.iter().flatten());
     if before.keys().any(|key| !after.contains_key(key)) {
         Some("a request or limit cannot be removed from a running pod")
     } else if after.keys().filter(is_fixed).any(|key| before.get(key) != after.get(key)) {
         Some("only CPU and memory can change in a running pod")
-    } else if new.resize_policy.iter().flatten().any(|policy| policy.restart_policy == "RestartContainer") {
+    } else if policies.any(|policy| policy.restart_policy == "RestartContainer") {
         Some("the container's resizePolicy requires a restart")
     } else {
         None
@@ -265,5 +266,30 @@ fn refusal(error: &kube::Error) -> Option<String> {
         403 if status.message.contains("allocatable") => Some(explain(error)),
         422 => Some(explain(error).rsplit(" is invalid: ").next().unwrap_or_default().to_owned()),
         _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resize_that_would_restart_the_container_or_be_rejected_needs_a_new_pod() {
+        let container = |limits: Value, policy: &str| -> Container {
+            let policy = json!([{ "resourceName": "memory", "restartPolicy": policy }]);
+            serde_json::from_value(
+                json!({ "name": NODE, "resources": { "limits": limits }, "resizePolicy": policy }),
+            )
+            .unwrap()
+        };
+        let memory = |limit: &str, policy| container(json!({ "memory": limit }), policy);
+        assert_eq!(obstacle(&memory("1Gi", "NotRequired"), &memory("2Gi", "NotRequired")), None);
+        for (old, new) in [
+            (memory("1Gi", "RestartContainer"), memory("2Gi", "NotRequired")),
+            (memory("1Gi", "NotRequired"), memory("2Gi", "RestartContainer")),
+            (memory("1Gi", "NotRequired"), container(json!({ "cpu": "1" }), "NotRequired")),
+        ] {
+            assert!(obstacle(&old, &new).is_some(), "{old:?} to {new:?}");
+        }
     }
 }
