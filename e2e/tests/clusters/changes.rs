@@ -108,8 +108,13 @@ async fn bad_specs_are_refused_by_name_and_touch_nothing() -> Result<()> {
         (patient_manifest("changes", 0, 1, &json!({})), "spec.shards"),
         (patient_manifest("changes", SHARDS, 9, &json!({})), "spec.replicasPerShard"),
         (
-            patient_manifest("changes", SHARDS, 1, &json!({"storage": {"volume": {"size": "1Mi"}}})),
-            "spec.storage.volume.size",
+            patient_manifest(
+                "changes",
+                SHARDS,
+                1,
+                &json!({"storage": {"volume": {"size": "1Gi", "maxSize": "1Mi"}}}),
+            ),
+            "spec.storage.volume.maxSize",
         ),
         (patient_manifest("changes", SHARDS, 1, &json!({"config": {"maxmemroy": "1gb"}})), "maxmemroy"),
         (patient_manifest("changes", SHARDS, 1, &json!({"replica": 1})), "spec.replica"),
