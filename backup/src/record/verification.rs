@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_archive::{Problem, RESOURCES, VERIFICATION};
 use kv_core::backup::catalog::{Manifest, Moment, first_needed};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Recording;
 use crate::archive::inspect::{Findings, Inspector};
@@ -13,6 +13,9 @@ use crate::error::{Error, Result};
 use crate::restore::scratch;
 
 const PERIOD: Duration = Duration::from_secs(30);
+
+/// The least time for which damage is reported. The operator polls once a second, and would miss a faster repair.
+const REPORTED_FOR: Duration = Duration::from_secs(5);
 
 /// How many objects of older backups are listed per period on average, which bounds the cost for large archives.
 const OBJECTS_PER_PERIOD: usize = 5000;
@@ -30,8 +33,12 @@ pub(super) async fn keep(recording: &Recording) {
     let mut verifier =
         Verifier { recording, inspector: Inspector::default(), all_due: Instant::now(), is_broken: false };
     loop {
+        let was_broken = verifier.is_broken;
         if let Err(error) = verifier.verify().await {
             recording.state.note::<()>(VERIFICATION, Err(error));
+        }
+        if verifier.is_broken && !was_broken {
+            sleep(REPORTED_FOR).await;
         }
         let _ = timeout(PERIOD, recording.verify_now.notified()).await;
     }
