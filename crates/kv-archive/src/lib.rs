@@ -10,6 +10,7 @@
 #![doc(hidden)]
 
 mod contents;
+mod exclude;
 mod inventory;
 mod lineage;
 mod messages;
@@ -20,6 +21,7 @@ mod store;
 mod upkeep;
 
 pub use contents::*;
+pub use exclude::*;
 pub use inventory::*;
 pub use kv_core::backup::orders::{Problem, Progress, RESTORE_SECRET, is_name, is_restore, restore_user};
 pub use lineage::*;

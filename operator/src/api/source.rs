@@ -46,6 +46,32 @@ pub struct Source {
     pub writers: Writers,
 }
 
+/// Data that may be left out.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct Exclude {
+    /// Glob-style patterns of keys that are not copied, such as `ts:*`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), inner(length(min = 1, max = 256)))]
+    pub keys: Vec<String>,
+
+    /// Modules or types whose unsupported keys and indexes are not copied, such as `search`, `timeseries`,
+    /// `vectorset` or `array`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), inner(length(min = 1, max = 256)))]
+    pub modules: Vec<String>,
+
+    /// Names of function libraries that are not copied, or `*` for all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 64), inner(length(min = 1, max = 256)))]
+    pub functions: Vec<String>,
+}
+
+impl From<Exclude> for kv_archive::Exclude {
+    fn from(Exclude { keys, modules, functions }: Exclude) -> Self {
+        Self { keys, modules, functions }
+    }
+}
+
 /// How to connect to a source that uses TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -109,6 +135,16 @@ impl Findings {
                 self.add("spec.source", "must have exactly one of host and masters");
                 None
             }
+        }
+    }
+
+    pub(super) fn exclude(&mut self, field: &str, exclude: &Exclude) {
+        let Exclude { keys, modules, functions } = exclude;
+        for (name, list) in [("keys", keys), ("modules", modules), ("functions", functions)] {
+            let fits = list.len() <= 64 && list.iter().all(|item| (1..=256).contains(&item.chars().count()));
+            self.require(fits, &format!("{field}.{name}"), || {
+                "must have at most 64 items of 1 to 256 characters".to_owned()
+            });
         }
     }
 

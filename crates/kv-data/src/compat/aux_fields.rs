@@ -67,6 +67,7 @@ impl From<&Aux> for AuxFields {
             write_epoch: aux.write_epoch,
             aof_base: aux.aof_base,
             left_out: aux.left_out,
+            modules: Vec::new(),
             functions,
             site_record: records.into_iter().next(),
         }

@@ -39,6 +39,8 @@ pub use extent::Extent;
 pub use fields::Layout;
 pub use finish::{Finisher, Format};
 pub use load::{LoadedSnapshot, load_matching, load_prepared, load_snapshot};
+#[doc(hidden)]
+pub use module::module_name;
 pub use reader::{SnapshotKey, SnapshotValue, read_keys};
 pub use writer::{Piece, PieceSink, RdbWriter};
 
@@ -198,6 +200,8 @@ pub struct AuxFields {
     pub site_record: Option<Text>,
     /// Number of module data items that were skipped.
     pub left_out: u32,
+    /// The unsupported module types whose auxiliary data, such as search indexes, was skipped.
+    pub modules: Vec<String>,
 }
 
 /// A snapshot error and its position.

@@ -13,6 +13,14 @@ const UNSIGNED: u8 = 2;
 const DOUBLE: u8 = 4;
 const STRING: u8 = 5;
 
+/// The type name in a module type ID, which consists of nine 6-bit characters and a 10-bit version.
+#[must_use]
+pub fn module_name(id: u64) -> String {
+    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    let letters = (0..9).filter_map(|index| ALPHABET.get((id >> (58 - 6 * index)) as usize % 64));
+    letters.copied().map(char::from).collect()
+}
+
 /// Reads the items of a module value. Each method fails if the next item has another type.
 pub(crate) trait ModuleReader {
     fn unsigned(&mut self) -> Result<u64, RdbError>;

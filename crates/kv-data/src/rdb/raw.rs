@@ -201,7 +201,7 @@ pub(super) fn skip_value<R: BufRead>(source: &mut Source<R>, header: KeyHeader<'
         | kind::ZSET_LISTPACK
         | kind::SET_LISTPACK => source.skip_string(),
         kind::HASH_LISTPACK_EX if is_expiring => source.skip_string(),
-        kind::MODULE => source.length().and_then(|_| skip_module_data(source)).map(|()| 0),
+        kind::MODULE => source.length().and_then(|_| skip_module_data(source)).map(|_| 0),
         kind::LIST..=kind::ZSET_2 | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
             skip_elements(source, kind)
         }

@@ -280,10 +280,8 @@ fn read_items<R: BufRead>(
                 visit(Found::Item(SnapshotKey { db, key: &key, content, expire_at, usage, aux: &aux }))
                     .map_err(|kind| source.error(kind))?;
             }
-            opcode @ opcode::FIRST..=opcode::RESIZE_DB => {
-                skip(&mut source, opcode)?;
-                aux.left_out += u32::from(opcode == opcode::MODULE_AUX);
-            }
+            opcode::MODULE_AUX => skip_module_aux(&mut source, &mut aux)?,
+            opcode @ opcode::FIRST..=opcode::RESIZE_DB => skip(&mut source, opcode)?,
             kind => {
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
                 if let Some(read) = &mut values {
@@ -404,12 +402,26 @@ fn note_aux(aux: &mut AuxFields, name: &[u8], value: &[u8]) {
     }
 }
 
-/// Skips data that is not needed: size hints and module auxiliary data.
+/// Skips a module's auxiliary data, and notes the module if anything of value is lost. A module that has no indexes
+/// or similar objects writes only numbers.
+fn skip_module_aux<R: BufRead>(source: &mut Source<R>, aux: &mut AuxFields) -> Result<(), RdbError> {
+    const MAX_NAMES: usize = 64;
+    let id = source.length()?;
+    let (has_strings, name) = (skip_module_data(source)?, super::module_name(id));
+    if types::by_rdb_id(id).is_none() {
+        aux.left_out = aux.left_out.saturating_add(1);
+        if has_strings && aux.modules.len() < MAX_NAMES && !aux.modules.contains(&name) {
+            aux.modules.push(name);
+        }
+    }
+    Ok(())
+}
+
+/// Skips size hints, and rejects unsupported opcodes.
 fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> {
     match opcode {
         opcode::SLOT_INFO => (0..3).try_for_each(|_| source.length().map(drop)),
         opcode::RESIZE_DB => (0..2).try_for_each(|_| source.length().map(drop)),
-        opcode::MODULE_AUX => source.length().and_then(|_| skip_module_data(source)),
         opcode::FUNCTION_PRE_GA => {
             Err(source.error(RdbErrorKind::Unsupported("a function from a Redis 7 release candidate")))
         }
@@ -421,17 +433,19 @@ fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> 
 /// Skips the module metadata attached to the next key. Each item is a four-byte identifier followed by its
 /// data.
 pub(super) fn skip_key_meta<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
-    (0..source.length()?).try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source)))
+    (0..source.length()?).try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source).map(drop)))
 }
 
-pub(super) fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
+/// Returns whether the data contains any string.
+pub(super) fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<bool, RdbError> {
+    let mut has_strings = false;
     loop {
         match source.length()? {
-            0 => return Ok(()),
+            0 => return Ok(has_strings),
             1 | 2 => source.length().map(drop)?,
             3 => source.array::<4>().map(drop)?,
             4 => source.array::<8>().map(drop)?,
-            5 => source.skip_string().map(drop)?,
+            5 => has_strings |= source.skip_string()? > 0,
             _ => return Err(source.corrupt("unknown type in module data")),
         }
     }

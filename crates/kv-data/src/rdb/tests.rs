@@ -140,6 +140,7 @@ fn what_is_written_is_read_back_and_nothing_beyond() {
         functions: vec![b"#!lua name=one".as_slice().into(), b"#!lua name=two".as_slice().into()],
         site_record: Some(b"kv-site:{}".as_slice().into()),
         left_out: 0,
+        modules: Vec::new(),
     };
     let keyspace = sample();
     let mut bytes = write(&keyspace, &aux);

@@ -48,7 +48,7 @@ fn outcome(bytes: &[u8]) -> Option<RdbErrorKind> {
         load_snapshot(written.as_slice(), Keyspace::new(DATABASES)).expect("what was written is read");
     assert_eq!(contents(&again.keyspace), contents(&loaded.keyspace));
     let redis_ver = loaded.aux.redis_ver.or(again.aux.redis_ver.clone());
-    assert_eq!(again.aux, AuxFields { redis_ver, left_out: 0, ..loaded.aux });
+    assert_eq!(again.aux, AuxFields { redis_ver, left_out: 0, modules: Vec::new(), ..loaded.aux });
     None
 }
 
