@@ -12,7 +12,8 @@
 //! | `budget` | buffer sizes, derived from the container's memory limit |
 //! | `service`, `port`, `state` | `kv-backup run`, its listener and its shared state |
 //!
-//! `kv-backup run` also hosts the cross-site replicator, [`kv_sites`]. Both reach nodes through [`kv_client`].
+//! `kv-backup run` also hosts the cross-site replicator, [`kv_sites`], and the migrator, [`kv_migrate`]. All reach
+//! nodes through [`kv_client`].
 //!
 //! This library exists for the binary and its fuzzer, and has no stable API.
 

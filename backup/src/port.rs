@@ -1,5 +1,5 @@
 //! The listener of `kv-backup`. It receives the operator's backup and restore requests, and acts as the replication
-//! source for nodes during a restore.
+//! source for nodes during a restore or a routed migration.
 
 use std::io;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use kv_client::{bundle, control_password};
 use kv_core::control::USER;
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Protocol, Reply, Request, RequestParser};
+use kv_migrate::Feed;
 use kv_tls::{Bundle, Mode};
 use ring::digest::{SHA256, digest};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -44,9 +45,13 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 enum User {
-    Nobody { _place: OwnedSemaphorePermit },
+    Nobody {
+        _place: OwnedSemaphorePermit,
+    },
     Operator,
     Shard(Vec<u8>),
+    /// The master of a shard in a migration. A connection never outlives its feed.
+    Migrating(Arc<Feed>),
 }
 
 /// Accepts and serves connections forever.
@@ -113,7 +118,15 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
             };
         }
         let mut output = Vec::new();
-        if !words.is_empty() {
+        if let User::Migrating(feed) = &user {
+            if feed.is_closed() {
+                return Ok(());
+            }
+            if args.is(0, "psync") {
+                return feed.serve(socket, args).await;
+            }
+            answer_migrating(feed, args, &mut output).await;
+        } else if !words.is_empty() {
             let replid = shard.as_ref().map(|(_, replid)| replid.as_str());
             answer(&state, &mut user, replid, args, &mut Reply::new(&mut output, Protocol::Resp2));
         }
@@ -122,6 +135,18 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
         }
         timeout_at(deadline, async { socket.write_all(&output).await.and(socket.flush().await) }).await??;
         input.drain(..request.end);
+    }
+}
+
+async fn answer_migrating(feed: &Feed, args: Args<'_>, output: &mut Vec<u8>) {
+    let is_early = args.is(0, "client") && args.is(1, "pause") && !feed.allows_cutover().await;
+    let mut reply = Reply::new(output, Protocol::Resp2);
+    match args.at(0).to_ascii_lowercase().as_slice() {
+        _ if is_early => reply.error("TRYAGAIN the copy has not been verified yet"),
+        b"ping" => reply.simple("PONG"),
+        b"info" => reply.bulk(feed.info().as_bytes()),
+        b"client" | b"replconf" if !args.is(1, "kv-lineage") => reply.ok(),
+        _ => reply.error("ERR unknown command"),
     }
 }
 
@@ -141,7 +166,7 @@ fn answer(state: &State, user: &mut User, replid: Option<&str>, args: Args<'_>, 
         User::Operator if is("kv") && args.is(1, "backup") => {
             match args.get(2).map(serde_json::from_slice).transpose() {
                 Ok(orders) => {
-                    orders.into_iter().for_each(|orders| _ = state.orders.send_replace(orders));
+                    orders.into_iter().for_each(|orders| state.order(orders));
                     reply.bulk(&serde_json::to_vec(&state.report()).unwrap_or_default());
                 }
                 Err(_) => reply.error("ERR invalid orders"),
@@ -170,6 +195,8 @@ fn log_in(state: &State, user: &[u8], password: &[u8]) -> Result<User, &'static 
     };
     let known = if user == USER.as_bytes() {
         control_password(&state.settings).is_ok_and(|known| matches(&known)).then_some(User::Operator)
+    } else if let Some((feed, password)) = state.migrator.feed(user) {
+        matches(password.as_bytes()).then_some(User::Migrating(feed))
     } else {
         let source = state.source.borrow().clone().ok_or(NOT_READY)?;
         (matches(source.password.as_bytes()) && source.of(user).is_some()).then(|| User::Shard(user.to_vec()))

@@ -41,6 +41,7 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     let handover =
         Duration::from_millis(settings.backup.as_ref().and_then(|backup| backup.handover_ms).unwrap_or(0));
     let (mut tasks, mut archiver, mut drills) = (JoinSet::new(), JoinSet::new(), JoinSet::new());
+    tasks.spawn(Arc::clone(&state.migrator).run(Arc::clone(&nodes), settings.clone()));
     if let Some(backup) = settings.backup {
         let record = record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone());
         archiver.spawn(restore::cluster::when_decided(Arc::clone(&state), Arc::clone(&nodes), record));

@@ -27,6 +27,7 @@ pub(crate) struct State {
     /// The files of a restore, once they are ready.
     pub source: watch::Sender<Option<Arc<Source>>>,
     pub sites: kv_sites::Reports,
+    pub migrator: Arc<kv_migrate::Migrator>,
     /// Set when the process is asked to exit.
     stopping: watch::Sender<bool>,
     facts: Mutex<Facts>,
@@ -62,6 +63,7 @@ impl State {
             orders: watch::Sender::default(),
             source: watch::Sender::default(),
             sites: watch::Sender::default(),
+            migrator: Arc::default(),
             stopping: watch::Sender::default(),
             facts: Mutex::default(),
         }
@@ -82,6 +84,12 @@ impl State {
     /// Returns when the process has been asked to exit.
     pub(crate) async fn stopping(&self) {
         let _ = self.stopping.subscribe().wait_for(|is_stopping| *is_stopping).await;
+    }
+
+    /// Replaces the operator's orders.
+    pub(crate) fn order(&self, mut orders: Orders) {
+        orders.migration.take().into_iter().for_each(|order| self.migrator.order(order));
+        self.orders.send_replace(orders);
     }
 
     /// Queues a user's request. Returns false if it is invalid, or too many are pending.
@@ -132,7 +140,7 @@ impl State {
         let wanted = self.orders.borrow().backups.clone();
         let (facts, now) = (self.facts(), Instant::now());
         let (sites, peers) = self.sites.borrow().clone().unzip();
-        let mut report = Report { sites, peers, ..facts.report.clone() };
+        let mut report = Report { sites, peers, migration: self.migrator.report(), ..facts.report.clone() };
         let due = facts.problems.iter().filter(|(_, (_, from))| *from <= now);
         report.problems = due.map(|(part, (problem, _))| (part.clone(), problem.clone())).collect();
         report.lag_ms = facts.safe_ms.map(|safe| now_ms().saturating_sub(safe));

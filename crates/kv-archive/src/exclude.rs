@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct Exclude {
     /// Glob-style key patterns.
     pub keys: Vec<String>,
-    /// Modules whose unsupported data is left out, as [`module_of`] names them.
+    /// Modules whose unsupported data is left out, as [`module_of`] names them or by one of their types.
     pub modules: Vec<String>,
     /// Names of function libraries, or `*` for all.
     pub functions: Vec<String>,
@@ -17,7 +17,7 @@ pub struct Exclude {
 impl Exclude {
     #[must_use]
     pub fn has_module(&self, module: &str) -> bool {
-        self.modules.iter().any(|name| name.eq_ignore_ascii_case(module))
+        self.modules.iter().any(|name| module_of(name).eq_ignore_ascii_case(module))
     }
 
     #[must_use]

@@ -6,7 +6,10 @@ use kv_core::backup::orders::{Problem, Progress};
 use kv_core::sites::{PeerObservations, SiteReport};
 use serde::{Deserialize, Serialize};
 
-use crate::{Contents, Drill, Identity, PartialOrder, PartialReport, RestoreOrder, RestoreReport};
+use crate::{
+    Contents, Drill, Identity, MigrationOrder, MigrationReport, PartialOrder, PartialReport, RestoreOrder,
+    RestoreReport,
+};
 
 /// The desired state, as sent by the operator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,9 +27,11 @@ pub struct Orders {
     pub identity: Option<Identity>,
     /// The restore into the running cluster that is under way.
     pub partial: Option<PartialOrder>,
+    /// The migration from `spec.source`. `None` leaves the previous order in effect.
+    pub migration: Option<MigrationOrder>,
 }
 
-/// The status of `kv-backup`. Never contains keys, values or passwords.
+/// The status of `kv-backup`. Never contains values or passwords.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
@@ -49,6 +54,8 @@ pub struct Report {
     pub earlier_archive: Option<String>,
     /// The restore into the running cluster. `None` without `spec.backup`, or if this release cannot do that.
     pub partial: Option<PartialReport>,
+    /// The migration. `None` if none was ordered, or if this release cannot migrate.
+    pub migration: Option<MigrationReport>,
     /// Cross-site replication status. `None` if not configured, or until the local masters have replied.
     pub sites: Option<SiteReport>,
     /// Reported together with `sites`, except by earlier releases.

@@ -56,6 +56,8 @@ pub enum ConditionType {
     Autoscaling,
     /// The spec is valid, but risks data loss or an outage. Absent otherwise.
     RiskySpec,
+    /// The former `spec.source` accepts no writes. Present from the cutover until the source is released.
+    SourceFenced,
 }
 
 impl Condition {
@@ -88,6 +90,7 @@ impl ConditionType {
             Self::Shardable => "Shardable",
             Self::Autoscaling => "Autoscaling",
             Self::RiskySpec => "RiskySpec",
+            Self::SourceFenced => "SourceFenced",
         }
     }
 }

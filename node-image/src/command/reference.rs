@@ -80,11 +80,20 @@ fn source() -> String {
     text + "];\n"
 }
 
+/// The list against which the commands used on a migration source are checked.
+fn names() -> String {
+    let lines: std::collections::BTreeSet<_> =
+        table::rows().map(|row| format!("{}\n", row.spec.name)).collect();
+    lines.into_iter().collect()
+}
+
 #[test]
 fn the_generated_files_are_what_the_table_says() {
-    for (name, text) in
-        [("docs/reference/commands.md", page()), ("proxy/src/plan/server_commands.rs", source())]
-    {
+    for (name, text) in [
+        ("docs/reference/commands.md", page()),
+        ("proxy/src/plan/server_commands.rs", source()),
+        ("crates/kv-source/src/commands.txt", names()),
+    ] {
         let path = format!("{}/../{name}", env!("CARGO_MANIFEST_DIR"));
         if std::env::var_os("UPDATE_COMMANDS").is_some() {
             std::fs::write(&path, &text).unwrap();

@@ -157,6 +157,7 @@ pub struct Attach {
 struct Shared {
     blank: Blank,
     site_record: Arc<OnceLock<Text>>,
+    skipped_modules: OnceLock<Vec<String>>,
     socket: Mutex<Socket>,
     rejection: OnceLock<PsyncRejection>,
     progress: Progress,
@@ -243,6 +244,11 @@ impl Attach {
     /// The cross-site replication record from the loaded snapshot, if present.
     pub(crate) fn site_record(&self) -> Option<Text> {
         self.shared.site_record.get().cloned()
+    }
+
+    /// The unsupported module types whose data was skipped in the loaded snapshot.
+    pub(crate) fn skipped_modules(&self) -> &[String] {
+        self.shared.skipped_modules.get().map_or(&[], Vec::as_slice)
     }
 
     /// Cancels the attempt and waits until any data it has loaded is freed.
@@ -357,6 +363,7 @@ fn load(
     if let Some(record) = loaded.aux.site_record {
         shared.site_record.get_or_init(|| record);
     }
+    shared.skipped_modules.get_or_init(|| loaded.aux.modules);
     let (keyspace, functions) = (Box::new(loaded.keyspace), loaded.aux.functions);
     Ok(Outcome::Loaded {
         stream,

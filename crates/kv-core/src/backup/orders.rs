@@ -30,6 +30,22 @@ pub fn is_shard_restore(source: &Source) -> bool {
     source.secret.as_ref().is_some_and(|name| name.starts_with(SHARD_RESTORE_SECRET))
 }
 
+/// Secret name that marks a source as a migration that `kv-backup` routes.
+#[doc(hidden)]
+pub const MIGRATION_SECRET: &str = "migration:";
+
+/// Whether `source` is a migration that `kv-backup` routes.
+#[doc(hidden)]
+#[must_use]
+pub fn is_migration(source: &Source) -> bool {
+    source.secret.as_deref() == Some(MIGRATION_SECRET)
+}
+
+/// Starts the replication ID of a routed migration until its initial copy is complete. Replicas inherit the ID, and
+/// files contain it, so every node knows that keys are still missing.
+#[doc(hidden)]
+pub const INCOMPLETE_REPLID: &str = "ffffffff00000000";
+
 /// The user name with which a shard's nodes authenticate to the restore source.
 #[must_use]
 pub fn restore_user(shard: u16) -> String {

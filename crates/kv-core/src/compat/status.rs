@@ -50,12 +50,13 @@ pub enum ConditionKind {
 }
 
 /// The types that are encoded as `TYPE/REASON`.
-const PREFIXED: [ConditionType; 5] = [
+const PREFIXED: [ConditionType; 6] = [
     ConditionType::Restorable,
     ConditionType::Restored,
     ConditionType::SitesInSync,
     ConditionType::Autoscaling,
     ConditionType::RiskySpec,
+    ConditionType::SourceFenced,
 ];
 
 #[doc(hidden)]

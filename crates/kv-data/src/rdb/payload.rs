@@ -3,6 +3,8 @@
 //!
 //! Source: `createDumpPayload` and `verifyDumpPayload` in Redis.
 
+use std::io::{self, Read, Seek, SeekFrom};
+
 use super::reader::{Builder, KeyHeader, collection, skip_key_meta};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
@@ -86,6 +88,37 @@ pub(crate) fn seal(mut payload: Vec<u8>, version: u16) -> Vec<u8> {
     let checksum = crc_fast::checksum(CRC, &payload);
     payload.extend_from_slice(&checksum.to_le_bytes());
     payload
+}
+
+/// Presents a payload of any size as a snapshot with one key in database 0. The checksum is not verified.
+///
+/// # Errors
+/// If the payload cannot be read or is too short.
+#[doc(hidden)]
+pub fn as_snapshot<R: Read + Seek>(
+    key: &[u8],
+    expire_at: u64,
+    mut payload: R,
+) -> io::Result<impl Read + use<R>> {
+    let (mut version, mut first) = ([0; 2], [0]);
+    let length = payload.seek(SeekFrom::End(-10))?;
+    payload.read_exact(&mut version)?;
+    payload.rewind()?;
+    payload.read_exact(&mut first)?;
+    let version = true_version(first[0], u16::from_le_bytes(version));
+    let mut head = match Dialect::of(version) {
+        Dialect::Redis => format!("REDIS{version:04}").into_bytes(),
+        Dialect::Valkey => format!("VALKEY{version:03}").into_bytes(),
+    };
+    if expire_at != 0 {
+        head.push(opcode::EXPIRE_TIME_MS);
+        head.extend(expire_at.to_le_bytes());
+    }
+    head.extend(first);
+    super::writer::push_length(&mut head, key.len());
+    head.extend_from_slice(key);
+    let end = io::Cursor::new([opcode::EOF, 0, 0, 0, 0, 0, 0, 0, 0]);
+    Ok(io::Cursor::new(head).chain(payload.take(length.saturating_sub(1))).chain(end))
 }
 
 /// Verifies a payload's footer. Returns the payload's body and RDB version.

@@ -433,7 +433,8 @@ fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> 
 /// Skips the module metadata attached to the next key. Each item is a four-byte identifier followed by its
 /// data.
 pub(super) fn skip_key_meta<R: BufRead>(source: &mut Source<R>) -> Result<(), RdbError> {
-    (0..source.length()?).try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source).map(drop)))
+    (0..source.length()?)
+        .try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source).map(drop)))
 }
 
 /// Returns whether the data contains any string.

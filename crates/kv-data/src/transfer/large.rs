@@ -237,7 +237,9 @@ impl Rest {
 
 /// Part size for a string of `len` bytes. The target doubles a string's capacity as it grows, and this size
 /// leaves almost none of it unused.
-pub(super) fn string_part(len: usize) -> usize {
+#[doc(hidden)]
+#[must_use]
+pub fn string_part(len: usize) -> usize {
     len.div_ceil(len.div_ceil(CHUNK).next_power_of_two())
 }
 

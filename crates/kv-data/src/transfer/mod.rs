@@ -20,7 +20,7 @@ mod streams;
 mod tests;
 
 pub use entries::{Batch, Elements, in_database, push_entry, push_removal, push_select, push_updates};
-pub use large::{Large, Sent, any_time};
-pub use snapshot::{Chunk, read_chunks};
+pub use large::{Large, Sent, any_time, string_part};
+pub use snapshot::{Chunk, read_chunks, read_supported_chunks};
 
 pub use crate::rdb::raw::{CHUNK, RawChunk, read_raw};

@@ -16,7 +16,7 @@ use crate::rdb::raw::{Sink, copy_value};
 use crate::rdb::reader::{Builder, KeyHeader, collection, read_headers};
 use crate::rdb::source::Source;
 use crate::rdb::streams::is_stream;
-use crate::rdb::{AuxFields, RdbError, RdbErrorKind, kind};
+use crate::rdb::{AuxFields, RdbError, RdbErrorKind, kind, module_name};
 use crate::resp::{Protocol, Reply, encode, format_float};
 use crate::types;
 use crate::value::{List, Value, ZSet};
@@ -50,6 +50,20 @@ pub struct Chunk<'a> {
 pub fn read_chunks(
     input: impl BufRead,
     scratch: &Path,
+    visit: impl FnMut(Chunk<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<AuxFields, RdbError> {
+    read_supported_chunks(input, scratch, |_, _, _| false, visit)
+}
+
+/// Like [`read_chunks`], but calls `may_skip` with the database, key and type name of each unsupported module value.
+///
+/// # Errors
+/// As for [`read_chunks`], and if `may_skip` returns false.
+#[doc(hidden)]
+pub fn read_supported_chunks(
+    input: impl BufRead,
+    scratch: &Path,
+    mut may_skip: impl FnMut(u64, &[u8], &str) -> bool,
     mut visit: impl FnMut(Chunk<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<AuxFields, RdbError> {
     let (mut commands, mut text) = (Vec::new(), Vec::new());
@@ -66,6 +80,13 @@ pub fn read_chunks(
                 let size = copy_value(source, header, &mut |bytes| {
                     spool.0.write_all(bytes).map_err(RdbErrorKind::Io)
                 })?;
+                if kind == kind::MODULE {
+                    let id = spool.open()?.length()?;
+                    if types::by_rdb_id(id).is_none() && may_skip(header.db, key, &module_name(id)) {
+                        out.commands.clear();
+                        return Ok(());
+                    }
+                }
                 spooled(&mut spool, size, scratch, out).map_err(|error| source.error(error.kind))?;
             } else {
                 elements(source, out)?;

@@ -1,7 +1,7 @@
 //! Decides whether a command may run now: whether the client may run it, whether this node serves its keys, and whether
 //! the node's state allows it.
 
-use kv_core::backup::orders::{is_restore, is_shard_restore};
+use kv_core::backup::orders::{INCOMPLETE_REPLID, is_migration, is_restore, is_shard_restore};
 use kv_core::control::DataState;
 
 use super::durability::Prospect;
@@ -25,6 +25,8 @@ use crate::unmanaged::Found;
 fn in_other_database(found: Found) -> Found {
     Found { here: true, missing: true, several: true, ..found }
 }
+
+const INCOMPLETE_COPY: &str = "LOADING This cluster is still copying the data from spec.source";
 
 impl Replication {
     /// Whether this node is a replica that accepts writes from clients.
@@ -102,10 +104,11 @@ impl Server {
         if let Err(error) = check_client(client, spec, args) {
             return Verdict::Refuse(error);
         }
-        let objection = match permitted(client.user, spec) {
-            true => objection(&self.settings, client, spec, args),
-            false => Some(Objection::Lacks(Denial { reason: Reason::Command, at: 0 })),
-        };
+        let objection =
+            match permitted(client.user, spec) || compares_copy(&self.routing, client.user, spec, args) {
+                true => objection(&self.settings, client, spec, args),
+                false => Some(Objection::Lacks(Denial { reason: Reason::Command, at: 0 })),
+            };
         if let Some(objection) = objection {
             return Verdict::Refuse(self.authorizer().deny(key, (spec, args), objection, Moment::Request));
         }
@@ -237,7 +240,19 @@ impl Server {
                 None
             }
         };
-        let Some(slot) = slot else { return refusal_of_standby().map_or(Verdict::Run, Verdict::Redirect) };
+        let is_incomplete = || {
+            self.replication.link().is_some()
+                && self.log.history().replid.starts_with(INCOMPLETE_REPLID)
+                && client.user != User::Operator
+        };
+        let Some(slot) = slot else {
+            if is_incomplete()
+                && commands.clone().any(|(spec, _)| ["keys", "scan", "randomkey"].contains(&spec.name))
+            {
+                return Verdict::Redirect(CommandError::text(INCOMPLETE_COPY));
+            }
+            return refusal_of_standby().map_or(Verdict::Run, Verdict::Redirect);
+        };
         if self.unmanaged.vigil.is_cluster_down()
             && let Some(error) = self.routing.refusal_while_down(&self.config, slot, any)
         {
@@ -263,6 +278,7 @@ impl Server {
                 };
                 Verdict::Redirect(CommandError::text(text))
             }
+            Route::Here if is_incomplete() => Verdict::Redirect(CommandError::text(INCOMPLETE_COPY)),
             Route::Here if let Some(error) = refusal_of_standby() => Verdict::Redirect(error),
             Route::Here if writes && self.pauses.blocks_slot(slot) => Verdict::Hold,
             Route::Here => {
@@ -349,6 +365,11 @@ impl Server {
         if let Some(source) = self.replication.source(&self.routing) {
             if is_shard_restore(source) {
                 return refuse("LOADING This shard is being restored");
+            }
+            if is_migration(source) {
+                return refuse(
+                    "READONLY This cluster is replicating from its source, and will accept writes once spec.source is removed",
+                );
             }
             if is_restore(source) {
                 return refuse(
@@ -498,4 +519,13 @@ fn permitted(user: User, spec: &CommandSpec) -> bool {
             ["replconf", "psync", "sync"].contains(&spec.name) || CONNECTION.contains(&spec.name)
         }
     }
+}
+
+/// Whether this is a read with which `kv-backup` compares a shard with its source before the cutover.
+#[cold]
+fn compares_copy(routing: &Routing, user: User, spec: &CommandSpec, args: Args<'_>) -> bool {
+    let spec = spec.subcommand(args.at(1)).unwrap_or(spec);
+    let reads =
+        spec.flags.contains(Flags::READONLY) || ["select", "info", "function|list"].contains(&spec.full_name);
+    user == User::Operator && reads && routing.config().is_some_and(|config| config.source.is_some())
 }

@@ -8,6 +8,7 @@ use kv_core::control::{DataState, Discarded};
 use kv_core::id::{Epoch, NodeId};
 
 use super::Replication;
+use super::adoption::reject_skipped_modules;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
@@ -257,6 +258,12 @@ impl Server {
         if !matches!(outcome, Outcome::Failed(_)) {
             link.heard = self.clock.instant;
         }
+        let outcome = match &link.stage {
+            Stage::Syncing(attach) if self.replication.adoption.is_some() => {
+                reject_skipped_modules(attach, outcome)
+            }
+            _ => outcome,
+        };
         match outcome {
             Outcome::Lineage(lineage) => link.lineage = lineage,
             Outcome::SyncStarted => {

@@ -1,0 +1,172 @@
+//! Stops the source's writers, verifies the copy, and lets the masters cut over once the operator has confirmed that.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use kv_archive::{Goal, Method, MigrationPhase, WriteCounters};
+use kv_source::Connection;
+
+use crate::error::{Error, Result};
+use crate::session::Session;
+use crate::worker::Workers;
+use crate::writers::{self, INDEFINITELY, Pause};
+use crate::{lock, target};
+
+/// With `writers: Stopped`, how long the source must go without writes.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// How long the writers wait for the operator to record the cutover.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The statistics of all servers at one time.
+pub(crate) struct Sample {
+    counters: Vec<WriteCounters>,
+    persistent_keys: Option<u64>,
+}
+
+impl Sample {
+    pub fn take(session: &Session) -> Result<Self> {
+        let mut sample = Self { counters: Vec::new(), persistent_keys: Some(0) };
+        for server in &session.servers {
+            let info = session.ask(server, Connection::statistics)?;
+            if info.master().is_some() {
+                return Err(Error::TopologyChanged);
+            }
+            sample.counters.push(writers::counters(server.address(), &info));
+            sample.persistent_keys =
+                sample.persistent_keys.zip(info.persistent_keys()).map(|(sum, keys)| sum + keys);
+        }
+        Ok(sample)
+    }
+
+    /// Fails if clients have written to copied keys since `before`. Returns false if the statistics cannot tell.
+    pub fn is_unchanged_since(&self, before: &Self, session: &Session) -> Result<bool> {
+        let pairs = || self.counters.iter().zip(&before.counters);
+        if pairs().any(|(now, before)| now.run_id != before.run_id) {
+            return Err(Error::TopologyChanged);
+        }
+        let (exclude, is_paused) =
+            (&session.placement.settings.exclude, session.context.order().pauses_writers);
+        match pairs().any(|(now, before)| now.has_writes_since(before)) {
+            true if is_paused || (exclude.keys.is_empty() && exclude.modules.is_empty()) => {
+                Err(Error::StillWritten)
+            }
+            true => Ok(false),
+            false => Ok(is_paused || self.counters.iter().all(|counters| counters.writes.is_some())),
+        }
+    }
+}
+
+pub(crate) struct Cutover<'a> {
+    pub session: &'a Arc<Session>,
+    pub workers: &'a Workers,
+}
+
+impl Cutover<'_> {
+    /// Seals the feeds on success. `check_obstacles` is called while the writers are stopped.
+    pub fn run(&self, check_obstacles: impl FnOnce() -> Result<()>) -> Result<Sample> {
+        self.attempt(check_obstacles)
+            .inspect_err(|_| self.session.is_cutting_over.store(false, Ordering::SeqCst))
+    }
+
+    fn attempt(&self, check_obstacles: impl FnOnce() -> Result<()>) -> Result<Sample> {
+        let (session, context) = (self.session, &self.session.context);
+        self.await_nodes()?;
+        let mut pause = context.order().pauses_writers.then(|| Pause::begin(session)).transpose()?;
+        session.rediscover()?;
+        let before = Sample::take(session)?;
+        if pause.is_none() {
+            session.sleep(QUIET)?;
+            Sample::take(session)?.is_unchanged_since(&before, session)?;
+        }
+        session.is_cutting_over.store(true, Ordering::SeqCst);
+        let mut sample = self.drain(&before)?;
+        check_obstacles()?;
+        self.await_nodes()?;
+        match self.compare_counts(&sample) {
+            Err(Error::KeyCount { .. }) if session.method == Method::Scan => {
+                session.servers.iter().for_each(|server| lock(&server.changed).is_incomplete = true);
+                sample = self.drain(&before)?;
+            }
+            Err(error @ Error::KeyCount { .. }) => session.fail(error),
+            outcome => outcome?,
+        }
+        if let Some(obstacle) = session.findings.obstacles(session).first() {
+            return Err(Error::NotReady(obstacle.to_string()));
+        }
+        self.await_confirmation(&sample)?;
+        if pause.is_some() {
+            writers::pause_all(session, INDEFINITELY)?;
+        }
+        session.rediscover()?;
+        Sample::take(session)?.is_unchanged_since(&before, session)?;
+        pause.iter_mut().for_each(|pause| pause.is_final = true);
+        session.feeds.iter().for_each(|feed| feed.seal());
+        Ok(sample)
+    }
+
+    /// Fails if the cutover has been cancelled.
+    fn check(&self) -> Result<()> {
+        let Session { context, placement, .. } = &**self.session;
+        let is_wanted = context.wants(&placement.settings) && context.order().goal >= Goal::Verify;
+        if is_wanted { self.session.check() } else { Err(Error::Stopped) }
+    }
+
+    fn await_nodes(&self) -> Result<()> {
+        self.session.feeds.iter().try_for_each(|feed| feed.catch_up(|position| position.replicated))
+    }
+
+    /// Copies the remaining changes to all nodes, and verifies that no more have followed. A worker can find keys that
+    /// another one must read again, which takes a further round.
+    fn drain(&self, before: &Sample) -> Result<Sample> {
+        const MAX_ROUNDS: usize = 3;
+        let session = self.session;
+        for round in 0..MAX_ROUNDS {
+            let (writes, repairs) = (session.writes.load(Ordering::Relaxed), session.findings.repairs());
+            if round > 0 {
+                session.sleep(QUIET)?;
+            }
+            self.workers.finish(|| self.check())?;
+            let sample = Sample::take(session)?;
+            let is_quiet = round > 0 && session.writes.load(Ordering::Relaxed) == writes;
+            if (sample.is_unchanged_since(before, session)? || is_quiet)
+                && session.findings.repairs() == repairs
+            {
+                return self.await_nodes().map(|()| sample);
+            }
+        }
+        Err(Error::StillWritten)
+    }
+
+    /// Keys with a TTL are not counted, because the two sides delete them at different times.
+    fn compare_counts(&self, sample: &Sample) -> Result<()> {
+        let Session { placement, findings, feeds, context, .. } = &**self.session;
+        let copies_all = placement.has_all_slots()
+            && placement.settings.exclude.keys.is_empty()
+            && !findings.has_skipped.load(Ordering::Relaxed);
+        let Some(expected) = sample.persistent_keys.filter(|_| copies_all) else { return Ok(()) };
+        let mut found = 0;
+        for feed in feeds {
+            found += target::connect(context, feed.shard)?.info("keyspace")?.persistent_keys().unwrap_or(0);
+        }
+        if found == expected { Ok(()) } else { Err(Error::KeyCount { expected, found }) }
+    }
+
+    fn await_confirmation(&self, sample: &Sample) -> Result<()> {
+        let (context, began) = (&self.session.context, Instant::now());
+        self.check()?;
+        context.report(|report| {
+            (report.phase, report.counters, report.problem) =
+                (MigrationPhase::Verified, sample.counters.clone(), None);
+        });
+        loop {
+            let order = context.order();
+            self.check()?;
+            if order.goal == Goal::CutOver {
+                return Ok(());
+            }
+            context.wait(&order, CONFIRM_TIMEOUT.checked_sub(began.elapsed()).ok_or(Error::Unconfirmed)?);
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! Watches a source from which the masters replicate directly. Reports the progress, what the masters would leave
+//! out, and whether the copy must be routed instead.
+
+use std::time::{Duration, Instant};
+
+use kv_archive::{
+    Address, CopySettings, Goal, Location, Method, MigrationPhase, MigrationReport, WriteCounters,
+};
+use kv_source::{Connection, Extras, Survey, Topology};
+
+use crate::error::{Error, Result};
+use crate::{Context, libraries, progress, target, writers};
+
+const INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+struct Watcher {
+    topology: Topology,
+    /// Taken only once, because servers log the probes.
+    surveys: Vec<Survey>,
+    loading_since: Option<Instant>,
+}
+
+pub(crate) fn run(context: &Context, settings: &CopySettings) {
+    let mut watcher = Watcher::default();
+    while context.wants(settings) {
+        let order = context.order();
+        // Only obstacles delay the cutover. The masters verify their own data, and may reach a source that this process
+        // cannot.
+        let phase =
+            if order.goal == Goal::Copy { MigrationPhase::Following } else { MigrationPhase::Verified };
+        let mut next = MigrationReport { phase, ..MigrationReport::default() };
+        if let Err(error) = watcher.look(context, settings, &mut next) {
+            next.problem = Some(error.to_string());
+        }
+        context.report(|report| *report = next);
+        context.wait(&order, INTERVAL);
+    }
+}
+
+impl Watcher {
+    fn addresses(&self) -> impl Iterator<Item = &Address> {
+        self.topology.masters.iter().map(|master| &master.address)
+    }
+
+    fn look(
+        &mut self,
+        context: &Context,
+        settings: &CopySettings,
+        report: &mut MigrationReport,
+    ) -> Result<()> {
+        let access = context.access()?;
+        let topology = Topology::locate(&settings.location, &self.topology.nodes, &access)?;
+        if topology.masters != self.topology.masters {
+            let surveys = topology.masters.iter().map(|master| Survey::of(&master.address, &access));
+            self.surveys = surveys.collect::<kv_source::Result<_>>()?;
+        }
+        self.topology = topology;
+        let needs_scan = |survey: &Survey| {
+            !survey.can_replicate || (settings.method.is_none() && survey.method() == Method::Scan)
+        };
+        report.needs_routing = self.surveys.iter().any(needs_scan);
+        if let Location::Host(seed) = &settings.location {
+            let is_master = || {
+                Connection::open(seed, &access)
+                    .and_then(|mut seed| seed.info(""))
+                    .is_ok_and(|info| info.master().is_none())
+            };
+            report.needs_routing |= self.surveys.len() > 1 || (self.topology.nodes.len() > 1 && !is_master());
+        }
+
+        let (mut extras, mut bytes) = (Extras::default(), 0);
+        for (address, survey) in self.addresses().zip(&self.surveys) {
+            let mut connection = Connection::open(address, &access)?;
+            extras.add(&mut connection, Method::Replicate, &settings.exclude)?;
+            let info = connection.info("")?;
+            report.counters.push(WriteCounters {
+                is_final: false,
+                changes: 0,
+                ..writers::counters(address.clone(), &info)
+            });
+            if context.order().pauses_writers && !survey.can_pause {
+                report.warnings = vec![Error::CannotPause(address.clone()).to_string()];
+            }
+            bytes += info.bytes();
+        }
+        report.warnings.extend(extras.unsupported_commands().map(|commands| commands.to_string()));
+        report.obstacles = extras.obstacles.iter().map(ToString::to_string).collect();
+        self.look_at_masters(context, &extras, bytes, report)
+    }
+
+    fn look_at_masters(
+        &mut self,
+        context: &Context,
+        extras: &Extras,
+        bytes: u64,
+        report: &mut MigrationReport,
+    ) -> Result<()> {
+        let phase = std::mem::replace(&mut report.phase, MigrationPhase::Copying);
+        let Some(map) = context.nodes.map() else { return Ok(()) };
+        let (mut masters, mut loaded, mut is_synced) = (Vec::new(), 0, true);
+        for config in map.shards.iter().filter(|config| config.source.is_some()) {
+            let mut master = target::connect(context, config.shard)?;
+            let Ok(reply) = master.attempt("INFO")? else {
+                // Nodes of earlier releases allow no reads.
+                report.phase = phase;
+                return Ok(());
+            };
+            let info = kv_source::Info::new(reply.value().bytes());
+            is_synced &= info.text("master_link_status") == Some("up");
+            loaded += info.bytes().max(info.number("master_sync_read_bytes").unwrap_or(0));
+            masters.push(Ok(master));
+        }
+        if !is_synced {
+            // A diskless snapshot does not announce its size, so memory usage serves as the measure.
+            report.detail = progress::describe(
+                loaded,
+                bytes,
+                self.loading_since.get_or_insert_with(Instant::now).elapsed(),
+            );
+            return Ok(());
+        }
+        report
+            .obstacles
+            .extend(libraries::missing(extras, masters.into_iter())?.iter().map(ToString::to_string));
+        (report.phase, self.loading_since) = (phase, None);
+        Ok(())
+    }
+}

@@ -1,0 +1,136 @@
+//! Reads a stream and its consumer groups without `DUMP`. The commands are valid even if the stream changes meanwhile.
+
+use std::collections::BTreeSet;
+
+use kv_source::Connection;
+use kv_wire::Value;
+
+use super::Visit;
+use super::pages::{FIRST_COUNT, next_count};
+use crate::error::{Error, Result};
+use crate::unix_ms;
+
+/// The most pending entries whose IDs are held in memory.
+const MAX_PENDING: usize = 2_000_000;
+
+/// An entry ID, with the time in the upper half.
+type Id = u128;
+
+fn parse(id: &Value<'_>) -> Option<Id> {
+    let (time, sequence) = id.text().split_once('-')?;
+    Some(Id::from(time.parse::<u64>().ok()?) << 64 | Id::from(sequence.parse::<u64>().ok()?))
+}
+
+fn text(id: Id) -> Vec<u8> {
+    format!("{}-{}", id >> 64, id as u64).into_bytes()
+}
+
+fn digits(number: impl ToString) -> Vec<u8> {
+    number.to_string().into_bytes()
+}
+
+pub(crate) struct StreamReader<'a> {
+    pub connection: &'a mut Connection,
+    pub key: &'a [u8],
+    pub pace: &'a mut dyn FnMut(u64) -> Result<()>,
+}
+
+impl StreamReader<'_> {
+    /// Visits the stream's entries, or the pending entries of `group`, in order.
+    fn each(
+        &mut self,
+        group: Option<&[u8]>,
+        mut visit: impl FnMut(Id, &Value<'_>) -> Result<()>,
+    ) -> Result<()> {
+        let (mut next, mut count) = (Some(0), FIRST_COUNT);
+        while let Some(from) = next {
+            let reply = match group {
+                Some(group) => {
+                    self.connection.call(&[b"XPENDING", self.key, group, &text(from), b"+", &digits(count)])
+                }
+                None => {
+                    self.connection.call(&[b"XRANGE", self.key, &text(from), b"+", b"COUNT", &digits(count)])
+                }
+            }?;
+            let page = reply.value();
+            for item in page.items() {
+                let id =
+                    parse(item.at(0)).filter(|id| *id >= from).ok_or_else(|| self.connection.unexpected())?;
+                visit(id, item)?;
+                next = id.checked_add(1);
+            }
+            next = next.filter(|_| page.items().len() >= count);
+            count = next_count(count, reply.0.len() as u64);
+            (self.pace)(reply.0.len() as u64)?;
+        }
+        Ok(())
+    }
+
+    /// Passes the commands that recreate the stream to `visit`. Only an existing entry can be made pending, so a
+    /// deleted one needs a temporary placeholder. A comparison can do without those.
+    pub fn read(&mut self, has_placeholders: bool, visit: Visit<'_>) -> Result<()> {
+        let key = self.key;
+        let (info, groups) = (
+            self.connection.call(&[b"XINFO", b"STREAM", key])?,
+            self.connection.call(&[b"XINFO", b"GROUPS", key])?,
+        );
+        let (info, groups, mut pending) = (info.value(), groups.value(), BTreeSet::new());
+        for group in groups.items().iter().filter(|_| has_placeholders) {
+            self.each(Some(group.get("name").bytes()), |id, _| {
+                pending.insert(id);
+                if pending.len() > MAX_PENDING { Err(Error::TooManyPending(key.to_vec())) } else { Ok(()) }
+            })?;
+        }
+        visit(&[b"UNLINK", key])?;
+        let (mut length, mut first, mut last) = (0_i64, None, 0);
+        let placeholder = |id: &Id, visit: Visit<'_>| visit(&[b"XADD", key, &text(*id), b"x", b""]);
+        self.each(None, |id, entry| {
+            pending.remove(&id);
+            pending.range(last..id).try_for_each(|id| placeholder(id, visit))?;
+            (length, first, last) = (length + 1, first.or(Some(id)), id);
+            let head = [&b"XADD"[..], key, entry.at(0).bytes()];
+            visit(&head.into_iter().chain(entry.at(1).items().iter().map(Value::bytes)).collect::<Vec<_>>())
+        })?;
+        pending.range(last..).try_for_each(|id| placeholder(id, visit))?;
+        if length == 0 && pending.is_empty() {
+            visit(&[b"XADD", key, b"MAXLEN", b"=", b"0", b"0-1", b"x", b""])?;
+        }
+        groups.items().iter().try_for_each(|group| self.group(group, visit))?;
+        // Unlike XDEL, trimming does not affect the highest deleted ID.
+        pending.range(first.unwrap_or(Id::MAX)..).try_for_each(|id| visit(&[b"XDEL", key, &text(*id)]))?;
+        visit(&[b"XTRIM", key, b"MAXLEN", b"=", &digits(length)])?;
+        let last = parse(info.get("last-generated-id")).max(pending.last().copied()).unwrap_or(0).max(last);
+        let added = digits(info.get("entries-added").integer().unwrap_or(0).max(length));
+        let deleted = text(parse(info.get("max-deleted-entry-id")).unwrap_or(0).min(last));
+        visit(&[b"XSETID", key, &text(last), b"ENTRIESADDED", &added, b"MAXDELETEDID", &deleted])
+    }
+
+    fn group(&mut self, group: &Value<'_>, visit: Visit<'_>) -> Result<()> {
+        let (key, name, last) = (self.key, group.get("name").bytes(), group.get("last-delivered-id").bytes());
+        let read = digits(group.get("entries-read").integer().unwrap_or(-1).max(-1));
+        visit(&[b"XGROUP", b"CREATE", key, name, last, b"ENTRIESREAD", &read])?;
+        for consumer in self.connection.call(&[b"XINFO", b"CONSUMERS", key, name])?.value().items() {
+            visit(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer.get("name").bytes()])?;
+        }
+        self.each(Some(name), |id, entry| {
+            let [idle, deliveries] =
+                [2, 3].map(|index| entry.at(index).integer().unwrap_or(0).unsigned_abs());
+            let (consumer, time, count) =
+                (entry.at(1).bytes(), digits(unix_ms().saturating_sub(idle)), digits(deliveries));
+            visit(&[
+                b"XCLAIM",
+                key,
+                name,
+                consumer,
+                b"0",
+                &text(id),
+                b"RETRYCOUNT",
+                &count,
+                b"TIME",
+                &time,
+                b"FORCE",
+                b"JUSTID",
+            ])
+        })
+    }
+}

@@ -1,0 +1,228 @@
+//! The state of one attempt at a routed copy.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use kv_archive::{Address, CopySettings, Method, MigrationPhase};
+use kv_core::slot::{SLOT_COUNT, SlotSet};
+use kv_data::command::glob::glob_match;
+use kv_source::{ChangeSource, Connection, Survey, Topology};
+
+use crate::error::{Error, Result};
+use crate::feed::Feed;
+use crate::findings::Findings;
+use crate::{Context, lock};
+
+/// The total of all [`Feed::window`]s.
+const WINDOWS: u64 = 12 << 20;
+const MIN_WINDOW: u64 = 64 << 10;
+
+/// The memory for the names of changed keys, shared by all servers.
+const CHANGED_KEYS: usize = 24 << 20;
+
+/// The memory for a name in a set, in addition to its bytes.
+pub(crate) const KEY_OVERHEAD: usize = 64;
+
+/// Keys that must be read again, in all databases.
+#[derive(Default)]
+pub(crate) struct Changed {
+    pub keys: HashSet<Vec<u8>>,
+    pub bytes: usize,
+    /// Whether unknown keys have changed too.
+    pub is_incomplete: bool,
+}
+
+/// What a worker reports.
+#[derive(Clone, Default)]
+pub(crate) struct Status {
+    pub phase: MigrationPhase,
+    /// The number of keys handled in this phase.
+    pub keys: u64,
+    pub lag_bytes: u64,
+    /// `None` for replication.
+    pub changes: Option<ChangeSource>,
+    pub problem: Option<String>,
+}
+
+/// A master of the source, or its successor after a failover.
+pub(crate) struct Server {
+    pub index: usize,
+    pub address: Mutex<Address>,
+    pub survey: Survey,
+    pub changed: Mutex<Changed>,
+    pub max_changed_bytes: usize,
+    pub status: Mutex<Status>,
+    /// A connection for occasional requests by any thread.
+    shared: Mutex<Option<Connection>>,
+}
+
+impl Server {
+    pub fn address(&self) -> Address {
+        lock(&self.address).clone()
+    }
+
+    pub fn mark_changed(&self, key: &[u8]) {
+        let mut changed = lock(&self.changed);
+        if changed.bytes > self.max_changed_bytes {
+            changed.is_incomplete = true;
+        } else if changed.keys.insert(key.to_vec()) {
+            changed.bytes += key.len() + KEY_OVERHEAD;
+        }
+    }
+
+    pub fn enter(&self, phase: MigrationPhase) {
+        let mut status = lock(&self.status);
+        if phase > status.phase {
+            (status.phase, status.keys) = (phase, 0);
+        }
+    }
+}
+
+/// Decides where keys go.
+pub(crate) struct Placement {
+    pub settings: CopySettings,
+    /// For each slot, the index of its feed. A shard that has already cut over has none.
+    owners: Vec<Option<usize>>,
+}
+
+impl Placement {
+    pub fn new(settings: CopySettings, shards: &[(u16, SlotSet)]) -> Self {
+        let owner = |slot| shards.iter().position(|(_, slots)| slots.contains(slot));
+        Self { settings, owners: (0..SLOT_COUNT).map(owner).collect() }
+    }
+
+    /// The index of the feed for a key, or `None` if the key is not copied.
+    pub fn of(&self, key: &[u8]) -> Option<usize> {
+        let is_excluded =
+            self.settings.exclude.keys.iter().any(|pattern| glob_match(pattern.as_bytes(), key));
+        self.owners.get(usize::from(self.settings.groups.slot(key)))?.filter(|_| !is_excluded)
+    }
+
+    /// Whether no shard has cut over yet.
+    pub fn has_all_slots(&self) -> bool {
+        self.owners.iter().all(Option::is_some)
+    }
+}
+
+pub(crate) struct Session {
+    pub context: Arc<Context>,
+    pub placement: Placement,
+    pub method: Method,
+    pub topology: Topology,
+    pub servers: Vec<Server>,
+    pub feeds: Vec<Arc<Feed>>,
+    pub findings: Findings,
+    /// Counts the observed changes of copied keys. Deletions do not count, because keys expire without any writer.
+    pub writes: AtomicU64,
+    /// Whether clients are waiting for a cutover, in which case scans ignore their rate limit, and workers act only on request.
+    pub is_cutting_over: AtomicBool,
+    is_stopped: AtomicBool,
+    failure: Mutex<Option<Error>>,
+}
+
+impl Session {
+    pub fn new(
+        context: &Arc<Context>,
+        settings: &CopySettings,
+        method: Method,
+        (topology, surveys): (Topology, Vec<Survey>),
+        shards: &[(u16, SlotSet)],
+    ) -> Self {
+        let (window, count) = (MIN_WINDOW.max(WINDOWS / shards.len().max(1) as u64), surveys.len());
+        let servers =
+            topology.masters.iter().zip(surveys).enumerate().map(|(index, (master, survey))| Server {
+                index,
+                address: Mutex::new(master.address.clone()),
+                survey,
+                changed: Mutex::default(),
+                max_changed_bytes: CHANGED_KEYS / count,
+                status: Mutex::default(),
+                shared: Mutex::default(),
+            });
+        Self {
+            context: Arc::clone(context),
+            placement: Placement::new(settings.clone(), shards),
+            method,
+            servers: servers.collect(),
+            feeds: shards
+                .iter()
+                .map(|(shard, slots)| Arc::new(Feed::new(*shard, slots.clone(), window)))
+                .collect(),
+            findings: Findings::new(&topology),
+            topology,
+            writes: AtomicU64::default(),
+            is_cutting_over: AtomicBool::default(),
+            is_stopped: AtomicBool::default(),
+            failure: Mutex::default(),
+        }
+    }
+
+    /// Ends the session. Only the first error is kept.
+    pub fn fail(&self, error: Error) {
+        let mut failure = lock(&self.failure);
+        if !self.is_stopped.swap(true, Ordering::SeqCst) {
+            *failure = Some(error);
+            self.feeds.iter().for_each(|feed| feed.close());
+        }
+    }
+
+    pub fn take_failure(&self) -> Error {
+        lock(&self.failure).take().unwrap_or(Error::Stopped)
+    }
+
+    /// Fails if the session has ended.
+    pub fn check(&self) -> Result<()> {
+        if self.is_stopped.load(Ordering::SeqCst) { Err(Error::Stopped) } else { Ok(()) }
+    }
+
+    pub fn sleep(&self, duration: Duration) -> Result<()> {
+        std::thread::sleep(duration);
+        self.check()
+    }
+
+    pub fn note_write(&self) {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn connect(&self, server: &Server) -> kv_source::Result<Connection> {
+        Connection::open(&server.address(), &self.context.access()?)
+    }
+
+    /// Makes idempotent requests on the server's shared connection, which may have been closed while it was idle.
+    pub fn ask<T>(
+        &self,
+        server: &Server,
+        mut ask: impl FnMut(&mut Connection) -> kv_source::Result<T>,
+    ) -> Result<T> {
+        let mut shared = lock(&server.shared);
+        let current = shared.as_mut().filter(|connection| connection.address == server.address());
+        if let Some(Ok(answer)) = current.map(&mut ask) {
+            return Ok(answer);
+        }
+        *shared = None;
+        let mut connection = self.connect(server)?;
+        let answer = ask(&mut connection)?;
+        *shared = Some(connection);
+        Ok(answer)
+    }
+
+    /// Updates the addresses of the servers after a failover. Fails if slots have migrated.
+    pub fn rediscover(&self) -> Result<()> {
+        let now = Topology::discover(
+            &self.placement.settings.location,
+            &self.topology.nodes,
+            &self.context.access()?,
+        )?;
+        if !now.has_slots_of(&self.topology) {
+            self.fail(Error::TopologyChanged);
+        }
+        self.check()?;
+        self.servers
+            .iter()
+            .zip(now.masters)
+            .for_each(|(server, master)| *lock(&server.address) = master.address);
+        Ok(())
+    }
+}

@@ -1,0 +1,38 @@
+//! Read access to the new cluster, which nodes grant the control user until the cutover.
+
+use kv_archive::Address;
+use kv_core::backup::orders::is_migration;
+use kv_core::control::USER;
+use kv_core::slot::SlotSet;
+use kv_source::{Access, Connection};
+use kv_tls::Mode;
+
+use crate::Context;
+use crate::error::{Error, Result};
+
+/// Connects to the master of a shard.
+pub(crate) fn connect(context: &Context, shard: u16) -> Result<Connection> {
+    let master = context.nodes.config(shard)?.master;
+    let node = context.nodes.map().and_then(|map| map.addresses.get(&master).cloned()).unwrap_or_default();
+    let bundle = kv_client::bundle(&context.settings)?.filter(|bundle| bundle.mode >= Mode::Prefer);
+    let access = Access {
+        username: Some(USER.to_owned()),
+        password: Some(kv_client::control_password(&context.settings)?),
+        tls: bundle
+            .map(|bundle| bundle.client())
+            .transpose()
+            .map_err(|error| Error::NotReady(error.to_string()))?,
+    };
+    let host = if node.ip.is_empty() { node.hostname } else { node.ip };
+    Ok(Connection::open(&Address { host, port: node.port }, &access)?)
+}
+
+/// The shards that replicate from this process, and their slots. Empty until every slot either is in such a shard or has
+/// been cut over.
+pub(crate) fn routed_shards(context: &Context) -> Vec<(u16, SlotSet)> {
+    let Some(map) = context.nodes.map() else { return Vec::new() };
+    let known = || map.shards.iter().filter(|config| config.source.as_ref().is_none_or(is_migration));
+    let is_whole = known().fold(SlotSet::all(), |rest, config| rest.without(&config.slots)).is_empty();
+    let routed = known().filter(|config| is_whole && config.source.is_some());
+    routed.map(|config| (config.shard, config.slots.clone())).collect()
+}
