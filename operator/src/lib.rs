@@ -20,6 +20,7 @@ pub mod force;
 mod founded;
 pub mod gameday;
 mod lifecycle;
+mod migration;
 pub mod object;
 mod partial_restore;
 pub mod provider;

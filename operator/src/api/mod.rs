@@ -112,7 +112,8 @@ pub(crate) use service::Service;
 pub use service::{IpFamily, IpFamilyPolicy};
 pub use service_template::ServiceTemplate;
 pub(crate) use sites::{SITES_IN_SYNC, SitePeer, Sites};
-pub use source::{Source, SourceMaster, Writers};
+pub(crate) use source::{Source, SourceTls, is_host};
+pub use source::{SourceMaster, Writers};
 pub(crate) use state::WantedState;
 pub(crate) use status::{HIBERNATED, PAUSED, RESTARTING, UNUSED_VOLUMES};
 pub use status::{KvClusterStatus, State};
@@ -217,12 +218,13 @@ pub type MoveStep = MoveState;
         "message": "spec.replication.acknowledge.replicas must be at most spec.replicasPerShard",
     },
     {
-        "rule": "!has(self.source) || self.shards == (has(self.source.masters) ? size(self.source.masters) : 1)",
-        "message": "spec.shards must be the number of spec.source.masters, or 1 if spec.source.host is set",
+        "rule": "!has(self.source) || !has(self.source.masters) || self.shards == size(self.source.masters)",
+        "message": "spec.shards must be the number of spec.source.masters; spec.source.host allows any number",
     },
     {
-        "rule": "!has(self.source) || has(self.source.host) != has(self.source.masters)",
-        "message": "spec.source must have exactly one of host and masters",
+        "rule": "!has(self.source) || \
+                 [has(self.source.host), has(self.source.servers), has(self.source.masters)].exists_one(set, set)",
+        "message": "spec.source must have exactly one of host, servers and masters",
     },
     {
         "rule": "!has(self.proxy) || !has(self.users) || !self.users.exists(user, user.name == 'kv-proxy')",
@@ -337,8 +339,8 @@ pub(crate) struct KvClusterSpec {
     )]
     pub users: Vec<User>,
 
-    /// A running Redis, Valkey or Redis Cluster to migrate into a new cluster. The cluster starts as a
-    /// read-only replica of the source. To cut over, remove spec.source: the cluster accepts writes as soon
+    /// Running Redis-compatible servers to migrate into a new cluster. The cluster starts as a
+    /// read-only copy of the source. To cut over, remove spec.source: the cluster accepts writes as soon
     /// as it has all the data. Until then, setting spec.source again cancels the cutover. The Adopting
     /// condition and status.shards[].source report progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -40,6 +40,7 @@ pub struct KvClusterStatus {
     /// - Durable: acknowledged writes have the configured durability.
     /// - UnusedVolumes: removed nodes have left PVCs behind. The message includes a command to delete them.
     /// - Adopting: the cluster is replicating from spec.source.
+    /// - SourceFenced: after the cutover, the source accepts no writes.
     /// - Rebalancing: slots are migrating between shards.
     /// - Secure: the nodes accept only TLS and presented a valid certificate.
     /// - Shardable: the keys that clients use together on a single shard need no key groups. If false, the

@@ -305,7 +305,13 @@ mod tests {
                 &["spec.config.maxmemroy", "spec.config.timeout"],
             ),
             ("{shards: 1, source: {host: old.example}}", &[]),
-            ("{shards: 2, source: {host: old.example}}", &["spec.shards"]),
+            ("{shards: 2, source: {host: old.example, method: Scan, exclude: {modules: [search]}}}", &[]),
+            ("{shards: 2, source: {masters: [{host: a, slots: [0-16383]}]}}", &["spec.shards"]),
+            ("{shards: 5, source: {servers: [{host: a}, {host: 'b c'}]}}", &["spec.source.servers[1].host"]),
+            (
+                "{shards: 1, source: {servers: [], maxBytesPerSecond: 5m}}",
+                &["spec.source.servers", "spec.source.maxBytesPerSecond"],
+            ),
             ("{shards: 1, source: {}}", &["spec.source"]),
             ("{shards: 1, source: {host: a, masters: [{host: b, slots: [0-16383]}]}}", &["spec.source"]),
             (

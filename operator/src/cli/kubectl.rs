@@ -115,6 +115,9 @@ enum Command {
         #[command(flatten)]
         rebuild: Rebuild,
     },
+    /// Check or release the source of a migration.
+    #[command(subcommand)]
+    Source(SourceCommand),
     /// Allow a shard that has lost its volumes to start without its data. Only works while the status reports
     /// VolumesLost for that shard.
     StartEmpty {
@@ -238,11 +241,27 @@ fn failure(error: kube::Error) -> Failure {
     }
 }
 
+#[derive(Debug, Subcommand)]
+enum SourceCommand {
+    /// Examine a source without changing it, and print a KvCluster that migrates it. Exits with 1 if there are obstacles.
+    /// The source must be reachable from this host.
+    Check(Box<super::source::Check>),
+    /// After the cutover, stop watching the source and let it accept writes again.
+    Release {
+        /// Name of the KvCluster.
+        name: String,
+    },
+}
+
 /// Runs the subcommand.
 ///
 /// # Errors
 /// Returns a user-facing description of the failure.
 pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
+    // This command works without Kubernetes.
+    if let Command::Source(SourceCommand::Check(check)) = &args.command {
+        return check.run().await;
+    }
     let client = connect(args.context.clone()).await?;
     let is_one_namespace = args.namespace.is_some();
     let namespace = args.namespace.unwrap_or_else(|| client.default_namespace().to_owned());
@@ -275,6 +294,8 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
             })?;
             rebuild.run(&of(name)).await
         }
+        Command::Source(SourceCommand::Check(check)) => check.run().await,
+        Command::Source(SourceCommand::Release { name }) => super::source::release(&of(name)).await,
         Command::StartEmpty { name, consent } => consent.run(&of(name)).await,
         Command::Restart { name, restart, no_wait } => {
             restart.run(&restart_pods::Pods::of(&client, &namespace, name), !no_wait).await

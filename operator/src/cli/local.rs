@@ -136,6 +136,9 @@ enum Command {
     /// Replace a node's volume with an empty one and wait for the node to resync. A master is switched over
     /// first. Rejected if data or quorum would be lost.
     Rebuild(Rebuild),
+    /// Check or release the source of a migration.
+    #[command(subcommand)]
+    Source(SourceCommand),
     /// Allow a shard that has lost its volumes to start without its data. Only works while the status reports
     /// VolumesLost for that shard.
     StartEmpty(StartEmpty),
@@ -243,6 +246,15 @@ impl UpArgs {
     }
 }
 
+#[derive(Debug, Subcommand)]
+enum SourceCommand {
+    /// Examine a source without changing it, and print a KvCluster that migrates it. Exits with 1 if there are obstacles.
+    /// The source must be reachable from this host.
+    Check(Box<super::source::Check>),
+    /// After the cutover, stop watching the source and let it accept writes again.
+    Release,
+}
+
 /// Runs the subcommand.
 ///
 /// # Errors
@@ -288,6 +300,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Status { output, all } => status::status(&layout, output, all).await,
         Command::Switchover(change) => switchover::switchover(&layout, &change).await,
         Command::Rebuild(rebuild) => rebuild.run(&layout).await,
+        Command::Source(SourceCommand::Check(check)) => check.run().await,
+        Command::Source(SourceCommand::Release) => super::source::release(&layout).await,
         Command::StartEmpty(consent) => consent.run(&layout).await,
         Command::Slots => slots::print_slots(&status::look_at(&layout).await?.0),
         Command::Plan { shards } => {

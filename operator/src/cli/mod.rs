@@ -40,6 +40,7 @@ pub mod run;
 mod screen;
 mod show;
 mod slots;
+mod source;
 mod start_empty;
 #[cfg(feature = "kubernetes")]
 mod status;

@@ -215,6 +215,8 @@ fn words_of(condition: &Condition) -> Option<&'static str> {
         ("Exposed", false) => "Not exposed",
         ("Durable", false) => "Not durable",
         ("Adopting", true) => "Adopting",
+        ("SourceFenced", true) => "Source fenced",
+        ("SourceFenced", false) => "Source not fenced",
         (RESTORABLE, true) => RESTORABLE,
         (RESTORABLE, false) => "Not restorable",
         (SITES_IN_SYNC, true) => "Sites in sync",

@@ -9,7 +9,7 @@ use crate::api::{
     self, Auth, ClientCertificates, ExternalType, Failback, GameDays, IpFamily, IpFamilyPolicy, IssuerRef,
     MachineAddress, Metadata, NetworkPolicy, OnIsolation, OnQuorumLoss, Placeholders, Plaintext, PodTemplate,
     Preferred, ProxyResources, Reads, Rebalance, Replication, Resources, Retention, Scalar, Scheduling,
-    SecretRef, ServiceTemplate, Source, User,
+    SecretRef, ServiceTemplate, SourceMaster, SourceTls, User, Writers,
 };
 
 released_struct! {
@@ -35,7 +35,7 @@ released_struct! {
         pub tls: Option<Box<Tls>> => boxed,
         pub auth: Option<Auth>,
         pub users: Vec<User>,
-        pub source: Option<Source>,
+        pub source: Option<Source> => optional,
     }
     newer { ..Default::default() }
     via { pack, unpack }
@@ -62,6 +62,21 @@ released_struct! {
         pub metadata: Metadata,
     }
     newer { max_size: None }
+}
+
+released_struct! {
+    /// The value of `spec.source`.
+    #[allow(missing_docs)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Source for api::Source {
+        pub host: Option<String>,
+        pub port: u16,
+        pub masters: Option<Vec<SourceMaster>>,
+        pub secret_ref: Option<SecretRef>,
+        pub tls: Option<SourceTls>,
+        pub writers: Writers,
+    }
+    newer { servers: None, method: None, exclude: None, max_bytes_per_second: None, resources: None }
 }
 
 released_struct! {
@@ -145,8 +160,8 @@ released_struct! {
 }
 
 delegate!(Default: Storage, Failover, Proxy, Service);
-delegate!(serde: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External);
-delegate!(JsonSchema: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External);
+delegate!(serde: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
+delegate!(JsonSchema: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
 
 /// Copies the fields that the released structs lack into `config`.
 fn pack(mut spec: api::KvClusterSpec) -> api::KvClusterSpec {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_archive::{is_restore, restore_user};
+use kv_core::backup::orders::is_migration;
 use kv_core::control::{Consent, NodeReport};
 use kv_core::heartbeat::BUSY_AFTER;
 use kv_core::id::NodeId;
@@ -163,7 +164,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         if !self.start_login(spec, plan) {
             return true;
         }
-        let (login, restore) = (self.login.as_ref().map(|login| &login.1), self.restore_login());
+        let login = self.login.as_ref().filter(|_| !self.is_fencing()).map(|login| &login.1);
+        let restore = self.restore_login();
         let (prober, limits, tiered) = (&self.sight.prober, &self.limits, &self.tiering);
         let mut configs = BTreeMap::new();
         let mut wanted = |report: &NodeReport| {
@@ -242,10 +244,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let followed = plan.shards.iter().filter_map(|shard| shard.config.as_ref()?.source.as_ref());
         let sources = spec.source.iter().flat_map(Sources::iter);
         let to_be = sources.filter(|_| plan.shards.iter().any(|shard| shard.config.is_none()));
-        let asks =
-            |source: &&Source| (source.secret.is_some() || source.tls.is_some()) && !is_restore(source);
+        let asks = |source: &&Source| {
+            (source.secret.is_some() || source.tls.is_some()) && !is_restore(source) && !is_migration(source)
+        };
+        let migrated = self.migration_source();
         // All sources of a cluster name the same Secrets.
-        let Some(source) = followed.chain(to_be).find(asks).cloned() else {
+        let Some(source) = migrated.iter().chain(followed).chain(to_be).find(asks).cloned() else {
             self.login = None;
             self.reporter.failures.remove(&Job::Login);
             return true;
@@ -253,11 +257,15 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let same = |of: &Source| (&of.secret, &of.tls) == (&source.secret, &source.tls);
         let known = self.login.as_ref().is_some_and(|login| same(&login.0));
         let provider = Arc::clone(&self.provider);
+        // After the cutover, a deleted Secret affects only the SourceFenced condition.
+        let fallback =
+            self.is_fencing().then(|| self.login.as_ref().map(|login| login.1.clone()).unwrap_or_default());
         self.jobs.start(Job::Login, async move {
-            let login = provider.source_credentials(&source).await.map_err(JobError::Provider)?;
+            let login = provider.source_credentials(&source).await;
+            let login = login.or_else(|error| fallback.ok_or(JobError::Provider(error)))?;
             Ok(Done::Login(Box::new((source, login))))
         });
-        known
+        known || self.is_fencing()
     }
 
     /// Removes finished switchover requests and reports their outcome.

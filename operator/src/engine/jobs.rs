@@ -53,6 +53,8 @@ pub enum Job {
     Restore,
     /// Record the progress of a restore into the running cluster.
     PartialRestore,
+    /// Record the progress of a migration.
+    Migration,
     /// Remove a shard's start-empty confirmation once it is no longer needed.
     Consent(u16),
     /// Carry out or reject a request to rebuild one of this shard's nodes from an empty volume.
@@ -87,6 +89,7 @@ impl Job {
             | Self::Restarts
             | Self::Restore
             | Self::PartialRestore
+            | Self::Migration
             | Self::Damage(_)
             | Self::Hibernate
             | Self::Sample
@@ -112,6 +115,7 @@ impl Job {
             Self::Record => "ShardsNotRecorded",
             Self::Restarts => "RestartsNotRecorded",
             Self::Restore | Self::PartialRestore => "RestoreNotRecorded",
+            Self::Migration => "MigrationNotRecorded",
             Self::Consent(_) => "ConsentNotRemoved",
             Self::Rebuild(_) => "RebuildFailed",
             Self::Damage(_) => "DamageUnknown",
@@ -136,6 +140,7 @@ impl Job {
             | Self::Restarts
             | Self::Restore
             | Self::PartialRestore
+            | Self::Migration
             | Self::Consent(_)
             | Self::Rebuild(_)
             | Self::Damage(_)
@@ -161,9 +166,12 @@ impl Job {
             | Self::Rebuild(_) => Some(Duration::from_secs(1)),
             Self::Sample => Some(Duration::from_secs(2)),
             Self::Map(_) | Self::Config(_) | Self::Groups(_) | Self::Users => Some(Duration::from_millis(50)),
-            Self::Tls | Self::Hibernate | Self::Restore | Self::PartialRestore | Self::Size => {
-                Some(Duration::from_millis(200))
-            }
+            Self::Tls
+            | Self::Hibernate
+            | Self::Restore
+            | Self::PartialRestore
+            | Self::Migration
+            | Self::Size => Some(Duration::from_millis(200)),
             // These Secrets are not watched, so the credentials are reread periodically.
             Self::Login => Some(Duration::from_secs(10)),
             Self::Shard(_) | Self::Apply | Self::Damage(_) => None,

@@ -329,7 +329,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let wanted = stored.as_ref().unwrap_or(wanted);
         let shaped = self.look_at_restore(wanted, &observed);
         let wanted = shaped.as_ref().unwrap_or(wanted);
-        let asked = if self.is_restoring() { wanted.spec.shards } else { asked };
+        let migrating = self.look_at_migration(wanted, &observed);
+        let wanted = migrating.as_ref().unwrap_or(wanted);
+        let asked = if self.is_restoring() || self.is_routing() { wanted.spec.shards } else { asked };
         settling::hold_back(&mut observed, &self.provider.settling_nodes(), &wanted.spec);
         let refusals = self.fit_data(wanted, &observed);
         let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &inventory, &mut observed);

@@ -6,7 +6,9 @@ use jiff::Timestamp;
 use kv_core::capacity::PinnedByShard;
 use kv_core::condition::{Condition, ConditionType};
 use kv_core::key_groups::advice::Combination;
-use kv_core::plan::{Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, Step, assess};
+use kv_core::plan::{
+    Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, SourceStatus, Step, assess,
+};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
 use tokio::time::Instant;
@@ -268,6 +270,7 @@ impl Reporter {
             update: self.update.as_ref(),
             key_groups: self.groups.delay.as_ref(),
             restore: self.backups.unfinished_restore(),
+            migration_warnings: &self.backups.migration.warnings,
             site_wait: self.backups.site_wait.as_ref(),
             secure: self.secure.as_ref(),
             delayed_scale_in: (asked < wanted.spec.shards).then(|| steady::waiting(asked, &wanted.spec)),
@@ -339,6 +342,11 @@ impl Reporter {
         if self.backups.unfinished_restore().is_some() {
             for source in overview.shards.iter_mut().filter_map(|shard| shard.source.as_mut()) {
                 (source.address, source.lag_bytes, source.problem) = (PROGRAM.to_owned(), None, None);
+            }
+        }
+        if let Some(routed) = &self.backups.migration.source {
+            for source in overview.shards.iter_mut().filter_map(|shard| shard.source.as_mut()) {
+                *source = SourceStatus { following: source.following && routed.following, ..routed.clone() };
             }
         }
         losses.mark_nodes(&mut overview);

@@ -9,9 +9,10 @@ use kv_core::sites::{LinkSettings, Mode, PeerSettings};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{
-    Backup, BackupResources, Encryption, EnvVar, KvCluster, KvClusterSpec, Restore, SitePeer, Sites, Store,
-    Stream, WantedState,
+    Backup, BackupResources, Encryption, EnvVar, KvCluster, KvClusterSpec, Restore, SitePeer, Sites, Source,
+    Store, Stream, WantedState,
 };
+use crate::migration;
 use crate::restore::{self, Record};
 
 /// Name of the binary.
@@ -20,7 +21,7 @@ pub(crate) const PROGRAM: &str = "kv-backup";
 /// The namespace of a local cluster whose manifest has none.
 const DEFAULT_NAMESPACE: &str = "default";
 
-/// A KvCluster's backup, restore and site settings.
+/// A KvCluster's backup, restore, site and migration settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Archiving {
     /// UID of the KvCluster. Nodes that reuse a previous KvCluster's volumes keep that cluster's UID instead.
@@ -31,14 +32,22 @@ pub(crate) struct Archiving {
     pub restore: Option<Restore>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sites: Option<Sites>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<Source>,
     pub work: Option<BackupWork>,
 }
 
 impl Archiving {
-    /// Returns the default if the cluster has no backups or sites and was never restored.
+    /// Returns the default if the cluster has no backups or sites and was never restored or migrated.
     pub(crate) fn of(cluster: &KvCluster) -> Self {
-        let KvClusterSpec { backup, restore, sites, .. } = &cluster.spec;
-        if backup.is_none() && restore.is_none() && sites.is_none() && Record::of(cluster).is_none() {
+        let KvClusterSpec { backup, restore, sites, source, .. } = &cluster.spec;
+        let migrates = source.is_some() || migration::Record::of(cluster).is_some();
+        if !migrates
+            && backup.is_none()
+            && restore.is_none()
+            && sites.is_none()
+            && Record::of(cluster).is_none()
+        {
             return Self::default();
         }
         Self {
@@ -47,6 +56,7 @@ impl Archiving {
             backup: backup.clone(),
             restore: Restore::of(cluster),
             sites: sites.clone(),
+            source: source.clone(),
             work: BackupWork::until_nodes_stop(cluster),
         }
     }
@@ -74,6 +84,9 @@ pub(crate) struct BackupWork {
     /// `spec.sites.resources`, or else `spec.backup.resources`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicator_resources: Option<BackupResources>,
+    /// `spec.source.resources`, until the source is released. All other settings of a migration are sent as orders.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migrator_resources: Option<BackupResources>,
 }
 
 /// The part of the configuration that depends on where `kv-backup` runs. See [`Settings`] for the
@@ -111,9 +124,13 @@ impl BackupWork {
         let of_backup = || cluster.spec.backup.as_ref()?.resources.clone();
         let replicator_resources =
             cluster.spec.sites.as_ref().and_then(|sites| sites.resources.clone().or_else(of_backup));
+        let migration =
+            migration::Record::of(cluster).filter(|record| record.stage < migration::Stage::Released);
+        let migrator_resources = migration.as_ref().and_then(|record| record.source.resources.clone());
         let cluster = cluster.metadata.name.clone().unwrap_or_default();
-        let work = Self { cluster, backup, restore, link, replicator_resources };
-        (work.backup.is_some() || work.restore.is_some() || work.link.is_some()).then_some(work)
+        let work = Self { cluster, backup, restore, link, replicator_resources, migrator_resources };
+        (work.backup.is_some() || work.restore.is_some() || work.link.is_some() || migration.is_some())
+            .then_some(work)
     }
 
     /// Returns the stores that `kv-backup` uses, each with its encryption keys.
@@ -131,6 +148,9 @@ impl BackupWork {
     /// Returns the resources that the spec sets for the first container.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn resources(&self) -> Option<&BackupResources> {
+        if self.migrator_resources.is_some() {
+            return self.migrator_resources.as_ref();
+        }
         if self.stores().next().is_none() {
             return self.replicator_resources.as_ref();
         }

@@ -44,6 +44,7 @@ pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
             consent::PREFIX,
             rebuild::PREFIX,
             restore::ANNOTATION,
+            crate::migration::ANNOTATION,
             crate::restarts::ANNOTATION,
             crate::sizing::ANNOTATION,
             crate::sizing::KEPT_VOLUME_SIZE,

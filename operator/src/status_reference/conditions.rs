@@ -147,7 +147,7 @@ pub(super) const SECTIONS: &[Section] = &[
                 operations](#shard-operations), and other shard operations can appear here too.",
         reasons: &[
             ("ConnectingToSource", "A master is connecting to its source."),
-            ("CopyingSource", "A master is receiving a snapshot from its source."),
+            ("CopyingSource", "The initial copy is in progress. The message estimates the time remaining."),
             (
                 "FollowingSource",
                 "The cluster is a read-only replica of the source; remove `spec.source` to cut over.",
@@ -163,6 +163,21 @@ pub(super) const SECTIONS: &[Section] = &[
             ("CuttingOver", "A master is receiving the last writes from its source."),
             ("CutOverFails", "A cutover attempt failed and will be retried."),
             ("CutOver", "A shard is stopping replication and starting to accept writes."),
+        ],
+    },
+    Section {
+        heading: "### SourceFenced",
+        text: "Present from the cutover until the source is released. True while the source accepts no writes.",
+        reasons: &[
+            ("WritesPaused", "Writes to the source are paused."),
+            ("FencingSource", "The pause of the cutover is being extended."),
+            ("WatchingSource", "With `writers: Stopped`, the source accepts writes but has received none."),
+            ("SourceWritten", "The source has accepted writes that the cluster does not have."),
+            (
+                "SourceUnreachable",
+                "The source is down or rejects the credentials. It is released after an hour.",
+            ),
+            ("BackupNotRunning", "`kv-backup`, which watches the source, is not running."),
         ],
     },
     Section {

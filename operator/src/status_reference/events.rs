@@ -17,6 +17,8 @@ pub(super) const SECTIONS: &[Section] = &[
         text: "",
         reasons: &[
             ("Applied", "The operator created, changed or deleted objects."),
+            ("SourceWritten", "The source of a migration has accepted writes after the cutover."),
+            ("SourceReleased", "The source of a migration is no longer fenced or watched."),
             ("Adopted", "The cluster adopted orphaned objects of a previous cluster with the same name."),
             ("SecretInherited", "The cluster inherited a Secret from a previous cluster with the same name."),
             ("Ready", "The cluster became ready."),

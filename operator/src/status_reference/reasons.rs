@@ -175,6 +175,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("KeyGroupsRefused", "A node does not support or accept the key groups."),
             ("UsersRefused", "The ACL users cannot be applied."),
             ("TlsRefused", "A certificate cannot be obtained, stored or applied."),
+            (
+                "MigrationNotRecorded",
+                "The progress of a migration cannot be stored in the KvCluster's annotations.",
+            ),
             ("NoLogin", "The credentials for `spec.source` cannot be read."),
             ("CannotHibernate", "The nodes cannot be stopped without losing writes."),
             ("RebuildFailed", "A node cannot be rebuilt from an empty volume."),

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_archive::{
-    Contents, Identity, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder, RestoreReport,
+    Contents, Goal, Identity, MigrationOrder, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder,
+    RestoreReport,
 };
 use kv_core::id::ClusterUid;
 use kv_core::shard::NodeAddress;
@@ -45,6 +46,7 @@ pub(super) struct DesiredWork {
     /// The ID of the restore in progress, and the restore request for `kv-backup`.
     pub restore: Option<(String, RestoreOrder)>,
     pub partial: Option<PartialOrder>,
+    pub migration: Option<Box<MigrationOrder>>,
     pub identity: Option<Identity>,
     pub control_password: String,
 }
@@ -186,9 +188,15 @@ async fn attend<P: Platform + 'static>(
                 (freshness.sites, freshness.sites_at) = (last.sites.clone(), answered);
             }
         });
-        let pause =
-            (ordered.elapsed() / 4).clamp(SOON.0, if wish.restore.is_some() { SOON.1 } else { PERIOD });
-        let pause = if wish.restore.is_some() || wish.partial.is_some() { pause } else { PERIOD };
+        let is_cutting_over =
+            wish.migration.as_ref().is_some_and(|order| matches!(order.goal, Goal::Verify | Goal::CutOver));
+        let pause = (ordered.elapsed() / 4)
+            .clamp(SOON.0, if wish.restore.is_some() || is_cutting_over { SOON.1 } else { PERIOD });
+        let pause = if wish.restore.is_some() || wish.partial.is_some() || wish.migration.is_some() {
+            pause
+        } else {
+            PERIOD
+        };
         let now = Some((wish, now));
         if *heard.borrow() != now {
             heard.send_replace(now);
@@ -207,6 +215,7 @@ async fn attend<P: Platform + 'static>(
 /// wrong.
 pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) -> Orders {
     let mut orders = Orders { restore: wish.restore.clone().map(|(_, order)| order), ..Orders::default() };
+    orders.migration = wish.migration.as_deref().cloned();
     orders.identity.clone_from(&wish.identity);
     if let Some(backup) = &wish.backup {
         let times = || last.archive.iter().flat_map(|contents| &contents.backups).map(|made| made.time_ms);
@@ -260,6 +269,7 @@ pub(super) fn gist(report: &Report) -> Report {
         restore: report.restore.clone(),
         earlier_archive: report.earlier_archive.clone(),
         partial: report.partial.clone(),
+        migration: report.migration.as_ref().map(super::migration::gist),
         sites: report.sites.as_ref().map(super::sites::gist),
         peers: report.peers.as_ref().map(super::sites::gist_of_peers),
     };

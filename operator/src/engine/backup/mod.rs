@@ -3,12 +3,14 @@
 //! - `attendant` talks to `kv-backup` in the background, so that a hung process cannot delay a reconciliation
 //!   pass.
 //! - `restore` is the restore state machine.
+//! - `migration` drives the migrator for `spec.source`.
 //! - `partial` restores keys or one shard into the running cluster.
 //! - `restorable` and `restored` build the conditions of those names.
 //! - `sites` builds the condition for `spec.sites`, whose cross-site replicator also runs in `kv-backup`.
 //! - `primary_start` keeps a primary site from starting empty while its standby has data.
 
 mod attendant;
+mod migration;
 mod partial;
 mod primary_start;
 mod restorable;
@@ -29,6 +31,7 @@ use tokio::time::Instant;
 
 pub(crate) use self::attendant::client as backup_client;
 use self::attendant::{BackupTask, DesiredWork, PollResult};
+use self::migration::{Migration, MigrationStatus};
 use self::primary_start::{PrimaryStart, STANDBY_HAS_DATA};
 use self::restorable::Restorable;
 pub(crate) use self::restorable::{BACKUP_NOT_RUNNING, hindrance};
@@ -70,6 +73,7 @@ pub(super) struct Findings {
     in_sync: Option<Condition>,
     /// Why this site does not serve data yet.
     pub site_wait: Option<Problem>,
+    pub migration: MigrationStatus,
 }
 
 impl Findings {
@@ -86,7 +90,7 @@ impl Findings {
 
     pub fn conditions(&self) -> impl Iterator<Item = Condition> {
         let restored = self.restored.iter().map(|restored| &restored.condition);
-        restored.chain(&self.restorable).chain(&self.in_sync).cloned()
+        restored.chain(&self.restorable).chain(&self.in_sync).chain(&self.migration.fenced).cloned()
     }
 }
 
@@ -96,6 +100,7 @@ pub(super) struct Backups {
     asked: Archiving,
     restoring: Option<Restoring>,
     partial: partial::Partial,
+    migration: Migration,
     attendant: Option<BackupTask>,
     /// Polls the cross-site replicator if it is a separate process.
     replicator: Option<BackupTask>,
@@ -169,6 +174,14 @@ pub(super) fn preview(
 ) -> impl Fn(&mut Plan) + use<> {
     let restoring = Restoring::of(asked, annotations, record(asked, annotations, None), spec, observed);
     restoring.iter().for_each(|restoring| restoring.shape(spec));
+    let migrating = migration::Migrating::of(
+        asked,
+        annotations,
+        migration::record(asked, annotations, None),
+        spec,
+        observed,
+    );
+    migrating.iter().for_each(|migrating| migrating.shape(spec));
     move |plan: &mut Plan| restoring.iter().for_each(|restoring| restoring.steer(plan))
 }
 
@@ -213,10 +226,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.backups.asked.sites.as_ref().map(|sites| sites.mode)
     }
 
-    /// The masters' credentials for `kv-backup` during a restore, without the user name.
+    /// The masters' credentials for `kv-backup` during a restore or a routed migration, without the user name.
     pub(super) fn restore_login(&self) -> Option<Login> {
         let password = match self.backups.restoring.as_ref().filter(|_| self.is_restoring()) {
             Some(restoring) => restoring.password(&self.identity.control_password),
+            None if self.is_routing() => self.migration_password(),
             None => self.shard_restore_password()?,
         };
         Some(Login { password: Some(password), authorities: self.tls.certificates(), ..Login::default() })
@@ -281,6 +295,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         self.store_restore(due);
         findings.restored = self.tend_partial_restore(wanted, &heard, observed, plan).or(findings.restored);
+        findings.migration = self.tend_migration(&heard, observed, plan);
         findings.site_wait = self.steer_site_start(of_sites, observed, plan);
         self.reporter.backups = findings;
     }
@@ -313,7 +328,10 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let restore =
             self.backups.restoring.as_ref().and_then(|restoring| restoring.order(&control_password));
         let backup = self.backups.asked.backup.clone().filter(|_| restore.is_none());
-        if !is_awake || (backup.is_none() && restore.is_none() && self.site_mode().is_none()) {
+        let migration = self.migration_order().map(Box::new);
+        if !is_awake
+            || (backup.is_none() && migration.is_none() && restore.is_none() && self.site_mode().is_none())
+        {
             self.backups.attendant = None;
             return PollResult::Nothing;
         }
@@ -323,6 +341,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             restore,
             identity: self.backups.identity(),
             partial: self.partial_order(),
+            migration,
             control_password,
         };
         let start = || {

@@ -286,7 +286,7 @@ impl Restoring {
             Phase::Archiving if !self.archives_writes || has_backup_ended(heard) => {
                 next.awaits_backup = false
             }
-            Phase::Finishing if self.is_cut_over(observed, plan) => next.stage = Stage::Finished,
+            Phase::Finishing if is_cut_over(observed, plan, self.shards) => next.stage = Stage::Finished,
             _ => return None,
         }
         Some(next)
@@ -333,18 +333,17 @@ impl Restoring {
         let following = plan.shards.iter().filter(|shard| shard.follows && shard.index < self.shards);
         following.filter_map(|shard| shard.config.as_ref()).filter(is_loaded).count()
     }
+}
 
-    /// Whether all shards are serving, and no responsive node would resume replicating from the source after
-    /// an election.
-    fn is_cut_over(&self, observed: &Observed, plan: &Plan) -> bool {
-        let is_free =
-            |report: &NodeReport| report.config.as_ref().is_none_or(|config| config.source.is_none());
-        let serving = plan.shards.iter().filter(|shard| shard.serving && shard.index < self.shards);
-        let free = serving
-            .filter_map(|shard| shard.config.as_ref())
-            .filter(|config| members(observed, config).all(is_free));
-        free.count() == usize::from(self.shards)
-    }
+/// Whether all shards are serving, and no responsive node would resume replicating from the source after
+/// an election.
+pub(super) fn is_cut_over(observed: &Observed, plan: &Plan, shards: u16) -> bool {
+    let is_free = |report: &NodeReport| report.config.as_ref().is_none_or(|config| config.source.is_none());
+    let serving = plan.shards.iter().filter(|shard| shard.serving && shard.index < shards);
+    let free = serving
+        .filter_map(|shard| shard.config.as_ref())
+        .filter(|config| members(observed, config).all(is_free));
+    free.count() == usize::from(shards)
 }
 
 /// The restore's part of the reply from `kv-backup`.

@@ -36,6 +36,8 @@ pub(super) struct Inputs<'a> {
     pub key_groups: Option<&'a GroupsDelay>,
     /// The restore, unless it has finished.
     pub restore: Option<&'a Restored>,
+    /// What the user should know before cutting over from `spec.source`.
+    pub migration_warnings: &'a [String],
     /// Why this site does not serve data yet.
     pub site_wait: Option<&'a Problem>,
     /// The Secure condition, and whether a TLS change is still rolling out.
@@ -68,8 +70,7 @@ impl Inputs<'_> {
             let is_meaningful = |condition: &Condition| condition.status || !lifecycle.is_waking();
             all.extend(self.spread());
             all.extend(self.nodes.durable.clone().filter(is_meaningful));
-            // The planner treats a restore as a migration from an external source.
-            all.extend(self.nodes.adopting.clone().filter(|_| self.restore.is_none()));
+            all.extend(self.adopting());
             all.extend(self.rebalancing(lifecycle));
             all.extend(self.provided.iter().filter(|condition| condition.kind != Spread).cloned());
             all.extend(self.secure.map(|(secure, _)| secure.clone()).filter(is_meaningful));
@@ -173,6 +174,15 @@ impl Inputs<'_> {
         };
         let window = lifecycle.facts.window().map(|window| format!("; {window}")).unwrap_or_default();
         Condition::new(UpToDate, status, reason, message + &window)
+    }
+
+    fn adopting(&self) -> Option<Condition> {
+        // The planner treats a restore as a migration from an external source.
+        let mut adopting = self.nodes.adopting.clone().filter(|_| self.restore.is_none())?;
+        adopting
+            .message
+            .extend(self.migration_warnings.iter().map(|warning| format!("; warning: {warning}")));
+        Some(adopting)
     }
 
     fn spread(&self) -> Option<Condition> {

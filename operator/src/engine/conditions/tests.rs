@@ -19,6 +19,7 @@ impl<'a> Inputs<'a> {
             update: None,
             key_groups: None,
             restore: None,
+            migration_warnings: &[],
             site_wait: None,
             secure: None,
             delayed_scale_in: None,

@@ -24,7 +24,7 @@ const PROGRAM: Program = Program {
     path: names::BACKUP_PROGRAM,
     image_fields: "spec.image",
     image_field: "spec.image",
-    memory_field: "resources.limits.memory in spec.backup or spec.restore",
+    memory_field: "resources.limits.memory in spec.backup, spec.restore or spec.source",
 };
 
 const REPLICATOR: Program = Program { memory_field: "spec.sites.resources.limits.memory", ..PROGRAM };
@@ -205,7 +205,8 @@ impl KubernetesProvider {
             let is_separate = self.backup_work().is_some_and(|work| work.has_separate_replicator());
             return SightedBackup { replicator: is_separate.then(|| Box::new(missing.clone())), ..missing };
         };
-        let archives = self.backup_work().is_none_or(|work| work.stores().next().is_some());
+        let archives =
+            self.backup_work().is_none_or(|work| work.stores().next().is_some() || work.link.is_none());
         let program = if archives { &PROGRAM } else { &REPLICATOR };
         let mut seen = self.look_at_container(&pod, (names::BACKUP, names::CLIENT_PORT), program, now);
         if seen.address.is_some() {

@@ -1,0 +1,68 @@
+//! The persistent record of a migration, stored in an annotation on the KvCluster. The user requests the cutover by
+//! removing `spec.source`, so the record keeps a copy of it.
+
+use kv_archive::{Address, WriteCounters};
+use kv_core::key_groups::KeyGroups;
+use serde::{Deserialize, Serialize};
+
+use crate::api::{KvCluster, Source};
+
+/// The name of the annotation.
+pub(crate) const ANNOTATION: &str = "kvcluster.io/migration";
+
+/// The annotation with which the user releases the source. Its value is the KvCluster's UID.
+pub(crate) const RELEASE: &str = "kvcluster.io/migration-release";
+
+/// The progress of a migration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Stage {
+    Copying,
+    /// The masters may cut over. A routed migration can no longer be cancelled.
+    Committed,
+    /// All shards have cut over, and the source is still being fenced or watched.
+    Fenced,
+    Released,
+}
+
+/// The value of the annotation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Record {
+    /// The KvCluster's UID. Detects a record that was copied from another KvCluster along with its manifest.
+    pub uid: String,
+    pub stage: Stage,
+    /// The last value of `spec.source`.
+    pub source: Source,
+    /// Whether the data passes through `kv-backup`. Otherwise, the masters replicate from the source directly.
+    pub is_routed: bool,
+    /// The number of shards among which the data is divided.
+    pub shards: u16,
+    /// The key groups used to divide the data.
+    #[serde(default, skip_serializing_if = "KeyGroups::is_empty")]
+    pub groups: KeyGroups,
+    /// The source's statistics at the cutover.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub counters: Vec<WriteCounters>,
+    /// A server that has accepted writes since the cutover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub written: Option<Address>,
+    /// Why the source was released without a request, or what remains to be done by hand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+impl Record {
+    /// Parses a record. Returns `None` if it is invalid or belongs to another KvCluster.
+    pub(crate) fn read(text: &str, uid: &str) -> Option<Self> {
+        serde_json::from_str::<Self>(text).ok().filter(|record| record.uid == uid)
+    }
+
+    pub(crate) fn of(cluster: &KvCluster) -> Option<Self> {
+        let meta = &cluster.metadata;
+        Self::read(meta.annotations.as_ref()?.get(ANNOTATION)?, meta.uid.as_deref().unwrap_or_default())
+    }
+
+    pub(crate) fn text(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+}
