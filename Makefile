@@ -7,8 +7,8 @@ SHELL := /bin/bash
 .NOTPARALLEL:
 
 SAMPLE ?= samples/kvcluster.yaml
-# kv-backup is built only for a sample that has backups, a restore or sites.
-FOR_BACKUPS = $(shell grep -qsE '\b(backup|restore|sites)"?:' $(SAMPLE) && echo -p kv-backup)
+# kv-backup is built only for a sample that has backups, a restore, sites or a source.
+FOR_BACKUPS = $(shell grep -qsE '\b(backup|restore|sites|source)"?:' $(SAMPLE) && echo -p kv-backup)
 export KV_KIND_NAME ?= kvcluster
 # Shown by --version.
 export KV_COMMIT := $(shell scripts/build/commit)
@@ -103,7 +103,7 @@ test-long: export KV_TEST_LONG = 1
 test-long: ## Run every test at full size, including those on kind
 	cargo check --locked -p kv-node # with no other crate's features
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
-	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 prometheus php-cli php-laravel-framework php-redis)"
+	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis)"
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
 	SEEDS=1000000 cargo test --locked --release -p kv-data --test rules
 	$(MAKE) swarm SEED=1 SEEDS=100
@@ -181,7 +181,7 @@ bench: dist ## Compare with Valkey and Redis, and write docs/reference/benchmark
 	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/reference/benchmarks.md)
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
 	$(if $(QUICK),,scripts/bench/proxy $(BIN))
-	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-tiering)
+	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-migration bench-tiering)
 
 .PHONY: bench-proxy
 bench-proxy: build ## Compare the proxy with Envoy (KV_ENVOY) and predixy (KV_PREDIXY)
@@ -226,6 +226,11 @@ bench-backup: build ## Compare backup and restore with BGSAVE and an upload on V
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench backup $(if $(MEGABYTES),--megabytes $(MEGABYTES))
+
+.PHONY: bench-migration
+bench-migration: build ## Measure a scan and its cutover, and compare with RedisShake if KV_REDIS_SHAKE names its binary
+	eval "$$(scripts/install/tools $(TOOLS) jq)"
+	scripts/bench/migration $(BIN) "$$(scripts/install/peer redis)"
 
 .PHONY: bench-active-active
 bench-active-active: build ## Compare SET throughput and memory use of active-active and ordinary clusters

@@ -80,6 +80,8 @@ pub enum Feature {
     VolumeGrowth,
     /// The volumes are removed and added again.
     StorageChange,
+    /// The data is migrated into a new cluster with `spec.source`.
+    Migration,
 }
 
 /// The features with which the operator sizes the cluster.

@@ -61,7 +61,7 @@ impl Plan {
         let mut random = Rng::with_seed(seed);
         let mut candidates: Vec<_> = feature::all()
             .into_iter()
-            .filter(|one| !RECOVERIES.contains(one) && !SIZING.contains(one))
+            .filter(|one| !RECOVERIES.contains(one) && !SIZING.contains(one) && *one != Feature::Migration)
             .collect();
         random.shuffle(&mut candidates);
         candidates.sort_by_key(|feature| feature.prerequisite().is_some());
@@ -85,6 +85,11 @@ impl Plan {
             features,
         };
         plan.draw_sizing(&mut Rng::with_seed(seed.rotate_left(32)));
+        draw_features(
+            &mut plan.features,
+            vec![Feature::Migration],
+            &mut Rng::with_seed(seed.rotate_left(48)),
+        );
         plan.without(&Features::new())
     }
 

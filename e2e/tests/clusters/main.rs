@@ -15,6 +15,7 @@ mod found_groups;
 mod frameworks;
 mod history;
 mod large_data;
+mod migration;
 mod moves;
 mod one_server;
 mod operator;

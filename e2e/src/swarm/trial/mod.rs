@@ -1,5 +1,6 @@
 //! Executes one plan: loads the data, runs the rounds, and finally recovers from backups.
 
+mod migration;
 mod recovery;
 
 use std::sync::Arc;
@@ -91,6 +92,7 @@ struct Trial<'a> {
     containers: &'a Arc<Containers>,
     main: Site,
     peer: Option<Site>,
+    /// The cluster that the data of `main` is restored or migrated into.
     restored: Option<Site>,
     /// The cluster that replaces `main` after its loss.
     successor: Option<Site>,
@@ -133,6 +135,9 @@ impl Trial<'_> {
         self.note("checking replicas");
         for site in self.sites() {
             checks::replicas(self.workload, site).await?;
+        }
+        if self.plan.has(Feature::Migration) {
+            self.migrate().await?;
         }
         if self.plan.has(Feature::Backup) {
             self.recover().await?;
