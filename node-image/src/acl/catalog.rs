@@ -9,7 +9,7 @@ use crate::command::CommandSpec;
 use crate::command::table::{self, NODE, SENTINEL};
 
 /// The names of all categories, in the order of `ACL CAT`.
-pub const CATEGORIES: [&str; 22] = [
+pub(crate) const CATEGORY_NAMES: [&str; 23] = [
     "keyspace",
     "read",
     "write",
@@ -32,6 +32,7 @@ pub const CATEGORIES: [&str; 22] = [
     "transaction",
     "scripting",
     "bloom",
+    "json",
 ];
 
 /// ACL metadata for a command or subcommand.
@@ -108,7 +109,7 @@ mod tests {
 
     #[test]
     fn all_categories_are_listed() {
-        let listed: Option<Categories> = CATEGORIES.into_iter().map(Categories::named).collect();
+        let listed: Option<Categories> = CATEGORY_NAMES.into_iter().map(Categories::named).collect();
         assert_eq!(listed, Some(Categories::all()));
     }
 }

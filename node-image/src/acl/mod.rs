@@ -19,7 +19,10 @@ mod users;
 
 use std::path::PathBuf;
 
-pub use catalog::{CATEGORIES, commands_of};
+#[expect(deprecated)]
+pub use crate::compat::deprecated::CATEGORIES;
+pub(crate) use catalog::CATEGORY_NAMES;
+pub use catalog::commands_of;
 pub use refusals::{Context, Refusal, Refusals, Refused};
 pub use request::{Denial, Reason, Request};
 pub use rule::{Problem, RuleError};

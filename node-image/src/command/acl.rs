@@ -140,7 +140,7 @@ fn shown(word: &[u8]) -> impl Display {
 
 fn categories(reply: &mut Reply<'_>, args: Args<'_>) -> CommandResult {
     let names = match args.get(2) {
-        None => acl::CATEGORIES.to_vec(),
+        None => acl::CATEGORY_NAMES.to_vec(),
         Some(name) => acl::commands_of(&String::from_utf8_lossy(name))
             .ok_or_else(|| failed(format!("Unknown category '{}'", shown(name))))?,
     };

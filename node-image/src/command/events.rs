@@ -38,6 +38,9 @@ bitflags! {
         const NEW = 1 << 11;
         /// `m`: a key that a command reads does not exist. `A` does not include this letter.
         const MISS = 1 << 12;
+        /// `d`: commands on JSON documents
+        #[doc(hidden)]
+        const MODULE = 1 << 13;
     }
 }
 
@@ -57,6 +60,7 @@ impl Events {
             'x' => Self::EXPIRED,
             'e' => Self::EVICTED,
             't' => Self::STREAM,
+            'd' => Self::MODULE,
             'n' => Self::NEW,
             'm' => Self::MISS,
             'A' => Self::all().difference(Self::KEYSPACE | Self::KEYEVENT | Self::NEW | Self::MISS),
@@ -72,6 +76,8 @@ pub type Event = (Events, &'static str);
 /// Converts an event recorded by a handler to its flag and name.
 pub(crate) fn of(event: Recorded) -> Event {
     match event {
+        // Redis puts these events in the module class, while Valkey puts them in the generic class.
+        Recorded::Generic(name) if name.starts_with("json.") => (Events::MODULE | Events::GENERIC, name),
         Recorded::Generic(name) => (Events::GENERIC, name),
         Recorded::String(name) => (Events::STRING, name),
         Recorded::List(name) => (Events::LIST, name),

@@ -213,7 +213,7 @@ pub(super) const MEMORY: &[&str] = &[
 pub(super) const MODULE: &[&str] = &[
     "MODULE <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",
     "LIST",
-    "    Return the list of modules, which is always empty.",
+    "    Return the modules whose commands are built in.",
 ];
 
 pub(super) const DEBUG: &[&str] = &[

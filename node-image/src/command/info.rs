@@ -12,6 +12,7 @@ mod tls;
 use std::fmt::Write as _;
 
 use kv_core::opinion::Trouble;
+use kv_data::types::json::{MODULE_NAME, MODULE_VERSION};
 
 use self::Section::{Bytes, Text};
 use self::Shown::{ByName, Usually, WithAll};
@@ -51,7 +52,7 @@ const SECTIONS: [Row; 18] = [
     ("Stats", &["stats"], Usually, Text(stats::stats)),
     ("Replication", &["replication"], Usually, Text(replication::replication)),
     ("CPU", &["cpu"], Usually, Text(process::cpu)),
-    ("Modules", &["modules", "module_list"], Usually, Text(|_, _| {})),
+    ("Modules", &["modules", "module_list"], Usually, Text(modules)),
     ("Commandstats", &["commandstats"], WithAll, Text(stats::commands)),
     ("Errorstats", &["errorstats"], Usually, Bytes(stats::errors)),
     ("Latencystats", &["latencystats"], WithAll, Text(stats::latencies)),
@@ -183,6 +184,13 @@ fn persistence(server: &Server, text: &mut String) {
         line!(text, "loading_loaded_perc:{:.2}", loaded as f64 * 100.0 / total as f64);
         line!(text, "loading_eta_seconds:{}", elapsed.saturating_mul(total - loaded) / loaded.max(1) / 1000);
     }
+}
+
+fn modules(_: &Server, text: &mut String) {
+    line!(
+        text,
+        "module:name={MODULE_NAME},ver={MODULE_VERSION},api=1,filters=0,usedby=[],using=[],options=[]"
+    );
 }
 
 fn cluster(server: &Server, text: &mut String) {

@@ -152,7 +152,7 @@ fn describe(reply: &mut Reply<'_>, spec: &CommandSpec) {
 /// The `FILTERBY` option of `COMMAND LIST`.
 enum Filter<'a> {
     None,
-    Module,
+    Module(&'a [u8]),
     Category(&'a [u8]),
     Pattern(&'a [u8]),
 }
@@ -162,7 +162,7 @@ impl<'a> Filter<'a> {
         match args.len() {
             2 => Ok(Self::None),
             5 if !args.is(2, "filterby") => Err(CommandError::Syntax),
-            5 if args.is(3, "module") => Ok(Self::Module),
+            5 if args.is(3, "module") => Ok(Self::Module(args.at(4))),
             5 if args.is(3, "aclcat") => Ok(Self::Category(args.at(4))),
             5 if args.is(3, "pattern") => Ok(Self::Pattern(args.at(4))),
             _ => Err(CommandError::Syntax),
@@ -172,7 +172,9 @@ impl<'a> Filter<'a> {
     fn lets(&self, spec: &CommandSpec) -> bool {
         match self {
             Self::None => true,
-            Self::Module => false, // there are no modules
+            Self::Module(name) => {
+                name.eq_ignore_ascii_case(types::json::MODULE_NAME.as_bytes()) && group_name(spec) == "json"
+            }
             Self::Category(name) => Categories::named(&String::from_utf8_lossy(name))
                 .is_some_and(|category| table::details(spec).acl.with_implied(spec).contains(category)),
             Self::Pattern(pattern) => glob_match(&pattern.to_ascii_lowercase(), spec.full_name.as_bytes()),
@@ -183,7 +185,7 @@ impl<'a> Filter<'a> {
 /// The name of a command's group in `COMMAND DOCS`.
 pub(super) fn group_name<H>(spec: &kv_data::command::CommandSpec<H>) -> &'static str {
     match spec.group {
-        _ if let Some(group) = types::command_group(spec.name) => group,
+        _ if let Some(group) = types::command_group(spec.full_name) => group,
         Group::Generic => "generic",
         Group::String => "string",
         Group::Bitmap => "bitmap",

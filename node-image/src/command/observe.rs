@@ -3,6 +3,8 @@
 mod latency;
 mod memory;
 
+use kv_data::types::json;
+
 use super::{Args, CommandError, CommandResult, help};
 use crate::resp::Reply;
 use crate::server::counters::Counters;
@@ -111,7 +113,7 @@ kv_data::commands! { ServerHandler, Server;
             "module|help" 2 [LOADING STALE PLAIN], keys: None, acl: [], proxy: Forward,
                 summary: "Lists the subcommands.", usage: "", since: "5.0.0", complexity: "O(1)";
             "module|list" 2 [ADMIN PLAIN], keys: None, acl: [], proxy: Forward,
-                summary: "Returns the list of modules, which is always empty.", usage: "", since: "4.0.0", complexity: "O(1)",
+                summary: "Returns the modules whose commands are built in.", usage: "", since: "4.0.0", complexity: "O(1)",
                 tips: "nondeterministic_output_order";
             "module|load" -3 [ADMIN PLAIN], keys: None, acl: [], proxy: Refuse(OneNode),
                 summary: "Always fails, because modules are not supported.", usage: "path [arg...]", since: "4.0.0", complexity: "O(1)";
@@ -216,11 +218,18 @@ fn monitor(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
     Ok(())
 }
 
-/// MODULE exists because some clients and tools query it. The list is always empty, and no module can be
-/// loaded.
+/// Clients use MODULE LIST to detect JSON support. No module can be loaded.
 fn module(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match args.at(1).to_ascii_lowercase().as_slice() {
-        b"list" => server.reply(key).array(0),
+        b"list" => {
+            let mut reply = server.reply(key);
+            reply.array(1);
+            reply.map(4);
+            reply.field("name").bulk(json::MODULE_NAME.as_bytes());
+            reply.field("ver").integer(json::MODULE_VERSION);
+            reply.field("path").bulk(b"");
+            reply.field("args").array(0);
+        }
         b"load" | b"loadex" | b"unload" => {
             return Err(CommandError::text("ERR modules are not supported: kv-node cannot load any"));
         }

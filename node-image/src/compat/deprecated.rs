@@ -61,3 +61,7 @@ impl Roster {
         self.source_of(name)
     }
 }
+
+/// The names of the ACL categories up to `bloom`, in the order of `ACL CAT`.
+#[deprecated = "lacks newer categories; use the `ACL CAT` command"]
+pub const CATEGORIES: [&str; 22] = *crate::acl::CATEGORY_NAMES.first_chunk().unwrap();

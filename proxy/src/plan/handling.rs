@@ -32,6 +32,6 @@ mod tests {
         assert_eq!(handling("config|set"), Handling::Nodes);
         assert_eq!(handling("client|help"), Handling::Forward);
         assert_eq!(handling("client|nonesuch"), Handling::Local(Local::Client));
-        assert_eq!(handling("json.set"), Handling::Forward);
+        assert_eq!(handling("ft.search"), Handling::Forward);
     }
 }

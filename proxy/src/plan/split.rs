@@ -28,11 +28,14 @@ pub fn split<'a>(
     let keys = places.iter().map(|place| args.at(*place));
     Some(match how {
         Split::Values => {
-            let (parts, origins) = by_slot(args, places, 1, groups)?;
+            let (mut parts, origins) = by_slot(args, places, 1, groups)?;
+            let shared = args.from(places.last()? + 1);
+            parts.iter_mut().for_each(|part| part.words.extend(shared));
             (parts, Merge::Values(origins))
         }
         Split::Count => (by_slot(args, places, 1, groups)?.0, Merge::Combine(Combine::Sum)),
         Split::Pairs => (by_slot(args, places, 2, groups)?.0, Merge::Combine(Combine::First)),
+        Split::Triples => (by_slot(args, places, 3, groups)?.0, Merge::Combine(Combine::First)),
         Split::Streams => {
             let first = *places.first()?;
             let options = args.all().get(..first).filter(|_| first + 2 * places.len() == args.len())?;
@@ -93,6 +96,10 @@ mod tests {
     fn keys_of_one_slot_stay_together_and_in_order() {
         let found = parts(Split::Pairs, "MSET {a}1 x b y {a}1 z", &[1, 3, 5]).unwrap();
         assert_eq!(found, ["MSET {a}1 x {a}1 z", "MSET b y"]);
+        let found = parts(Split::Triples, "JSON.MSET a $ 1 b . 2", &[1, 4]).unwrap();
+        assert_eq!(found, ["JSON.MSET a $ 1", "JSON.MSET b . 2"]);
+        let found = parts(Split::Values, "JSON.MGET a b {a}1 $.x", &[1, 2, 3]).unwrap();
+        assert_eq!(found, ["JSON.MGET a {a}1 $.x", "JSON.MGET b $.x"]);
         let found = parts(Split::Streams, "XREAD COUNT 1 STREAMS a b 0 5", &[4, 5]).unwrap();
         assert_eq!(found, ["XREAD COUNT 1 STREAMS a 0", "XREAD COUNT 1 STREAMS b 5"]);
         assert_eq!(

@@ -261,7 +261,10 @@ impl Serve<'_> {
             Split::Streams | Split::Compute => asked.args.len(),
             _ => asked.args.len().min(SLOT_COUNT as usize),
         };
-        if self.refuses_size(asked.bytes.len() + most_parts * PART_OVERHEAD) {
+        // Every part of JSON.MGET repeats the path.
+        let repeated =
+            if command.name == "json.mget" { asked.args.at(asked.args.len() - 1).len() } else { 0 };
+        if self.refuses_size(asked.bytes.len() + most_parts * (PART_OVERHEAD + repeated)) {
             return;
         }
         match self.parts(how, command, asked.args, traits) {

@@ -320,7 +320,7 @@ impl Site {
         key.close(ctx.keyspace);
     }
 
-    /// Removes the values at `places` that have lost against a value that `is_due`. Non-mergeable values stay until the primary's next
+    /// Removes the values at `places` that have lost against a value that `is_due`. Primary-only values stay until the primary's next
     /// write, because the primary may yet discard the winner.
     pub(super) fn free_losers(
         &mut self,
@@ -334,8 +334,8 @@ impl Site {
         self.emit(ctx, &mut key, |keyspace, _, _, delta, _| {
             for place in places {
                 let register = name.register(keyspace, place);
-                let Some(winner) = register.winner().filter(|atom| !atom.is_dump() && is_due(atom.dot))
-                else {
+                let is_final = |atom: &Atom<'_>| !atom.is_dump() || name.is_last_writer_wins(keyspace);
+                let Some(winner) = register.winner().filter(|atom| is_final(atom) && is_due(atom.dot)) else {
                     continue;
                 };
                 let losers = register.values().map(|atom| atom.dot).filter(|dot| *dot != winner.dot);

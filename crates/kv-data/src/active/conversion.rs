@@ -15,7 +15,7 @@ use kv_crdt::{Content, Kind, Place};
 use super::Site;
 use super::copy::removal;
 use super::key::Key;
-use super::stored::{Name, is_dump, kind_of};
+use super::stored::{Name, is_dump, is_primary_only, kind_of};
 use crate::command::row::Merge;
 use crate::command::{CommandError, CommandResult, Ctx};
 use crate::keyspace::{Keyspace, Layer};
@@ -176,7 +176,7 @@ impl Site {
             let Some(entry) = name.entry(keyspace, Layer::Keys) else { return };
             let (kind, expire_at, mut records) =
                 (kind_of(entry.value), entry.expire_at, removal(Place::EXPIRY, []));
-            if is_dump(entry.value) {
+            if is_primary_only(entry.value) {
                 dots.link(site, expire_at, None, &mut records);
             } else if kind != Kind::Whole && key.kind.is_none() {
                 let creation = dots.next();

@@ -6,7 +6,7 @@ use kv_crdt::{Atom, Cause, Change, Context, Delta, Place, Update, Wire, is_evict
 
 use super::copy::removal;
 use super::key::Key;
-use super::stored::{Header, Name, is_dump};
+use super::stored::{Header, Name, is_primary_only};
 use super::{Site, is_upgraded};
 use crate::command::Ctx;
 use crate::keyspace::{Active, Entry, Keyspace, Layer, Policy, Pool};
@@ -91,7 +91,7 @@ impl Site {
     ) -> Option<(usize, Box<[u8]>)> {
         let (evicts_all_types, keeps_dumps) = (is_upgraded(keyspace), self.keeps_dumps());
         let allows = |entry: &Entry<'_>| match evicts_all_types {
-            true => !entry.value.resident().is_some_and(is_dump),
+            true => !entry.value.resident().is_some_and(is_primary_only),
             false => entry.value.resident_string().is_some_and(is_evictable),
         };
         let filter = (keeps_dumps || !evicts_all_types).then_some(&allows as &dyn Fn(&Entry<'_>) -> bool);
@@ -113,7 +113,9 @@ impl Site {
     pub fn evict_key(&mut self, keyspace: &mut Keyspace, policy: Policy, db: usize, key: &[u8]) -> bool {
         let name = Name { db, key };
         let header = name.header(keyspace).0;
-        let is_needed = self.keeps_dumps() && header.whole.values().any(Atom::is_dump);
+        let is_needed = self.keeps_dumps()
+            && header.whole.values().any(Atom::is_dump)
+            && !name.is_last_writer_wins(keyspace);
         let is_evicted =
             !is_needed && may_evict(keyspace, name, &header) && keyspace.evict_key(policy, db, key);
         if is_evicted {

@@ -11,7 +11,7 @@ use kv_crdt::{Admission, Delta, Merge, SlotCopy, Update, Wire};
 
 use super::arrivals::Arrivals;
 use super::expiry::{Preparation, Records, before_delta, before_merge};
-use super::stored::{Name, is_dump};
+use super::stored::{Name, is_primary_only};
 use super::{Site, admit, context, is_upgraded};
 use crate::command::{CommandError, CommandResult, Ctx};
 use crate::keyspace::{Keyspace, Layer};
@@ -45,7 +45,7 @@ pub trait Target {
 fn prepare(target: &mut dyn Target, name: Name<'_>, preparation: Preparation) -> bool {
     let mut is_ready = true;
     target.write(&mut |site, ctx| {
-        let is_mergeable = name.entry(ctx.keyspace, Layer::Keys).is_some_and(|it| !is_dump(it.value));
+        let is_mergeable = name.entry(ctx.keyspace, Layer::Keys).is_some_and(|it| !is_primary_only(it.value));
         match preparation {
             Preparation::Expire => site.remove_expired(ctx, name, false),
             _ if !is_mergeable && !site.is_primary() => {}

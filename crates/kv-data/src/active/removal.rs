@@ -15,7 +15,7 @@ use crate::keyspace::{At, ExpiryMode, Keyspace, Layer};
 /// Whether a request deletes a key that has expired here. Another site may have extended the key's TTL.
 pub(super) fn deletes_expired(keyspace: &Keyspace, key: &Key<'_>, args: Args<'_>) -> bool {
     let absent = || keyspace.active().and_then(|active| active.absent(key.slot));
-    (args.is(0, "del") || args.is(0, "unlink"))
+    (args.is(0, "del") || args.is(0, "unlink") || crate::types::json::deletes_key(args))
         && (key.kind.is_none() || key.is_hidden(keyspace))
         && (key.kind.is_some() || !is_converting(keyspace))
         && absent().is_some_and(|it| it.expired_last(key.name.db, key.name.key).is_some())

@@ -12,7 +12,7 @@ use kv_crdt::{Atom, Dot, Kind, Place, Register};
 use super::Site;
 use super::copy::removal;
 use super::key::Key;
-use super::stored::{Name, is_dump, shown};
+use super::stored::{Name, is_dump, is_primary_only, shown};
 use crate::command::Ctx;
 use crate::keyspace::Layer;
 
@@ -165,7 +165,7 @@ impl Site {
             let Some(entry) = key.name.entry(keyspace, Layer::Keys) else { return };
             let (since, is_dump) = (key.header.lifetime().since().max(1), is_dump(entry.value));
             let mut records = removal(Place::EXPIRY, key.header.expiry.atoms().iter().map(|atom| atom.dot));
-            if is_dump {
+            if is_primary_only(entry.value) {
                 dots.link(site, entry.expire_at, None, &mut records);
             }
             let value = rewritten(

@@ -43,7 +43,12 @@ pub(super) const fn kind_of(value: ValueRef<'_>) -> Kind {
     }
 }
 
-/// Whether a value has a non-mergeable type.
+/// Whether only the primary site may write a value of this type.
+pub(super) fn is_primary_only(value: ValueRef<'_>) -> bool {
+    is_dump(value) && !crate::types::is_last_writer_wins(value)
+}
+
+/// Whether a value has a non-mergeable type, which sites exchange as a `DUMP` payload.
 pub(super) const fn is_dump(value: ValueRef<'_>) -> bool {
     matches!(kind_of(value), Kind::Whole) && !matches!(value, ValueRef::Str { .. })
 }
@@ -151,6 +156,11 @@ impl Header {
 }
 
 impl<'k> Name<'k> {
+    /// Whether the visible value has a module type that every site may write.
+    pub(super) fn is_last_writer_wins(self, keyspace: &Keyspace) -> bool {
+        self.entry(keyspace, Layer::Keys).is_some_and(|entry| crate::types::is_last_writer_wins(entry.value))
+    }
+
     pub(super) fn of(at: &'k Location) -> Self {
         Self { db: at.db, key: &at.key }
     }

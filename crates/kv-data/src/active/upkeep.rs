@@ -161,7 +161,8 @@ impl Site {
             register.values().nth(1).is_some() && register.values().all(|atom| !atom.is_dump())
         };
         let mut found = of_keys.find(keyspace, Layer::Headers, slots, budget, |name, _| {
-            has_losers(&name.header(keyspace).0.whole)
+            let whole = name.header(keyspace).0.whole;
+            has_losers(&whole) || (whole.values().nth(1).is_some() && name.is_last_writer_wins(keyspace))
         });
         found.iter_mut().for_each(|(_, _, place)| *place = Place::WHOLE);
         found.extend(of_elements.find(keyspace, Layer::Elements, slots, budget, |_, it| has_losers(it)));

@@ -15,16 +15,21 @@ use super::eviction::evicted;
 use super::key::Key;
 use super::removal::deletes_expired;
 use super::removed::MOST_COUNTERS;
-use super::stored::{Name, fill, is_dump, kind_of, shared, shown};
+use super::stored::{Name, fill, is_dump, is_primary_only, kind_of, shared, shown};
 use super::{Site, deferred, is_upgraded, remainder};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, KeySpec};
 use crate::keyspace::{Expire, ExpiryMode, Keyspace, Layer};
 use crate::rdb::payload::restore;
+use crate::types;
 use crate::value::ValueRef;
 
 /// When a string longer than this is modified in place, the command is sent instead of the full value.
 const LONGEST_SENT: usize = 1024;
+
+/// Like [`LONGEST_SENT`], for JSON documents. It is higher because sites often change a document concurrently, and
+/// concurrent commands force a resync of the slot.
+const LONGEST_DOCUMENT_SENT: usize = 16 * 1024;
 
 /// Maximum number of elements per update.
 pub(super) const MOST_ELEMENTS: usize = 1024;
@@ -111,6 +116,7 @@ pub(super) fn ends_any_value(merge: Merge, args: Args<'_>) -> bool {
     match merge {
         Merge::Whole => true,
         Merge::Conditional => args.len() == 2,
+        Merge::Edit => types::json::deletes_key(args),
         Merge::Set => !crate::command::strings::set_compares(args),
         _ => false,
     }
@@ -199,9 +205,9 @@ impl Site {
         (keys, args): (KeySpec, Args<'_>),
         names: &[Name<'_>],
     ) -> CommandResult {
-        let has_dump = |name: Name<'_>| {
+        let is_restricted = |name: Name<'_>| {
             let entry = name.entry(ctx.keyspace, Layer::Keys);
-            entry.is_some_and(|entry| is_dump(entry.value) && !entry.is_expired(ctx.now))
+            entry.is_some_and(|entry| is_primary_only(entry.value) && !entry.is_expired(ctx.now))
         };
         let is_for_primary = match merge {
             Merge::PrimaryResult => !names.is_empty(),
@@ -210,7 +216,7 @@ impl Site {
                     Ok(ValueRef::Hash(hash)) if hash.first_expiry() != 0 => {
                         return Err(never(args.at(0), FIELD_EXPIRY));
                     }
-                    value => value.is_ok_and(is_dump) || names.iter().copied().any(has_dump),
+                    value => value.is_ok_and(is_primary_only) || names.iter().copied().any(is_restricted),
                 }
             }
             Merge::Whole | Merge::Conditional | Merge::Set | Merge::Expiry
@@ -218,7 +224,7 @@ impl Site {
             {
                 let read = keys.indices(args).map(|index| Name { db: ctx.db, key: args.at(index) });
                 let is_several = names.len() > 1 || keys != KeySpec::FIRST;
-                names.iter().copied().chain(read.filter(|_| is_several)).any(has_dump)
+                names.iter().copied().chain(read.filter(|_| is_several)).any(is_restricted)
             }
             _ => false,
         };
@@ -438,7 +444,7 @@ impl Site {
                 }
             });
             dots.clear(keyspace, key, None, delta);
-            let linked = entry.filter(|entry| is_upgraded && is_dump(entry.value));
+            let linked = entry.filter(|entry| is_upgraded && is_primary_only(entry.value));
             let owner = key.header.lifetime().records().find(|(_, record)| *record == Record::Owner { site });
             let owner = owner.map(|(atom, _)| atom.dot).filter(|_| linked.is_some() && delta.clear.is_none());
             // An expiration must not remove evicted atoms, which may belong to a later key with the same name.
@@ -594,7 +600,12 @@ impl Site {
         if commands.as_ref().is_some_and(Vec::is_empty) {
             return;
         }
-        let is_long = value.string().is_none_or(|bytes| bytes.len() > LONGEST_SENT);
+        let is_long = if types::is_last_writer_wins(value) {
+            value.memory()
+                > LONGEST_DOCUMENT_SENT.max(2 * args.all().iter().map(|word| word.len()).sum::<usize>())
+        } else {
+            value.string().is_none_or(|bytes| bytes.len() > LONGEST_SENT)
+        };
         let edit =
             key.shared.filter(|_| is_long).zip(commands).map(|(base, commands)| Edit { base, commands });
         self.replace(ctx, key, edit);

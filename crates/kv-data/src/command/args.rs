@@ -63,7 +63,7 @@ impl<'a> Args<'a> {
     }
 
     /// Looks up the argument at `index` in `words`, ignoring case, and returns the associated value.
-    pub(super) fn choice<T, const N: usize>(&self, index: usize, words: [(&str, T); N]) -> Option<T> {
+    pub(crate) fn choice<T, const N: usize>(&self, index: usize, words: [(&str, T); N]) -> Option<T> {
         words.into_iter().find(|(word, _)| self.is(index, word)).map(|(_, value)| value)
     }
 

@@ -59,6 +59,11 @@ impl Meter {
         self.status
     }
 
+    /// Checks that `bytes` are available for a temporary allocation, without adding them to the total.
+    pub(crate) fn ensure(&self, bytes: usize) -> Result<(), Shortfall> {
+        self.budget.filter(|_| bytes > THRESHOLD).map_or(Ok(()), |budget| budget(bytes, self.held))
+    }
+
     /// Charges the size of a copy of `element` to the memory budget.
     #[inline]
     pub(crate) fn element(&mut self, element: &[u8]) -> Result<(), Shortfall> {

@@ -7,16 +7,19 @@
 pub mod bloom;
 #[cfg(any(test, feature = "test-type"))]
 mod example;
+#[doc(hidden)]
+pub mod json;
 
 use crate::command::row::Row;
 use crate::command::{CommandResult, Ctx, DataHandler};
 use crate::rdb::RdbError;
 use crate::rdb::module::ModuleReader;
-use crate::value::{BUILT_IN_TYPES, ModuleValue, Value};
+use crate::value::{BUILT_IN_TYPES, ModuleValue, Value, ValueRef};
 
 /// All module types.
 pub(crate) const MODULES: &[ModuleType] = &[
     bloom::TYPE,
+    json::TYPE,
     #[cfg(any(test, feature = "test-type"))]
     example::TYPE,
 ];
@@ -40,6 +43,8 @@ pub(crate) struct ModuleType {
     pub(crate) commands: &'static [Row<DataHandler>],
     /// The group of the commands in `COMMAND DOCS`.
     command_group: &'static str,
+    /// Whether every active-active site may write the type. Otherwise, only the primary site may.
+    is_last_writer_wins: bool,
 }
 
 /// The disk tag and the name of every type.
@@ -57,6 +62,7 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 #[doc(hidden)]
 #[must_use]
 pub fn command_group(command: &str) -> Option<&'static str> {
+    let command = command.split('|').next()?;
     let module = MODULES.iter().find(|module| module.commands.iter().any(|row| row.spec.name == command))?;
     Some(module.command_group)
 }
@@ -71,6 +77,12 @@ pub(crate) fn name_of_tag(tag: u8) -> Option<&'static str> {
 
 pub(crate) fn by_rdb_id(id: u64) -> Option<&'static ModuleType> {
     MODULES.iter().find(|module| module.rdb_ids.contains(&id))
+}
+
+/// Whether a value has a module type that every active-active site may write.
+pub(crate) fn is_last_writer_wins(value: ValueRef<'_>) -> bool {
+    let ValueRef::Module(value) = value else { return false };
+    MODULES.iter().any(|module| module.is_last_writer_wins && module.name == value.type_name())
 }
 
 /// Applies the limits of the value's type.
@@ -96,7 +108,7 @@ mod tests {
 
     #[test]
     fn released_disk_tags_keep_their_meaning() {
-        let names: Vec<_> = (0..7).filter_map(name_of_tag).collect();
-        assert_eq!(names, ["string", "list", "hash", "set", "zset", "stream", "bloomfltr"]);
+        let names: Vec<_> = (0..8).filter_map(name_of_tag).collect();
+        assert_eq!(names, ["string", "list", "hash", "set", "zset", "stream", "bloomfltr", "ReJSON-RL"]);
     }
 }

@@ -76,7 +76,7 @@ impl Server {
         // Migrating a key does not count as changing it.
         let moves =
             || self.tunables.cluster_enabled && self.routing.is_in_transit(self.keyspace.groups().slot(key));
-        if !wanted.contains(class) || moves() {
+        if !wanted.intersects(class) || moves() {
             return;
         }
         if wanted.contains(Events::KEYSPACE) {

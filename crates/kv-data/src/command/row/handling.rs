@@ -53,12 +53,14 @@ impl Unavailable {
 /// How a command whose keys span slots is split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Split {
-    /// Takes keys, and replies with one value per key.
+    /// Takes keys, and replies with one value per key. Any arguments after the keys apply to all of them.
     Values,
     /// Takes keys, and replies with a count.
     Count,
     /// Takes alternating keys and values.
     Pairs,
+    /// Takes keys that are each followed by two arguments.
+    Triples,
     /// Takes streams, followed by one ID per stream.
     Streams,
     /// The proxy fetches the values, and runs the command itself.

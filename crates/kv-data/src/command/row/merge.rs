@@ -13,8 +13,8 @@ pub enum Merge {
     Set,
     /// Like `Whole`, with the value given as a serialized payload.
     Payload,
-    /// Like `Whole`, for a string modified in place. For long strings, the command is sent instead of the
-    /// value.
+    /// Like `Whole`, for a string or JSON document modified in place. For long values, the command is sent
+    /// instead of the value.
     Edit,
     /// Increments a numeric string.
     Counter,

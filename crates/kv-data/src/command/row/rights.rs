@@ -131,6 +131,7 @@ bitflags! {
         const GEO = 1 << 8;
         const STREAM = 1 << 9;
         const BLOOM = 1 << 10;
+        const JSON = 1 << 22;
         const CONNECTION = 1 << 11;
         const TRANSACTION = 1 << 12;
         const SCRIPTING = 1 << 13;

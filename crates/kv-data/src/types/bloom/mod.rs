@@ -37,6 +37,7 @@ pub(super) const TYPE: ModuleType = ModuleType {
     check_limits: commands::check_size,
     commands: commands::COMMANDS,
     command_group: "bloom",
+    is_last_writer_wins: false,
 };
 
 impl ModuleValue for Bloom {

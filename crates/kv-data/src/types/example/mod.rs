@@ -30,6 +30,7 @@ pub(super) const TYPE: ModuleType = ModuleType {
     check_limits: |ctx, value| ctx.check_length(value.memory()),
     commands: &[],
     command_group: "example",
+    is_last_writer_wins: false,
 };
 
 #[derive(Clone, Debug, Default)]
