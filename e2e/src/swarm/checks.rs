@@ -147,6 +147,7 @@ pub(super) fn evidence_in_dump(workload: &Workload<'_>, dump: &Dump) -> Features
     let evidence = [
         (Feature::HugeKey, huge_bytes >= super::plan::MIB),
         (Feature::Proxy, workload.route() == Route::Proxy && !dump.items.is_empty()),
+        (Feature::Json, dump.items.keys().any(|item| item.key.kind == super::data::Kind::Json)),
         (Feature::Databases, dump.items.keys().any(|item| item.key.db > 0)),
         (Feature::Ttls, dump.items.values().any(|content| content.expires.is_some())),
     ];

@@ -3,6 +3,7 @@
 //! The unit of the model is an item: a string, or one element of a collection. Values describe themselves, so
 //! corruption is detected without keeping a copy of the data.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::LazyLock;
@@ -22,6 +23,8 @@ pub(super) enum Kind {
     Stream,
     /// A hash whose fields are each incremented once, which reveals a write that is applied twice.
     Counters,
+    /// A JSON object with one string member per element. Each character stands for one byte.
+    Json,
 }
 
 impl Kind {
@@ -48,7 +51,7 @@ impl Key {
 
     pub fn parse(db: u8, name: &str) -> Option<Self> {
         let index = name.rsplit_once('.')?.1.parse().ok()?;
-        let kind = Kind::TYPES.into_iter().chain([Kind::Counters]).nth(index)?;
+        let kind = Kind::TYPES.into_iter().chain([Kind::Counters, Kind::Json]).nth(index)?;
         Some(Self { db, kind, name: name.into() })
     }
 
@@ -75,6 +78,7 @@ impl Key {
             Kind::SortedSet => ("ZRANGE", &["0", "-1", "WITHSCORES"]),
             Kind::List => ("LRANGE", &["0", "-1"]),
             Kind::Stream => ("XRANGE", &["-", "+"]),
+            Kind::Json => ("JSON.GET", &[]),
         };
         self.command(name, arguments)
     }
@@ -87,6 +91,7 @@ impl Key {
             Kind::String | Kind::Set | Kind::List => 1,
             Kind::Hash | Kind::Counters | Kind::SortedSet => 2,
             Kind::Stream => 3,
+            Kind::Json => return strings.first().map_or(Some(Vec::new()), |text| decode_members(text)),
         };
         let element = |strings: &[&[u8]]| match (self.kind, strings) {
             (Kind::String, [value]) => Some((0, Content::decode(value)?)),
@@ -117,6 +122,14 @@ fn flatten<'a>(reply: &'a redis::Value, strings: &mut Vec<&'a [u8]>) -> Option<(
         _ => return None,
     }
     Some(())
+}
+
+fn decode_members(text: &[u8]) -> Option<Vec<(u64, Content)>> {
+    let member = |(element, value): (u64, String)| {
+        let bytes: Option<Vec<u8>> = value.chars().map(|char| char.try_into().ok()).collect();
+        Some((element, Content::decode(&bytes?)?))
+    };
+    serde_json::from_slice::<BTreeMap<u64, String>>(text).ok()?.into_iter().map(member).collect()
 }
 
 fn number(bytes: &[u8]) -> Option<u64> {
@@ -200,6 +213,11 @@ impl Write {
             (Kind::List, _) => key.command("RPUSH", value),
             (Kind::Stream, _) => key.command("XADD", ("*", element, value)),
             (Kind::Counters, _) => key.command("HINCRBY", (element, 1)),
+            (Kind::Json, false) => {
+                let value: String = value.into_iter().map(char::from).collect();
+                key.command("JSON.MERGE", ("$", serde_json::json!({element.to_string(): value}).to_string()))
+            }
+            (Kind::Json, true) => key.command("JSON.DEL", format!("$.{element}")),
         }
     }
 }

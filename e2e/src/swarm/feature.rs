@@ -82,6 +82,8 @@ pub enum Feature {
     StorageChange,
     /// The data is migrated into a new cluster with `spec.source`.
     Migration,
+    /// JSON documents, including one that is transferred in chunks.
+    Json,
 }
 
 /// The features with which the operator sizes the cluster.

@@ -49,6 +49,11 @@ impl<'a> Generator<'a> {
         self.key(self.plan.huge_kind, "huge:", self.plan.seed as usize)
     }
 
+    /// Document 0 is the large one. Like [`Self::huge_key`], its name depends on the seed.
+    fn document(&self, number: usize) -> Key {
+        self.key(Kind::Json, "json:", (self.plan.seed as usize).wrapping_add(number))
+    }
+
     /// Keys in the first shard's slots, because filling only one shard is cheaper.
     fn first_shard_keys(&self, prefix: &str, shards: usize) -> impl Iterator<Item = Key> {
         let keys = (0..).map(move |number| self.key(Kind::String, prefix, number));
@@ -88,6 +93,9 @@ impl<'a> Generator<'a> {
                     removes: false,
                 });
             }
+        }
+        if plan.has(Feature::Json) {
+            writes.extend((0..270).map(|_| self.write(&self.document(0), 2000, None)));
         }
         if plan.has(Feature::Tiering) && !plan.has(Feature::FullMemory) {
             writes.extend(
@@ -141,6 +149,10 @@ impl<'a> Generator<'a> {
             1 if self.plan.has(Feature::HugeKey) && self.plan.huge_kind != Kind::String => self.huge_key(),
             2 => self.key(Kind::Counters, "counters:", random.usize(..12)),
             3 | 4 => self.key(random.choice(Kind::TYPES).unwrap_or(Kind::Hash), "small:", random.usize(..6)),
+            // The model tracks members, but concurrent writes at two sites replace the whole document.
+            5 if self.plan.has(Feature::Json) && (site == 0 || !self.plan.has(Feature::ActiveActive)) => {
+                self.document(random.usize(..6))
+            }
             _ => self.string(random, site),
         };
         let ttl = random

@@ -61,7 +61,7 @@ impl Plan {
         let mut random = Rng::with_seed(seed);
         let mut candidates: Vec<_> = feature::all()
             .into_iter()
-            .filter(|one| !RECOVERIES.contains(one) && !SIZING.contains(one) && *one != Feature::Migration)
+            .filter(|one| !RECOVERIES.contains(one) && !SIZING.contains(one) && ![Feature::Json, Feature::Migration].contains(one))
             .collect();
         random.shuffle(&mut candidates);
         candidates.sort_by_key(|feature| feature.prerequisite().is_some());
@@ -90,6 +90,7 @@ impl Plan {
             vec![Feature::Migration],
             &mut Rng::with_seed(seed.rotate_left(48)),
         );
+        draw_features(&mut plan.features, vec![Feature::Json; 2], &mut Rng::with_seed(seed.rotate_left(16)));
         plan.without(&Features::new())
     }
 

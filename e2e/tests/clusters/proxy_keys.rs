@@ -58,6 +58,9 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
     let view = settled(&local, Size { shards: 3, nodes: 1 }).await?;
     let client = &mut connect(&local.proxy().await?);
     assert_eq!(ask(client, "MSET a 1 b 2 c 3\nEVAL 'return #redis.call(\"time\")' 0"), "OK, 2");
+    let documents =
+        "JSON.MSET {a}j $ [1] {b}j $ [2] {c}j $ [3]\nJSON.MGET {c}j a {a}j {b}j [0]\nDEL {a}j {b}j {c}j";
+    assert_eq!(ask(client, documents), "OK, [3 nil 1 2], 3");
 
     for call in [
         "'keys', '*'",

@@ -22,6 +22,7 @@ fn fill(node: &Process, count: usize, arguments: &str) {
 
 /// Creates many small keys and one large key of each type, with about 2 MB each, all in one slot.
 fn fill_slot(node: &Process) {
+    run(node, "JSON.SET {t}json $ []");
     for arguments in [
         "'SET', '{t}' .. i, v",
         "'APPEND', '{t}string', v",
@@ -29,6 +30,7 @@ fn fill_slot(node: &Process) {
         "'SADD', '{t}set', v .. i",
         "'ZADD', '{t}zset', i, v .. i",
         "'RPUSH', '{t}list', v .. i",
+        "'JSON.ARRAPPEND', '{t}json', '.', cjson.encode(v)",
         "'XADD', '{t}stream', '*', 'f', v",
     ] {
         fill(node, 500, arguments);
@@ -87,6 +89,7 @@ fn a_large_slot_is_merged_in_small_chunks_despite_writes_and_a_failover() {
             a.0,
             "INCR {t}n; RPUSH {t}list more; APPEND {t}string more; XADD {t}stream * f v; BF.ADD {t}filter b",
         );
+        run(a.0, "JSON.ARRAPPEND {t}json . 1");
         run(new.0, &format!("INCR {{t}}n; HDEL {{t}}hash {round}"));
         let length: usize = new.0.run(&["LLEN", "{t}list"]).unwrap();
         assert!(length == 0 || length >= 500, "clients see part of a list");

@@ -28,6 +28,7 @@ fn apart(both: &str, earlier: &str, later: &str, by_copies: bool) -> [Site; 2] {
 #[test]
 fn writes_that_did_not_know_of_each_other() {
     const NONE: &str = "DEL none";
+    let long_document = format!("JSON.SET k $ [{}0]", "0,".repeat(10_000));
     let cases = [
         (NONE, "SET k a", "SET k b", "GET k", "b"),
         ("SET k old", "SET k new", "DEL k", "GET k", "new"),
@@ -37,6 +38,15 @@ fn writes_that_did_not_know_of_each_other() {
         (NONE, "SET k a", "SET k b; DEL k", "GET k", "a"),
         ("SET k x", "APPEND k a", "APPEND k b", "GET k", "xb"),
         ("SETRANGE k 2000 x", "APPEND k a", "APPEND k b", "GETRANGE k 2000 -1", "xb"),
+        ("JSON.SET k $ [0,0]", "JSON.SET k [0] 1", "JSON.SET k [1] 2", "JSON.GET k", "[0,2]"),
+        ("JSON.SET k $ [0]", "JSON.ARRAPPEND k $ 1", "JSON.DEL k", "JSON.GET k", "[0,1]"),
+        ("JSON.SET k $ [0]", "DEL k", "JSON.ARRAPPEND k $ 1", "JSON.GET k", "[0,1]"),
+        ("JSON.SET k $ [0]", NONE, "DEL k", "EXISTS k", ":0"),
+        ("JSON.SET k $ [0]", NONE, "EXPIREAT k 4000000001; JSON.CLEAR k", "EXPIRETIME k", ":4000000001"),
+        ("JSON.SET k $ 1; PEXPIRE k 50", "PERSIST k", NONE, "JSON.GET k", "1"),
+        (&long_document, "JSON.SET k [0] 1", "JSON.SET k [1] 2", "JSON.GET k $[:2]", "[0,2]"),
+        (&long_document, NONE, "JSON.NUMINCRBY k [1] 2", "JSON.GET k $[:2]", "[0,2]"),
+        (NONE, "JSON.SET k $ 1", "SET k v", "TYPE k", "+ReJSON-RL"),
         ("SET k 10", "INCRBY k 5; DECR k", "INCRBY k 100", "GET k", "114"),
         ("INCRBY k 10", "INCR k", "DEL k", "GET k", "1"),
         ("INCRBY k 10", "INCR k", "SET k 500", "GET k", "501"),

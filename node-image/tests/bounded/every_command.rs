@@ -88,6 +88,7 @@ impl Bench {
             "+set" => "SCARD k",
             "+zset" => "ZCARD k",
             "+stream" => "XLEN k",
+            "+ReJSON-RL" => "JSON.DEBUG MEMORY k",
             "+string" => "STRLEN k",
             _ => "EXISTS k",
         };

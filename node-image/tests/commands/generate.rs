@@ -3,7 +3,7 @@
 const TEMPLATES: &str = include_str!("commands.txt");
 
 /// The placeholders that stand for keys.
-const KEYS: &str = "shlezrkBcwgu";
+const KEYS: &str = "shlezrkBJcwgu";
 
 /// Each argument has a `1 / ODD_ONE_IN` chance of being replaced with an unusual value, dropped or duplicated.
 const ODD_ONE_IN: usize = 150;
@@ -215,6 +215,9 @@ impl<S: Source> Generator<S> {
             }
             "P" => self.prefix.into(),
             "B" => source.pick(&["b1", "b1", "b2", "b3", "s1"]).into(),
+            "J" => source.pick(&["j1", "j1", "j1", "j2", "j2", "s1"]).into(),
+            "Q" => source.pick(&["$", ".a", "$.*", "$..*", "$..a", "$.a[-1]", "$..[?(@>1)]"]).into(),
+            "V" => source.pick(&["2", "\"x\"", "[true,1.5]", r#"{"a":[3,"y",false],"b":null}"#]).into(),
             "c" => format!("c{}", source.within(1, 3)),
             "w" => format!("w{}", source.within(1, 3)),
             "g" => format!("g{}", source.within(1, 3)),

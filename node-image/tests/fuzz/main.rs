@@ -12,10 +12,11 @@
 mod checks;
 #[path = "../commands/mod.rs"]
 mod commands;
+mod json_model;
 #[path = "../../../fuzz/mutate.rs"]
 mod mutate;
 
-use checks::{aof, commands as table, rdb, resp, scripts, segments, updates};
+use checks::{aof, commands as table, json, rdb, resp, scripts, segments, updates};
 use mutate::check_seeds;
 
 #[test]
@@ -31,6 +32,11 @@ fn snapshots() {
 #[test]
 fn bloom_filters() {
     check_seeds(rdb::check, &rdb::bloom_seeds(), 3000);
+}
+
+#[test]
+fn json_documents_and_paths() {
+    check_seeds(json::check, &json::seeds(), 500);
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn damaged_bloom_filters_are_refused_or_work() {
 fn values_of_other_modules_are_refused() {
     let node = Process::node(&[]);
     const LETTERS: &str = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-    for name in ["TSDB-TYPE", "CMSk-TYPE", "TopK-TYPE", "TDIS-TYPE", "MBbloomCF", "ReJSON-RL"] {
+    for name in ["TSDB-TYPE", "CMSk-TYPE", "TopK-TYPE", "TDIS-TYPE", "MBbloomCF"] {
         let id = name.chars().fold(0, |id, letter| id << 6 | LETTERS.find(letter).unwrap() as u64) << 10;
         let error = restore(&node, &[&[7, 0x81], &id.to_be_bytes()[..], &[0]].concat()).unwrap_err();
         assert!(error.ends_with("is not supported"), "{name}: {error}");

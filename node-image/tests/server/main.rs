@@ -22,6 +22,7 @@ mod field_expiry;
 mod hit_rates;
 mod interop;
 mod io_threads;
+mod json;
 mod large_replies;
 mod lazyfree;
 mod limits;

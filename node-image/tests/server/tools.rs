@@ -173,7 +173,7 @@ fn functions_are_backed_up_without_data() {
 fn there_are_no_modules() {
     let node = Process::node(&[]);
     let mut client = Wire::connect(&node);
-    assert_eq!(client.run("MODULE LIST"), "*[]");
+    assert_eq!(client.run("MODULE LIST"), r#"*[*["name" "ReJSON" "ver" :20800 "path" "" "args" *[]]]"#);
     assert!(client.run("MODULE LOAD x").starts_with("-ERR modules are not supported"));
 }
 

@@ -55,7 +55,7 @@ fn items(connection: &mut Connection, keys: &[Vec<u8>]) -> Vec<Option<Item>> {
             "zset" => pipe.cmd("ZRANGE").arg(key).arg(0).arg(-1).arg("WITHSCORES"),
             "stream" => pipe.cmd("XINFO").arg("STREAM").arg(key).arg("FULL").arg("COUNT").arg(0),
             "string" | "none" => pipe.cmd("GET").arg(key),
-            "bloomfltr" => pipe.cmd("DUMP").arg(key),
+            "bloomfltr" | "ReJSON-RL" => pipe.cmd("DUMP").arg(key),
             other => panic!("{key:?} is a {other}"),
         };
     }
@@ -64,7 +64,9 @@ fn items(connection: &mut Connection, keys: &[Vec<u8>]) -> Vec<Option<Item>> {
     let item = |(kind, value, expires): (String, Value, Value)| {
         let expires: i64 = redis::from_redis_value(expires).unwrap();
         let elements = match kind.as_str() {
-            "string" | "bloomfltr" => vec![redis::from_redis_value::<Option<Vec<u8>>>(value).unwrap()?],
+            "string" | "bloomfltr" | "ReJSON-RL" => {
+                vec![redis::from_redis_value::<Option<Vec<u8>>>(value).unwrap()?]
+            }
             "list" => redis::from_redis_value(value).unwrap(),
             "set" => sorted(value, 1),
             "hash" => sorted(value, 2),

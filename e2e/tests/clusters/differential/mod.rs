@@ -222,6 +222,7 @@ impl Comparison {
                     "+zset" => "ZRANGE $ 0 -1 WITHSCORES",
                     "+stream" => "XINFO STREAM $ FULL COUNT 0",
                     "+string" => "GET $",
+                    "+ReJSON-RL" => "JSON.GET $",
                     _ => "BF.INFO $",
                 };
                 self.run(twins, &[with_key(key, read)]);

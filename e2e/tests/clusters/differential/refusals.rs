@@ -19,7 +19,7 @@ const SWAP: &str = "SWAPDB is not allowed";
 const ALL: [&str; 6] = [CROSS_SLOT, OTHER_SHARD, ONE_SHARD, IN_TRANSACTION, SORT, SWAP];
 
 /// Commands that accept cross-slot keys outside transactions and scripts.
-const SPLIT: [&str; 17] = [
+const SPLIT: [&str; 19] = [
     "MGET",
     "EXISTS",
     "TOUCH",
@@ -35,6 +35,8 @@ const SPLIT: [&str; 17] = [
     "PFCOUNT",
     "LCS",
     "MSET",
+    "JSON.MGET",
+    "JSON.MSET",
     "DEL",
     "UNLINK",
 ];

@@ -3,6 +3,7 @@
 
 pub mod aof;
 pub mod commands;
+pub mod json;
 pub mod rdb;
 pub mod resp;
 pub mod scripts;

@@ -18,7 +18,7 @@ const MAX_DOCUMENT_BYTES: usize = 64 << 20;
 const BASE_WORK: usize = 64 << 20;
 /// The additional work for each byte of the documents that a command reads.
 const WORK_PER_BYTE: usize = 64;
-const MAX_WORK: usize = 2 << 30;
+const MAX_WORK: usize = 1 << 30;
 /// The work to visit a value, in addition to scanning it.
 pub(super) const VISIT_WORK: usize = 16;
 

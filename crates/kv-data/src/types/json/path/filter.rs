@@ -75,7 +75,14 @@ impl Pattern {
             budget.spend(size + pattern.len() * VISIT_WORK)?;
             match RegexBuilder::new(pattern).size_limit(size).build() {
                 Err(_) if size < MAX_REGEX_BYTES => size *= 2,
-                regex => return Ok(Self { regex: regex?, work_per_byte: size / 32 }),
+                Err(error) => return Err(error.into()),
+                Ok(regex) => {
+                    // Matching allocates a table of all capture groups for each state.
+                    let table = size * (regex.captures_len() - 1);
+                    budget.spend(table)?;
+                    budget.allocate(table)?;
+                    return Ok(Self { regex, work_per_byte: size / 16 });
+                }
             }
         }
     }
