@@ -80,11 +80,17 @@ spec:
                       rule: duration(self) <= duration('720h')
                   secretRef:
                     description: |-
-                      A Secret in the same namespace whose `password` key holds the `default` user's password. If unset, the
+                      A Secret in the same namespace that holds the `default` user's password. If unset, the
                       operator generates the `NAME-auth` Secret. When the password changes, all nodes accept the new one
                       within seconds, without a restart.
                     nullable: true
                     properties:
+                      key:
+                        description: "The key whose value is the password. Default: `password`."
+                        maxLength: 253
+                        nullable: true
+                        pattern: ^\.?[-_a-zA-Z0-9][-._a-zA-Z0-9]*$
+                        type: string
                       name:
                         description: Name of the Secret.
                         maxLength: 253
@@ -1525,6 +1531,23 @@ spec:
                         rule: "!has(self.tolerationSeconds) || (has(self.effect) && self.effect == 'NoExecute')"
                     maxItems: 32
                     type: array
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
+              sentinel:
+                description: Settings for clients that use the Sentinel protocol.
+                nullable: true
+                properties:
+                  masterNames:
+                    description: |-
+                      Additional names under which Sentinel clients find the master of a single-shard cluster, such as
+                      `mymaster`. The name of the KvCluster keeps working. Changing the list restarts the nodes one at a time.
+                    items:
+                      maxLength: 253
+                      pattern: ^[A-Za-z0-9_][-A-Za-z0-9_.:/@+]*$
+                      type: string
+                    maxItems: 16
+                    type: array
+                    x-kubernetes-list-type: set
                 type: object
                 x-kubernetes-preserve-unknown-fields: true
               service:

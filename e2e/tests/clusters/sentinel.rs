@@ -34,7 +34,7 @@ enum Fault {
 async fn writers(local: &Local) -> Result<Vec<Client>> {
     let processes = local.processes().await?;
     let sentinels: Vec<_> = processes.iter().map(|one| format!("127.0.0.1:{}", one.sentinel_port)).collect();
-    clients::start(&WRITERS, &sentinels.join(","), "shop").await
+    clients::start(&WRITERS, &sentinels.join(","), "mymaster").await
 }
 
 /// Fails the master, waits until every client writes again, and clears the fault. Returns each client's
@@ -92,8 +92,11 @@ async fn missing(local: &Local, language: &str, numbers: &[u64]) -> Result<Vec<u
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_sentinel_follow_the_master_and_lose_nothing() -> Result<()> {
-    let quorum = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
-    let local = Local::up(&manifest("shop", SIZE.shards, SIZE.nodes - 1, &quorum)).await?;
+    let spec = json!({
+        "replication": {"acknowledge": {"mode": "Quorum", "copies": 2}},
+        "sentinel": {"masterNames": ["other", "mymaster"]},
+    });
+    let local = Local::up(&manifest("shop", SIZE.shards, SIZE.nodes - 1, &spec)).await?;
     settled(&local, SIZE).await?;
     let writers = writers(&local).await?;
     for fault in [Fault::Kill, Fault::Freeze, Fault::Terminate, Fault::FillDisk] {

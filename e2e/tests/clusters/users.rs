@@ -19,9 +19,14 @@ const ANSWER: Duration = Duration::from_secs(10);
 
 /// A cluster of one shard, and the Secret with its password.
 fn with_password(password: &str) -> Value {
-    let cluster = patient_manifest("login", 1, 2, &json!({"auth": {"secretRef": {"name": "login"}}}));
+    let cluster = patient_manifest(
+        "login",
+        1,
+        2,
+        &json!({"auth": {"secretRef": {"name": "login", "key": "redis-password"}}}),
+    );
     let secret = json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "login"}, "stringData": {"password": password},
+        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "login"}, "stringData": {"redis-password": password},
     });
     json!({"apiVersion": "v1", "kind": "List", "items": [secret, cluster]})
 }

@@ -109,15 +109,12 @@ const HELP: &[&str] = &[
 ];
 
 fn role(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    let name = server
-        .sentinel
-        .shard_view(&server.routing, &server.shard.lease, Side::Internal, None)
-        .map(|view| view.name);
-    let mut reply = server.reply(key);
-    reply.array(2);
-    reply.bulk(b"sentinel");
-    reply.strings(name.as_slice());
-    Ok(())
+    answer(server, key, |view, reply| {
+        reply.array(2);
+        reply.bulk(b"sentinel");
+        reply.strings(&view.iter().flat_map(View::names).collect::<Vec<_>>());
+        Ok(())
+    })
 }
 
 fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -142,8 +139,8 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         b"masters" | b"primaries" => {
             arity(2)?;
             answer(server, key, |view, reply| {
-                reply.array(usize::from(view.is_some()));
-                view.iter().for_each(|view| fields(reply, &view.master_fields()));
+                reply.array(view.iter().flat_map(View::names).count());
+                view.iter().flat_map(View::per_name).for_each(|view| fields(reply, &view.master_fields()));
                 Ok(())
             })
         }
@@ -151,10 +148,14 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             arity(3)?;
             let (deposed, elsewhere) = (
                 server.shard.is_deposed(&server.routing, &server.shared.heartbeats),
-                server.routing.master_elsewhere(args.at(2), server.clients.side(key)),
+                server.routing.master_elsewhere(
+                    args.at(2),
+                    &server.sentinel.master_names,
+                    server.clients.side(key),
+                ),
             );
             answer(server, key, |view, reply| {
-                let own = view.filter(|view| view.name.as_bytes() == args.at(2) && !deposed);
+                let own = view.and_then(|view| view.named(args.at(2))).filter(|_| !deposed);
                 match elsewhere.or_else(|| own.map(|view| view.address.clone())) {
                     None => reply.nil_array(),
                     Some((host, port)) => reply.strings(&[host, port.to_string()]),
@@ -176,7 +177,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             if server
                 .sentinel
                 .shard_view(&server.routing, &server.shard.lease, Side::Internal, None)
-                .is_none_or(|view| view.name.as_bytes() != args.at(2))
+                .is_none_or(|view| view.named(args.at(2)).is_none())
             {
                 return Err(CommandError::text("ERR No such master with that name"));
             }
@@ -191,7 +192,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         b"master" | b"primary" | b"replicas" | b"slaves" | b"sentinels" | b"ckquorum" => {
             arity(3)?;
             answer(server, key, |view, reply| {
-                let named = view.filter(|view| view.name.as_bytes() == args.at(2));
+                let named = view.and_then(|view| view.named(args.at(2)));
                 let view = named.ok_or(CommandError::text("ERR No such master with that name"))?;
                 of_master(&view, &subcommand, reply)
             })
@@ -279,12 +280,13 @@ fn is_master_down(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comman
 
 fn reset(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let view = server.sentinel.shard_view(&server.routing, &server.shard.lease, Side::Internal, None);
-    let matches = view.is_some_and(|view| glob_match(args.at(2), view.name.as_bytes()));
-    if matches {
+    let matches =
+        view.iter().flat_map(View::names).filter(|name| glob_match(args.at(2), name.as_bytes())).count();
+    if matches > 0 {
         server.tell_of_master("+reset-master");
         server.sentinel.reset();
         server.tend_sentinel();
     }
-    server.reply(key).one_or_zero(matches);
+    server.reply(key).count(matches);
     Ok(())
 }

@@ -15,6 +15,8 @@ pub(super) type Address = (String, u16);
 pub struct Sentinel {
     /// The listening port, or 0 if disabled.
     pub port: u16,
+    /// Additional names for the master of a shard that has all slots.
+    pub(super) master_names: Vec<String>,
     channels: BTreeMap<Side, PubSub>,
     pub(super) members: BTreeMap<NodeId, Known>,
     pub(super) odown_since: Option<u64>,
@@ -66,6 +68,10 @@ impl Sentinel {
     #[must_use]
     pub fn new(port: u16) -> Self {
         Self { port, since: clock_ms(), looked: clock_ms(), ..Self::default() }
+    }
+
+    pub(crate) fn with_master_names(self, names: &[String]) -> Self {
+        Self { master_names: names.to_vec(), ..self }
     }
 
     /// Event subscriptions for `side`. They are separate from subscriptions on the data port.

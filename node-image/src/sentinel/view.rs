@@ -17,9 +17,12 @@ use crate::server::shard::lease::Lease;
 use crate::server::{Routing, Server, Side};
 
 /// Sentinel's view of this node's shard.
+#[derive(Clone)]
 pub(super) struct View<'a> {
-    /// The master name that clients look up.
-    pub name: String,
+    /// The master name in replies and events.
+    pub name: &'a str,
+    /// The additional master names.
+    aliases: &'a [String],
     pub config: &'a ShardConfig,
     /// The address of the master.
     pub address: Address,
@@ -34,6 +37,7 @@ pub(super) struct View<'a> {
 }
 
 /// A node of the shard. It is a master or a replica, and also a Sentinel.
+#[derive(Clone)]
 pub(super) struct Instance<'a> {
     pub id: NodeId,
     pub address: Address,
@@ -73,12 +77,13 @@ pub(super) fn joined((host, port): &Address) -> String {
 impl Routing {
     /// Address of the master that owns all slots, if it is in another shard. Clients may query any node, even
     /// one whose shard has no slots.
-    pub(super) fn master_elsewhere(&self, name: &[u8], side: Side) -> Option<Address> {
+    pub(super) fn master_elsewhere(&self, name: &[u8], aliases: &[String], side: Side) -> Option<Address> {
         let identity = self.identity()?;
         let cluster = identity.name.rsplitn(3, '-').nth(2)?;
         let has_all = |config: &&ShardConfig| self.shown(config.shard).len() == usize::from(SLOT_COUNT);
         let config = self.shards().find(has_all).filter(|config| config.shard != identity.shard)?;
-        self.client_address(config.master, side).filter(|_| cluster.as_bytes() == name)
+        let is_known = cluster.as_bytes() == name || aliases.iter().any(|alias| alias.as_bytes() == name);
+        self.client_address(config.master, side).filter(|_| is_known)
     }
 }
 
@@ -134,8 +139,10 @@ impl Sentinel {
             })
             .collect();
         let master = instances.iter().find(|instance| instance.id == config.master)?;
+        let alone = map.shards.len() <= 1 || routing.has_all_slots();
         Some(View {
-            name: master_name(&identity.name, map.shards.len() <= 1 || routing.has_all_slots()).to_owned(),
+            name: master_name(&identity.name, alone),
+            aliases: if alone { &self.master_names } else { &[] },
             config,
             address: master.address.clone(),
             instances,
@@ -146,7 +153,23 @@ impl Sentinel {
     }
 }
 
-impl View<'_> {
+impl<'a> View<'a> {
+    /// All master names. The configured names come first, for clients that use the first master.
+    pub fn names(&self) -> impl Iterator<Item = &'a str> {
+        self.aliases.iter().map(String::as_str).filter(|alias| *alias != self.name).chain([self.name])
+    }
+
+    /// One view for each master name, because clients see each name as a separate master.
+    pub fn per_name(&self) -> impl Iterator<Item = Self> {
+        self.names().map(|name| Self { name, aliases: &[], ..self.clone() })
+    }
+
+    /// The view for a client that asks for `name`, unless the name is unknown.
+    pub fn named(self, name: &[u8]) -> Option<Self> {
+        let name = self.names().find(|known| known.as_bytes() == name)?;
+        Some(Self { name, aliases: &[], ..self })
+    }
+
     /// How many Sentinels must agree that the master is down. In elections with an even number of nodes the operator
     /// votes, too, but it is not a Sentinel.
     pub fn quorum(&self) -> usize {
@@ -201,7 +224,7 @@ impl View<'_> {
     /// The fields of `SENTINEL MASTER`.
     pub fn master_fields(&self) -> Vec<Field> {
         let Some(master) = self.master() else { return Vec::new() };
-        let mut fields = self.link_fields(master, self.name.clone(), self.role_flags(master));
+        let mut fields = self.link_fields(master, self.name.to_owned(), self.role_flags(master));
         fields.extend(self.role_fields(master));
         let replicas = self.config.members.len() - 1;
         let failover = &self.config.failover;
@@ -322,7 +345,7 @@ pub fn info(server: &Server, side: Side, text: &mut String) {
         text,
         "sentinel_masters:{}\r\nsentinel_tilt:0\r\nsentinel_tilt_since_seconds:-1\r\nsentinel_running_scripts:0\r\n\
          sentinel_scripts_queue_length:0\r\nsentinel_simulate_failure_flags:0\r\n",
-        usize::from(view.is_some())
+        view.iter().flat_map(View::names).count()
     );
     let Some(view) = view else { return };
     let down = view.master().is_some_and(|master| master.known.down_since.is_some());
@@ -331,14 +354,15 @@ pub fn info(server: &Server, side: Side, text: &mut String) {
         (false, true) => "sdown",
         (false, false) => "ok",
     };
-    let _ = write!(
-        text,
-        "master0:name={},status={status},address={},slaves={},sentinels={}\r\n",
-        view.name,
-        joined(&view.address),
-        view.replicas().count(),
-        view.other_sentinels().count() + 1,
-    );
+    for (index, name) in view.names().enumerate() {
+        let _ = write!(
+            text,
+            "master{index}:name={name},status={status},address={},slaves={},sentinels={}\r\n",
+            joined(&view.address),
+            view.replicas().count(),
+            view.other_sentinels().count() + 1,
+        );
+    }
 }
 
 #[cfg(test)]

@@ -122,13 +122,10 @@ impl Server {
 
     fn tell_of(&mut self, channel: &str, subject: Subject) {
         for side in Side::ALL {
-            if let Some(text) = self
-                .sentinel
-                .shard_view(&self.routing, &self.shard.lease, side, None)
-                .and_then(|view| subject.text(&view))
-            {
-                self.announce(side, channel, &text);
-            }
+            let view = self.sentinel.shard_view(&self.routing, &self.shard.lease, side, None);
+            let texts: Vec<_> =
+                view.iter().flat_map(View::per_name).filter_map(|view| subject.text(&view)).collect();
+            texts.iter().for_each(|text| self.announce(side, channel, text));
         }
     }
 
@@ -149,7 +146,12 @@ impl Server {
             return;
         }
         let mut events = Vec::new();
-        tell_change(&view, before.as_ref(), &shown, self.routing.id(), &mut events);
+        if before.as_ref().is_some_and(|before| before.epoch != shown.epoch) {
+            events.push(("+new-epoch", shown.epoch.to_string()));
+        }
+        for view in view.per_name() {
+            tell_change(&view, before.as_ref(), &shown, self.routing.id(), &mut events);
+        }
         events.iter().for_each(|(channel, message)| self.announce(side, channel, message));
         if side == Side::Internal && before.is_none_or(|before| before.master != shown.master) {
             self.sentinel.since = clock_ms();
@@ -226,7 +228,7 @@ fn agreeing(view: &View<'_>, id: NodeId) -> usize {
 
 /// Adds the events for a new config or for new addresses. `me` is this node.
 fn tell_change(view: &View<'_>, before: Option<&Shown>, now: &Shown, me: NodeId, events: &mut Vec<Event>) {
-    let name = &view.name;
+    let name = view.name;
     let (host, port) = &now.address;
     match before {
         None => {
@@ -234,9 +236,6 @@ fn tell_change(view: &View<'_>, before: Option<&Shown>, now: &Shown, me: NodeId,
         }
         Some(before) => {
             let (old_host, old_port) = &before.address;
-            if before.epoch != now.epoch {
-                events.push(("+new-epoch", now.epoch.to_string()));
-            }
             if before.master != now.master && now.master == me {
                 let master = format!("master {name} {old_host} {old_port}");
                 let promoted = format!(

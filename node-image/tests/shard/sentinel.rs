@@ -481,3 +481,23 @@ fn valkeys_names_of_subcommands_mean_the_same() {
     assert_eq!(wire.run("SENTINEL PENDING-SCRIPTS"), "*[]");
     assert!(wire.run("SENTINEL FAILOVER other COORDINATED").contains("No such master"));
 }
+
+#[test]
+fn every_master_name_has_replies_and_events() {
+    let shard = shard_with(&["--kv-sentinel-master-names", "mymaster s other"], 1, |_| {});
+    let (node, names) = (&shard.nodes[1], ["mymaster", "other", "s"]);
+    let (mut client, mut events) = (sentinel(node), listener(node));
+    assert_eq!(client.run("ROLE"), r#"*["sentinel" *["mymaster" "other" "s"]]"#);
+    assert_eq!(client.run("SENTINEL GET-MASTER-ADDR-BY-NAME myMaster"), "*-1");
+    switch_over(&shard, 2, 1);
+    for (index, name) in names.into_iter().enumerate() {
+        assert!(await_event(&mut events, "+switch-master").starts_with(&format!("+switch-master {name} ")));
+        let field = format!(r#""name" "{name}""#);
+        assert!(client.run("SENTINEL MASTERS").contains(&field));
+        assert!(client.run(&format!("SENTINEL MASTER {name}")).contains(&field));
+        assert!(client.run("INFO sentinel").contains(&format!("master{index}:name={name},")));
+        until("the new master serves", || {
+            client.run(&format!("SENTINEL GET-MASTER-ADDR-BY-NAME {name}")).contains(&node.port_text())
+        });
+    }
+}

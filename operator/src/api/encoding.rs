@@ -8,12 +8,14 @@ use super::KvClusterSpec;
 
 /// Fields added after commit 764e4932. The controller keeps copies of them, because an older CRD prunes them.
 pub(crate) const NEWER_FIELDS: &[&str] = &[
+    "spec.auth.secretRef.key",
     "spec.autoscaling",
     "spec.backup",
     "spec.restore",
     "spec.failover.busyAfter",
     "spec.keyGroups",
     "spec.tls.privateKey",
+    "spec.sentinel",
     "spec.service.external.settleTime",
     "spec.sites",
     "spec.source.exclude",

@@ -47,6 +47,7 @@ mod risks;
 mod schedule;
 mod scheduling;
 mod schema;
+mod sentinel;
 mod service;
 mod service_template;
 mod settle_time;
@@ -123,7 +124,8 @@ use tiering::Tiering;
 pub(crate) use tls::Tls;
 pub use tls::{ClientCertificateMode, ClientCertificates, IssuerRef, Plaintext, UserFrom};
 pub(crate) use updates::{Updates, Windows};
-pub use users::{Access, AccessUser, Auth, PasswordPlace, PasswordSource, SecretKeyRef, User};
+pub use users::{Access, AccessUser, PasswordPlace, PasswordSource, SecretKeyRef, User};
+pub(crate) use users::{Auth, PasswordRef};
 pub use validate::{InvalidField, describe};
 
 /// The name of the container that runs a node.
@@ -338,6 +340,10 @@ pub(crate) struct KvClusterSpec {
         extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"])
     )]
     pub users: Vec<User>,
+
+    /// Settings for clients that use the Sentinel protocol.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sentinel: Option<sentinel::Sentinel>,
 
     /// Running Redis-compatible servers to migrate into a new cluster. The cluster starts as a
     /// read-only copy of the source. To cut over, remove spec.source: the cluster accepts writes as soon

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::duration::duration;
 use super::validate::Findings;
-use super::{KvCluster, KvClusterSpec, SecretRef, schema};
+use super::{KvCluster, KvClusterSpec, schema};
 
 /// The default Secret key for a password.
 const PASSWORD_KEY: &str = "password";
@@ -24,12 +24,12 @@ const PASSWORD_RULES: [char; 4] = ['>', '<', '#', '!'];
 /// Client authentication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Auth {
-    /// A Secret in the same namespace whose `password` key holds the `default` user's password. If unset, the
+pub(crate) struct Auth {
+    /// A Secret in the same namespace that holds the `default` user's password. If unset, the
     /// operator generates the `NAME-auth` Secret. When the password changes, all nodes accept the new one
     /// within seconds, without a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_ref: Option<SecretRef>,
+    pub secret_ref: Option<PasswordRef>,
 
     /// How long an old password stays valid after it is replaced in its Secret, up to 720h. This gives
     /// applications time to pick up the new password. Applies to all users in the spec. `0s` revokes old
@@ -49,6 +49,33 @@ impl Default for Auth {
     fn default() -> Self {
         Self { secret_ref: None, grace_period: "1h".to_owned() }
     }
+}
+
+/// The location of the `default` user's password.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub(crate) struct PasswordRef {
+    /// Name of the Secret.
+    #[schemars(length(min = 1, max = 253))]
+    pub name: String,
+
+    /// The key whose value is the password. Default: `password`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 253), regex(pattern = r"^\.?[-_a-zA-Z0-9][-._a-zA-Z0-9]*$"))]
+    pub key: Option<String>,
+}
+
+impl PasswordRef {
+    pub(crate) fn key(&self) -> &str {
+        self.key.as_deref().unwrap_or(PASSWORD_KEY)
+    }
+}
+
+/// Whether Kubernetes allows this key in a Secret. Such a key is also safe to use as a file name.
+fn is_secret_key(key: &str) -> bool {
+    (1..=253).contains(&key.len())
+        && key != "."
+        && !key.starts_with("..")
+        && key.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c))
 }
 
 /// An ACL user that is defined on all nodes.
@@ -167,6 +194,11 @@ impl KvClusterSpec {
     pub fn password_secret(&self) -> Option<&str> {
         self.auth.as_ref()?.secret_ref.as_ref().map(|secret| secret.name.as_str())
     }
+
+    /// The key of the `default` user's password in its Secret, whether that is named in the spec or generated.
+    pub(crate) fn password_key(&self) -> &str {
+        self.auth.as_ref().and_then(|auth| auth.secret_ref.as_ref()).map_or(PASSWORD_KEY, PasswordRef::key)
+    }
 }
 
 impl KvCluster {
@@ -177,7 +209,7 @@ impl KvCluster {
         let named = self.spec.password_secret().map(|name| (name.to_owned(), Some("spec.auth.secretRef")));
         let password = named.or(generated.map(|name| (name, None))).map(|(secret, field)| PasswordPlace {
             secret,
-            key: PASSWORD_KEY.to_owned(),
+            key: self.spec.password_key().to_owned(),
             field: field.map(str::to_owned),
         });
         let open = if password.is_some() { "" } else { "nopass " };
@@ -215,6 +247,10 @@ impl KvCluster {
 impl Findings {
     pub(super) fn access(&mut self, spec: &KvClusterSpec) {
         const MOST_USERS: usize = 128;
+        let key = spec.password_key();
+        self.require(is_secret_key(key), "spec.auth.secretRef.key", || {
+            format!("must be a Secret key of 1 to 253 letters, digits, '-', '_' or '.', not {key:?}")
+        });
         if let Some(auth) = &spec.auth {
             let bounds = Duration::ZERO..=Duration::from_secs(720 * 3600);
             self.duration("spec.auth.gracePeriod", &auth.grace_period, bounds, "up to 720h, such as 1h");
@@ -270,6 +306,8 @@ mod tests {
     fn wrong_users_are_named_without_their_passwords() {
         let cases = [
             ("auth: {}", ""),
+            ("auth: {secretRef: {name: a, key: redis-password}}", ""),
+            ("auth: {secretRef: {name: a, key: ../b}}", "spec.auth.secretRef.key"),
             ("auth: {gracePeriod: 30d}", "spec.auth.gracePeriod"),
             ("auth: {gracePeriod: 721h}", "spec.auth.gracePeriod"),
             ("users: [{name: app, rules: '~app:* +@all', passwordsFrom: [{secretRef: {name: a}}]}]", ""),

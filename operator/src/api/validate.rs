@@ -83,6 +83,7 @@ impl KvCluster {
         found.proxy(spec);
         let rebalance = found.rebalance(&spec.rebalance);
         found.access(spec);
+        found.master_names(spec.master_names());
         if let Some(tls) = &spec.tls {
             found.tls(tls);
             if let Some(key) = tls.private_key {
@@ -104,6 +105,7 @@ impl KvCluster {
         let key_groups = found.key_groups(&spec.key_groups);
         found.0.extend(wrong_directives(&config));
         config.extend(busy_after.map(|milliseconds| (BUSY_AFTER.to_owned(), milliseconds.to_string())));
+        config.extend(spec.sentinel_directive());
         if let Some(sites) = &spec.sites {
             found.sites(sites);
             found.active_active(spec);

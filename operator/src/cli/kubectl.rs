@@ -401,8 +401,9 @@ impl Pods {
         let spec = object.spec;
         let name = spec.password_secret().map_or_else(|| names::auth(&cluster.name), str::to_owned);
         let data = secrets.get(&name).await.map_err(failure)?.data.unwrap_or_default();
-        let password = data.get("password").and_then(|value| kv_tls::password(&value.0).ok());
-        let password = password.ok_or_else(|| format!("Secret {name} has no key named password"))?;
+        let key = spec.password_key();
+        let password = data.get(key).and_then(|value| kv_tls::password(&value.0).ok());
+        let password = password.ok_or_else(|| format!("Secret {name} has no key named {key}"))?;
         Ok(Self { cluster, pods: Api::namespaced(client.clone(), namespace), password, dialer })
     }
 }

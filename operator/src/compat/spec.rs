@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::convert::{boxed, delegate, optional, released_struct};
 use crate::api::{
-    self, Auth, ClientCertificates, ExternalType, Failback, GameDays, IpFamily, IpFamilyPolicy, IssuerRef,
+    self, ClientCertificates, ExternalType, Failback, GameDays, IpFamily, IpFamilyPolicy, IssuerRef,
     MachineAddress, Metadata, NetworkPolicy, OnIsolation, OnQuorumLoss, Placeholders, Plaintext, PodTemplate,
     Preferred, ProxyResources, Reads, Rebalance, Replication, Resources, Retention, Scalar, Scheduling,
     SecretRef, ServiceTemplate, SourceMaster, SourceTls, User, Writers,
@@ -33,12 +33,34 @@ released_struct! {
         pub proxy: Option<Box<Proxy>> => boxed,
         pub network_policy: Option<NetworkPolicy>,
         pub tls: Option<Box<Tls>> => boxed,
-        pub auth: Option<Auth>,
+        pub auth: Option<Auth> => optional,
         pub users: Vec<User>,
         pub source: Option<Source> => optional,
     }
     newer { ..Default::default() }
     via { pack, unpack }
+}
+
+released_struct! {
+    /// The value of `spec.auth`.
+    #[allow(missing_docs)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Auth for api::Auth {
+        pub secret_ref: Option<SecretRef> => optional,
+        pub grace_period: String,
+    }
+}
+
+impl From<SecretRef> for api::PasswordRef {
+    fn from(secret: SecretRef) -> Self {
+        Self { name: secret.name, key: None }
+    }
+}
+
+impl From<api::PasswordRef> for SecretRef {
+    fn from(secret: api::PasswordRef) -> Self {
+        Self { name: secret.name }
+    }
 }
 
 released_struct! {
@@ -159,9 +181,9 @@ released_struct! {
     newer { settle_time: None }
 }
 
-delegate!(Default: Storage, Failover, Proxy, Service);
-delegate!(serde: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
-delegate!(JsonSchema: KvClusterSpec, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
+delegate!(Default: Auth, Storage, Failover, Proxy, Service);
+delegate!(serde: KvClusterSpec, Auth, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
+delegate!(JsonSchema: KvClusterSpec, Auth, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
 
 /// Copies the fields that the released structs lack into `config`.
 fn pack(mut spec: api::KvClusterSpec) -> api::KvClusterSpec {

@@ -189,6 +189,10 @@ pub fn is_fixed(name: &str) -> bool {
         .is_some_and(|directive| directive.change == Change::Restart && directive.set_by == SetBy::User)
 }
 
+/// The directive for `spec.sentinel.masterNames`.
+#[doc(hidden)]
+pub const SENTINEL_MASTER_NAMES: &str = "kv-sentinel-master-names";
+
 /// Directives that a KvCluster accepts for compatibility but does not pass to its nodes.
 const LEFT_OUT: [&str; 1] = ["unixsocket"];
 

@@ -325,6 +325,7 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("kv-tls-file", Kind::Text, "", "File with the certificates for spec.tls. If set, all client ports accept TLS.").restart().operator(),
     directive("kv-password-file", Kind::Text, "", "File with the password of the default user.").restart().operator(),
     directive("sentinel-port", Kind::Integer { min: 0, max: 65535 }, "0", "Port on which a cluster node serves the Sentinel protocol; 0 disables it.").restart().operator(),
+    directive("kv-sentinel-master-names", Kind::Words, "", "Additional master names for Sentinel clients. Set from spec.sentinel.masterNames.").restart().operator(),
     directive("kv-external-port", Kind::Integer { min: 0, max: 65535 }, "0", "Port for clients outside the nodes' network; 0 disables it. Clients on this port are given the nodes' external addresses.").restart().operator(),
     directive("kv-external-sentinel-port", Kind::Integer { min: 0, max: 65535 }, "0", "Sentinel port for clients outside the nodes' network; 0 disables it.").restart().operator(),
     directive("kv-health-port", Kind::Integer { min: 0, max: 65535 }, "0", "HTTP port for /livez, /readyz and /metrics; 0 disables it.").restart().operator(),

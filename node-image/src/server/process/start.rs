@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 
 use kv_core::control::{DataState, NodeState};
+use kv_core::directive::SENTINEL_MASTER_NAMES;
 use kv_core::directive::Value;
 use kv_core::heartbeat::BUSY_AFTER;
 use kv_core::id::ClusterUid;
@@ -140,7 +141,8 @@ impl Server {
             run_id: random_hex(&mut random),
             log: Log::new(History::new(&mut random, tunables.backlog), &config),
             routing,
-            sentinel: Sentinel::new(sentinel_port),
+            sentinel: Sentinel::new(sentinel_port)
+                .with_master_names(config.settings.words(SENTINEL_MASTER_NAMES)),
             tally: crate::server::counters::tally::Tally::default(),
             ending: Ending::No,
             shared,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::Failure;
 use super::follow::password_file;
-use crate::api::{self, KvCluster, SecretRef};
+use crate::api::{self, KvCluster, PasswordRef};
 use crate::provider::local::admit;
 use crate::provider::local::layout::{LOGIN, Layout};
 
@@ -119,7 +119,9 @@ fn take(
     }
     let secrets = api::secrets(text).map_err(|error| format!("{place}: {error}"))?;
     let login = cluster.spec.password_secret();
-    if !login.is_some_and(|name| secrets.get(name).is_some_and(|keys| keys.contains_key("password"))) {
+    if !login.is_some_and(|name| {
+        secrets.get(name).is_some_and(|keys| keys.contains_key(cluster.spec.password_key()))
+    }) {
         password_file(layout, &cluster)?;
     }
     Ok(admit::admit_manifest(layout, text, place, *generation)?)
@@ -147,11 +149,11 @@ fn with_fields(
     cluster.spec.replicas_per_shard = fields.replicas.unwrap_or(cluster.spec.replicas_per_shard);
     if let Some(password) = password {
         let auth = cluster.spec.auth.get_or_insert_default();
-        let secret = auth.secret_ref.get_or_insert_with(|| SecretRef { name: LOGIN.to_owned() });
+        let secret = auth.secret_ref.get_or_insert_with(|| PasswordRef { name: LOGIN.to_owned(), key: None });
         // If two Secrets have the same name, the last one wins.
         items.push(json!({
             "apiVersion": "v1", "kind": "Secret", "metadata": { "name": secret.name },
-            "stringData": { "password": password },
+            "stringData": { secret.key(): password },
         }));
     }
     items.push(serde_json::to_value(&cluster)?);

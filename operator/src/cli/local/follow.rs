@@ -188,7 +188,7 @@ pub fn launch(
 /// exist.
 pub(crate) fn password_file(layout: &Layout, cluster: &KvCluster) -> Result<Option<PathBuf>, Failure> {
     let Some(name) = cluster.spec.password_secret() else { return Ok(None) };
-    let path = layout.secret(name, "password");
+    let path = layout.secret(name, cluster.spec.password_key());
     if path.is_file() {
         return Ok(Some(path));
     }

@@ -27,7 +27,7 @@ pub async fn gameday(layout: Layout, day: GameDay) -> Result<ExitCode, Failure> 
     let password = match cluster.spec.password_secret() {
         None => None,
         Some(secret) => {
-            let path = layout.secret(secret, "password");
+            let path = layout.secret(secret, cluster.spec.password_key());
             let password = std::fs::read(&path)
                 .and_then(|file| kv_tls::password(&file))
                 .map_err(|error| format!("cannot read the password in {}: {error}", path.display()))?;

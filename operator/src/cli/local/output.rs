@@ -148,6 +148,7 @@ pub(crate) fn how_to_connect(
     // With several shards, clients must support Redis Cluster, or use the proxy.
     let plain =
         rows.first().filter(|_| cluster.counts().0 == 1 && rows.len() > 1).map_or_else(String::new, |row| {
+            let name = cluster.spec.master_names().first().map_or(name, String::as_str);
             format!("\nSentinel clients: port {}, name {name}", row.sentinel_port)
         });
     let fleeting = loses_data(cluster).map_or_else(String::new, |text| format!("\n{text}"));

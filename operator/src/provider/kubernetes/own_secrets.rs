@@ -330,7 +330,9 @@ impl KubernetesProvider {
         let password = match cluster.spec.password_secret() {
             Some(name) => {
                 let values = secrets::read_values(&self.client, cluster, name).await?;
-                values.and_then(|values| Some(kv_tls::binary_password(values.get(PASSWORD_KEY)?)))
+                values.and_then(|values| {
+                    Some(kv_tls::binary_password(values.get(cluster.spec.password_key())?))
+                })
             }
             None => lock(&self.memory).passwords.auth.clone().map(String::into_bytes),
         };

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use kv_core::control::digest;
-use kv_core::directive::is_fixed;
+use kv_core::directive::{SENTINEL_MASTER_NAMES, is_fixed};
 
 use super::layout::Layout;
 use super::ports::Ports;
@@ -129,7 +129,7 @@ impl LaunchConfig {
     pub fn fixed(&self) -> Vec<(String, String)> {
         self.config
             .iter()
-            .filter(|(name, _)| is_fixed(name))
+            .filter(|(name, _)| is_fixed(name) || *name == SENTINEL_MASTER_NAMES)
             .map(|(name, value)| (name.clone(), value.clone()))
             .collect()
     }

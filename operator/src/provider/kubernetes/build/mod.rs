@@ -220,8 +220,8 @@ impl DesiredCluster {
     fn fixed_directives(&self) -> impl Iterator<Item = String> {
         use kv_core::directive::is_fixed;
         let fixed = self.spec.config.iter().filter(|(name, _)| is_fixed(name));
-        fixed.map(|(name, value)| {
-            let value = value.to_string();
+        let fixed = fixed.map(|(name, value)| (name.clone(), value.to_string()));
+        fixed.chain(self.spec.sentinel_directive()).map(|(name, value)| {
             let value = if value.trim_ascii().is_empty() { "\"\"" } else { &value };
             // A line break in a value would start another directive.
             format!("{name} {value}").replace(['\n', '\r'], " ")

@@ -186,7 +186,7 @@ impl DesiredCluster {
                         "name": names::control(&self.name),
                         "items": [{ "key": "control-password", "path": "control/control-password" }],
                     } },
-                    { "secret": { "name": secret, "items": [{ "key": "password", "path": "auth/password" }] } },
+                    { "secret": { "name": secret, "items": [{ "key": self.spec.password_key(), "path": "auth/password" }] } },
                 ],
             },
         });

@@ -272,6 +272,21 @@ fn nodes_start_with_every_empty_value_that_the_spec_takes() {
     }
 }
 
+#[test]
+fn the_password_key_and_the_master_names_reach_the_pods() {
+    let template = |spec: &str| {
+        let set = objects(spec).into_iter().find(|built| matches!(built.kind, Kind::StatefulSet)).unwrap();
+        set.object["spec"]["template"].to_string()
+    };
+    let with_key = template("{shards: 1, auth: {secretRef: {name: redis, key: redis-password}}}");
+    assert!(with_key.contains(r#"{"key":"redis-password","path":"auth/password"}"#), "{with_key}");
+
+    let named = "{shards: 1, sentinel: {masterNames: [mymaster, other]}}";
+    assert!(cluster(named).node_conf(false).contains("\nkv-sentinel-master-names mymaster other\n"));
+    assert_ne!(template(named), template("{shards: 1}"));
+    assert_eq!(template("{shards: 1, sentinel: {masterNames: []}}"), template("{shards: 1}"));
+}
+
 /// Checks the rules of the *restricted* Pod Security level.
 #[test]
 fn pods_are_restricted() {

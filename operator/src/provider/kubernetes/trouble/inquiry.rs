@@ -57,6 +57,8 @@ pub struct Question {
     generation: Option<i64>,
     /// The pod that is waiting for the object. Empty for a Secret, which all pods use.
     pod: String,
+    /// The key that a Secret must have. Empty for other objects.
+    key: String,
 }
 
 impl Question {
@@ -64,13 +66,24 @@ impl Question {
     #[must_use]
     pub fn of(about: About, object: &ObjectMeta, pod: &str) -> Self {
         let uid = object.uid.clone().unwrap_or_default();
-        Self { about, object: uid, generation: object.generation, pod: pod.to_owned() }
+        Self { about, object: uid, generation: object.generation, pod: pod.to_owned(), key: String::new() }
     }
 
     /// Creates a query for whether a Secret exists and contains a password.
     #[must_use]
     pub fn secret(name: &str) -> Self {
-        Self { about: About::Secret, object: name.to_owned(), generation: None, pod: String::new() }
+        Self {
+            about: About::Secret,
+            object: name.to_owned(),
+            generation: None,
+            pod: String::new(),
+            key: PASSWORD_KEY.to_owned(),
+        }
+    }
+
+    /// Looks for the password under another key of the Secret.
+    pub(super) fn with_key(self, key: &str) -> Self {
+        Self { key: key.to_owned(), ..self }
     }
 }
 
@@ -149,7 +162,7 @@ impl Inquiry {
 async fn answer(client: &Client, namespace: &str, question: &Question) -> Option<Answer> {
     let answer = if question.about == About::Secret {
         let api: Api<Secret> = Api::namespaced(client.clone(), namespace);
-        api.get_opt(&question.object).await.map(|secret| of_secret(secret.as_ref()))
+        api.get_opt(&question.object).await.map(|secret| of_secret(secret.as_ref(), &question.key))
     } else {
         let api: Api<Event> = Api::namespaced(client.clone(), namespace);
         let only = ListParams::default().fields(&format!("regarding.uid={}", question.object)).limit(EVENTS);
@@ -162,16 +175,15 @@ async fn answer(client: &Client, namespace: &str, question: &Question) -> Option
     }
 }
 
-fn of_secret(secret: Option<&Secret>) -> Answer {
+fn of_secret(secret: Option<&Secret>, key: &str) -> Answer {
     let Some(secret) = secret else {
-        let text =
-            format!("does not exist; create it with the key {PASSWORD_KEY}, or reference another Secret");
+        let text = format!("does not exist; create it with the key {key}, or reference another Secret");
         return Answer::Wrong(text);
     };
-    let value = secret.data.as_ref().and_then(|data| data.get(PASSWORD_KEY));
+    let value = secret.data.as_ref().and_then(|data| data.get(key));
     match value {
         Some(_) => Answer::Fine,
-        None => Answer::Wrong(format!("has no key {PASSWORD_KEY}; add it")),
+        None => Answer::Wrong(format!("has no key {key}; add it")),
     }
 }
 

@@ -283,7 +283,7 @@ impl Scene<'_> {
     /// missing.
     fn of_waiting(&self, pod: &Pod, age: i64) -> Known {
         let secret = self.cluster.spec.password_secret();
-        let of_secret = secret.map(Question::secret);
+        let of_secret = secret.map(|name| Question::secret(name).with_key(self.cluster.spec.password_key()));
         let claim = self.unbound_claim(pod);
         let kind = if claim.is_some() { Kind::NoVolume } else { Kind::NotMounted };
         let of_pod = claim.unwrap_or_else(|| Question::of(About::Pod, &pod.metadata, &pod.name_any()));
