@@ -211,6 +211,9 @@ impl Write {
             (Kind::SortedSet, false) => key.command("ZADD", (element, value)),
             (Kind::SortedSet, true) => key.command("ZREM", value),
             (Kind::List, _) => key.command("RPUSH", value),
+            (Kind::Stream, _) if key.slot() % 2 == 0 => {
+                key.command("XADD", ("IDMP", "swarm", element, "*", element, value))
+            }
             (Kind::Stream, _) => key.command("XADD", ("*", element, value)),
             (Kind::Counters, _) => key.command("HINCRBY", (element, 1)),
             (Kind::Json, false) => {

@@ -12,7 +12,7 @@ use super::reply::Reply;
 pub enum Kind {
     /// Redis 7.0, as packaged by Debian.
     Redis7,
-    /// Redis 8.4 or later.
+    /// Redis 8.8 or later.
     Redis8,
     /// Valkey 9.1 or later.
     Valkey,
@@ -72,7 +72,16 @@ pub fn has_options(server: Kind, mark: &str) -> bool {
 /// Whether to skip a command because its result is known to differ.
 pub fn is_left_out(server: Kind, name: &str, command: &[Vec<u8>]) -> bool {
     expires_soon(name, command)
+        || (server != Redis8 && is_redis_8_form(name, command))
         || if server == Redis7 { has_changed_since_7(name, command) } else { is_misread(name, command) }
+}
+
+/// Whether odd arguments have produced `AGGREGATE COUNT`, or an option after the fields of a hash.
+fn is_redis_8_form(name: &str, command: &[Vec<u8>]) -> bool {
+    let options = ["NX", "XX", "GT", "LT", "FNX", "FXX", "EX", "PX", "EXAT", "PXAT", "KEEPTTL", "PERSIST"];
+    let mut fields = command.iter().skip_while(|arg| *arg != b"FIELDS");
+    (name.starts_with('H') && fields.any(|arg| options.iter().any(|option| arg == option.as_bytes())))
+        || command.windows(2).any(|pair| pair[0] == b"AGGREGATE" && pair[1] == b"COUNT")
 }
 
 /// Whether newer servers misinterpret these arguments.

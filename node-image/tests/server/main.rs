@@ -31,6 +31,7 @@ mod notifications;
 mod observe;
 mod process;
 mod pubsub;
+mod redis_8_8;
 mod script_faults;
 mod scripts;
 mod single_server;

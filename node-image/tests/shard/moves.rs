@@ -463,9 +463,15 @@ fn a_stream_arrives_with_all_that_is_pending() {
     }
     let _: u64 = connection.run(&["XDEL", "events", "1-1", "77-1", "140-1"]).unwrap();
     let _: u64 = connection.run(&["XTRIM", "events", "MAXLEN", "200"]).unwrap();
+    let _: u64 = connection.run(&["XNACK", "events", "group", "FAIL", "IDS", "2", "99-1", "77-1"]).unwrap();
+    let add = |node: &Process, n: usize| -> String {
+        node.run(&["XADD", "events", "IDMPAUTO", &(n % 4).to_string(), "*", "n", &n.to_string()]).unwrap()
+    };
+    let added: Vec<_> = (0..300).map(|n| add(&pair.nodes[0], n)).collect();
     let before = of(&pair.nodes[0]);
     pair.move_slots(&[key_slot(b"events")].into_iter().collect());
     assert_eq!(of(&pair.nodes[1]), before);
+    assert_eq!((0..300).map(|n| add(&pair.nodes[1], n)).collect::<Vec<_>>(), added);
 }
 
 #[test]

@@ -160,6 +160,11 @@ fn adds_to(name: Name<'_>, (keys, details, merge): (KeySpec, &Details, Merge), a
         && accesses.any(|(_, access)| !access.flags.contains(KeyFlags::DELETE))
 }
 
+/// Whether the replicated form of a counter command sets or removes the TTL, as `INCREX` can.
+fn changes_ttl(commands: &[Vec<Vec<u8>>]) -> bool {
+    commands.iter().any(|set| set.last().is_some_and(|option| option != b"KEEPTTL"))
+}
+
 impl Site {
     /// Checks whether this site may run a command, regardless of the contents of its keys.
     ///
@@ -368,7 +373,10 @@ impl Site {
                     self.write_elements(ctx, key, of_key.map(AsRef::as_ref).collect());
                 }
                 (Merge::Counter, _) => {
-                    self.increment(ctx, key, Place::WHOLE, before.pop().flatten(), args.at(2))
+                    self.increment(ctx, key, Place::WHOLE, before.pop().flatten(), args.at(2));
+                    if instead.as_deref().is_some_and(changes_ttl) {
+                        self.write_expiry(ctx, key);
+                    }
                 }
                 (Merge::Expiry, _) => self.write_expiry(ctx, key),
                 (Merge::Edit | Merge::Primary, _) => self.edit(ctx, key, instead.as_deref(), args),

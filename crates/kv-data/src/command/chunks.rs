@@ -150,7 +150,8 @@ fn touch_stream(name: &str, args: Args<'_>, at: usize, stream: &Stream) -> Optio
             }
         }
         "xtrim" => StreamId::MIN,
-        "xadd" if (2..5).any(|index| args.is(index, "MAXLEN") || args.is(index, "MINID")) => StreamId::MIN,
+        "xadd" if (2..8).any(|index| args.is(index, "MAXLEN") || args.is(index, "MINID")) => StreamId::MIN,
+        "xidmprecord" => streams::start(args.at(4)).ok()?,
         "xdel" => streams::start(args.at(2)).ok()?,
         _ => return None,
     };

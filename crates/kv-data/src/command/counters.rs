@@ -26,6 +26,11 @@ crate::commands! { DataHandler, String;
         proxy: Forward, merge: Counter,
         summary: "Increments a counter by a floating-point number. A missing key is treated as 0.",
         usage: "key increment", since: "2.6.0", complexity: "O(1)";
+    "increx" -2 [WRITE DENYOOM FAST] => super::increx::increx, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING],
+        proxy: Forward, merge: Counter,
+        summary: "Increments a counter within optional bounds, and optionally changes its TTL.",
+        usage: "key [BYFLOAT float | BYINT integer] [SATURATE] [LBOUND lowerbound] [UBOUND upperbound] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST] [ENX]",
+        since: "8.8.0", complexity: "O(1)";
 }
 
 fn add(ctx: &mut Ctx<'_>, key: &[u8], by: i64) -> CommandResult {

@@ -1,8 +1,10 @@
-//! Decimal addition for INCRBYFLOAT and HINCRBYFLOAT.
+//! Decimal addition for INCRBYFLOAT, INCREX and HINCRBYFLOAT.
 //!
 //! Redis adds 80-bit floats and prints 17 decimal places, so 0.1 + 0.2 yields 0.3. To match that, numbers are
 //! added exactly, as integers scaled by 10^17. Numbers that do not fit this representation are added as
 //! doubles.
+
+use std::cmp::Ordering;
 
 use crate::resp::parse_f64;
 
@@ -34,6 +36,22 @@ pub(super) fn sum(a: &[u8], b: &[u8]) -> Result<String, NoSum> {
         return Err(NoSum::NotFinite);
     }
     Ok(trimmed(format!("{sum:.17}")))
+}
+
+/// Like [`sum`], but subtracts `b`.
+pub(super) fn difference(a: &[u8], b: &[u8]) -> Result<String, NoSum> {
+    match b {
+        [b'-', magnitude @ ..] => sum(a, magnitude),
+        [b'+', magnitude @ ..] | magnitude => sum(a, &[b"-", magnitude].concat()),
+    }
+}
+
+/// Compares two valid numbers with the precision of [`sum`].
+pub(super) fn compare(a: &[u8], b: &[u8]) -> Ordering {
+    match (scaled(a), scaled(b)) {
+        (Some(a), Some(b)) => a.cmp(&b),
+        _ => parse_f64(a).partial_cmp(&parse_f64(b)).unwrap_or(Ordering::Equal),
+    }
 }
 
 /// Parses a number such as `-12.5e3` and scales it by 10^17. Returns `None` if the result is fractional or

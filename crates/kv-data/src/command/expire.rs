@@ -56,10 +56,10 @@ pub(super) struct Conditions {
 }
 
 impl Conditions {
-    /// Parses the arguments at indices `3..end`.
-    pub(super) fn parse(args: Args<'_>, end: usize) -> Result<Self, CommandError> {
+    /// Parses the arguments at `indices`.
+    pub(super) fn parse(args: Args<'_>, indices: impl Iterator<Item = usize>) -> Result<Self, CommandError> {
         let mut conditions = Self::default();
-        for index in 3..end {
+        for index in indices {
             let Self { nx, xx, gt, lt } = &mut conditions;
             let Some(flag) = args.choice(index, [("NX", nx), ("XX", xx), ("GT", gt), ("LT", lt)]) else {
                 let option = String::from_utf8_lossy(args.at(index));
@@ -89,7 +89,7 @@ impl Conditions {
 
 fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, seconds: bool, base: u64) -> CommandResult {
     let key = args.at(1);
-    let conditions = Conditions::parse(args, args.len())?;
+    let conditions = Conditions::parse(args, 3..args.len())?;
     let scale = if seconds { 1000 } else { 1 };
     let base = i64::try_from(base).unwrap_or(i64::MAX);
     let time = args.integer(2)?.checked_mul(scale).and_then(|time| time.checked_add(base));

@@ -1,6 +1,7 @@
 //! Hash field TTL commands, compatible with Valkey. TTLs are replicated as absolute timestamps.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use smallvec::SmallVec;
 
@@ -113,6 +114,17 @@ fn fields_at(args: Args<'_>, from: usize) -> Result<usize, CommandError> {
     (from..args.len() - 1).find(|index| args.is(*index, "FIELDS")).ok_or_else(wrong_count)
 }
 
+/// Returns the arguments without any options that follow the fields, where Redis 8 accepts them. Other surplus
+/// arguments are kept, so that they are reported as a wrong field count.
+fn through_fields(args: Args<'_>, at: usize, width: usize) -> Args<'_> {
+    const OPTIONS: [&str; 12] =
+        ["NX", "XX", "GT", "LT", "FNX", "FXX", "EX", "PX", "EXAT", "PXAT", "KEEPTTL", "PERSIST"];
+    let count = args.integer(at + 1).ok().and_then(|count| usize::try_from(count).ok());
+    let end = count.and_then(|count| count.checked_mul(width)?.checked_add(at + 2));
+    let end = end.filter(|end| *end < args.len() && OPTIONS.iter().any(|option| args.is(*end, option)));
+    end.and_then(|end| args.all().get(..end)).map_or(args, Args::new)
+}
+
 /// Returns the arguments after `FIELDS count`, which starts at `at`. `width` is the number of arguments per
 /// field.
 pub(super) fn counted_fields<'a>(
@@ -177,8 +189,9 @@ fn retime_if(
 /// `HEXPIRE key time [NX | XX | GT | LT] FIELDS count field ...`
 fn set_expiry(ctx: &mut Ctx<'_>, args: Args<'_>, unit: Unit) -> CommandResult {
     let at = fields_at(args, 3)?;
-    let conditions = Conditions::parse(args, at)?;
-    let fields = counted_fields(args, at, 1)?;
+    let leading = through_fields(args, at, 1);
+    let conditions = Conditions::parse(args, (3..at).chain(leading.len()..args.len()))?;
+    let fields = counted_fields(leading, at, 1)?;
     let time = unit.time(args, 2, ctx.now)?;
     retime_if(ctx, args.at(1), fields, time, |present| {
         if conditions.allow(present.cast_signed(), time.cast_signed()) { CHANGED } else { NOT_MET }
@@ -233,14 +246,14 @@ struct Options {
 }
 
 impl Options {
-    /// Parses the options between the key and index `end`. `sets` is true for HSETEX.
-    fn parse(args: Args<'_>, end: usize, sets: bool) -> Result<Self, CommandError> {
+    /// Parses the options before and after the arguments in `fields`. `sets` is true for HSETEX.
+    fn parse(args: Args<'_>, fields: Range<usize>, sets: bool) -> Result<Self, CommandError> {
         /// Allows repeated options, but rejects conflicting ones.
         fn choose<T: PartialEq + Copy>(place: &mut Option<T>, value: T) -> CommandResult {
             if *place.get_or_insert(value) == value { Ok(()) } else { Err(CommandError::Syntax) }
         }
-        let (mut options, mut index) = (Self::default(), 2);
-        while index < end {
+        let (mut options, mut indices) = (Self::default(), (2..fields.start).chain(fields.end..args.len()));
+        while let Some(index) = indices.next() {
             let word = args.at(index).to_ascii_lowercase();
             let unit = match word.as_slice() {
                 b"ex" => Some(Unit::Seconds),
@@ -250,9 +263,8 @@ impl Options {
                 _ => None,
             };
             match (word.as_slice(), unit) {
-                (_, Some(unit)) if index + 1 < end => {
-                    index += 1;
-                    options.time_at = index;
+                (_, Some(unit)) if indices.next() == Some(index + 1) => {
+                    options.time_at = index + 1;
                     choose(&mut options.timing, Timing::Given(unit))?;
                 }
                 (b"persist", _) if !sets => choose(&mut options.timing, Timing::Never)?,
@@ -261,7 +273,6 @@ impl Options {
                 (b"fnx" | b"fxx", _) if sets => choose(&mut options.fields_exist, word == b"fxx")?,
                 _ => return Err(CommandError::Syntax),
             }
-            index += 1;
         }
         Ok(options)
     }
@@ -280,8 +291,9 @@ impl Options {
 /// `HGETEX key [EX seconds | PX milliseconds | EXAT time | PXAT time | PERSIST] FIELDS count field ...`
 fn hgetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (key, at) = (args.at(1), fields_at(args, 2)?);
-    let options = Options::parse(args, at, false)?;
-    let fields = counted_fields(args, at, 1)?;
+    let leading = through_fields(args, at, 1);
+    let options = Options::parse(args, at..leading.len(), false)?;
+    let fields = counted_fields(leading, at, 1)?;
     let time = options.time(args, ctx.now, Timing::Keep);
     let removes =
         time.as_ref().is_ok_and(|time| time.is_some_and(|time| ctx.keyspace.is_past(time, ctx.now)));
@@ -306,8 +318,9 @@ fn hgetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 /// `HSETEX key [NX | XX] [FNX | FXX] [EX seconds | ... | KEEPTTL] FIELDS count field value ...`
 fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (key, at) = (args.at(1), fields_at(args, 2)?);
-    let options = Options::parse(args, at, true)?;
-    let words = counted_fields(args, at, 2)?;
+    let leading = through_fields(args, at, 2);
+    let options = Options::parse(args, at..leading.len(), true)?;
+    let words = counted_fields(leading, at, 2)?;
     let fields = words.iter().copied().step_by(2);
     let hash = ctx.keyspace.read_hash(ctx.at(), key)?;
     if options.key_exists.is_some_and(|wanted| wanted != hash.is_some()) {
@@ -348,6 +361,6 @@ fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         Some(0) => &[b"HSETEX", key],
         Some(_) => &[b"HSETEX", key, b"PXAT", digits.as_bytes()],
     };
-    ctx.effects.replicate(&[head, args.from(at)].concat());
+    ctx.effects.replicate(&[head, leading.from(at)].concat());
     Ok(())
 }

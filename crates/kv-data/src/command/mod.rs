@@ -24,6 +24,7 @@ pub mod glob;
 mod hashes;
 pub mod help;
 mod hyperloglog;
+mod increx;
 pub(crate) mod keys;
 mod lcs;
 mod lists;

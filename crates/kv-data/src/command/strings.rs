@@ -157,13 +157,13 @@ fn moment(args: Args<'_>, index: usize, seconds: bool, base: u64) -> Result<u64,
     time.and_then(|time| u64::try_from(time).ok()).ok_or_else(|| invalid_expire(args))
 }
 
-fn moment_of_option(ctx: &Ctx<'_>, args: Args<'_>, option: usize) -> Result<u64, CommandError> {
+pub(super) fn moment_of_option(ctx: &Ctx<'_>, args: Args<'_>, option: usize) -> Result<u64, CommandError> {
     let absolute = args.is(option, "EXAT") || args.is(option, "PXAT");
     let seconds = args.is(option, "EX") || args.is(option, "EXAT");
     moment(args, option + 1, seconds, if absolute { 0 } else { ctx.now })
 }
 
-fn is_moment_option(args: Args<'_>, index: usize) -> bool {
+pub(super) fn is_moment_option(args: Args<'_>, index: usize) -> bool {
     ["EX", "PX", "EXAT", "PXAT"].iter().any(|word| args.is(index, word))
 }
 
@@ -277,9 +277,12 @@ fn store(ctx: &mut Ctx<'_>, key: &[u8], value: &[u8], expire: Expire, rewrite: b
     if matches!(expire, Expire::At(_)) {
         ctx.notify(ctx.db, key, Event::Generic("expire"));
     }
-    if !rewrite {
-        return;
+    if rewrite {
+        replicate_set(ctx, key, value, expire);
     }
+}
+
+pub(super) fn replicate_set(ctx: &mut Ctx<'_>, key: &[u8], value: &[u8], expire: Expire) {
     match expire {
         Expire::Never => ctx.effects.replicate(&[b"SET", key, value]),
         Expire::Keep => ctx.effects.replicate(&[b"SET", key, value, b"KEEPTTL"]),

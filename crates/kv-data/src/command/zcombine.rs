@@ -14,12 +14,12 @@ crate::commands! { DataHandler, SortedSet;
     "zunion" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Union, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
         summary: "Returns the union of the specified sorted sets.",
-        usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
+        usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]", since: "6.2.0",
         complexity: "O(N + M log M), where N is the combined size of the sets and M is the size of the result.";
     "zinter" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Show),
         keys: NUMBERED [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Split(Compute),
         summary: "Returns the intersection of the specified sorted sets.",
-        usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>] [WITHSCORES]", since: "6.2.0",
+        usage: "numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX | COUNT>] [WITHSCORES]", since: "6.2.0",
         complexity: "O(N * K + M log M), where N is the size of the smallest set, K is the number of sets, and M is the \
             size of the result.";
     "zdiff" -3 [READONLY MOVABLE_KEYS] => |ctx, args| combine(ctx, args, Operation::Difference, Purpose::Show),
@@ -37,14 +37,14 @@ crate::commands! { DataHandler, SortedSet;
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
         summary: "Like ZUNION, but stores the result in a key.",
-        usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
+        usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX | COUNT>]", since: "2.0.0",
         complexity: "O(N + M log M), where N is the combined size of the sets and M is the size of the result.";
     "zinterstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
         |ctx, args| combine(ctx, args, Operation::Intersection, Purpose::Store),
         keys: Numbered { count_at: 2, also: Some(1) } [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SORTEDSET],
         proxy: Forward, merge: Whole,
         summary: "Like ZINTER, but stores the result in a key.",
-        usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX>]", since: "2.0.0",
+        usage: "destination numkeys key... [WEIGHTS weight...] [AGGREGATE <SUM | MIN | MAX | COUNT>]", since: "2.0.0",
         complexity: "O(N * K + M log M), where N is the size of the smallest set, K is the number of sets, and M is the \
             size of the result.";
     "zdiffstore" -4 [WRITE DENYOOM LOOKUP MOVABLE_KEYS] =>
@@ -78,12 +78,19 @@ enum Aggregate {
     Sum,
     Min,
     Max,
+    /// The sum of the weights of the sets that contain a member.
+    Count,
 }
 
 impl Aggregate {
+    /// What one set contributes to a member's score.
+    fn weighted(self, weight: f64, score: f64) -> f64 {
+        if matches!(self, Self::Count) { weight } else { weight * score }
+    }
+
     fn of(self, a: f64, b: f64) -> f64 {
         match self {
-            Self::Sum => number(a + b),
+            Self::Sum | Self::Count => number(a + b),
             Self::Min => a.min(b),
             Self::Max => a.max(b),
         }
@@ -133,7 +140,12 @@ impl Options {
                 index += keys;
             } else if weighs && left >= 2 && args.is(index, "AGGREGATE") {
                 index += 1;
-                let words = [("SUM", Aggregate::Sum), ("MIN", Aggregate::Min), ("MAX", Aggregate::Max)];
+                let words = [
+                    ("SUM", Aggregate::Sum),
+                    ("MIN", Aggregate::Min),
+                    ("MAX", Aggregate::Max),
+                    ("COUNT", Aggregate::Count),
+                ];
                 options.aggregate = args.choice(index, words).ok_or(CommandError::Syntax)?;
             } else if purpose == Purpose::Show && args.is(index, "WITHSCORES") {
                 options.with_scores = true;
@@ -212,7 +224,7 @@ fn union(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> Scores {
     let mut scores = Scores::default();
     for (input, weight) in inputs.iter().zip(&options.weights) {
         input.for_each(|score, member| {
-            let score = number(weight * score);
+            let score = number(options.aggregate.weighted(*weight, score));
             match scores.get_mut(member) {
                 Some(total) => *total = options.aggregate.of(*total, score),
                 None => insert(&mut scores, member, score, meter),
@@ -228,8 +240,12 @@ fn intersection(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> S
     weighted.sort_by_key(|(input, _)| input.len());
     let Some(((smallest, first), others)) = weighted.split_first() else { return scores };
     smallest.for_each(|score, member| {
-        let mut others = others.iter().map(|(input, weight)| Some(*weight * input.score(member)?));
-        let aggregated = others.try_fold(number(*first * score), |a, b| Some(options.aggregate.of(a, b?)));
+        let mut others = others
+            .iter()
+            .map(|(input, weight)| Some(options.aggregate.weighted(**weight, input.score(member)?)));
+        let aggregated = others.try_fold(number(options.aggregate.weighted(**first, score)), |a, b| {
+            Some(options.aggregate.of(a, b?))
+        });
         if let Some(score) = aggregated {
             insert(&mut scores, member, score, meter);
         }

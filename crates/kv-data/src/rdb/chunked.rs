@@ -35,6 +35,9 @@ pub struct ChunkedValue {
     rest: Rest,
 }
 
+/// Set in the type number of a stream whose trailer has the type [`kind::STREAM_5`].
+const EXTENDED_TRAILER: u8 = 0x80;
+
 #[derive(Debug)]
 enum Rest {
     /// The position of the next chunk, and the segments whose IDs have been written.
@@ -56,7 +59,8 @@ impl ChunkedValue {
                 head.before_key(db, entry);
                 head.out.bytes.push(opcode::CHUNKED_KEY);
                 head.out.string(entry.key);
-                head.out.bytes.push(number);
+                let is_extended = super::writer::kind_of(entry.value, Layout::PLAIN) == kind::STREAM_5;
+                head.out.bytes.push(if is_extended { number | EXTENDED_TRAILER } else { number });
                 head.out.number(first_expiry);
                 (head, Rest::Names(0, HashSet::new()))
             }
@@ -127,7 +131,7 @@ impl Piece {
         if let Value::Stream(stream) = value {
             self.length(stream.len());
             self.bytes.extend_from_slice(&stream.marks().first.to_bytes());
-            self.stream(&stream.without_chunks(), kind::STREAM_3);
+            self.stream(&stream.without_chunks(), streams::kind_for(stream, kind::STREAM_3));
         }
     }
 }
@@ -139,7 +143,8 @@ pub(super) fn read<R: BufRead>(
     chunks: &Arc<ChunkTable>,
     mut visit: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<Value, RdbError> {
-    let assembly = Assembly::new(chunks, (source.byte()?, source.length()?));
+    let number = source.byte()?;
+    let assembly = Assembly::new(chunks, (number & !EXTENDED_TRAILER, source.length()?));
     let mut assembly = assembly.ok_or_else(|| source.corrupt("a chunked collection has an unknown type"))?;
     let (mut name, mut changes, mut segments) = (Vec::new(), Vec::new(), HashSet::new());
     while let tree @ 1.. = source.byte()? {
@@ -175,7 +180,8 @@ pub(super) fn read<R: BufRead>(
         first: StreamId::from_bytes(source.array()?),
         ..Marks::default()
     };
-    let stream = streams::stream(source, kind::STREAM_3, &mut name, &mut None)?;
+    let kind = if number & EXTENDED_TRAILER == 0 { kind::STREAM_3 } else { kind::STREAM_5 };
+    let stream = streams::stream(source, kind, &mut name, &mut None)?;
     let stream = stream.ok_or_else(|| source.corrupt("a chunked stream has an invalid trailer"))?;
     Ok(assembly.finish(Some((stream, marks))))
 }

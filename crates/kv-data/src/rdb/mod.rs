@@ -103,6 +103,8 @@ mod opcode {
     /// Our extension for active-active sites: the write ID (dot) of the next key.
     pub const DOT: u8 = 228;
     /// Redis dialect only.
+    pub const HASH_TEMPLATES: u8 = 242;
+    /// Redis dialect only.
     pub const KEY_META: u8 = 243;
     /// Valkey dialect only.
     pub const SLOT_IMPORT: u8 = 243;
@@ -157,12 +159,26 @@ pub(crate) mod kind {
 
     const UNKNOWN: &str = "unknown";
 
+    pub const TEMPLATE_HASH: &str = "a hash that uses a Redis 8.10 hash template";
+
+    /// The advice to append to an error about the unsupported feature with this description, if there is any.
+    pub fn remedy(description: &str) -> &'static str {
+        match description {
+            TEMPLATE_HASH => {
+                ": at the source, stop using HIMPORT, set hash-min-template-entries to 0, and recreate with HSET \
+                 the hashes whose OBJECT ENCODING begins with \"template\""
+            }
+            _ => "",
+        }
+    }
+
     /// Describes an unsupported type for an error message.
     pub fn describe(kind: u8) -> &'static str {
         match kind {
             6 | 7 => "a module value",
             22 | 23 => "a hash from a Redis 7.4 release candidate, or a type from a newer Valkey",
             28 => "a Redis array",
+            29..=32 => TEMPLATE_HASH,
             _ => UNKNOWN,
         }
     }
@@ -246,7 +262,7 @@ pub enum RdbErrorKind {
         found: u64,
     },
     /// A value has a type that is not supported.
-    #[error("key {key:?} has type {kind} ({}), which is not supported", kind::describe(*kind))]
+    #[error("key {key:?} has type {kind} ({}), which is not supported{}", kind::describe(*kind), kind::remedy(kind::describe(*kind)))]
     UnsupportedType {
         /// The key, truncated if it is long.
         key: String,
@@ -257,7 +273,7 @@ pub enum RdbErrorKind {
     #[error("opcode {0} is not supported: it was written by a newer server")]
     UnsupportedOperation(u8),
     /// Any other unsupported feature.
-    #[error("{0} is not supported")]
+    #[error("{0} is not supported{remedy}", remedy = kind::remedy(.0))]
     Unsupported(&'static str),
     /// The value of a key is not valid.
     #[error("the value of key {key:?} is corrupt: {what}")]

@@ -21,7 +21,7 @@ pub enum PayloadError {
     #[error("ERR Bad data format")]
     Data,
     /// The value has a known but unsupported type.
-    #[error("ERR Bad data format: {0} is not supported")]
+    #[error("ERR Bad data format: {0} is not supported{remedy}", remedy = kind::remedy(.0))]
     Unsupported(&'static str),
     /// The value has an unknown type, written by a newer server.
     #[error("ERR Bad data format: type {0} is not supported")]
@@ -55,11 +55,17 @@ pub fn dump(value: ValueRef<'_>) -> Vec<u8> {
 pub fn dump_in(dialect: Dialect, value: ValueRef<'_>) -> Vec<u8> {
     /// The RDB version that all Valkey releases can read.
     const OF_VALKEY: u16 = 11;
+    const OF_REDIS_8_8: u16 = 14;
     let (mut piece, layout) = (Piece::default(), Layout::for_value(value, dialect));
-    if let (Dialect::Valkey, ValueRef::Stream(stream)) = (dialect, value) {
-        piece.bytes.push(kind::STREAM_3);
-        piece.stream(stream, kind::STREAM_3);
-        return seal(piece.bytes, OF_VALKEY);
+    if let ValueRef::Stream(stream) = value {
+        let (kind, version) = match (kind_of(value, layout), dialect) {
+            (kind::STREAM_5, _) => (kind::STREAM_5, OF_REDIS_8_8),
+            (_, Dialect::Valkey) => (kind::STREAM_3, OF_VALKEY),
+            (kind, Dialect::Redis) => (kind, WRITTEN_VERSION),
+        };
+        piece.bytes.push(kind);
+        piece.stream(stream, kind);
+        return seal(piece.bytes, version);
     }
     piece.bytes.push(kind_of(value, layout));
     piece.value(value, layout);

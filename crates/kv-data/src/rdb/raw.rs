@@ -208,7 +208,8 @@ pub(super) fn skip_value<R: BufRead>(source: &mut Source<R>, header: KeyHeader<'
         _ if is_expiring => skip_elements(source, kind),
         _ if streams::is_stream(kind, version) => {
             let size = skip_to_groups(source, kind)?;
-            streams::groups(source, kind, |_, _| Ok(())).map(|()| size)
+            streams::groups(source, kind, |_, _| Ok(()))?;
+            streams::skip_idempotence(source, kind).map(|bytes| size.saturating_add(bytes))
         }
         _ => Err(source.error(header.unsupported())),
     }

@@ -425,6 +425,7 @@ fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> 
         opcode::FUNCTION_PRE_GA => {
             Err(source.error(RdbErrorKind::Unsupported("a function from a Redis 7 release candidate")))
         }
+        opcode::HASH_TEMPLATES => Err(source.error(RdbErrorKind::Unsupported(kind::TEMPLATE_HASH))),
         opcode::SLOT_IMPORT => Err(source.error(RdbErrorKind::Unsupported("an unfinished slot import"))),
         _ => Err(source.error(RdbErrorKind::UnsupportedOperation(opcode))),
     }

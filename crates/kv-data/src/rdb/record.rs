@@ -6,7 +6,7 @@ use kv_disk::Locator;
 use super::reader::{Builder, collection};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
-use super::{Dialect, FIRST_OF_VALKEY, Layout, kind};
+use super::{Dialect, FIRST_OF_VALKEY, Layout, kind, streams};
 use crate::types;
 use crate::value::{Seed, Shape, Value, ValueRef};
 
@@ -29,8 +29,9 @@ pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<u8> {
     match value {
         ValueRef::Str { bytes, .. } => piece.bytes.extend_from_slice(bytes),
         ValueRef::Stream(stream) => {
-            piece.bytes.push(kind::STREAM_3);
-            piece.stream(stream, kind::STREAM_3);
+            let kind = streams::kind_for(stream, kind::STREAM_3);
+            piece.bytes.push(kind);
+            piece.stream(stream, kind);
         }
         _ => {
             piece.bytes.push(kind_of(value, layout));

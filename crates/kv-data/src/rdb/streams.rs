@@ -2,7 +2,7 @@
 //!
 //! Streams are written in the Redis 7.0 format. Older versions cannot read it, because they lack the count of
 //! entries ever added. Payloads in the Valkey dialect also include the time at which each consumer last
-//! received an entry.
+//! received an entry. Only streams with deduplication state or released entries use the Redis 8.8 format.
 
 use std::collections::BTreeMap;
 use std::io::BufRead;
@@ -10,9 +10,15 @@ use std::io::BufRead;
 use super::reader::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::Piece;
-use super::{Dialect, RdbError, RdbErrorKind, kind};
+use super::{FIRST_OF_VALKEY, RdbError, RdbErrorKind, kind};
 use crate::value::Stream;
-use crate::value::stream::{Group, Marks, Node, StreamId};
+use crate::value::stream::{Group, Idempotence, Marks, Message, Node, Retention, StreamId, Totals};
+
+/// The RDB type for a stream: `usual`, unless that type cannot represent the stream's state.
+pub(super) fn kind_for(stream: &Stream, usual: u8) -> u8 {
+    let has_released = stream.groups().any(|(_, group)| group.released_count() > 0);
+    if has_released || stream.idempotence().is_some() { kind::STREAM_5 } else { usual }
+}
 
 impl Piece {
     pub(super) fn number(&mut self, number: u64) {
@@ -48,6 +54,25 @@ impl Piece {
             self.string(name);
             self.group(group, kind);
         }
+        if kind >= kind::STREAM_4 {
+            self.idempotence(stream.idempotence().unwrap_or(&Idempotence::default()));
+        }
+    }
+
+    fn idempotence(&mut self, state: &Idempotence) {
+        self.number(state.retention().seconds);
+        self.number(state.retention().per_producer);
+        self.length(state.producers().len());
+        for (name, producer) in state.producers() {
+            self.string(name);
+            self.length(producer.ids().len());
+            for (id, entry) in producer.ids() {
+                self.string(id);
+                self.id(entry);
+            }
+        }
+        self.number(state.totals.added);
+        self.number(state.totals.duplicates);
     }
 
     fn group(&mut self, group: &Group, kind: u8) {
@@ -69,6 +94,10 @@ impl Piece {
             self.length(consumer.pending().len());
             consumer.pending().iter().for_each(|id| self.bytes.extend_from_slice(&id.to_bytes()));
         }
+        if kind >= kind::STREAM_5 {
+            self.length(group.released_count());
+            group.released_from(0).for_each(|id| self.bytes.extend_from_slice(&id.to_bytes()));
+        }
     }
 }
 
@@ -79,7 +108,8 @@ const UNKNOWN: u64 = u64::MAX;
 pub(crate) fn is_stream(kind: u8, version: u16) -> bool {
     match kind {
         kind::STREAM | kind::STREAM_2 | kind::STREAM_3 => true,
-        kind::STREAM_4 | kind::STREAM_5 => Dialect::of(version) == Dialect::Redis,
+        // Valkey's first version leaves these numbers unused, so our files of that version can contain them.
+        kind::STREAM_4 | kind::STREAM_5 => version <= FIRST_OF_VALKEY,
         _ => false,
     }
 }
@@ -123,11 +153,9 @@ pub(super) fn stream<R: BufRead>(
             }
             GroupItem::Owner(id, consumer) => {
                 let claimed = pending.remove(&id).and_then(|(delivered_at, deliveries)| {
-                    stream.change_group(name, |group| {
-                        if consumer.is_none() {
-                            group.see(b"", delivered_at, false);
-                        }
-                        group.give(id, consumer.unwrap_or_default(), delivered_at, deliveries);
+                    stream.change_group(name, |group| match consumer {
+                        Some(consumer) => _ = group.give(id, consumer, delivered_at, deliveries),
+                        None => group.release(id, deliveries),
                     })
                 });
                 is_valid &= claimed.is_some();
@@ -135,7 +163,15 @@ pub(super) fn stream<R: BufRead>(
         }
         Ok(())
     })?;
-    // Every pending entry must belong to a consumer.
+    idempotence(source, kind, |item| {
+        stream.change_idempotence(|state| match item {
+            IdempotenceItem::Retention(retention) => state.reset(retention),
+            IdempotenceItem::Message(message, entry) => state.record(message, entry),
+            IdempotenceItem::Totals(totals) => state.totals = totals,
+        });
+        Ok(())
+    })?;
+    // Every pending entry must belong to a consumer or be released.
     Ok((is_valid && pending.is_empty()).then_some(stream))
 }
 
@@ -164,12 +200,11 @@ pub(crate) enum GroupItem<'a> {
         seen_at: u64,
         active_at: u64,
     },
-    /// The consumer of a pending entry. In Redis, entries released with `XNACK` have none. Callers assign those
-    /// to a consumer with an empty name, so that they can still be claimed immediately.
+    /// The consumer of a pending entry. Entries released with `XNACK` have none, and are in the order of their release.
     Owner(StreamId, Option<&'a [u8]>),
 }
 
-/// Reads the rest of a stream after its [`marks`]. `visit` receives each item with the name of its group.
+/// Reads the groups, which follow the [`marks`]. `visit` receives each item with the name of its group.
 pub(crate) fn groups<R: BufRead>(
     source: &mut Source<R>,
     kind: u8,
@@ -200,21 +235,62 @@ pub(crate) fn groups<R: BufRead>(
             visit(GroupItem::Owner(StreamId::from_bytes(source.array()?), None), source)?;
         }
     }
-    if kind >= kind::STREAM_4 { skip_producers(source, &mut Vec::new()) } else { Ok(()) }
+    Ok(())
 }
 
-/// Skips the state that Redis keeps for `XADD ... IDMP`: two limits, each producer's recent entries, and two
-/// counters.
-fn skip_producers<R: BufRead>(source: &mut Source<R>, text: &mut Vec<u8>) -> Result<(), RdbError> {
-    (0..2).try_for_each(|_| source.length().map(drop))?;
+/// An item of the deduplication state. The variants are in file order.
+#[derive(Clone, Copy)]
+pub(crate) enum IdempotenceItem<'a> {
+    Retention(Retention),
+    Message(Message<'a>, StreamId),
+    Totals(Totals),
+}
+
+/// Reads the rest of a stream after its [`groups`].
+pub(crate) fn idempotence<R: BufRead>(
+    source: &mut Source<R>,
+    kind: u8,
+    mut visit: impl FnMut(IdempotenceItem<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<(), RdbError> {
+    if kind < kind::STREAM_4 {
+        return Ok(());
+    }
+    let mut visit =
+        |item: IdempotenceItem<'_>, source: &Source<R>| visit(item).map_err(|kind| source.error(kind));
+    let (seconds, per_producer) = (source.length()?, source.length()?);
+    if !Retention::SECONDS.contains(&seconds) || !Retention::PER_PRODUCER.contains(&per_producer) {
+        return Err(source.corrupt("a stream's IDMP-DURATION or IDMP-MAXSIZE is out of range"));
+    }
+    visit(IdempotenceItem::Retention(Retention { seconds, per_producer }), source)?;
     for _ in 0..source.length()? {
-        source.string(text)?;
+        let producer = &source.short_string()?;
         for _ in 0..source.length()? {
-            source.string(text)?;
-            id(source)?;
+            let message = Message { producer, id: &source.short_string()? };
+            if producer.is_empty() || message.id.is_empty() {
+                return Err(source.corrupt("a stream has an empty producer ID or idempotent ID"));
+            }
+            visit(IdempotenceItem::Message(message, id(source)?), source)?;
         }
     }
-    (0..2).try_for_each(|_| source.length().map(drop))
+    visit(IdempotenceItem::Totals(Totals { added: source.length()?, duplicates: source.length()? }), source)
+}
+
+/// Skips the deduplication state. Returns an estimate of its memory, which can far exceed its size in the file.
+pub(super) fn skip_idempotence<R: BufRead>(source: &mut Source<R>, kind: u8) -> Result<u64, RdbError> {
+    const PER_PRODUCER: usize = 1024;
+    const PER_ID: usize = 144;
+    let (mut bytes, mut previous) = (0_u64, Vec::new());
+    idempotence(source, kind, |item| {
+        if let IdempotenceItem::Message(Message { producer, id }, _) = item {
+            if previous != producer {
+                producer.clone_into(&mut previous);
+                bytes += (PER_PRODUCER + producer.len()) as u64;
+            }
+            bytes += (PER_ID + id.len()) as u64;
+        }
+        Ok(())
+    })?;
+    Ok(bytes)
 }
 
 fn id<R: BufRead>(source: &mut Source<R>) -> Result<StreamId, RdbError> {

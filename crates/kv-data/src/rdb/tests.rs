@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use super::payload;
 use super::{
     AuxFields, Epoch, Finisher, Format, LoadedSnapshot, RdbError, RdbErrorKind, RdbWriter, SnapshotValue,
     kind, lzf, opcode, read_keys,
@@ -523,6 +524,25 @@ fn streams_of_redis_8_6_and_8_8_are_read_with_the_keys_behind_them() {
         assert_eq!(
             (stream.len(), pending.map(|one| &*one.consumer).collect::<Vec<_>>()),
             (3, owners.to_vec())
+        );
+        let message = crate::value::stream::Message { producer: b"producer", id: b"once" };
+        assert_eq!(stream.idempotence().unwrap().entry(message), stream.top());
+        assert_eq!(stream.group(b"group").unwrap().consumers().len(), 1);
+        let plain = keyspace.peek_value::<Stream>(At { db: 0, now: 0 }, b"plain").unwrap().unwrap();
+        let kinds = [plain, stream].map(|stream| payload::dump(crate::value::ValueRef::Stream(stream))[0]);
+        assert_eq!(kinds, [kind::STREAM_2, kind::STREAM_5]);
+    }
+}
+
+#[test]
+fn errors_name_hash_templates_and_a_remedy() {
+    let in_file =
+        |first: u8| load(&*[&b"REDIS0015"[..], &[first, 1, b'k', 0]].concat(), 16).err().unwrap().to_string();
+    let in_payload = |kind: u8| payload::restore(&payload::seal(vec![kind, 0], 15)).unwrap_err().to_string();
+    for error in [in_file(242), in_file(30), in_file(32), in_payload(29), in_payload(31)] {
+        assert!(
+            error.contains("Redis 8.10 hash template") && error.contains("recreate with HSET"),
+            "{error}"
         );
     }
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use kv_crdt::Wire;
 
-use super::{AuxFields, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode};
+use super::{AuxFields, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode, streams};
 use crate::keyspace::{Entry, Keyspace, ResidentEntry, Tracking, Usage};
 use crate::value::stream::StreamId;
 use crate::value::{Element, LONG, Stream, ValueRef};
@@ -188,7 +188,7 @@ impl Piece {
             ValueRef::ZSet(value) => {
                 value.iter().for_each(|(score, member)| self.element(Element::Scored(&member, score)));
             }
-            ValueRef::Stream(value) => self.stream(value, kind::STREAM_2),
+            ValueRef::Stream(value) => self.stream(value, streams::kind_for(value, kind::STREAM_2)),
             ValueRef::Module(value) => {
                 self.number(value.rdb_id());
                 value.rdb_blocks().iter().for_each(|block| self.raw(block));
@@ -205,7 +205,7 @@ pub(super) fn kind_of(value: ValueRef<'_>, layout: Layout) -> u8 {
         ValueRef::Set(_) => kind::SET,
         ValueRef::Hash(_) => layout.kind().unwrap_or(kind::HASH),
         ValueRef::ZSet(_) => kind::ZSET_2,
-        ValueRef::Stream(_) => kind::STREAM_2,
+        ValueRef::Stream(value) => streams::kind_for(value, kind::STREAM_2),
         ValueRef::Module(_) => kind::MODULE,
     }
 }
@@ -410,7 +410,7 @@ impl RdbWriter {
                 return Some(id);
             }
         }
-        self.out.stream_end(stream, kind::STREAM_2);
+        self.out.stream_end(stream, streams::kind_for(stream, kind::STREAM_2));
         None
     }
 

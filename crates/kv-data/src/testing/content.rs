@@ -64,6 +64,8 @@ fn format_stream(stream: &Stream) -> String {
             pending.map(|(id, one)| format!("{id}:{}:{}", text(&one.consumer), one.deliveries)).collect();
         let consumers: Vec<_> = group.consumers().map(|(name, _)| text(name)).collect();
         all.push(format!("{} {} {:?} {pending:?} {consumers:?}", text(name), group.last, group.read));
+        all.extend(group.released_from(0).map(|id| format!("released {id}")));
     }
+    all.extend(stream.idempotence().map(|state| format!("{state:?}")));
     all.join("; ")
 }

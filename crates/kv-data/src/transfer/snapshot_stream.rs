@@ -13,7 +13,10 @@ use tempfile::SpooledTempFile;
 use super::CHUNK;
 use super::pending::PendingList;
 use super::snapshot::{Output, Spool};
-use super::streams::{push_claim, push_empty, push_group, push_marks, push_placeholder, push_stream_entry};
+use super::streams::{
+    push_claim, push_empty, push_group, push_idempotence, push_marks, push_placeholder, push_release,
+    push_stream_entry,
+};
 use crate::rdb::raw::skip_to_groups;
 use crate::rdb::source::Source;
 use crate::rdb::streams::{self, GroupItem};
@@ -94,6 +97,10 @@ impl Converter<'_, '_> {
             push_empty(self.out.commands, header.key);
         }
         self.send_groups(source)?;
+        streams::idempotence(source, header.kind, |item| {
+            push_idempotence(self.out.commands, header.key, item);
+            self.out.send_if_full()
+        })?;
         self.remove_placeholders().map_err(|kind| source.error(kind))?;
         push_marks(self.out.commands, header.key, marks);
         Ok(())
@@ -149,7 +156,12 @@ impl Converter<'_, '_> {
                 GroupItem::Owner(id, consumer) => {
                     let entry = list.first_from(&mut self.file, Some(id))?.filter(|(found, _)| *found == id);
                     let (_, delivery) = entry.ok_or_else(|| header.corrupt(INCONSISTENT))?;
-                    push_claim(commands, [key, name, consumer.unwrap_or_default()], [&*id.text()], delivery);
+                    match consumer {
+                        Some(consumer) => {
+                            push_claim(commands, [key, name, consumer], [&*id.text()], delivery)
+                        }
+                        None => push_release(commands, [key, name], id, delivery.1),
+                    }
                 }
             }
             self.out.send_if_full()

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::CHUNK;
+use crate::rdb::streams::IdempotenceItem;
 use crate::resp::encode;
 use crate::value::Stream;
-use crate::value::stream::{Entry, Group, Marks, Pending, StreamId};
+use crate::value::stream::{Entry, Group, Idempotence, Marks, Message, Pending, Retention, StreamId, Totals};
 
 /// Maximum number of entries per step.
 const TOGETHER: usize = 256;
@@ -28,6 +29,8 @@ enum Stage {
     Entries(StreamId),
     /// Sending the remaining groups, and the current group's consumers once it has been started.
     Groups(Names, Option<Consumers>),
+    /// Sending the deduplication state, after this producer and idempotent ID.
+    Idempotence(Option<[Box<[u8]>; 2]>),
     /// Removing the placeholder entries.
     Removal,
 }
@@ -37,6 +40,8 @@ struct Consumers {
     names: Names,
     /// The current consumer's next pending entry.
     from: StreamId,
+    /// The position of the next released entry. These are sent after the last consumer.
+    released: Option<u64>,
 }
 
 impl Default for StreamCursor {
@@ -61,18 +66,28 @@ impl StreamCursor {
             },
             Stage::Groups(groups, begun) => {
                 match (groups.last().and_then(|name| Some((name, stream.group(name)?))), &mut *begun) {
-                    (None, _) => self.stage = Stage::Removal,
+                    (None, _) => self.stage = Stage::Idempotence(None),
                     (Some((name, group)), None) => {
                         push_group(out, key, name, group);
-                        *begun = Some(Consumers { names: names(group.consumers()), from: StreamId::MIN });
+                        *begun = Some(Consumers {
+                            names: names(group.consumers()),
+                            from: StreamId::MIN,
+                            released: Some(0),
+                        });
                     }
                     (Some((name, group)), Some(consumers)) => {
                         consumers.step(out, key, name, group);
-                        if consumers.names.is_empty() {
+                        if consumers.released.is_none() {
                             groups.pop();
                             *begun = None;
                         }
                     }
+                }
+            }
+            Stage::Idempotence(last) => {
+                *last = stream.idempotence().and_then(|state| push_messages(out, key, state, last.as_ref()));
+                if last.is_none() {
+                    self.stage = Stage::Removal;
                 }
             }
             Stage::Removal if self.gone.is_empty() => {
@@ -168,6 +183,58 @@ pub(super) fn push_claim<'a>(
     encode(out, &argv);
 }
 
+/// Appends a command that makes an entry pending without a consumer.
+pub(super) fn push_release(out: &mut Vec<u8>, [key, group]: [&[u8]; 2], id: StreamId, deliveries: u64) {
+    let mut digits = itoa::Buffer::new();
+    let count = digits.format(deliveries).as_bytes();
+    encode(out, &[b"XNACK", key, group, b"FAIL", b"IDS", b"1", &id.text(), b"RETRYCOUNT", count, b"FORCE"]);
+}
+
+/// Appends a batch of the deduplication state. Returns its last producer and idempotent ID, unless the state is
+/// complete.
+fn push_messages(
+    out: &mut Vec<u8>,
+    key: &[u8],
+    state: &Idempotence,
+    last: Option<&[Box<[u8]>; 2]>,
+) -> Option<[Box<[u8]>; 2]> {
+    if last.is_none() {
+        push_idempotence(out, key, IdempotenceItem::Retention(state.retention()));
+    }
+    let enough = out.len() + CHUNK;
+    for (count, (message, entry)) in
+        (1..).zip(state.messages_after(last.map(|[producer, id]| Message { producer, id })))
+    {
+        push_idempotence(out, key, IdempotenceItem::Message(message, entry));
+        if count == TOGETHER || out.len() >= enough {
+            return Some([message.producer.into(), message.id.into()]);
+        }
+    }
+    push_idempotence(out, key, IdempotenceItem::Totals(state.totals));
+    None
+}
+
+/// Appends nothing for default values, so that older nodes can receive streams that have no deduplication state.
+pub(super) fn push_idempotence(out: &mut Vec<u8>, key: &[u8], item: IdempotenceItem<'_>) {
+    let text = |number: u64| number.to_string().into_bytes();
+    match item {
+        IdempotenceItem::Retention(retention) if retention == Retention::default() => {}
+        IdempotenceItem::Retention(Retention { seconds, per_producer }) => {
+            encode(
+                out,
+                &[b"XCFGSET", key, b"IDMP-DURATION", &text(seconds), b"IDMP-MAXSIZE", &text(per_producer)],
+            );
+        }
+        IdempotenceItem::Message(Message { producer, id }, entry) => {
+            encode(out, &[b"XIDMPRECORD", key, producer, id, &entry.text()]);
+        }
+        IdempotenceItem::Totals(totals) if totals == Totals::default() => {}
+        IdempotenceItem::Totals(Totals { added, duplicates }) => {
+            encode(out, &[b"XCFGSET", key, b"IDMP-TOTALS", &text(added), &text(duplicates)]);
+        }
+    }
+}
+
 pub(super) fn push_marks(out: &mut Vec<u8>, key: &[u8], Marks { last, deleted, added, .. }: Marks) {
     let mut digits = itoa::Buffer::new();
     let added = digits.format(added).as_bytes();
@@ -190,7 +257,19 @@ pub(super) fn push_group(out: &mut Vec<u8>, key: &[u8], name: &[u8], group: &Gro
 impl Consumers {
     /// Appends a batch of pending entries for the current consumer in group `name`.
     fn step(&mut self, out: &mut Vec<u8>, key: &[u8], name: &[u8], group: &Group) {
-        let Some(consumer) = self.names.last() else { return };
+        let Some(consumer) = self.names.last() else {
+            let mut ids = group.released_from(self.released.unwrap_or(0));
+            for id in ids.by_ref().take(TOGETHER) {
+                push_release(
+                    out,
+                    [key, name],
+                    id,
+                    group.pending().get(&id).map_or(0, |pending| pending.deliveries),
+                );
+            }
+            self.released = ids.next().and_then(|id| group.release_position(id));
+            return;
+        };
         if self.from == StreamId::MIN {
             encode(out, &[b"XGROUP", b"CREATECONSUMER", key, name, consumer]);
         }

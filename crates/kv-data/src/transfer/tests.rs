@@ -40,7 +40,10 @@ fn sample() -> Keyspace {
             write(format!("SADD set {text}"));
             write(format!("ZADD zset {}.5 {text}", n % 97));
             write(format!("HSET plain {n} {text}"));
-            write(format!("XADD stream {n}-0 f {text}"));
+            write(format!("XADD stream IDMP p{} {n} {n}-0 f {text}", n % 7));
+            if n == 1 {
+                write("XCFGSET stream IDMP-MAXSIZE 500".to_owned());
+            }
             for key in ["hash", &long_key] {
                 write(format!("HSET {key} {n} {text}"));
                 write(format!("HPEXPIREAT {key} {} FIELDS 1 {}", 5000 + n, n / 2));
@@ -50,6 +53,7 @@ fn sample() -> Keyspace {
         for (group, consumer) in [("all", "b"), ("all", "a"), ("some", "a")] {
             write(format!("XREADGROUP GROUP {group} {consumer} COUNT {} STREAMS stream >", count / 2));
         }
+        (1..count / 3).rev().for_each(|n| write(format!("XNACK stream all FAIL IDS 1 {n} RETRYCOUNT {n}")));
         write(format!("XTRIM stream MINID {}", count / 8));
         (count / 4..count / 3).chain([count]).for_each(|n| write(format!("XDEL stream {n}-0")));
         write("MSET empty  number 12".to_owned());

@@ -6,7 +6,7 @@ use super::{count_delivery, end, id, ids, no_group, reply_entry, reply_id, since
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
 use crate::keyspace::{At, Keyspace};
 use crate::value::Stream;
-use crate::value::stream::{Group, StreamId};
+use crate::value::stream::{Group, Pending, StreamId};
 
 /// How many entries XAUTOCLAIM checks for each one that it may claim.
 const ATTEMPTS: usize = 10;
@@ -118,7 +118,11 @@ impl Taker<'_> {
 }
 
 /// Looks up the group identified by the first two arguments.
-fn existing_group<'k>(keyspace: &'k mut Keyspace, at: At, args: Args<'_>) -> Result<&'k Group, CommandError> {
+pub(super) fn existing_group<'k>(
+    keyspace: &'k mut Keyspace,
+    at: At,
+    args: Args<'_>,
+) -> Result<&'k Group, CommandError> {
     let found = stream_and_group(keyspace, at, args.at(1), args.at(2))?;
     found.map(|(_, group)| group).ok_or_else(|| no_group(args.at(1), args.at(2), ""))
 }
@@ -158,18 +162,19 @@ pub(super) fn xpending(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let now = ctx.now;
     let meter = ctx.reply.meter();
     let group = existing_group(ctx.keyspace, ctx.at(), args)?;
-    let is_wanted = |at: u64| least == 0 || since(now, at) >= least;
+    let is_wanted = |(id, pending): &(StreamId, &Pending)| {
+        since(now, pending.delivered_at) >= least || group.is_released(*id)
+    };
     let of = |id: &StreamId| Some((*id, group.pending().get(id)?));
     let found: Vec<_> = match args.get(from + 3) {
         _ if first > last => Vec::new(),
         Some(name) => {
             let pending = group.consumer(name).into_iter().flat_map(|own| own.pending().range(first..=last));
-            meter
-                .collect(pending.filter_map(of).filter(|(_, one)| is_wanted(one.delivered_at)).take(count))?
+            meter.collect(pending.filter_map(of).filter(is_wanted).take(count))?
         }
         None => {
             let pending = group.pending().range(first..=last).map(|(id, pending)| (*id, pending));
-            meter.collect(pending.filter(|(_, one)| is_wanted(one.delivered_at)).take(count))?
+            meter.collect(pending.filter(is_wanted).take(count))?
         }
     };
     ctx.reply.array(found.len());
@@ -177,7 +182,7 @@ pub(super) fn xpending(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         ctx.reply.array(4);
         reply_id(&mut ctx.reply, id);
         ctx.reply.bulk(&pending.consumer);
-        ctx.reply.integer(since(now, pending.delivered_at));
+        ctx.reply.integer(if group.is_released(id) { -1 } else { since(now, pending.delivered_at) });
         ctx.reply.unsigned(pending.deliveries);
     }
     Ok(())
@@ -305,8 +310,9 @@ pub(super) fn xclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
                 gone.extend(pending.map(|_| id));
                 continue;
             }
+            let is_released = group.is_released(id) && !claimed.contains_key(&id);
             let before = match claimed.get(&id).copied().or(pending) {
-                Some((at, _)) if least > 0 && since(now, at) < least => continue,
+                Some((at, _)) if least > 0 && since(now, at) < least && !is_released => continue,
                 Some((_, deliveries)) => deliveries,
                 None if options.force => 1,
                 None => continue,
@@ -378,7 +384,7 @@ pub(super) fn xautoclaim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             if !stream.contains(*id) {
                 meter.add(taker.claim_bytes())?;
                 gone.push(*id);
-            } else if least <= 0 || since(now, pending.delivered_at) >= least {
+            } else if since(now, pending.delivered_at) >= least || group.is_released(*id) {
                 meter.add(taker.claim_bytes())?;
                 taken.push((*id, pending.deliveries.saturating_add(u64::from(!just_ids))));
             }

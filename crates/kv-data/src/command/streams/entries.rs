@@ -1,10 +1,11 @@
 //! Commands that add, read and delete stream entries.
 
+use super::idempotence::{self, IdmpOption};
 use super::references::{Done, Policy};
 use super::{end, id, ids, invalid_id, reply_entries, reply_entry, reply_id, start, unsigned};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event, LongReply};
 use crate::resp::Reply;
-use crate::value::stream::{Entry, Marks, Selection, StreamId, Trim};
+use crate::value::stream::{Entry, Marks, Message, Selection, StreamId, Trim};
 use crate::value::{LONG, Limits, Stream};
 
 /// Maximum total size in bytes of an entry's fields and values.
@@ -66,7 +67,8 @@ impl Trimming {
 
 /// The options of XADD and XTRIM.
 #[derive(Clone, Copy, Debug)]
-struct Options {
+struct Options<'a> {
+    idmp: Option<IdmpOption<'a>>,
     trimming: Option<Trimming>,
     must_exist: bool,
     /// How trimming treats entries that consumer groups reference. These keywords are not replicated, because
@@ -76,9 +78,9 @@ struct Options {
     id: Option<(usize, NewId)>,
 }
 
-impl Options {
-    fn parse(args: Args<'_>, adds: bool, obeys: bool) -> Result<Self, CommandError> {
-        let mut options = Self { trimming: None, must_exist: false, policy: None, id: None };
+impl<'a> Options<'a> {
+    fn parse(args: Args<'a>, adds: bool, obeys: bool) -> Result<Self, CommandError> {
+        let mut options = Self { idmp: None, trimming: None, must_exist: false, policy: None, id: None };
         let (mut limit, mut index) = (None, 2);
         while index < args.len() && options.id.is_none() {
             let more = index + 1 < args.len();
@@ -107,12 +109,24 @@ impl Options {
                 options.policy = Some(policy);
             } else if adds && args.is(index, "NOMKSTREAM") {
                 options.must_exist = true;
+            } else if adds && let Some(idmp) = IdmpOption::at(args, index)? {
+                if options.idmp.replace(idmp).is_some() {
+                    return Err(CommandError::text(
+                        "ERR syntax error, IDMP/IDMPAUTO specified multiple times",
+                    ));
+                }
+                index += idmp.values();
             } else if adds {
                 options.id = Some((index, NewId::parse(args.at(index))?));
             } else {
                 return Err(CommandError::Syntax);
             }
             index += 1;
+        }
+        if options.idmp.is_some() && !obeys && !matches!(options.id, None | Some((_, NewId::Auto))) {
+            return Err(CommandError::text(
+                "ERR syntax error, IDMP/IDMPAUTO can be used only with auto-generated IDs",
+            ));
         }
         options.bound(limit, adds, obeys)?;
         Ok(options)
@@ -160,7 +174,8 @@ fn most_entries(args: Args<'_>, index: usize) -> Result<Trim, CommandError> {
     most.map(Trim::Len).map_err(|_| CommandError::text("ERR The MAXLEN argument must be >= 0."))
 }
 
-/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value ...`
+/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMP producer id | IDMPAUTO producer]
+/// [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value ...`
 pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let options = Options::parse(args, true, ctx.settings.obeys)?;
     let (id_at, new_id) = options.id.unwrap_or((args.len(), NewId::Auto));
@@ -172,10 +187,20 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(CommandError::text("ERR The ID specified in XADD must be greater than 0-0"));
     }
     let (at, key) = (ctx.at(), args.at(1));
-    let last = ctx.keyspace.read_value::<Stream>(at, key)?.map(|stream| stream.marks().last);
+    let stream = ctx.keyspace.read_value::<Stream>(at, key)?;
+    let (last, deduplicates) =
+        (stream.map(|stream| stream.marks().last), stream.and_then(Stream::idempotence).is_some());
     if options.must_exist && last.is_none() {
         ctx.reply.nil();
         return Ok(());
+    }
+    let idmp = options.idmp.map(|idmp| (idmp.producer, idmp.id(fields)));
+    let message = idmp.as_ref().map(|(producer, id)| Message { producer, id });
+    if let Some(message) = message {
+        if matches!(new_id, NewId::Auto) && idempotence::reply_if_duplicate(ctx, key, message)? {
+            return Ok(());
+        }
+        idempotence::check_limits(ctx, key, message, ctx.now)?;
     }
     let last = last.unwrap_or_default();
     if last == StreamId::MAX {
@@ -198,6 +223,9 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         let trimmed = options.trimming.filter(|_| done.is_none()).map_or(0, |trimming| trimming.run(stream));
         (stream.len(), trimmed)
     })?;
+    if deduplicates || message.is_some() {
+        idempotence::note_entry(ctx, key, message, id)?;
+    }
     ctx.changed(key, Event::Stream("xadd"), 1);
     reply_id(&mut ctx.reply, id);
     let roughly = options.policy.is_some() || options.trimming.is_some_and(|trimming| trimming.roughly);
@@ -206,12 +234,14 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         // replicas and the AOF end up with the same entries.
         let (text, mut digits) = (id.text(), itoa::Buffer::new());
         let exactly: &[&[u8]] = &[b"MAXLEN", b"=", digits.format(len).as_bytes()];
-        let trimming = match roughly {
+        let idmp = message.filter(|_| roughly).map(|message| [b"IDMP", message.producer, message.id]);
+        let idmp = idmp.as_slice().as_flattened();
+        let options = match roughly {
             true if trimmed > 0 => exactly,
             true => &[],
             false => args.from(2).get(..id_at - 2).unwrap_or_default(),
         };
-        ctx.effects.replicate(&[&[b"XADD", key], trimming, &[&text], fields].concat());
+        ctx.effects.replicate(&[&[b"XADD", key], idmp, options, &[&text], fields].concat());
     }
     if let Some(done) = done {
         done.replicate(ctx, key);

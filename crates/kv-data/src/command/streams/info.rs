@@ -30,8 +30,8 @@ pub(super) fn xinfo(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             group.consumers().for_each(|(name, consumer)| idle(reply, name, consumer, now));
         }
         _ => match shown(args)? {
-            None => overview(reply, stream),
-            Some(count) => full(reply, stream, count),
+            None => overview(reply, stream, now),
+            Some(count) => full(reply, stream, count, now),
         },
     }
     Ok(())
@@ -51,7 +51,10 @@ fn shown(args: Args<'_>) -> Result<Option<usize>, CommandError> {
     }
 }
 
-fn marks(reply: &mut Reply<'_>, stream: &Stream) {
+/// Begins a stream's description, to which the caller adds `more` fields. The fields that only Redis has are omitted
+/// unless the stream uses idempotent writes, because some clients reject unknown fields.
+fn begin(reply: &mut Reply<'_>, stream: &Stream, more: usize, now: u64) {
+    reply.map(7 + stream.idempotence().map_or(0, |_| 6) + more);
     let Marks { len, first, last, deleted, added } = stream.marks();
     reply.field("length").count(len);
     reply.field("radix-tree-keys").count(stream.nodes().len());
@@ -60,11 +63,19 @@ fn marks(reply: &mut Reply<'_>, stream: &Stream) {
     reply_id(reply.field("max-deleted-entry-id"), deleted);
     reply.field("entries-added").unsigned(added);
     reply_id(reply.field("recorded-first-entry-id"), first);
+    if let Some(state) = stream.idempotence() {
+        let (producers, ids) = state.live_counts(now);
+        reply.field("idmp-duration").unsigned(state.retention().seconds);
+        reply.field("idmp-maxsize").unsigned(state.retention().per_producer);
+        reply.field("pids-tracked").count(producers);
+        reply.field("iids-tracked").count(ids);
+        reply.field("iids-added").unsigned(state.totals.added);
+        reply.field("iids-duplicates").unsigned(state.totals.duplicates);
+    }
 }
 
-fn overview(reply: &mut Reply<'_>, stream: &Stream) {
-    reply.map(10);
-    marks(reply, stream);
+fn overview(reply: &mut Reply<'_>, stream: &Stream, now: u64) {
+    begin(reply, stream, 3, now);
     reply.field("groups").count(stream.groups().len());
     let first = stream.entries(StreamId::MIN, StreamId::MAX).next();
     let last = stream.entries_back(StreamId::MIN, StreamId::MAX).next();
@@ -95,16 +106,19 @@ fn idle(reply: &mut Reply<'_>, name: &[u8], consumer: &Consumer, now: u64) {
     reply.field("inactive").integer(consumer.active_at.map_or(-1, |active_at| since(now, active_at)));
 }
 
-fn full(reply: &mut Reply<'_>, stream: &Stream, most: usize) {
-    reply.map(9);
-    marks(reply, stream);
+fn full(reply: &mut Reply<'_>, stream: &Stream, most: usize, now: u64) {
+    begin(reply, stream, 2, now);
     reply_entries(reply.field("entries"), stream.entries(StreamId::MIN, StreamId::MAX).take(most));
     reply.field("groups").array(stream.groups().len());
     for (name, group) in stream.groups() {
-        reply.map(7);
+        let released = group.released_count();
+        reply.map(7 + usize::from(released > 0));
         reply.field("name").bulk(name);
         position(reply, stream, group);
         reply.field("pel-count").count(group.pending().len());
+        if released > 0 {
+            reply.field("nacked-count").count(released);
+        }
         reply.field("pending").array(group.pending().len().min(most));
         for (id, pending) in group.pending().iter().take(most) {
             reply.array(4);

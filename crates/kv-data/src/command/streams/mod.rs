@@ -3,9 +3,11 @@
 mod claims;
 mod entries;
 mod groups;
+mod idempotence;
 mod info;
 mod read;
 mod references;
+mod release;
 
 use super::data::length;
 use super::{CommandError, DataHandler};
@@ -18,7 +20,7 @@ crate::commands! { DataHandler, Stream;
     "xadd" -5 [WRITE DENYOOM FAST] => entries::xadd, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
         summary: "Appends an entry to a stream, and returns the entry's ID.",
-        usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value>...",
+        usage: "key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMPAUTO pid | IDMP pid iid] [<MAXLEN | MINID> [= | ~] threshold [LIMIT count]] <* | id> <field value>...",
         since: "5.0.0", complexity: "O(log N), where N is the length of the stream. Trimming takes additional time.",
         tips: "nondeterministic_output",
         history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
@@ -64,6 +66,15 @@ crate::commands! { DataHandler, Stream;
         usage: "key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", since: "5.0.0",
         complexity: "O(log N), where N is the number of entries, groups or consumers.",
         history: ["7.0.0" "New options: ENTRIESADDED and MAXDELETEDID."];
+    "xcfgset" -2 [WRITE FAST] => idempotence::xcfgset, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
+        summary: "Sets how many idempotent IDs a stream remembers, and for how long.",
+        usage: "key [IDMP-DURATION seconds] [IDMP-MAXSIZE count]", since: "8.6.0",
+        complexity: "O(N), where N is the number of idempotent IDs, which a change discards.";
+    "xidmprecord" 5 [WRITE DENYOOM FAST] => idempotence::xidmprecord, keys: FIRST [Value(RW UPDATE)], acl: [STREAM],
+        proxy: Forward, merge: Primary,
+        summary: "Records a producer's idempotent ID for an existing stream entry.", usage: "key pid iid id",
+        since: "8.6.2", complexity: "O(log N), where N is the number of entries or idempotent IDs.";
     "xread" -4 [READONLY BLOCKING MOVABLE_KEYS] => read::xread, keys: Streams [Value(RO ACCESS)], acl: [STREAM],
         proxy: Split(Streams),
         summary: "Returns the stream entries after the specified IDs, optionally blocking until entries arrive.",
@@ -129,6 +140,12 @@ crate::commands! { DataHandler, Stream;
         merge: Primary,
         summary: "Acknowledges a consumer group's pending entries.",
         usage: "key group id...", since: "5.0.0",
+        complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
+            group's pending entries list.";
+    "xnack" -7 [WRITE FAST] => release::xnack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+        merge: Primary,
+        summary: "Releases pending entries, so that any consumer can claim them immediately.",
+        usage: "key group <SILENT | FAIL | FATAL> IDS numids id... [RETRYCOUNT count] [FORCE]", since: "8.8.0",
         complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
             group's pending entries list.";
     "xpending" -3 [READONLY] => claims::xpending, keys: FIRST [Value(RO ACCESS)], acl: [STREAM], proxy: Forward,

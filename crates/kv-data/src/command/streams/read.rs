@@ -146,6 +146,11 @@ fn claims(stream: &Stream, group: &Group, least: u64, now: u64, most: usize) -> 
     let mut idle: Vec<Claim> =
         idle.map(|(id, pending)| (pending.delivered_at, *id, pending.deliveries)).collect();
     idle.sort_unstable();
+    // Released entries have the delivery time 0, and are claimed in the order of their release.
+    let released = idle.partition_point(|(delivered_at, ..)| *delivered_at == 0);
+    idle.split_at_mut(released)
+        .0
+        .sort_by_cached_key(|(_, id, _)| group.release_position(*id).unwrap_or(u64::MAX));
     idle.into_iter().filter(|(_, id, _)| stream.get(*id).is_some()).take(most).collect()
 }
 

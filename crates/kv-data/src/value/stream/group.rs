@@ -21,12 +21,21 @@ pub struct Group {
     consumers: BTreeMap<Arc<[u8]>, Consumer>,
     /// Total length of the consumer names, in bytes.
     names: usize,
+    /// `None` if no entry is released.
+    released: Option<Box<Released>>,
+}
+
+/// The pending entries that have no consumer, numbered in the order in which `XNACK` released them.
+#[derive(Clone, Debug, Default)]
+struct Released {
+    positions: BTreeMap<StreamId, u64>,
+    ids: BTreeMap<u64, StreamId>,
 }
 
 /// An entry that was delivered but not acknowledged.
 #[derive(Clone, Debug)]
 pub struct Pending {
-    /// The name of the consumer that received the entry.
+    /// The name of the consumer that received the entry. Empty if the entry was released with `XNACK`.
     pub consumer: Arc<[u8]>,
     /// The time of the last delivery, in Unix milliseconds.
     pub delivered_at: u64,
@@ -56,7 +65,7 @@ impl Group {
     /// A group that receives the entries after `last`.
     #[must_use]
     pub fn new(last: StreamId, read: Option<u64>) -> Self {
-        Self { last, read, pending: BTreeMap::new(), consumers: BTreeMap::new(), names: 0 }
+        Self { last, read, pending: BTreeMap::new(), consumers: BTreeMap::new(), names: 0, released: None }
     }
 
     /// The entries that were delivered but not acknowledged.
@@ -102,6 +111,7 @@ impl Group {
             return false;
         };
         consumer.pending.insert(id);
+        self.remove_released(id);
         let deliveries = deliveries.min(super::COUNT_MAX);
         let pending = Pending { consumer: Arc::clone(&name), delivered_at, deliveries };
         if let Some(before) = self.pending.insert(id, pending)
@@ -117,10 +127,50 @@ impl Group {
     /// whether it was pending.
     pub fn settle(&mut self, id: StreamId) -> bool {
         let Some(pending) = self.pending.remove(&id) else { return false };
+        self.remove_released(id);
         if let Some(consumer) = self.consumers.get_mut(&pending.consumer) {
             consumer.pending.remove(&id);
         }
         true
+    }
+
+    /// Makes an entry pending without a consumer, as the last of the released entries.
+    pub(crate) fn release(&mut self, id: StreamId, deliveries: u64) {
+        self.settle(id);
+        let deliveries = deliveries.min(super::COUNT_MAX);
+        self.pending.insert(id, Pending { consumer: Arc::default(), delivered_at: 0, deliveries });
+        let released = self.released.get_or_insert_default();
+        let position = released.ids.last_key_value().map_or(0, |(last, _)| last + 1);
+        released.positions.insert(id, position);
+        released.ids.insert(position, id);
+    }
+
+    fn remove_released(&mut self, id: StreamId) {
+        if let Some(released) = &mut self.released
+            && let Some(position) = released.positions.remove(&id)
+        {
+            released.ids.remove(&position);
+            self.released.take_if(|released| released.ids.is_empty());
+        }
+    }
+
+    /// A number that orders the released entries. `None` if the entry is not released.
+    pub(crate) fn release_position(&self, id: StreamId) -> Option<u64> {
+        self.released.as_ref()?.positions.get(&id).copied()
+    }
+
+    pub(crate) fn is_released(&self, id: StreamId) -> bool {
+        self.release_position(id).is_some()
+    }
+
+    /// Iterates in order over the released entries, starting at `position`.
+    #[doc(hidden)]
+    pub fn released_from(&self, position: u64) -> impl Iterator<Item = StreamId> {
+        self.released.iter().flat_map(move |released| released.ids.range(position..)).map(|(_, id)| *id)
+    }
+
+    pub(crate) fn released_count(&self) -> usize {
+        self.released.as_ref().map_or(0, |released| released.ids.len())
     }
 
     /// Removes a consumer and its pending entries. Returns the number of pending entries removed.
@@ -139,6 +189,7 @@ impl Group {
         // least one B-tree leaf.
         let lists = tree_bytes(pending, size_of::<(StreamId, Pending)>())
             + tree_bytes(pending, size_of::<StreamId>())
+            + 2 * tree_bytes(self.released_count(), size_of::<(StreamId, u64)>())
             + pending.min(consumers).saturating_sub(1) * tree_bytes(1, size_of::<StreamId>());
         lists + tree_bytes(consumers, consumer) + consumers * SHARED + self.names
     }

@@ -5,6 +5,7 @@
 
 mod group;
 mod id;
+mod idempotence;
 mod node;
 mod older;
 mod snapshot;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 
 pub use group::{Consumer, Group, Pending};
 pub use id::{IdText, StreamId};
+pub(crate) use idempotence::{Idempotence, Message, Retention, Totals};
 pub use node::{Entry, Node};
 use older::Counted;
 pub(crate) use older::Newest;
@@ -51,6 +53,8 @@ struct Body {
     /// The blocks that precede `nodes`, if the stream is chunked.
     older: Option<Box<Chunked>>,
     groups: BTreeMap<Box<[u8]>, Group>,
+    /// `None` instead of the default state.
+    idempotence: Option<Box<Idempotence>>,
     marks: Marks,
     /// Memory used by blocks and groups, in bytes.
     bytes: usize,
@@ -440,13 +444,27 @@ impl Stream {
         Some(result)
     }
 
+    /// The deduplication state, if the stream has used or configured idempotent writes.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn idempotence(&self) -> Option<&Idempotence> {
+        self.0.idempotence.as_deref()
+    }
+
+    pub(crate) fn change_idempotence(&mut self, change: impl FnOnce(&mut Idempotence)) {
+        change(self.0.idempotence.get_or_insert_default());
+        self.0.idempotence.take_if(|state| **state == Idempotence::default());
+    }
+
     pub(super) fn encoding(&self) -> &'static str {
         "stream"
     }
 
     /// Approximate number of allocations that the stream owns.
     pub(super) fn blocks(&self) -> usize {
-        self.nodes().len() + self.0.groups.values().map(|group| group.pending().len()).sum::<usize>()
+        self.nodes().len()
+            + self.0.groups.values().map(|group| group.pending().len()).sum::<usize>()
+            + self.idempotence().map_or(0, Idempotence::len)
     }
 
     pub(crate) fn memory(&self) -> usize {
@@ -457,6 +475,7 @@ impl Stream {
             + nodes
             + groups
             + self.0.bytes
+            + self.idempotence().map_or(0, Idempotence::memory)
             + self.chunked().map_or(0, size_of_val)
     }
 

@@ -140,12 +140,13 @@ impl Stream {
 
     /// Returns a valid stream that contains everything except the chunked blocks.
     pub(crate) fn without_chunks(&self) -> Self {
-        let Body { nodes, groups, marks, bytes, .. } = &*self.0;
+        let Body { nodes, groups, idempotence, marks, bytes, .. } = &*self.0;
         let marks = Marks { len: nodes.values().map(|node| node.live()).sum(), ..*marks };
         Self(Box::new(Body {
             nodes: nodes.clone(),
             older: None,
             groups: groups.clone(),
+            idempotence: idempotence.clone(),
             marks,
             bytes: *bytes,
         }))
