@@ -1138,10 +1138,10 @@ spec:
                 type: object
               restore:
                 description: >-
-                  Initializes a new KvCluster from backups. The number of shards may differ. The
-                  cluster becomes Ready once all data is loaded, and the Restored condition reports
-                  progress. This field can be corrected until the data is loaded, and removed
-                  afterwards.
+                  Initializes a new KvCluster from backups or RDB files. The number of shards may
+                  differ. The cluster becomes Ready once all data is loaded, and the Restored
+                  condition reports progress. This field can be corrected until the data is loaded, and
+                  removed afterwards.
                 properties:
                   backup:
                     description: The name of the backup to restore.
@@ -1231,6 +1231,38 @@ spec:
                     x-kubernetes-list-map-keys:
                     - name
                     x-kubernetes-list-type: map
+                  exclude:
+                    description: >-
+                      Data in `rdbFiles` that is not imported. Unsupported data stops the restore
+                      unless it is listed here.
+                    properties:
+                      functions:
+                        description: Names of function libraries that are not copied, or `*` for all.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 64
+                        type: array
+                      keys:
+                        description: Glob-style patterns of keys that are not copied, such as `ts:*`.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 64
+                        type: array
+                      modules:
+                        description: |-
+                          Modules or types whose unsupported keys and indexes are not copied, such as `search`, `timeseries`,
+                          `vectorset` or `array`.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 64
+                        type: array
+                    type: object
                   keys:
                     description: "Only keys that match one of these patterns are restored, such as `cart:*`. Default: all keys."
                     items:
@@ -1245,6 +1277,26 @@ spec:
                     - Required
                     - IfArchiveExists
                     type: string
+                  rdbFiles:
+                    description: >-
+                      Paths of Redis or Valkey RDB files to import instead of a backup, relative to
+                      the URL of `store`. Their keys are distributed among the shards. A key that is in
+                      two files stops the restore.
+                    items:
+                      maxLength: 1024
+                      type: string
+                      x-kubernetes-validations:
+                      - message: >-
+                          spec.restore.rdbFiles must contain paths relative to store.url, such as
+                          export/dump.rdb
+                        rule: "!self.matches('(^|/)[.]{0,2}(/|$)|[[:cntrl:]]')"
+                    maxItems: 1024
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: set
+                    x-kubernetes-validations:
+                    - message: "spec.restore.rdbFiles must have at most 1024 paths, with 1024 characters each and 50000 in total: move their common prefix to store.url"
+                      rule: self.map(path, size(path)).sum() <= 50000
                   resources:
                     description: "Compute resources for the kv-backup container. Default: requests of 10m CPU and 128Mi memory, or the namespace's LimitRange defaults. Local clusters ignore this field."
                     properties:
@@ -1279,7 +1331,7 @@ spec:
                     - size
                     type: object
                   store:
-                    description: "Location of the backups, as in spec.backup.store of the original cluster. Default with IfArchiveExists: spec.backup.store."
+                    description: "Location of the backups, as in spec.backup.store of the original cluster, or of `rdbFiles`. Default with IfArchiveExists: spec.backup.store."
                     properties:
                       caSecretRef:
                         description: >-
@@ -1401,12 +1453,20 @@ spec:
                 x-kubernetes-validations:
                 - message: spec.restore must have backup or time, not both
                   rule: "!(has(self.backup) && has(self.time))"
-                - message: spec.restore must have store and cluster, unless its policy is IfArchiveExists
+                - message: >-
+                    spec.restore must have store and cluster, or store and rdbFiles, unless its
+                    policy is IfArchiveExists
                   rule: >-
                     (has(self.policy) && self.policy == 'IfArchiveExists') || (has(self.store) &&
-                    has(self.cluster))
+                    (has(self.cluster) || has(self.rdbFiles)))
                 - message: "spec.restore cannot have backup, time or keys with the policy IfArchiveExists, because every loss would then discard data: restore with the policy Required, and change the policy afterwards"
                   rule: "!(has(self.policy) && self.policy == 'IfArchiveExists') || !(has(self.backup) || has(self.time) || (has(self.keys) && size(self.keys) > 0))"
+                - message: >-
+                    spec.restore.rdbFiles cannot be combined with cluster, backup, time, encryption
+                    or the policy IfArchiveExists
+                  rule: "!has(self.rdbFiles) || !((has(self.policy) && self.policy == 'IfArchiveExists') || has(self.cluster) || has(self.backup) || has(self.time) || has(self.encryption))"
+                - message: "spec.restore.exclude requires rdbFiles: use spec.restore.keys to restore part of a backup"
+                  rule: "!has(self.exclude) || has(self.rdbFiles)"
               scheduling:
                 description: |-
                   Scheduling constraints for the pods. A change triggers a rolling restart. Local clusters ignore this

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kv_archive::Problem;
+use kv_archive::{Problem, RDB_FILE_CHANGED};
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
@@ -46,6 +46,19 @@ pub(crate) enum Error {
     Later(String),
     #[error("{0}")]
     NotRestorable(String),
+    #[error("cannot find {0}; upload the missing files, or correct spec.restore.rdbFiles")]
+    RdbFilesMissing(String),
+    #[error("{0} changed during the restore")]
+    RdbFileChanged(String),
+    #[error("cannot import {file}: {why}; replace the file with a complete RDB file, as written by BGSAVE")]
+    RdbFileInvalid { file: String, why: String },
+    #[error("the RDB files contain {}", .0.join(". They also contain "))]
+    RdbFilesRejected(Vec<String>),
+    #[error(
+        "{0} is corrupt, or has a key name or hash field that does not fit in the memory of kv-backup; check the \
+         file with redis-check-rdb, or raise the limit in spec.restore.resources"
+    )]
+    RdbItemTooLarge(String),
     #[error(
         "shard {shard} needs about {} MB for its keys, but only {} MB are available; raise maxmemory or \
          the memory limit, restore fewer keys, or recreate the KvCluster with more shards",
@@ -148,13 +161,17 @@ impl Error {
             Self::Denied { .. } => "StoreRefuses",
             Self::Store { .. } | Self::Taken(_) => "StoreFails",
             Self::IgnoresConditions(_) => "StoreIgnoresConditions",
-            Self::Missing(_) => "ObjectMissing",
-            Self::Damaged { .. } => "ObjectDamaged",
+            Self::Missing(_) | Self::RdbFilesMissing(_) => "ObjectMissing",
+            Self::Damaged { .. } | Self::RdbFileInvalid { .. } => "ObjectDamaged",
+            Self::RdbFileChanged(_) => RDB_FILE_CHANGED,
+            Self::RdbFilesRejected(_) => "RdbFilesRejected",
             Self::NoKey(_) | Self::WrongKey(_) | Self::Unencrypted(_) => "WrongKey",
             Self::Later(_) => "LaterFormat",
             Self::NotRestorable(_) => "NoSuchMoment",
             Self::NoRoom { .. } | Self::NoTieredRoom { .. } => "NoRoomForData",
-            Self::OutOfMemory { .. } | Self::DrillStopped { .. } => "BackupOutOfMemory",
+            Self::OutOfMemory { .. } | Self::DrillStopped { .. } | Self::RdbItemTooLarge(_) => {
+                "BackupOutOfMemory"
+            }
             Self::Node { .. } => "NodeFails",
             Self::File { .. } => "FileFails",
             Self::Differs(_) => "DataDiffers",

@@ -32,7 +32,8 @@ pub(crate) struct Record {
     pub stage: Stage,
     /// `spec.restore` as it was when the record was written.
     pub restore: Restore,
-    /// The recovery point, or `None` if the restore was rejected or there was no archive.
+    /// The recovery point, or `None` if the restore was rejected or there was no archive. In
+    /// [`Stage::Loading`], `None` means that RDB files have changed and must be looked up again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
     /// The number of shards among which the data is divided.

@@ -12,12 +12,13 @@ use ring::digest::{SHA256, digest};
 use tokio::time::sleep;
 
 use super::choose::{Optional, Outcome, find};
-use super::files::{Layout, Share};
+use super::files::Layout;
 use super::find::{Found, Target};
+use super::import::Import;
 use super::scratch::Scratch;
 use super::source::{Content, Source};
 use super::staging::Staging;
-use super::{Written, room};
+use super::{Input, Written, room};
 use crate::archive::Archive;
 use crate::budget::Budget;
 use crate::error::{Error, Result};
@@ -90,13 +91,12 @@ pub(crate) async fn when_decided(state: Arc<State>, nodes: Arc<Nodes>, archiver:
 
 pub(super) fn tell(state: &State, change: impl FnOnce(&mut RestoreReport)) {
     let is_optional = state.settings.restore.as_ref().is_some_and(|restore| restore.is_optional);
-    change(
-        state
-            .facts()
-            .report
-            .restore
-            .get_or_insert_with(|| RestoreReport { is_optional, ..Default::default() }),
-    );
+    let has_rdb_files = state.settings.restore.as_ref().is_some_and(|restore| !restore.rdb_files.is_empty());
+    change(state.facts().report.restore.get_or_insert_with(|| RestoreReport {
+        is_optional,
+        has_rdb_files,
+        ..Default::default()
+    }));
 }
 
 async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: &Step) {
@@ -112,9 +112,14 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
                 match step {
                     Step::Nothing => Ok(()),
                     Step::Find(owner) => look_up(state, &stores, settings, owner).await,
+                    Step::Write(origin, order) if !settings.rdb_files.is_empty() => {
+                        import(state, nodes, settings, &stores.named, origin, order).await
+                    }
                     Step::Write(origin, order) => {
+                        tell(state, |report| report.origin = Some(origin.clone()));
                         let archive = stores.archive(&origin.cluster).await?;
-                        write(state, nodes, settings, archive, origin, order).await
+                        let found = Found::at(archive, origin.segment, origin.time_ms).await?;
+                        write(state, nodes, settings, Input::Archive(found), origin, order).await
                     }
                 }
             };
@@ -127,11 +132,10 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
         let Err(error) = outcome else { return tell(state, |report| report.problem = None) };
         tracing::warn!("the restore failed and will be retried: {error}");
         let problem = error.problem();
+        let has_stable_message = matches!(error, Error::NotRestorable(_) | Error::RdbFilesMissing(_));
         tell(state, |report| {
             // Keep the existing message while the reason is unchanged, to avoid needless status updates.
-            report
-                .problem
-                .take_if(|known| known.reason != problem.reason || matches!(error, Error::NotRestorable(_)));
+            report.problem.take_if(|known| known.reason != problem.reason || has_stable_message);
             report.problem.get_or_insert(problem);
         });
         sleep(pause).await;
@@ -188,6 +192,11 @@ fn is_same_place(one: &StoreSettings, other: &StoreSettings) -> bool {
 }
 
 async fn look_up(state: &State, stores: &Stores, settings: &RestoreSettings, owner: &Owner) -> Result<()> {
+    if !settings.rdb_files.is_empty() {
+        let origin = Import::find(&stores.named, settings).await?;
+        tell(state, |report| report.origin = Some(origin));
+        return Ok(());
+    }
     let outcome = if settings.is_optional {
         let (own, named) = ((&stores.own, &*state.settings.cluster), (&stores.named, &*settings.cluster));
         Optional { own, owner, named }.find().await?
@@ -202,38 +211,54 @@ async fn look_up(state: &State, stores: &Stores, settings: &RestoreSettings, own
     Ok(())
 }
 
-async fn write(
+/// Restores RDB files. Files that cannot be imported are not downloaded again until one of them changes.
+async fn import(
     state: &State,
     nodes: &Nodes,
     settings: &RestoreSettings,
-    archive: Archive,
+    store: &Arc<Store>,
     origin: &Origin,
     order: &RestoreOrder,
 ) -> Result<()> {
     tell(state, |report| report.origin = Some(origin.clone()));
+    let import = Import::at(store, settings, origin).await;
+    if matches!(import, Err(Error::RdbFileChanged(_))) {
+        serve(state, settings, origin, order, Content::Unavailable);
+    }
+    let import = import?;
+    let error = match write(state, nodes, settings, Input::RdbFiles(import.clone()), origin, order).await {
+        Err(error @ (Error::RdbFileInvalid { .. } | Error::RdbFilesRejected(_))) => error,
+        outcome => return outcome,
+    };
+    tracing::warn!("the restore is waiting for a change to the RDB files or to spec.restore: {error}");
+    let mut pause = PAUSES.0;
+    loop {
+        tell(state, |report| report.problem = Some(error.problem()));
+        sleep(pause).await;
+        import.check_unchanged().await?;
+        pause = (pause * 2).min(PAUSES.1);
+    }
+}
+
+async fn write(
+    state: &State,
+    nodes: &Nodes,
+    settings: &RestoreSettings,
+    input: Input,
+    origin: &Origin,
+    order: &RestoreOrder,
+) -> Result<()> {
     tracing::info!(
         "restoring {} as of {} into {} shards",
         origin.cluster,
         shown(origin.time_ms),
         order.shards.len()
     );
-    let found = Found::at(archive, origin.segment, origin.time_ms).await?;
     let folder =
         tempfile::tempdir_in(&state.settings.scratch).map_err(Error::file(&state.settings.scratch))?;
     let path = |index: usize| folder.path().join(format!("shard-{index}.rdb"));
     let shares: Vec<_> =
         order.shards.iter().enumerate().map(|(index, slots)| (path(index), slots.clone())).collect();
-    let history = |slots: &SlotSet| {
-        let content =
-            serde_json::json!([state.settings.uid, origin, settings.keys, order.groups, slots]).to_string();
-        digest(&SHA256, content.as_bytes())
-            .as_ref()
-            .iter()
-            .take(20)
-            .map(|byte| format!("{byte:02x}"))
-            .collect()
-    };
-    let replids = order.shards.iter().map(history).collect();
     let scratch = Scratch::new(folder.path(), Budget::of_container());
     let layout = Layout {
         shares,
@@ -243,17 +268,30 @@ async fn write(
         ..Layout::default()
     };
     let written =
-        super::write(&found, layout.clone(), &scratch, |now| tell(state, |report| report.progress = now))
-            .await?;
+        input.write(layout.clone(), &scratch, |now| tell(state, |report| report.progress = now)).await?;
     prepare_masters(state, nodes, &written).await;
-    let (keys, counts, warnings) = (written.keys(), Share::counts(&written.shares), written.warnings.clone());
+    let (keys, counts, warnings) = (written.keys(), written.counts(), written.warnings.clone());
     tracing::info!("{keys} keys are ready to be loaded by the masters");
-    let content = Content::Staged(Box::new(Staging::new(found, layout, written, scratch, folder)));
-    state.source.send_replace(Some(Arc::new(Source { password: order.password.clone(), replids, content })));
+    let content = Content::Staged(Box::new(Staging::new(input, layout, written, scratch, folder)));
+    serve(state, settings, origin, order, content);
     tell(state, |report| {
         (report.keys, report.counts, report.warnings) = (Some(keys), Some(counts), warnings)
     });
     Ok(())
+}
+
+/// Lets the masters replicate `content`.
+fn serve(state: &State, settings: &RestoreSettings, origin: &Origin, order: &RestoreOrder, content: Content) {
+    let replid = |slots: &SlotSet| {
+        let mut data = serde_json::json!([state.settings.uid, origin, settings.keys, order.groups, slots]);
+        if let Some(exclude) = &settings.exclude {
+            data = serde_json::json!([data, exclude]);
+        }
+        let hash = digest(&SHA256, data.to_string().as_bytes());
+        hash.as_ref().iter().take(20).map(|byte| format!("{byte:02x}")).collect()
+    };
+    let replids = order.shards.iter().map(replid).collect();
+    state.source.send_replace(Some(Arc::new(Source { password: order.password.clone(), replids, content })));
 }
 
 /// Waits until every shard has a master with enough memory for its file, then restores the ACL users. The

@@ -138,7 +138,7 @@ impl Files {
 
     /// The index of the key's file, or `None` if the key is omitted. A key that is filtered out is counted with
     /// the last chunk of its value.
-    fn admit(&mut self, key: &[u8], is_last: bool) -> Option<usize> {
+    pub(super) fn admit(&mut self, key: &[u8], is_last: bool) -> Option<usize> {
         let Layout { patterns, groups, .. } = &self.layout;
         let index = (*self.by_slot.get(usize::from(groups.slot(key)))?)?;
         if patterns.is_empty() || patterns.iter().any(|pattern| glob_match(pattern.as_bytes(), key)) {
@@ -207,10 +207,10 @@ impl Files {
         chunk.dialect.is_none_or(|dialect| dialect == self.layout.dialect && self.has_expiring_fields)
     }
 
-    /// Copies the next chunk of a large value.
-    pub(super) fn add_raw(&mut self, chunk: &RawChunk<'_>) -> Result<()> {
+    /// Copies the next chunk of a value. The chunk takes about `memory` bytes on a node.
+    pub(super) fn add_raw(&mut self, chunk: &RawChunk<'_>, memory: usize) -> Result<()> {
         let Some(index) = self.admit(chunk.key, chunk.is_last) else { return Ok(()) };
-        self.raw_bytes = chunk.memory() + if chunk.is_first { 0 } else { self.raw_bytes };
+        self.raw_bytes = memory + if chunk.is_first { 0 } else { self.raw_bytes };
         let (bytes, now_ms) = (self.raw_bytes, self.created_ms);
         self.write(index, |Output { writer, share, .. }| {
             writer.write_raw(chunk);

@@ -40,7 +40,7 @@ pub(crate) struct Found {
 impl Found {
     pub(crate) fn origin(&self) -> Origin {
         let (cluster, groups) = (self.archive.cluster.clone(), self.moment.groups.clone());
-        Origin { cluster, time_ms: self.moment.time_ms, segment: self.segment, groups }
+        Origin { cluster, time_ms: self.moment.time_ms, segment: self.segment, groups, rdb_versions: None }
     }
 
     /// Loads the recovery point at `time_ms` from the given segment.

@@ -51,6 +51,17 @@ impl Libraries {
         }
     }
 
+    pub(super) fn retain(&mut self, keeps_name: impl Fn(&[u8]) -> bool) {
+        self.0.retain(|name, _| keeps_name(name));
+    }
+
+    /// The names of the libraries that have different code in `other`.
+    pub(super) fn conflicts<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a [u8]> {
+        let differing =
+            other.0.iter().filter(|(name, text)| self.0.get(*name).is_some_and(|own| own != *text));
+        differing.map(|(name, _)| name.as_slice())
+    }
+
     pub(super) fn texts(&self) -> Vec<Text> {
         self.0.values().cloned().collect()
     }

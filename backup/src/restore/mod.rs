@@ -10,6 +10,7 @@ pub(crate) mod dataset;
 pub(crate) mod files;
 pub(crate) mod find;
 mod footprint;
+mod import;
 pub(crate) mod libraries;
 mod links;
 pub(crate) mod partial;
@@ -31,7 +32,7 @@ mod tests;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use kv_archive::Progress;
+use kv_archive::{KeyCounts, Progress};
 use kv_core::backup::catalog::Cut;
 use kv_core::slot::SlotSet;
 use kv_core::users::Table;
@@ -40,6 +41,7 @@ use tokio::task::spawn_blocking;
 use self::commands::Commands;
 use self::files::{Files, Layout, Share};
 use self::find::Found;
+use self::import::Import;
 use self::libraries::Libraries;
 use self::replay::Shard;
 use self::salvage::Salvage;
@@ -57,12 +59,37 @@ pub(crate) struct Written {
     /// Damage that the restore worked around, in addition to [`Found::warnings`].
     pub warnings: Vec<String>,
     libraries: Libraries,
+    /// Keys that are not counted in any of the `shares`.
+    skipped: KeyCounts,
 }
 
 impl Written {
     /// The number of keys in all files.
     pub(crate) fn keys(&self) -> u64 {
         self.shares.iter().map(|share| share.keys).sum()
+    }
+
+    pub(crate) fn counts(&self) -> KeyCounts {
+        let mut counts = Share::counts(&self.shares);
+        counts.filtered += self.skipped.filtered;
+        counts.expired += self.skipped.expired;
+        counts
+    }
+}
+
+/// The data that a new cluster is restored from.
+enum Input {
+    Archive(Found),
+    RdbFiles(Import),
+}
+
+impl Input {
+    /// Writes the files described by `layout`. On failure, the caller must delete the files.
+    async fn write(&self, layout: Layout, scratch: &Scratch, tell: impl Fn(Progress)) -> Result<Written> {
+        match self {
+            Self::Archive(found) => write(found, layout, scratch, tell).await,
+            Self::RdbFiles(import) => import.write(layout, scratch, tell).await,
+        }
     }
 }
 
@@ -120,7 +147,7 @@ async fn write_once(
     let libraries = files.libraries.clone();
     let Summary { users, warning } = shards.summary;
     let shares = spawn_blocking(move || files.finish()).await??;
-    Ok(Written { shares, users, warnings: Vec::from_iter(warning), libraries })
+    Ok(Written { shares, users, warnings: Vec::from_iter(warning), libraries, skipped: KeyCounts::default() })
 }
 
 fn stream_bytes(cut: &Cut) -> u64 {

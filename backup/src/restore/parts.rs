@@ -41,18 +41,32 @@ pub(super) async fn fetch(
     snapshot: &Snapshot,
     downloads: usize,
     sender: Option<Sender>,
+    count: impl FnMut(u64),
+) -> Result<()> {
+    let download = |part, buffer| {
+        let (archive, snapshot) = (archive.clone(), snapshot.clone());
+        async move { archive.part(&snapshot, part, buffer).await }
+    };
+    fetch_each(0..snapshot.parts, download, downloads, sender, count).await
+}
+
+/// Like [`fetch`], for any `parts`. `download` receives a part and a buffer to reuse.
+pub(super) async fn fetch_each<P, F: Future<Output = Result<Vec<u8>>> + Send + 'static>(
+    parts: impl Iterator<Item = P>,
+    download: impl Fn(P, Vec<u8>) -> F,
+    downloads: usize,
+    sender: Option<Sender>,
     mut count: impl FnMut(u64),
 ) -> Result<()> {
     // Spawn each request so that it makes progress while the reader is busy, which can last longer than the
     // request timeout.
     let fetch = |part| {
-        let (archive, snapshot) = (archive.clone(), snapshot.clone());
         let buffer = sender.as_ref().and_then(|sender| lock(&sender.free).pop()).unwrap_or_default();
-        let (task, download) = async move { archive.part(&snapshot, part, buffer).await }.remote_handle();
+        let (task, download) = download(part, buffer).remote_handle();
         tokio::spawn(task);
         download
     };
-    let mut parts = stream::iter(0..snapshot.parts).map(fetch).buffered(downloads);
+    let mut parts = stream::iter(parts).map(fetch).buffered(downloads);
     while let Some(part) = parts.try_next().await? {
         count(part.len() as u64);
         if let Some(sender) = &sender

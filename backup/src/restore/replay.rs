@@ -162,7 +162,7 @@ impl Replay<'_> {
         }
         if !is_whole(&chunk) {
             (chunk.db, chunk.dot, chunk.usage) = (db as u64, None, None);
-            return self.files.add_raw(&chunk);
+            return self.files.add_raw(&chunk, chunk.memory());
         }
         let entry = |value| ResidentEntry::new(chunk.key, value, chunk.expire_at, None);
         if let Some(bytes) = chunk.plain_string() {

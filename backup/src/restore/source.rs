@@ -38,6 +38,8 @@ pub(crate) enum Content {
     /// The RDB file of the only shard that is restored.
     File(PathBuf),
     Staged(Box<Staging>),
+    /// The data can no longer be read. Masters that have already loaded it can still be cut over.
+    Unavailable,
 }
 
 impl Source {
@@ -71,6 +73,7 @@ pub(crate) async fn feed(
     } else {
         socket.write_all(format!("+FULLRESYNC {replid} 0\r\n").as_bytes()).await?;
         match &source.content {
+            Content::Unavailable => return Ok(()),
             Content::File(path) => send(socket, File::open(path)?).await?,
             Content::Staged(staging) => {
                 let opened = tokio::select! {

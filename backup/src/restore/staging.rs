@@ -11,10 +11,9 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
-use super::Written;
 use super::files::Layout;
-use super::find::Found;
 use super::scratch::Scratch;
+use super::{Input, Written};
 use crate::error::{Error, Result};
 use crate::state::lock;
 
@@ -27,7 +26,7 @@ const POLL: Duration = Duration::from_millis(50);
 const RETRY: Duration = Duration::from_secs(5);
 
 pub(crate) struct Staging {
-    found: Found,
+    input: Input,
     layout: Layout,
     scratch: Scratch,
     file_bytes: Vec<u64>,
@@ -55,7 +54,7 @@ impl Staged {
 impl Staging {
     /// Takes over the files of the first pass, which are in `dir`.
     pub(super) fn new(
-        found: Found,
+        input: Input,
         layout: Layout,
         written: Written,
         scratch: Scratch,
@@ -63,7 +62,7 @@ impl Staging {
     ) -> Self {
         let kept = written.shares.iter().enumerate().filter(|(_, share)| !share.is_deleted);
         Self {
-            found,
+            input,
             scratch,
             file_bytes: written.shares.iter().map(|share| share.file_bytes).collect(),
             staged: RwLock::new(Staged::new(kept.map(|(shard, _)| shard).collect())),
@@ -127,7 +126,7 @@ impl Staging {
         }
         tracing::info!("reading the archive again for shards {shards:?}");
         let shares = shards.iter().filter_map(|shard| self.layout.shares.get(*shard).cloned()).collect();
-        super::write(&self.found, Layout { shares, ..self.layout.clone() }, &self.scratch, |_| {}).await?;
+        self.input.write(Layout { shares, ..self.layout.clone() }, &self.scratch, |_| {}).await?;
         Ok(shards)
     }
 }

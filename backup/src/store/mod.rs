@@ -11,6 +11,7 @@ mod retry;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod versioned;
 mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,6 +26,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutPayload}
 use self::download::Download;
 use self::failure::{DELETE, LIST, READ, WRITE};
 use self::retry::Requests;
+pub(crate) use self::versioned::Version;
 use crate::envelope::Keys;
 use crate::error::{Error, Result};
 use crate::state::lock;

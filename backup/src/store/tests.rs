@@ -81,6 +81,20 @@ fn broken() -> String {
 }
 
 #[tokio::test]
+async fn a_range_is_resumed_only_from_the_same_version() {
+    let range = |tag, start, body| {
+        with_headers(206, &format!("ETag: \"{tag}\"\r\nContent-Range: bytes {start}-7/9"), body)
+    };
+    let version = Version { name: "a".to_owned(), bytes: 9, tag: "\"1\"".to_owned() };
+    for (tag, expected) in [(1, Ok(b"abcdef".to_vec())), (2, Err("RdbFileChanged".to_owned()))] {
+        let broken = range(1, 2, "abcdef").replace("abcdef", "abc");
+        let s3 = Scripted::with(&[broken, response(503, ""), range(tag, 5, "def")]).await;
+        let read = s3.store.get_range(&version, 2..8, b"used".to_vec()).await;
+        assert_eq!(read.map_err(|error| error.problem().reason), expected);
+    }
+}
+
+#[tokio::test]
 async fn temporary_failures_are_retried_and_permanent_ones_are_not() {
     let timeout = response(400, "<Error><Code>RequestTimeout</Code></Error>");
     for failure in

@@ -31,7 +31,7 @@ pub struct Orders {
     pub migration: Option<MigrationOrder>,
 }
 
-/// The status of `kv-backup`. Never contains values or passwords.
+/// The status of `kv-backup`. Never contains values or passwords. Only problems can contain key names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {

@@ -5,7 +5,10 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::slot::SlotSet;
 use serde::{Deserialize, Serialize};
 
-use crate::{Owner, StoreSettings};
+use crate::{Exclude, Owner, StoreSettings};
+
+/// The reason of a [`Problem`] after which the operator must ask for a new [`Origin`].
+pub const RDB_FILE_CHANGED: &str = "RdbFileChanged";
 
 /// What to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +29,12 @@ pub struct RestoreSettings {
     /// if there is no archive.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_optional: bool,
+    /// The paths of RDB files in the store. If there are any, they are restored instead of an archive.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rdb_files: Vec<String>,
+    /// What to leave out of the RDB files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exclude: Option<Exclude>,
 }
 
 /// The operator's instructions for a restore.
@@ -34,6 +43,8 @@ pub struct RestoreSettings {
 pub struct RestoreOrder {
     /// Whether the operator expects [`RestoreReport::is_optional`].
     pub is_optional: bool,
+    /// Whether the operator expects [`RestoreReport::has_rdb_files`].
+    pub has_rdb_files: bool,
     /// The recovery point from an earlier report. If `None`, the recovery point is only looked up. Pinning it
     /// ensures that all shards restore the same point despite restarts.
     pub origin: Option<Origin>,
@@ -47,7 +58,16 @@ pub struct RestoreOrder {
     pub owner: Owner,
 }
 
-/// Identifies a recovery point in an archive.
+impl RestoreOrder {
+    /// Names a feature that this restore needs, but that the sender of `report` has not confirmed.
+    #[must_use]
+    pub fn unsupported_feature(&self, report: &RestoreReport) -> Option<&'static str> {
+        let policy = (self.is_optional && !report.is_optional).then_some("the policy IfArchiveExists");
+        policy.or((self.has_rdb_files && !report.has_rdb_files).then_some("spec.restore.rdbFiles"))
+    }
+}
+
+/// Identifies a recovery point in an archive, or the versions of RDB files.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Origin {
@@ -60,6 +80,18 @@ pub struct Origin {
     /// The key groups that the cluster had.
     #[serde(default, skip_serializing_if = "KeyGroups::is_empty")]
     pub groups: KeyGroups,
+    /// For RDB files, a digest of their sizes and ETags.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rdb_versions: Option<String>,
+}
+
+impl Origin {
+    /// The origin of RDB files that had these `versions` at `time_ms`.
+    #[must_use]
+    pub fn of_rdb_files(versions: String, time_ms: u64) -> Self {
+        // The new cluster's archive records this as its predecessor. No archive can have such a name.
+        Self { cluster: "RDB files".to_owned(), time_ms, rdb_versions: Some(versions), ..Self::default() }
+    }
 }
 
 /// The status of a restore.
@@ -68,6 +100,8 @@ pub struct Origin {
 pub struct RestoreReport {
     /// Confirms [`RestoreSettings::is_optional`], which earlier releases ignore.
     pub is_optional: bool,
+    /// Confirms [`RestoreSettings::rdb_files`], which earlier releases ignore.
+    pub has_rdb_files: bool,
     /// The recovery point being restored, once it has been found.
     pub origin: Option<Origin>,
     /// How much of the archive was read.
@@ -90,7 +124,7 @@ pub struct RestoreReport {
 pub struct KeyCounts {
     /// Keys that were restored and had not expired.
     pub restored: u64,
-    /// Keys that matched none of the patterns.
+    /// Keys that matched none of the patterns, or were excluded.
     pub filtered: u64,
     /// Keys that matched, but had already expired.
     pub expired: u64,

@@ -30,7 +30,7 @@ struct Redis {
 }
 
 /// Debian's Redis, plus any servers built by `scripts/install/peer`.
-fn programs() -> Result<Vec<PathBuf>> {
+pub fn programs() -> Result<Vec<PathBuf>> {
     let ours = Programs::find()?.path("kv-node");
     let built = ours.ancestors().nth(2).expect("a target folder").join("peer/bin");
     let mut programs = vec![PathBuf::from("redis-server")];

@@ -1,17 +1,18 @@
 //! `spec.backup` and `spec.restore`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use jiff::Timestamp;
 use kv_archive::is_name;
 use kv_core::control::digest;
-use schemars::{Schema, SchemaGenerator, json_schema};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::env::EnvVar;
 use super::schedule::{self, Schedule, ScheduleError};
+use super::source::Exclude;
 use super::store::{Encryption, Store};
 use super::validate::Findings;
 use super::{KvCluster, KvClusterSpec, duration, quantity};
@@ -39,6 +40,10 @@ const SHORTEST: Duration = Duration::from_secs(60);
 const LONGEST: Duration = Duration::from_secs(87_600 * 3600);
 const MOST_PATTERNS: usize = 32;
 const LONGEST_PATTERN: usize = 256;
+const MOST_FILES: usize = 1024;
+const LONGEST_PATH: usize = 1024;
+/// Several annotations repeat the paths of RDB files, and an object's annotations are limited to 256 kB in total.
+const ALL_PATHS: usize = 50_000;
 
 /// The value of `spec.backup`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -190,6 +195,10 @@ pub(crate) struct RestoreSpec {
     time: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     keys: Vec<String>,
+    #[serde(default, rename = "rdbFiles", skip_serializing_if = "Vec::is_empty")]
+    rdb_files: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    exclude: Option<Exclude>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     encryption: Option<Encryption>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -213,6 +222,10 @@ pub(crate) struct Restore {
     pub time: Option<String>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<String>,
+    #[serde(default, rename = "rdbFiles", skip_serializing_if = "Vec::is_empty")]
+    pub rdb_files: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exclude: Option<Exclude>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -258,8 +271,20 @@ fn parse_time_ms(time: &str) -> Option<u64> {
 impl Restore {
     /// Returns `None` if the KvCluster has no valid `spec.restore`.
     pub(crate) fn of(object: &KvCluster) -> Option<Self> {
-        let RestoreSpec { policy, store, cluster, backup, time, keys, encryption, resources, scratch, env } =
-            object.spec.restore.clone()?;
+        let RestoreSpec {
+            policy,
+            store,
+            cluster,
+            backup,
+            time,
+            keys,
+            rdb_files,
+            exclude,
+            encryption,
+            resources,
+            scratch,
+            env,
+        } = object.spec.restore.clone()?;
         let own = object.spec.backup.as_ref().filter(|_| policy == Policy::IfArchiveExists);
         Some(Self {
             policy,
@@ -268,6 +293,8 @@ impl Restore {
             backup,
             time,
             keys,
+            rdb_files,
+            exclude,
             encryption: encryption.or_else(|| own?.encryption.clone()),
             resources,
             scratch,
@@ -287,10 +314,11 @@ impl Restore {
 
     /// A digest of the fields that determine the restored data. Credentials and encryption keys are excluded.
     pub(crate) fn id(&self) -> String {
-        let Self { store, cluster, backup, keys, .. } = self;
+        let Self { store, cluster, backup, keys, rdb_files, exclude, .. } = self;
         let asked =
             json!([store.url, store.endpoint, store.claim_name, cluster, backup, self.time_ms(), keys]);
         let asked = if self.is_optional() { json!([self.policy, asked]) } else { asked };
+        let asked = if rdb_files.is_empty() { asked } else { json!([asked, rdb_files, exclude]) };
         digest(asked.to_string().as_bytes())
     }
 }
@@ -349,9 +377,13 @@ impl Backup {
 impl RestoreSpec {
     pub(super) const FIELD: &str = "spec.restore";
 
-    pub(super) fn schema(_: &mut SchemaGenerator) -> Schema {
+    pub(super) fn schema(generator: &mut SchemaGenerator) -> Schema {
+        let mut exclude = Exclude::json_schema(generator);
+        let description = "Data in `rdbFiles` that is not imported. Unsupported data stops the restore unless it is \
+             listed here.";
+        exclude.insert("description".to_owned(), description.into());
         json_schema!({
-            "description": "Initializes a new KvCluster from backups. The number of shards may differ. The cluster \
+            "description": "Initializes a new KvCluster from backups or RDB files. The number of shards may differ. The cluster \
                  becomes Ready once all data is loaded, and the Restored condition reports progress. This \
                  field can be corrected until the data is loaded, and removed afterwards.",
             "type": "object",
@@ -365,7 +397,7 @@ impl RestoreSpec {
                     "enum": ["Required", "IfArchiveExists"],
                 },
                 "store": Store::schema("spec.restore.store", "Location of the backups, as in spec.backup.store of the \
-                     original cluster. Default with IfArchiveExists: spec.backup.store."),
+                     original cluster, or of `rdbFiles`. Default with IfArchiveExists: spec.backup.store."),
                 "cluster": {
                     "description": "Name of the KvCluster whose backups to restore. If it has been restored under \
                          the same name before, its newest archive is used. Use `NAME/UID` to choose an \
@@ -393,6 +425,8 @@ impl RestoreSpec {
                     "maxItems": MOST_PATTERNS,
                     "items": { "type": "string", "minLength": 1, "maxLength": LONGEST_PATTERN },
                 },
+                "rdbFiles": rdb_files_schema(),
+                "exclude": exclude,
                 "encryption": Encryption::schema("Keys for decrypting the backups. Default with IfArchiveExists: \
                      spec.backup.encryption."),
                 "resources": BackupResources::schema(BackupResources::DESCRIPTION),
@@ -405,7 +439,7 @@ impl RestoreSpec {
                     "message": format!("spec.restore {ONE_MOMENT}"),
                 },
                 {
-                    "rule": format!("{} || (has(self.store) && has(self.cluster))", is_optional("self")),
+                    "rule": format!("{} || (has(self.store) && (has(self.cluster) || has(self.rdbFiles)))", is_optional("self")),
                     "message": format!("spec.restore {NEEDS_ORIGIN}"),
                 },
                 {
@@ -414,6 +448,18 @@ impl RestoreSpec {
                         is_optional("self")
                     ),
                     "message": format!("spec.restore {ONLY_LATEST}"),
+                },
+                {
+                    "rule": format!(
+                        "!has(self.rdbFiles) || !({} || has(self.cluster) || has(self.backup) || has(self.time) \
+                         || has(self.encryption))",
+                        is_optional("self")
+                    ),
+                    "message": format!("spec.restore.rdbFiles {NO_ARCHIVE}"),
+                },
+                {
+                    "rule": "!has(self.exclude) || has(self.rdbFiles)",
+                    "message": format!("spec.restore.exclude {NEEDS_FILES}"),
                 },
             ],
         })
@@ -425,7 +471,43 @@ pub(super) fn is_optional(path: &str) -> String {
     format!("(has({path}.policy) && {path}.policy == 'IfArchiveExists')")
 }
 
-const NEEDS_ORIGIN: &str = "must have store and cluster, unless its policy is IfArchiveExists";
+fn rdb_files_schema() -> Value {
+    json!({
+        "description": "Paths of Redis or Valkey RDB files to import instead of a backup, relative to \
+             the URL of `store`. Their keys are distributed among the shards. A key that is in two \
+             files stops the restore.",
+        "type": "array",
+        "minItems": 1,
+        "maxItems": MOST_FILES,
+        "x-kubernetes-list-type": "set",
+        "items": {
+            "type": "string",
+            "maxLength": LONGEST_PATH,
+            "x-kubernetes-validations": [{
+                "rule": "!self.matches('(^|/)[.]{0,2}(/|$)|[[:cntrl:]]')",
+                "message": format!("spec.restore.rdbFiles {RELATIVE_PATHS}"),
+            }],
+        },
+        "x-kubernetes-validations": [{
+            "rule": format!("self.map(path, size(path)).sum() <= {ALL_PATHS}"),
+            "message": format!("spec.restore.rdbFiles {}", path_limits()),
+        }],
+    })
+}
+
+fn path_limits() -> String {
+    format!(
+        "must have at most {MOST_FILES} paths, with {LONGEST_PATH} characters each and {ALL_PATHS} in total: move \
+         their common prefix to store.url"
+    )
+}
+
+const RELATIVE_PATHS: &str = "must contain paths relative to store.url, such as export/dump.rdb";
+const NO_ARCHIVE: &str =
+    "cannot be combined with cluster, backup, time, encryption or the policy IfArchiveExists";
+const NEEDS_FILES: &str = "requires rdbFiles: use spec.restore.keys to restore part of a backup";
+const NEEDS_ORIGIN: &str =
+    "must have store and cluster, or store and rdbFiles, unless its policy is IfArchiveExists";
 const NEEDS_STORE: &str = "must have a store if spec.backup is not set";
 const ONLY_LATEST: &str = "cannot have backup, time or keys with the policy IfArchiveExists, because every loss \
      would then discard data: restore with the policy Required, and change the policy afterwards";
@@ -499,9 +581,44 @@ impl Findings {
         }
     }
 
+    fn rdb_files(&mut self, restore: &RestoreSpec) {
+        const FIELD: &str = "spec.restore.rdbFiles";
+        let RestoreSpec { policy, cluster, backup, time, encryption, rdb_files, exclude, .. } = restore;
+        if let Some(exclude) = exclude {
+            self.require(!rdb_files.is_empty(), "spec.restore.exclude", || NEEDS_FILES.to_owned());
+            self.exclude("spec.restore.exclude", exclude);
+        }
+        let names_archive = cluster.is_some() || backup.is_some() || time.is_some() || encryption.is_some();
+        self.require(rdb_files.is_empty() || (policy.is_required() && !names_archive), FIELD, || {
+            NO_ARCHIVE.to_owned()
+        });
+        let lengths = || rdb_files.iter().map(|path| path.chars().count());
+        let fits = lengths().all(|length| length <= LONGEST_PATH) && lengths().sum::<usize>() <= ALL_PATHS;
+        self.require(rdb_files.len() <= MOST_FILES && fits, FIELD, path_limits);
+        if let Some(path) = rdb_files.iter().find(|path| !is_relative_path(path)) {
+            self.add(FIELD, format!("{RELATIVE_PATHS}, not {path:?}"));
+        }
+        let mut seen = BTreeSet::new();
+        if let Some(path) = rdb_files.iter().find(|path| !seen.insert(*path)) {
+            self.add(FIELD, format!("must not contain {path:?} twice"));
+        }
+    }
+
     pub(super) fn restore(&mut self, restore: &RestoreSpec, spec: &KvClusterSpec) {
-        let RestoreSpec { policy, store, cluster, backup, time, keys, encryption, resources, scratch, env } =
-            restore;
+        let RestoreSpec {
+            policy,
+            store,
+            cluster,
+            backup,
+            time,
+            keys,
+            encryption,
+            resources,
+            scratch,
+            env,
+            ..
+        } = restore;
+        self.rdb_files(restore);
         self.env(RestoreSpec::FIELD, env);
         self.scratch(RestoreSpec::FIELD, scratch.as_ref());
         self.backup_resources(RestoreSpec::FIELD, resources.as_ref());
@@ -509,9 +626,8 @@ impl Findings {
         self.require(backup.is_none() || time.is_none(), RestoreSpec::FIELD, || ONE_MOMENT.to_owned());
         let store = store.as_ref();
         if *policy == Policy::Required {
-            self.require(store.is_some() && cluster.is_some(), RestoreSpec::FIELD, || {
-                NEEDS_ORIGIN.to_owned()
-            });
+            let has_origin = cluster.is_some() || !restore.rdb_files.is_empty();
+            self.require(store.is_some() && has_origin, RestoreSpec::FIELD, || NEEDS_ORIGIN.to_owned());
         } else {
             self.require(store.is_some() || spec.backup.is_some(), RestoreSpec::FIELD, || {
                 NEEDS_STORE.to_owned()
@@ -540,6 +656,11 @@ impl Findings {
             format!("must have at most {MOST_PATTERNS} patterns, each of 1 to {LONGEST_PATTERN} characters")
         });
     }
+}
+
+fn is_relative_path(path: &str) -> bool {
+    !path.contains(|c: char| c.is_ascii_control())
+        && path.split('/').all(|part| !["", ".", ".."].contains(&part))
 }
 
 /// Whether the string is a valid archive name: `NAME` or `NAME/UID`.
@@ -608,6 +729,13 @@ mod tests {
             ("restore", "cluster: a, time: '2026-12-26T09:00:00'", "spec.restore.time"),
             ("restore", "cluster: a, time: '1969-12-26T09:00:00Z'", "spec.restore.time"),
             ("restore", "cluster: a, keys: ['']", "spec.restore.keys"),
+            ("restore", "rdbFiles: []", "spec.restore"),
+            ("restore", "rdbFiles: [a], cluster: a", "spec.restore.rdbFiles"),
+            ("restore", "rdbFiles: [a], policy: IfArchiveExists", "spec.restore.rdbFiles"),
+            ("restore", "rdbFiles: [a, b, a]", "spec.restore.rdbFiles"),
+            ("restore", "rdbFiles: [a/../b]", "spec.restore.rdbFiles"),
+            ("restore", "rdbFiles: ['s3://b/a']", "spec.restore.rdbFiles"),
+            ("restore", "cluster: a, exclude: {keys: [a]}", "spec.restore.exclude"),
             ("restore", "policy: Required", "spec.restore"),
             ("restore", "policy: IfArchiveExists, backup: b", "spec.restore"),
             ("restore", "policy: IfArchiveExists, keys: ['a*']", "spec.restore"),

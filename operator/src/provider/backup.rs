@@ -204,6 +204,8 @@ impl BackupWork {
             time_ms: restore.time_ms(),
             keys: restore.keys.clone(),
             is_optional: restore.is_optional(),
+            rdb_files: restore.rdb_files.clone(),
+            exclude: restore.exclude.clone().map(Into::into),
         });
         let peer = |peer: &SitePeer| {
             let (host, port) = peer.host_and_port().unwrap_or_default();

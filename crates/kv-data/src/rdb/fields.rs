@@ -8,9 +8,10 @@
 
 use std::io::BufRead;
 
+use super::raw::{CHUNK, Sink};
 use super::reader::{Growth, tell_growth};
 use super::source::Source;
-use super::writer::Piece;
+use super::writer::{Piece, push_length};
 use super::{Dialect, RdbError, WRITTEN_VERSION, kind, packed};
 use crate::resp::parse_i64;
 use crate::value::{Element, Hash, ValueRef};
@@ -105,6 +106,29 @@ pub(super) fn hash<R: BufRead>(
         tell_growth(growth, &mut hash);
     }
     Ok(Some(hash))
+}
+
+/// Converts a hash from type 22 to type 24, one field at a time. Returns the size of the fields and values.
+pub(super) fn copy_as_redis<R: BufRead>(source: &mut Source<R>, sink: Sink<'_>) -> Result<u64, RdbError> {
+    // The earliest expiry time is not known yet. With 1 in its place, each offset equals its time.
+    let mut head = 1_u64.to_le_bytes().to_vec();
+    let count = source.length()?;
+    push_length(&mut head, count as usize);
+    let (mut field, mut value, mut size) = (Vec::new(), Vec::new(), 0);
+    for _ in 0..count {
+        source.string(&mut field)?;
+        source.string(&mut value)?;
+        let time = u64::from_le_bytes(source.array()?);
+        push_length(&mut head, if time == u64::MAX { 0 } else { time.max(1) as usize });
+        for text in [&field, &value] {
+            push_length(&mut head, text.len());
+            let sent = sink(&head).and_then(|()| text.chunks(CHUNK).try_for_each(&mut *sink));
+            sent.map_err(|kind| source.error(kind))?;
+            head.clear();
+            size += text.len() as u64;
+        }
+    }
+    sink(&head).map(|()| size).map_err(|kind| source.error(kind))
 }
 
 fn triples(listpack: &[u8]) -> Option<Hash> {

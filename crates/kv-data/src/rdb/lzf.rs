@@ -9,7 +9,7 @@
 pub(super) const TOO_SHORT: usize = 20;
 
 /// Maximum compression ratio: 3 bytes can expand to 264.
-const RATIO: u64 = 88;
+pub(super) const RATIO: u64 = 88;
 
 const RUN_MAX: usize = 32;
 /// Minimum match length. The format allows 3-byte matches, but they save almost nothing and cost a lot of

@@ -5,11 +5,13 @@ use std::io::{self, BufRead, Read};
 use kv_crdt::Dot;
 
 use super::reader::{
-    Builder, KeyHeader, SiteMetadata, collection, read_stored_headers, skip_module_data, text_score,
+    Builder, KeyHeader, SiteMetadata, collection, read_headers, read_stored_headers, skip_module_data,
+    text_score,
 };
 use super::source::{Source, split_plain};
-use super::{AuxFields, Dialect, RdbError, RdbErrorKind, fields, kind, streams};
+use super::{AuxFields, Dialect, RdbError, RdbErrorKind, fields, kind, lzf, streams};
 use crate::keyspace::Usage;
+use crate::types;
 use crate::value::Value;
 
 /// Approximate size of a chunk in bytes.
@@ -38,6 +40,8 @@ pub struct RawChunk<'a> {
     /// The key's write ID at an active-active site.
     pub dot: Option<Dot>,
     version: u16,
+    /// In the last chunk, approximately how many bytes compression has saved in the whole value.
+    saved: u64,
 }
 
 impl RawChunk<'_> {
@@ -45,6 +49,13 @@ impl RawChunk<'_> {
     #[must_use]
     pub fn is_collection(&self) -> bool {
         !matches!(self.kind, kind::STRING | kind::MODULE)
+    }
+
+    /// The module type ID, if this is the first chunk of a module value that a node cannot load.
+    #[must_use]
+    pub fn unsupported_module(&self) -> Option<u64> {
+        let id = (self.kind == kind::MODULE && self.is_first).then(|| Source::new(self.bytes).length())?;
+        id.ok().filter(|id| types::by_rdb_id(*id).is_none())
     }
 
     /// The bytes of a string that consists of this chunk alone, unless it is compressed or integer-encoded.
@@ -68,12 +79,12 @@ impl RawChunk<'_> {
         }
     }
 
-    /// Summed over the chunks of a large uncompressed value, estimates its memory usage in bytes.
+    /// Summed over the chunks of a large value, estimates its memory usage in bytes.
     #[must_use]
     pub fn memory(&self) -> usize {
         // The offset of the element count, and the memory per element in addition to its encoding.
         let (count_at, overhead) = match self.kind {
-            _ if !self.is_first => return self.bytes.len(),
+            _ if !self.is_first => return self.bytes.len() + self.saved as usize,
             kind::LIST => (0, 1),
             kind::SET | kind::HASH | kind::HASH_2 => (0, 5),
             kind::HASH_METADATA => (8, 5),
@@ -96,37 +107,75 @@ pub fn read_raw(
 ) -> Result<AuxFields, RdbError> {
     let mut buffer = Vec::new();
     read_stored_headers(input, |source, header, SiteMetadata { dot, .. }| {
-        let KeyHeader { db, key, expire_at, usage, aux, kind, version } = header;
-        let dialect = fields::is_expiring(kind, version).then(|| Dialect::of(version));
-        let mut is_first = true;
-        let mut send = |bytes: &mut Vec<u8>, is_last| {
-            visit(RawChunk {
-                db,
-                key,
-                expire_at,
-                usage,
-                aux,
-                kind,
-                dialect,
-                bytes,
-                is_first,
-                is_last,
-                dot,
-                version,
-            })?;
-            is_first = false;
-            bytes.clear();
-            Ok(())
-        };
-        copy_value(source, header, &mut |bytes| {
-            if buffer.len() >= CHUNK {
-                send(&mut buffer, false)?;
-            }
-            buffer.extend_from_slice(bytes);
-            Ok(())
-        })?;
-        send(&mut buffer, true).map_err(|kind| source.error(kind))
+        let copy = |source: &mut _, sink: Sink<'_>| copy_value(source, header, sink);
+        visit_chunks(source, (header, dot), &mut buffer, copy, &mut visit)
     })
+}
+
+/// Like [`read_raw`], but converts all values to the Redis dialect, so that snapshots of different servers can be merged.
+/// The metadata of an active-active site is omitted.
+///
+/// # Errors
+/// If the snapshot is invalid or `visit` fails. The caller must then discard the chunks already received.
+#[doc(hidden)]
+pub fn read_raw_as_redis(
+    input: impl BufRead,
+    mut visit: impl FnMut(RawChunk<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<AuxFields, RdbError> {
+    let mut buffer = Vec::new();
+    read_headers(input, &mut |source, header| {
+        if header.kind == kind::HASH_2 && fields::is_expiring(header.kind, header.version) {
+            let version = Dialect::Redis.with_expiring_fields().0;
+            let header = KeyHeader { kind: kind::HASH_METADATA, version, ..header };
+            return visit_chunks(source, (header, None), &mut buffer, fields::copy_as_redis, &mut visit);
+        }
+        let copy = |source: &mut _, sink: Sink<'_>| copy_value(source, header, sink);
+        visit_chunks(source, (header, None), &mut buffer, copy, &mut visit)
+    })
+}
+
+/// Divides the output of `copy`, which works like [`copy_value`], into chunks.
+fn visit_chunks<R: BufRead>(
+    source: &mut Source<R>,
+    (header, dot): (KeyHeader<'_>, Option<Dot>),
+    buffer: &mut Vec<u8>,
+    copy: impl FnOnce(&mut Source<R>, Sink<'_>) -> Result<u64, RdbError>,
+    mut visit: impl FnMut(RawChunk<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<(), RdbError> {
+    let KeyHeader { db, key, expire_at, usage, aux, kind, version } = header;
+    let dialect = fields::is_expiring(kind, version).then(|| Dialect::of(version));
+    let mut sent = 0;
+    let mut send = |bytes: &mut Vec<u8>, size: Option<u64>| {
+        let (is_first, is_last) = (sent == 0, size.is_some());
+        sent += bytes.len() as u64;
+        // The size is not verified, because nothing was decompressed.
+        let saved = size.map_or(0, |size| size.min(sent.saturating_mul(lzf::RATIO)).saturating_sub(sent));
+        visit(RawChunk {
+            db,
+            key,
+            expire_at,
+            usage,
+            aux,
+            kind,
+            dialect,
+            bytes,
+            is_first,
+            is_last,
+            dot,
+            version,
+            saved,
+        })?;
+        bytes.clear();
+        Ok(())
+    };
+    let size = copy(source, &mut |bytes| {
+        if buffer.len() >= CHUNK {
+            send(buffer, None)?;
+        }
+        buffer.extend_from_slice(bytes);
+        Ok(())
+    })?;
+    send(buffer, Some(size)).map_err(|kind| source.error(kind))
 }
 
 /// Passes the bytes of a value to `sink`. Returns the value's approximate uncompressed size.
@@ -187,7 +236,7 @@ impl<R: BufRead> BufRead for Tee<'_, R> {
     }
 }
 
-/// Skips a value. Returns the uncompressed size of its elements, or 0 for a module value.
+/// Skips a value. Returns the uncompressed size of its elements.
 pub(super) fn skip_value<R: BufRead>(source: &mut Source<R>, header: KeyHeader<'_>) -> Result<u64, RdbError> {
     let KeyHeader { kind, version, .. } = header;
     let is_expiring = fields::is_expiring(kind, version);
@@ -201,7 +250,7 @@ pub(super) fn skip_value<R: BufRead>(source: &mut Source<R>, header: KeyHeader<'
         | kind::ZSET_LISTPACK
         | kind::SET_LISTPACK => source.skip_string(),
         kind::HASH_LISTPACK_EX if is_expiring => source.skip_string(),
-        kind::MODULE => source.length().and_then(|_| skip_module_data(source)).map(|_| 0),
+        kind::MODULE => source.length().and_then(|_| skip_module_data(source)),
         kind::LIST..=kind::ZSET_2 | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
             skip_elements(source, kind)
         }

@@ -23,6 +23,9 @@ use crate::value::{End, Hash, Kind, LONG, List, Set, Shape, Str, Value, ValueRef
 /// Keys in error messages are truncated to this many bytes.
 const MAX_KEY_IN_ERRORS: usize = 128;
 
+/// The name in [`AuxFields::modules`] for metadata that modules attach to keys, which has no module type.
+const KEY_METADATA: &str = "key-metadata";
+
 /// The value of a key.
 #[derive(Debug)]
 #[doc(hidden)]
@@ -248,6 +251,9 @@ fn read_items<R: BufRead>(
             opcode::FUNCTION2 => aux.functions.push(source.short_string()?.into()),
             opcode::KEY_META if dialect == Dialect::Redis => {
                 skip_key_meta(&mut source)?;
+                if !aux.modules.iter().any(|name| name == KEY_METADATA) {
+                    aux.modules.push(KEY_METADATA.to_owned());
+                }
                 aux.left_out = aux.left_out.saturating_add(1);
             }
             opcode::CONTEXTS => {
@@ -407,7 +413,7 @@ fn note_aux(aux: &mut AuxFields, name: &[u8], value: &[u8]) {
 fn skip_module_aux<R: BufRead>(source: &mut Source<R>, aux: &mut AuxFields) -> Result<(), RdbError> {
     const MAX_NAMES: usize = 64;
     let id = source.length()?;
-    let (has_strings, name) = (skip_module_data(source)?, super::module_name(id));
+    let (has_strings, name) = (skip_module_data(source)? > 0, super::module_name(id));
     if types::by_rdb_id(id).is_none() {
         aux.left_out = aux.left_out.saturating_add(1);
         if has_strings && aux.modules.len() < MAX_NAMES && !aux.modules.contains(&name) {
@@ -438,16 +444,16 @@ pub(super) fn skip_key_meta<R: BufRead>(source: &mut Source<R>) -> Result<(), Rd
         .try_for_each(|_| source.array::<4>().and_then(|_| skip_module_data(source).map(drop)))
 }
 
-/// Returns whether the data contains any string.
-pub(super) fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<bool, RdbError> {
-    let mut has_strings = false;
+/// Returns the uncompressed size of the strings in the data.
+pub(super) fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<u64, RdbError> {
+    let mut size = 0_u64;
     loop {
         match source.length()? {
-            0 => return Ok(has_strings),
+            0 => return Ok(size),
             1 | 2 => source.length().map(drop)?,
             3 => source.array::<4>().map(drop)?,
             4 => source.array::<8>().map(drop)?,
-            5 => has_strings |= source.skip_string()? > 0,
+            5 => size = size.saturating_add(source.skip_string()?),
             _ => return Err(source.corrupt("unknown type in module data")),
         }
     }

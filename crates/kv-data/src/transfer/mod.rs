@@ -23,4 +23,4 @@ pub use entries::{Batch, Elements, in_database, push_entry, push_removal, push_s
 pub use large::{Large, Sent, any_time, string_part};
 pub use snapshot::{Chunk, read_chunks, read_supported_chunks};
 
-pub use crate::rdb::raw::{CHUNK, RawChunk, read_raw};
+pub use crate::rdb::raw::{CHUNK, RawChunk, read_raw, read_raw_as_redis};

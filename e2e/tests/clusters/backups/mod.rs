@@ -7,6 +7,7 @@ mod ledger;
 mod model;
 mod moments;
 mod partial;
+mod rdb_files;
 mod restored;
 mod stores;
 mod verification;

@@ -232,13 +232,13 @@ pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) 
 /// repeated regardless of the schedule.
 /// Attaches the provider's `problem` to a restore that has not read its data yet, to explain why an earlier
 /// process exited.
-fn in_context(mut report: Report, wish: &DesiredWork, problem: Option<String>) -> Report {
-    let is_optional = wish.restore.as_ref().is_some_and(|(_, order)| order.is_optional);
-    if let Some(restore) = report.restore.as_mut().filter(|restore| is_optional && !restore.is_optional) {
+pub(super) fn in_context(mut report: Report, wish: &DesiredWork, problem: Option<String>) -> Report {
+    if let Some((restore, (_, order))) = report.restore.as_mut().zip(wish.restore.as_ref())
+        && let Some(feature) = order.unsupported_feature(restore)
+    {
         // That release would restore an archive of the same name from any namespace.
-        let message =
-            "this release of kv-backup does not support the policy IfArchiveExists; update spec.image";
-        let problem = Problem { reason: "BackupTooOld".to_owned(), message: message.to_owned() };
+        let message = format!("this release of kv-backup does not support {feature}; update spec.image");
+        let problem = Problem { reason: "BackupTooOld".to_owned(), message };
         *restore = RestoreReport { problem: Some(problem), ..RestoreReport::default() };
     }
     let is_scheduled = wish.backup.as_ref().is_some_and(|backup| backup.drill.is_some());

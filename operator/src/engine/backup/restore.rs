@@ -7,7 +7,7 @@
 //! With the policy `IfArchiveExists`, a restore can also end without loading anything: the cluster keeps the data
 //! that it has, or starts empty because there is no archive.
 
-use kv_archive::{Owner, RESTORE_SECRET, Report, RestoreOrder, RestoreReport, is_restore};
+use kv_archive::{Owner, RDB_FILE_CHANGED, RESTORE_SECRET, Report, RestoreOrder, RestoreReport, is_restore};
 use kv_core::control::{DataState, LinkState, NodeReport, digest};
 use kv_core::id::Epoch;
 use kv_core::key_groups::KeyGroups;
@@ -96,6 +96,7 @@ impl Restoring {
             founded.is_some_and(|founded| !founded.shards.is_empty())
                 || archiving.sites.as_ref().is_some_and(|sites| sites.primary != sites.own)
         };
+        let has_origin = record.as_ref().is_some_and(|record| record.origin.is_some());
         let phase = match record.as_ref().map(|record| (record.stage, &record.restore)) {
             Some((Stage::Refused, _)) => Phase::Refused,
             Some((Stage::Finished, _)) => Phase::Finished,
@@ -105,7 +106,7 @@ impl Restoring {
             Some((Stage::Loaded, _)) => Phase::Finishing,
             None if restore.is_optional() && is_unneeded() => Phase::Refused,
             _ if reports(observed, u64::MAX).any(has_own_data) => Phase::Refused,
-            Some((Stage::Loading, begun)) if begun.id() == restore.id() => Phase::Loading,
+            Some((Stage::Loading, begun)) if begun.id() == restore.id() && has_origin => Phase::Loading,
             _ => Phase::Choosing,
         };
         let own = spec.key_groups.clone();
@@ -182,7 +183,9 @@ impl Restoring {
     pub fn order(&self, control_password: &str) -> Option<(String, RestoreOrder)> {
         let (password, owner) = (self.password(control_password), self.owner.clone());
         let is_optional = self.under_way()?.is_optional();
-        let mut order = RestoreOrder { is_optional, password, owner, ..RestoreOrder::default() };
+        let has_rdb_files = !self.under_way()?.rdb_files.is_empty();
+        let mut order =
+            RestoreOrder { is_optional, has_rdb_files, password, owner, ..RestoreOrder::default() };
         if let Some(record) = self.record.as_ref().filter(|_| self.phase != Phase::Choosing) {
             order.origin.clone_from(&record.origin);
             order.groups = record.groups.clone();
@@ -270,8 +273,12 @@ impl Restoring {
         }
         let recorded = self.record.as_ref()?;
         let mut next = Record { restore: blank.restore, groups: blank.groups, ..recorded.clone() };
+        let problem = report.and_then(|report| report.problem.as_ref());
         match self.phase {
             Phase::Loading if next != *recorded => {}
+            Phase::Loading if problem.is_some_and(|problem| problem.reason == RDB_FILE_CHANGED) => {
+                next.origin = None;
+            }
             Phase::Loading => {
                 let report = report.filter(|report| report.keys.is_some() && report.origin == next.origin)?;
                 let has_groups = knows_groups && groups.delay.is_none();

@@ -71,6 +71,9 @@ impl Restored {
                 (Phase::Choosing, _) if report.is_some_and(|report| report.has_no_archive) => {
                     ("NoSuchMoment", ABANDONED.to_owned())
                 }
+                (Phase::Choosing, _) if !restore.rdb_files.is_empty() => {
+                    ("FindingBackup", format!("looking for the RDB files in {}", restore.store.url))
+                }
                 (Phase::Choosing, _) => {
                     ("FindingBackup", format!("looking for {} in {}", restore.cluster, restore.store.url))
                 }
@@ -140,7 +143,11 @@ fn describe(record: &Record) -> String {
     let Record { origin: Some(origin), restore, .. } = record else { return String::new() };
     let part = if restore.keys.is_empty() { "the data" } else { "the selected keys" };
     let backup = restore.backup.as_ref().map_or_else(String::new, |name| format!(" (backup {name})"));
-    format!("{part} of {} as of {}{backup}", origin.cluster, moment(origin.time_ms))
+    match restore.rdb_files.as_slice() {
+        [] => format!("{part} of {} as of {}{backup}", origin.cluster, moment(origin.time_ms)),
+        [file] => format!("{part} of {file} in {}", restore.store.url),
+        files => format!("{part} of {} RDB files in {}", files.len(), restore.store.url),
+    }
 }
 
 /// The reason and message for a finished restore.
@@ -160,6 +167,9 @@ fn outcome(record: &Record) -> (&'static str, String) {
 /// The events for the transition from `before` to `record`.
 pub(super) fn events(before: Option<&Record>, record: &Record) -> Vec<Transition> {
     let step = match record.stage {
+        Stage::Loading if record.origin.is_none() => {
+            Some(("Restoring", "restarting the restore because an RDB file has changed".to_owned()))
+        }
         Stage::Loading if before.is_none_or(|before| before.origin != record.origin) => {
             Some(("Restoring", format!("restoring {}", describe(record))))
         }

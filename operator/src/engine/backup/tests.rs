@@ -10,7 +10,7 @@ use kv_core::source::Following;
 use kv_core::spec::PlannerSpec;
 use serde_json::json;
 
-use super::attendant::{gist, orders};
+use super::attendant::{gist, in_context, orders};
 use super::*;
 use crate::api::{Restore, Stream};
 use crate::engine::conditions::Inputs;
@@ -363,6 +363,39 @@ fn an_optional_restore_accepts_writes_only_after_the_first_backup_has_ended() {
         assert!(scene.pass().1.source.is_some(), "the result is recorded first");
         assert!(scene.pass().1.source.is_none());
     }
+}
+
+fn importing() -> Scene {
+    let asked = Restore::of(&cluster("restore: {store: {url: 'file:///b'}, rdbFiles: [a, b]}")).unwrap();
+    let mut scene = Scene { asked, ..Scene::new() };
+    scene.report.origin = Some(Origin::of_rdb_files("first".into(), 1));
+    scene
+}
+
+#[test]
+fn data_from_rdb_files_that_have_changed_is_loaded_again() {
+    let mut scene = importing();
+    scene.pass();
+    scene.load();
+    let reason = kv_archive::RDB_FILE_CHANGED.to_owned();
+    scene.report.problem = Some(kv_archive::Problem { reason, message: String::new() });
+    let (_, first, _) = scene.pass();
+    (scene.report.problem, scene.report.origin) = (None, Some(Origin::of_rdb_files("second".into(), 1)));
+    assert_eq!(scene.pass().0.order("c").unwrap().1.origin, None);
+    let (restoring, second, _) = scene.pass();
+    assert_eq!(restoring.order("c").unwrap().1.origin, scene.report.origin);
+    assert!(second.source.is_some() && second.source != first.source);
+    assert_eq!(scene.stage(), Some(Stage::Loading), "the nodes still have the first version");
+}
+
+#[test]
+fn an_image_that_ignores_rdb_files_restores_no_archive_instead() {
+    let wish = DesiredWork { restore: importing().pass().0.order("c"), ..DesiredWork::default() };
+    let of_archive = Report { restore: Some(Scene::new().report), ..Report::default() };
+    let mut scene = Scene { report: in_context(of_archive, &wish, None).restore.unwrap(), ..importing() };
+    let condition = scene.condition();
+    assert_eq!((condition.reason.as_str(), scene.stage()), ("BackupTooOld", None));
+    assert!(condition.message.contains("rdbFiles; update spec.image"), "{condition:?}");
 }
 
 #[test]
