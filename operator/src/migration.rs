@@ -35,6 +35,9 @@ pub(crate) struct Record {
     pub source: Source,
     /// Whether the data passes through `kv-backup`. Otherwise, the masters replicate from the source directly.
     pub is_routed: bool,
+    /// Whether a migrator has ever reported. Direct replication also works with node images that have none.
+    #[serde(default)]
+    pub has_migrator: bool,
     /// The number of shards among which the data is divided.
     pub shards: u16,
     /// The key groups used to divide the data.

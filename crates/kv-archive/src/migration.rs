@@ -129,11 +129,18 @@ pub struct WriteCounters {
     pub possible_writes: u64,
     /// The server's own count of changes, which it may reset at any time.
     pub changes: u64,
-    /// Whether the writers had been stopped. Otherwise, only `run_id` is meaningful.
+    /// Whether the writers had been stopped. Otherwise, the counters are from shortly before a direct cutover.
     pub is_final: bool,
 }
 
 impl WriteCounters {
+    /// Follows counters that the server has reset, so that the next write is noticed.
+    pub fn lower_to(&mut self, now: &Self) {
+        (self.writes, self.possible_writes) =
+            (self.writes.min(now.writes), self.possible_writes.min(now.possible_writes));
+        self.changes = self.changes.min(now.changes);
+    }
+
     /// Whether clients have written to the same process since `before`.
     #[must_use]
     pub fn has_writes_since(&self, before: &Self) -> bool {

@@ -23,16 +23,18 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Sample {
     counters: Vec<WriteCounters>,
     persistent_keys: Option<u64>,
+    expiring_hashes: u64,
 }
 
 impl Sample {
     pub fn take(session: &Session) -> Result<Self> {
-        let mut sample = Self { counters: Vec::new(), persistent_keys: Some(0) };
+        let mut sample = Self { counters: Vec::new(), persistent_keys: Some(0), expiring_hashes: 0 };
         for server in &session.servers {
             let info = session.ask(server, Connection::statistics)?;
             if info.master().is_some() {
                 return Err(Error::TopologyChanged);
             }
+            sample.expiring_hashes += info.expiring_hashes();
             sample.counters.push(writers::counters(server.address(), &info));
             sample.persistent_keys =
                 sample.persistent_keys.zip(info.persistent_keys()).map(|(sum, keys)| sum + keys);
@@ -73,8 +75,8 @@ impl Cutover<'_> {
     fn attempt(&self, check_obstacles: impl FnOnce() -> Result<()>) -> Result<Sample> {
         let (session, context) = (self.session, &self.session.context);
         self.await_nodes()?;
-        let mut pause = context.order().pauses_writers.then(|| Pause::begin(session)).transpose()?;
         session.rediscover()?;
+        let mut pause = context.order().pauses_writers.then(|| Pause::begin(session)).transpose()?;
         let before = Sample::take(session)?;
         if pause.is_none() {
             session.sleep(QUIET)?;
@@ -88,6 +90,7 @@ impl Cutover<'_> {
             Err(Error::KeyCount { .. }) if session.method == Method::Scan => {
                 session.servers.iter().for_each(|server| lock(&server.changed).is_incomplete = true);
                 sample = self.drain(&before)?;
+                self.compare_counts(&sample)?;
             }
             Err(error @ Error::KeyCount { .. }) => session.fail(error),
             outcome => outcome?,
@@ -106,9 +109,13 @@ impl Cutover<'_> {
         Ok(sample)
     }
 
-    /// Fails if the cutover has been cancelled.
+    /// Fails if the cutover has been cancelled, or would keep the writers waiting for an unknown time.
     fn check(&self) -> Result<()> {
         let Session { context, placement, .. } = &**self.session;
+        if context.order().pauses_writers && !context.has_operator() {
+            return Err(Error::Unconfirmed);
+        }
+        self.session.problem().map_or(Ok(()), |problem| Err(Error::NotReady(problem)))?;
         let is_wanted = context.wants(&placement.settings) && context.order().goal >= Goal::Verify;
         if is_wanted { self.session.check() } else { Err(Error::Stopped) }
     }
@@ -139,26 +146,34 @@ impl Cutover<'_> {
         Err(Error::StillWritten)
     }
 
-    /// Keys with a TTL are not counted, because the two sides delete them at different times.
+    /// Keys with a TTL are not counted, because the two sides delete them at different times. The same can happen to
+    /// hashes with field TTLs.
     fn compare_counts(&self, sample: &Sample) -> Result<()> {
         let Session { placement, findings, feeds, context, .. } = &**self.session;
         let copies_all = placement.has_all_slots()
             && placement.settings.exclude.keys.is_empty()
             && !findings.has_skipped.load(Ordering::Relaxed);
         let Some(expected) = sample.persistent_keys.filter(|_| copies_all) else { return Ok(()) };
-        let mut found = 0;
+        let (mut found, mut tolerance) = (0, sample.expiring_hashes);
         for feed in feeds {
-            found += target::connect(context, feed.shard)?.info("keyspace")?.persistent_keys().unwrap_or(0);
+            let info = target::connect(context, feed.shard)?.info("keyspace")?;
+            (found, tolerance) =
+                (found + info.persistent_keys().unwrap_or(0), tolerance + info.expiring_hashes());
         }
-        if found == expected { Ok(()) } else { Err(Error::KeyCount { expected, found }) }
+        if expected.abs_diff(found) <= tolerance { Ok(()) } else { Err(Error::KeyCount { expected, found }) }
     }
 
     fn await_confirmation(&self, sample: &Sample) -> Result<()> {
         let (context, began) = (&self.session.context, Instant::now());
         self.check()?;
+        // Writes since the first shard's cutover must still be reported.
+        let counters = if self.session.placement.has_all_slots() {
+            sample.counters.clone()
+        } else {
+            context.order().counters.clone()
+        };
         context.report(|report| {
-            (report.phase, report.counters, report.problem) =
-                (MigrationPhase::Verified, sample.counters.clone(), None);
+            (report.phase, report.counters, report.problem) = (MigrationPhase::Verified, counters, None);
         });
         loop {
             let order = context.order();

@@ -25,13 +25,15 @@ pub(crate) fn run(context: &Context, settings: &CopySettings) {
     let mut watcher = Watcher::default();
     while context.wants(settings) {
         let order = context.order();
-        // Only obstacles delay the cutover. The masters verify their own data, and may reach a source that this process
-        // cannot.
         let phase =
             if order.goal == Goal::Copy { MigrationPhase::Following } else { MigrationPhase::Verified };
         let mut next = MigrationReport { phase, ..MigrationReport::default() };
         if let Err(error) = watcher.look(context, settings, &mut next) {
             next.problem = Some(error.to_string());
+            // A source that only the masters can reach is not checked. They still verify their own data.
+            if !watcher.surveys.is_empty() {
+                next.phase = MigrationPhase::Connecting;
+            }
         }
         context.report(|report| *report = next);
         context.wait(&order, INTERVAL);
@@ -73,12 +75,12 @@ impl Watcher {
         for (address, survey) in self.addresses().zip(&self.surveys) {
             let mut connection = Connection::open(address, &access)?;
             extras.add(&mut connection, Method::Replicate, &settings.exclude)?;
-            let info = connection.info("")?;
-            report.counters.push(WriteCounters {
-                is_final: false,
-                changes: 0,
-                ..writers::counters(address.clone(), &info)
-            });
+            let info = connection.statistics()?;
+            if report.phase == MigrationPhase::Verified {
+                report
+                    .counters
+                    .push(WriteCounters { is_final: false, ..writers::counters(address.clone(), &info) });
+            }
             if context.order().pauses_writers && !survey.can_pause {
                 report.warnings = vec![Error::CannotPause(address.clone()).to_string()];
             }

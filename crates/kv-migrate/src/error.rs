@@ -63,7 +63,10 @@ pub(crate) enum Error {
     StillWritten,
     #[error("key {} differs after being copied again: stop its writers, or add it to spec.source.exclude.keys", quoted(.0))]
     Differs(Vec<u8>),
-    #[error("the source has {expected} keys without a TTL, but the copy has {found}")]
+    #[error(
+        "the source has {expected} keys without a TTL, but the copy has {found}; if the source hides keys from this \
+         user, list them in spec.source.exclude.keys"
+    )]
     KeyCount { expected: u64, found: u64 },
     #[error("{0}")]
     NotReady(String),

@@ -28,6 +28,9 @@ const SEAL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long the nodes may make no progress while a comparison or a cutover waits for them.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// A larger element or chunk is in memory only one at a time, and does not remain in the backlog.
+pub(crate) const LARGE: usize = 2 << 20;
+
 /// What the nodes of a shard have reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Position {
@@ -47,6 +50,8 @@ struct State {
     chunks: VecDeque<(u64, Arc<Vec<u8>>)>,
     end: u64,
     position: Position,
+    /// Since when the master has been behind without applying anything.
+    stalled_since: Option<Instant>,
     /// The end of the initial copy.
     copied: Option<u64>,
     /// Counts the connections. Only the latest is served.
@@ -66,8 +71,14 @@ impl State {
 
     fn push(&mut self, commands: Vec<u8>) {
         let length = commands.len() as u64;
-        self.chunks.push_back((self.end, Arc::new(commands)));
+        // Small chunks are merged, which bounds their number.
+        let last = self.chunks.back_mut().filter(|(_, last)| last.len() + commands.len() < 4096);
+        match last.and_then(|(_, last)| Arc::get_mut(last)) {
+            Some(last) => last.extend(commands),
+            None => self.chunks.push_back((self.end, Arc::new(commands))),
+        }
         self.end += length;
+        self.stalled_since.get_or_insert_with(Instant::now);
     }
 }
 
@@ -120,8 +131,13 @@ impl Feed {
         if state.is_closed || state.is_sealed {
             return Err(Error::Stopped);
         }
+        let is_large = commands.len() > LARGE;
         state.push(commands);
         self.updates.send_replace(());
+        let end = state.end;
+        while is_large && state.start() < end {
+            state = self.wait(state)?;
+        }
         Ok(())
     }
 
@@ -149,13 +165,35 @@ impl Feed {
         lock(&self.state).position.clone()
     }
 
+    /// Why the shard is not accepting data.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let state = lock(&self.state);
+        let stalled = state.stalled_since.filter(|since| since.elapsed() > STALL_TIMEOUT);
+        state
+            .position
+            .problem
+            .clone()
+            .or(stalled.map(|_| format!("the master of shard {} is not receiving data", self.shard)))
+    }
+
     pub(crate) fn end(&self) -> u64 {
         lock(&self.state).end
     }
 
     pub(crate) fn note(&self, position: Position) {
         self.update(|state| {
-            let keep_from = position.applied.saturating_sub(self.window);
+            let received = if position.replicated > 0 { position.replicated } else { position.applied };
+            let large = state
+                .chunks
+                .iter()
+                .filter(|(_, bytes)| bytes.len() > LARGE)
+                .map(|(start, bytes)| start + bytes.len() as u64);
+            let keep_from = large
+                .filter(|end| *end <= received)
+                .fold(position.applied.saturating_sub(self.window), u64::max);
+            if position.applied != state.position.applied || position.applied >= state.end {
+                state.stalled_since = (position.applied < state.end).then(Instant::now);
+            }
             while state
                 .chunks
                 .pop_front_if(|(start, bytes)| *start + bytes.len() as u64 <= keep_from)

@@ -13,6 +13,18 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// A source that is unreachable for this long has been retired, and its address may be given to an unrelated server.
 const RETIRED_AFTER: Duration = Duration::from_secs(3600);
 
+const STAYS_PAUSED: &str = "if the old server is paused and you need it again, send it CLIENT UNPAUSE";
+
+/// How often a release is attempted before the user is told to lift the pause by hand.
+const RELEASE_ATTEMPTS: usize = 5;
+
+/// Whether the server is certain to accept writes. `PFCOUNT` waits during a write pause, but needs only read permission.
+fn is_unpaused(address: &Address, access: &Access) -> Result<bool> {
+    let mut connection = Connection::open(address, access)?;
+    connection.push(&[b"PFCOUNT", b"kvcluster:probe"]);
+    Ok(connection.poll(INTERVAL)? && connection.reply().is_ok())
+}
+
 struct Fence {
     /// The servers that have been fenced, or that the masters have replicated from.
     counters: Vec<WriteCounters>,
@@ -34,7 +46,7 @@ pub(crate) fn run(context: &Context, settings: &CopySettings, counters: Vec<Writ
                     Ok(fence.release(&order, &access.unwrap_or_default()))
                 }
                 _ if fence.reached.elapsed() > RETIRED_AFTER => {
-                    Ok(Some("it has been unreachable for an hour".to_owned()))
+                    Ok(Some(format!("it has been unreachable for an hour; {STAYS_PAUSED}")))
                 }
                 access => access.and_then(|access| fence.renew(&order, &access)),
             };
@@ -70,13 +82,16 @@ impl Fence {
         let mut connection = Connection::open(address, access)?;
         let info = connection.statistics()?;
         self.reached = Instant::now();
-        let is_same = |known: &&WriteCounters| {
+        let is_same = |known: &&mut WriteCounters| {
             known.run_id == info.run_id() && (!known.run_id.is_empty() || known.address == *address)
         };
-        let known = self.counters.iter().find(is_same);
+        let was_fenced = self.counters.iter().any(|other| other.is_final && other.address == *address);
+        let known = self.counters.iter_mut().find(is_same);
         // Users redirect their clients by giving the source's host name to the new cluster.
         if info.is_kvcluster() && known.is_none() {
-            return Ok(Some(format!("{address} now leads to another server, which is a KvCluster node")));
+            return Ok(Some(format!(
+                "{address} now leads to another server, which is a KvCluster node; {STAYS_PAUSED}"
+            )));
         }
         if let Some(master) = info.master() {
             // A paused replica would not apply the writes of its master.
@@ -89,14 +104,18 @@ impl Fence {
         let has_writes = match known {
             // The pause is not renewed, so that `CLIENT UNPAUSE` works.
             Some(known) if known.is_final => {
-                writers::counters(address.clone(), &info).has_writes_since(known)
+                let now = writers::counters(address.clone(), &info);
+                known.lower_to(&now);
+                now.has_writes_since(known)
             }
-            _ => {
-                let is_new = known.is_none()
-                    && self.counters.iter().any(|other| other.is_final && other.address == *address);
+            known => {
+                // The pause that the masters left behind may have expired while this process was down.
+                let has_expired = order.pauses_writers && known.is_some() && is_unpaused(address, access)?;
                 order.pauses_writers.then(|| writers::pause(&mut connection, INDEFINITELY)).transpose()?;
                 let now = writers::counters(address.clone(), &connection.statistics()?);
-                let has_writes = is_new && now.writes > Some(0);
+                let has_writes = known.map_or(was_fenced && now.writes > Some(0), |known| {
+                    has_expired && now.has_writes_since(known)
+                });
                 self.counters.retain(|other| other.address != *address);
                 self.counters.push(now);
                 has_writes
@@ -111,8 +130,12 @@ impl Fence {
     /// Lifts the pause on all servers. Returns a warning if that failed for any.
     fn release(&self, order: &MigrationOrder, access: &Access) -> Option<String> {
         let unpause = |server: &WriteCounters| {
-            let outcome = Connection::open(&server.address, access)
-                .and_then(|mut connection| writers::unpause(&mut connection));
+            let attempt = || writers::unpause(&mut Connection::open(&server.address, access)?);
+            let retry = |_| {
+                std::thread::sleep(INTERVAL);
+                attempt()
+            };
+            let outcome = (1..RELEASE_ATTEMPTS).fold(attempt(), |outcome, _| outcome.or_else(retry));
             outcome.err().map(|error| {
                 format!("if {} is still running, send it CLIENT UNPAUSE: {error}", server.address)
             })

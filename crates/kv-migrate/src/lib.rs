@@ -160,7 +160,7 @@ impl Context {
 
     /// Whether an operator is running that could complete a cutover.
     fn has_operator(&self) -> bool {
-        lock(&self.migrator.order).as_ref().is_some_and(|(_, at)| at.elapsed() < Duration::from_secs(3))
+        lock(&self.migrator.order).as_ref().is_some_and(|(_, at)| at.elapsed() < Duration::from_secs(5))
     }
 
     /// Sleeps for `limit`, or until the order differs from `seen`.

@@ -264,14 +264,12 @@ impl<'a> Supervisor<'a> {
     /// Updates the report. Returns the lag if nothing else prevents a cutover.
     fn publish(&self, statuses: &[Status], order: &MigrationOrder) -> Option<u64> {
         let Session { servers, feeds, context, .. } = &**self.session;
-        let phase = self.phase.0;
+        let is_comparing = statuses.iter().any(|status| status.is_comparing);
+        let phase = if is_comparing { self.phase.0.min(MigrationPhase::Comparing) } else { self.phase.0 };
         let unsent: u64 = feeds.iter().map(|feed| feed.end().saturating_sub(feed.position().applied)).sum();
         let unread: u64 = servers.iter().map(|server| lock(&server.changed).bytes as u64).sum();
         let lag = unsent + unread + statuses.iter().map(|status| status.lag_bytes).sum::<u64>();
-        let problem = feeds.iter().find_map(|feed| feed.position().problem);
-        let problem = problem
-            .or(statuses.iter().find_map(|status| status.problem.clone()))
-            .or(self.inspection_failure.clone());
+        let problem = self.session.problem().or(self.inspection_failure.clone());
         let obstacles: Vec<_> = self.obstacles().iter().map(ToString::to_string).collect();
         let is_ready = phase == MigrationPhase::Following && problem.is_none() && obstacles.is_empty();
 
@@ -298,7 +296,9 @@ impl<'a> Supervisor<'a> {
         let (phase, since) = self.phase;
         let method = match (self.session.method, changes) {
             (Method::Replicate, _) => "replication",
-            _ if phase == MigrationPhase::Comparing => "comparing the scan",
+            _ if phase == MigrationPhase::Comparing || statuses.iter().any(|status| status.is_comparing) => {
+                "comparing the scan"
+            }
             _ if phase < MigrationPhase::Following => "scan",
             (_, Some(ChangeSource::Tracking)) => "scan with client tracking",
             (_, Some(ChangeSource::Events)) => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use kv_archive::{Address, CopySettings, Method, MigrationPhase};
 use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_data::command::glob::glob_match;
-use kv_source::{ChangeSource, Connection, Survey, Topology};
+use kv_source::{ChangeSource, Connection, Master, Survey, Topology};
 
 use crate::error::{Error, Result};
 use crate::feed::Feed;
@@ -41,6 +41,8 @@ pub(crate) struct Status {
     /// The number of keys handled in this phase.
     pub keys: u64,
     pub lag_bytes: u64,
+    /// Whether a scan is repeating its comparison, which should not happen while writers wait.
+    pub is_comparing: bool,
     /// `None` for replication.
     pub changes: Option<ChangeSource>,
     pub problem: Option<String>,
@@ -49,18 +51,23 @@ pub(crate) struct Status {
 /// A master of the source, or its successor after a failover.
 pub(crate) struct Server {
     pub index: usize,
-    pub address: Mutex<Address>,
+    master: Mutex<Master>,
     pub survey: Survey,
     pub changed: Mutex<Changed>,
     pub max_changed_bytes: usize,
     pub status: Mutex<Status>,
     /// A connection for occasional requests by any thread.
-    shared: Mutex<Option<Connection>>,
+    shared: Mutex<Option<(Master, Connection)>>,
 }
 
 impl Server {
     pub fn address(&self) -> Address {
-        lock(&self.address).clone()
+        lock(&self.master).address.clone()
+    }
+
+    /// The current address and process. A connection that was opened for an earlier one must be replaced.
+    pub fn master(&self) -> Master {
+        lock(&self.master).clone()
     }
 
     pub fn mark_changed(&self, key: &[u8]) {
@@ -134,7 +141,7 @@ impl Session {
         let servers =
             topology.masters.iter().zip(surveys).enumerate().map(|(index, (master, survey))| Server {
                 index,
-                address: Mutex::new(master.address.clone()),
+                master: Mutex::new(master.clone()),
                 survey,
                 changed: Mutex::default(),
                 max_changed_bytes: CHANGED_KEYS / count,
@@ -182,6 +189,12 @@ impl Session {
         self.check()
     }
 
+    /// What currently keeps the copy from making progress.
+    pub fn problem(&self) -> Option<String> {
+        let of_source = || self.servers.iter().find_map(|server| lock(&server.status).problem.clone());
+        self.feeds.iter().find_map(|feed| feed.problem()).or_else(of_source)
+    }
+
     pub fn note_write(&self) {
         self.writes.fetch_add(1, Ordering::Relaxed);
     }
@@ -197,14 +210,15 @@ impl Session {
         mut ask: impl FnMut(&mut Connection) -> kv_source::Result<T>,
     ) -> Result<T> {
         let mut shared = lock(&server.shared);
-        let current = shared.as_mut().filter(|connection| connection.address == server.address());
+        let master = server.master();
+        let current = shared.as_mut().filter(|(to, _)| *to == master).map(|(_, connection)| connection);
         if let Some(Ok(answer)) = current.map(&mut ask) {
             return Ok(answer);
         }
         *shared = None;
         let mut connection = self.connect(server)?;
         let answer = ask(&mut connection)?;
-        *shared = Some(connection);
+        *shared = Some((master, connection));
         Ok(answer)
     }
 
@@ -219,10 +233,7 @@ impl Session {
             self.fail(Error::TopologyChanged);
         }
         self.check()?;
-        self.servers
-            .iter()
-            .zip(now.masters)
-            .for_each(|(server, master)| *lock(&server.address) = master.address);
+        self.servers.iter().zip(now.masters).for_each(|(server, master)| *lock(&server.master) = master);
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::time::Duration;
 
 use kv_archive::Method;
-use kv_source::{Connection, Info};
+use kv_source::{Info, Master};
 
 use crate::error::{Error, Result};
 use crate::lock;
@@ -26,12 +26,12 @@ pub(crate) trait Follower {
     fn finish(&mut self) -> Result<()>;
 }
 
-/// Fails if `connection`, which returned `info`, no longer leads to the master.
-pub(crate) fn check_role(server: &Server, connection: &Connection, info: &Info) -> Result<()> {
-    let successor = Some(server.address()).filter(|address| *address != connection.address);
-    match info.master().or(successor.map(|address| address.to_string())) {
-        Some(master) => Err(kv_source::Error::Replica { server: connection.address.clone(), master }.into()),
-        None => Ok(()),
+/// Fails if `connected`, which returned `info`, is no longer the master.
+pub(crate) fn check_role(server: &Server, connected: &Master, info: &Info) -> Result<()> {
+    match info.master() {
+        Some(master) => Err(kv_source::Error::Replica { server: connected.address.clone(), master }.into()),
+        None if server.master() == *connected => Ok(()),
+        None => Err(Error::NotReady(format!("the master at {} has been replaced", connected.address))),
     }
 }
 

@@ -96,6 +96,11 @@ impl Info {
             .then(|| self.keys().saturating_sub(self.total("expires")))
     }
 
+    /// The number of hashes that have fields with a TTL.
+    pub fn expiring_hashes(&self) -> u64 {
+        self.total("subexpiry").max(self.total("keys_with_volatile_items"))
+    }
+
     /// The size of the data in memory or, for a disk-based server, on disk.
     pub fn bytes(&self) -> u64 {
         ["used_db_size", "db_size", "used_memory"].into_iter().find_map(|name| self.number(name)).unwrap_or(0)

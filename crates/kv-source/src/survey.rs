@@ -24,7 +24,8 @@ const ADMINISTRATIVE: [&str; 10] = [
     "host",
 ];
 
-/// From this version on, RedisJSON writes documents to snapshots in a format that cannot be read.
+/// From this version on, RedisJSON writes documents to snapshots in a binary format. A scan reads them as text, and
+/// compares the result.
 const BINARY_JSON: u64 = 80_700;
 
 /// How a scan learns which keys have changed.
@@ -93,7 +94,8 @@ impl Survey {
     /// The best method for copying this server. Before version 5, Redis replicates scripts instead of their effects.
     pub fn method(&self) -> Method {
         let has_binary_json =
-            self.info.modules().any(|(name, version)| name == "ReJSON" && version >= BINARY_JSON);
+            self.info.modules().any(|(name, version)| name == "ReJSON" && version >= BINARY_JSON)
+                && self.info.calls_of(|name| name.starts_with("json.")) != Some(0);
         let replicates_scripts =
             self.info.major_version() < 5 && self.info.calls_of(|name| name.starts_with("eval")) != Some(0);
         if self.can_replicate && !has_binary_json && !replicates_scripts {

@@ -12,6 +12,8 @@ pub struct Master {
     pub address: Address,
     /// The master's slots, if it is a node of a Redis Cluster.
     pub slots: Option<SlotSet>,
+    /// Identifies the process that the address led to. Empty if unknown.
+    pub run_id: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,6 +24,8 @@ pub struct Topology {
     pub nodes: Vec<Address>,
     /// A slot that the answering node is migrating.
     migrating: Option<String>,
+    /// The slots of the answering node.
+    own_slots: SlotSet,
 }
 
 /// Returns a server's `INFO`, and its view of the cluster if it is in one.
@@ -50,7 +54,11 @@ impl Topology {
     /// Lists the masters without contacting each. The `known` nodes are asked if the specified one fails.
     pub fn locate(location: &Location, known: &[Address], access: &Access) -> Result<Self> {
         let listed = |all: &[Address]| {
-            let masters = all.iter().map(|address| Master { address: address.clone(), slots: None });
+            let masters = all.iter().map(|address| Master {
+                address: address.clone(),
+                slots: None,
+                run_id: String::new(),
+            });
             Self { masters: masters.collect(), ..Self::default() }
         };
         match location {
@@ -65,18 +73,18 @@ impl Topology {
     /// Like [`Self::locate`], but also has each master confirm its role and slots.
     pub fn discover(location: &Location, known: &[Address], access: &Access) -> Result<Self> {
         let (mut topology, mut processes) = (Self::locate(location, known, access)?, Vec::new());
-        for Master { address, slots } in &mut topology.masters {
+        for Master { address, slots, run_id } in &mut topology.masters {
             let (info, cluster) = describe(address, access)?;
             if let Some(master) = info.master() {
                 return Err(Error::Replica { server: address.clone(), master });
             }
             if let Some(cluster) = cluster {
                 cluster.migrating.map_or(Ok(()), |slot| Err(Error::Resharding(slot)))?;
-                let own = cluster.masters.into_iter().find(|master| master.address == *address);
-                *slots = Some(own.and_then(|own| own.slots).unwrap_or_default());
+                *slots = Some(cluster.own_slots);
             } else if let Some((_, other)) = processes.iter().find(|(id, _)| id == info.run_id()) {
                 return Err(Error::SameServer(Address::clone(other), address.clone()));
             }
+            info.run_id().clone_into(run_id);
             processes.extend(info.text("run_id").map(|id| (id.to_owned(), address.clone())));
         }
         let slots = || topology.masters.iter().filter_map(|master| master.slots.as_ref());
@@ -118,9 +126,15 @@ impl Topology {
                 slots.iter().map(ToString::to_string).partition(|word| word.starts_with('['));
             topology.migrating = topology.migrating.or(moving.into_iter().next());
             if has_flag("master") && !owned.is_empty() {
-                topology
-                    .masters
-                    .push(Master { address: address.clone(), slots: Some(owned.try_into().ok()?) });
+                let slots = SlotSet::try_from(owned).ok()?;
+                if has_flag("myself") {
+                    topology.own_slots = slots.clone();
+                }
+                topology.masters.push(Master {
+                    address: address.clone(),
+                    slots: Some(slots),
+                    run_id: String::new(),
+                });
             }
             topology.nodes.extend((!address.host.is_empty()).then_some(address));
         }
@@ -144,6 +158,7 @@ mod tests {
             let masters: Vec<_> = topology.masters.iter().map(|master| master.address.to_string()).collect();
             assert_eq!(masters, ["[2001:db8::2]:7001", second]);
             assert!(!topology.may_overlap());
+            assert_eq!(topology.own_slots, (0..100).collect());
             assert_eq!((topology.nodes.len(), topology.migrating.as_deref()), (3, Some("[7->-a]")));
         }
         assert_eq!(Topology::parse("OK", &Address::default(), false), None);

@@ -61,7 +61,11 @@ impl Plan {
         let mut random = Rng::with_seed(seed);
         let mut candidates: Vec<_> = feature::all()
             .into_iter()
-            .filter(|one| !RECOVERIES.contains(one) && !SIZING.contains(one) && ![Feature::Json, Feature::Migration].contains(one))
+            .filter(|one| {
+                !RECOVERIES.contains(one)
+                    && !SIZING.contains(one)
+                    && ![Feature::Json, Feature::Migration].contains(one)
+            })
             .collect();
         random.shuffle(&mut candidates);
         candidates.sort_by_key(|feature| feature.prerequisite().is_some());

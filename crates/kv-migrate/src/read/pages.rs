@@ -1,10 +1,17 @@
 //! Reads one string, JSON document or collection, a page at a time.
 
+use std::sync::{Mutex, MutexGuard};
+
 use kv_data::transfer::{CHUNK, string_part};
 use kv_source::{Connection, Kind, MAX_ELEMENT};
 
 use super::{Features, Visit};
 use crate::error::{Error, Result};
+use crate::feed::LARGE;
+use crate::lock;
+
+/// Held by the one worker that has a large element in memory.
+static LARGE_ELEMENT: Mutex<()> = Mutex::new(());
 
 /// The size that pages grow to.
 const PAGE: usize = 1 << 20;
@@ -49,6 +56,7 @@ pub(super) struct Cursor<'a> {
     has_field_ttls: bool,
     step: Step,
     count: usize,
+    large_element: Option<MutexGuard<'static, ()>>,
     /// The likely size of the next reply. `None` before the first one.
     pub expected_bytes: Option<u64>,
 }
@@ -69,7 +77,15 @@ impl<'a> Cursor<'a> {
             Kind::Stream | Kind::Bloom => return None,
         };
         let has_field_ttls = kind == Kind::Hash && features.has_field_ttls;
-        Some(Self { key, kind, has_field_ttls, step, count: FIRST_COUNT, expected_bytes: None })
+        Some(Self {
+            key,
+            kind,
+            has_field_ttls,
+            step,
+            count: FIRST_COUNT,
+            large_element: None,
+            expected_bytes: None,
+        })
     }
 
     pub fn is_done(&self) -> bool {
@@ -172,14 +188,20 @@ impl<'a> Cursor<'a> {
             }
             Step::Done => Step::Done,
         };
+        if let Some(_guard) = self.large_element.take() {
+            *buffer = Vec::new();
+        }
         Ok(())
     }
 
     /// Appends a string reply to `buffer`, and returns its length. Nil counts as empty.
-    fn string(&self, connection: &mut Connection, buffer: &mut Vec<u8>) -> Result<usize> {
+    fn string(&mut self, connection: &mut Connection, buffer: &mut Vec<u8>) -> Result<usize> {
         let Some(length) = connection.bulk()? else { return Ok(0) };
         if length > MAX_ELEMENT {
             return Err(Error::TooLarge(self.key.to_vec()));
+        }
+        if length > LARGE {
+            self.large_element.get_or_insert_with(|| lock(&LARGE_ELEMENT));
         }
         buffer.reserve(length);
         connection.contents(length, |part| buffer.extend_from_slice(part))?;

@@ -1,6 +1,7 @@
 //! Reads a stream and its consumer groups without `DUMP`. The commands are valid even if the stream changes meanwhile.
 
 use std::collections::BTreeSet;
+use std::io::ErrorKind;
 
 use kv_source::Connection;
 use kv_wire::Value;
@@ -44,24 +45,31 @@ impl StreamReader<'_> {
     ) -> Result<()> {
         let (mut next, mut count) = (Some(0), FIRST_COUNT);
         while let Some(from) = next {
-            let reply = match group {
+            match group {
                 Some(group) => {
-                    self.connection.call(&[b"XPENDING", self.key, group, &text(from), b"+", &digits(count)])
+                    self.connection.push(&[b"XPENDING", self.key, group, &text(from), b"+", &digits(count)])
                 }
                 None => {
-                    self.connection.call(&[b"XRANGE", self.key, &text(from), b"+", b"COUNT", &digits(count)])
+                    self.connection.push(&[b"XRANGE", self.key, &text(from), b"+", b"COUNT", &digits(count)])
                 }
-            }?;
-            let page = reply.value();
-            for item in page.items() {
+            }
+            let (before, items) = (self.connection.received(), self.connection.array()?);
+            for _ in 0..items {
+                let reply = self.connection.reply().map_err(|error| match error {
+                    kv_source::Error::Io { cause, .. } if cause.kind() == ErrorKind::InvalidData => {
+                        Error::TooLarge(self.key.to_vec())
+                    }
+                    error => error.into(),
+                })?;
+                let item = reply.value();
                 let id =
                     parse(item.at(0)).filter(|id| *id >= from).ok_or_else(|| self.connection.unexpected())?;
-                visit(id, item)?;
+                visit(id, &item)?;
                 next = id.checked_add(1);
             }
-            next = next.filter(|_| page.items().len() >= count);
-            count = next_count(count, reply.0.len() as u64);
-            (self.pace)(reply.0.len() as u64)?;
+            let bytes = self.connection.received() - before;
+            (next, count) = (next.filter(|_| items >= count), next_count(count, bytes));
+            (self.pace)(bytes)?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use kv_archive::{MigrationPhase, module_of_command};
 use kv_data::command::Args;
-use kv_source::{Connection, Info};
+use kv_source::{Connection, Info, Master};
 
 use self::link::{Command, Position};
 use self::route::{Route, Router};
@@ -43,6 +43,8 @@ pub(crate) struct Replica<'a> {
     session: &'a Session,
     server: &'a Server,
     link: Option<Link>,
+    /// The master that `link` was opened for.
+    master: Master,
     /// The end of the last routed command. `None` before the snapshot.
     position: Option<Position>,
     router: Router,
@@ -54,7 +56,17 @@ pub(crate) struct Replica<'a> {
 impl<'a> Replica<'a> {
     pub fn new(session: &'a Session, server: &'a Server) -> Self {
         let (output, now, router) = (Output::new(session, server), Instant::now(), Router::default());
-        Self { session, server, link: None, position: None, router, output, poll_at: now, read_at: now }
+        Self {
+            session,
+            server,
+            link: None,
+            master: server.master(),
+            position: None,
+            router,
+            output,
+            poll_at: now,
+            read_at: now,
+        }
     }
 
     fn offset(&self) -> u64 {
@@ -67,9 +79,10 @@ impl<'a> Replica<'a> {
         }
         // After a failover, keys may have been read with writes that the new master does not have.
         self.router.forget_reads();
+        self.master = self.server.master();
         let mut stream = self.session.connect(self.server)?;
         let info = stream.info("replication")?;
-        check_role(self.server, &stream, &info)?;
+        check_role(self.server, &self.master, &info)?;
         let position = link::psync(&mut stream, self.position.as_ref())?;
         lock(&self.server.status).problem = None;
         let mut has_marker = false;
@@ -177,7 +190,7 @@ impl<'a> Replica<'a> {
 
     /// The offset in a reply to `INFO`, provided that it belongs to the stream being read.
     fn offset_in(&self, info: &Info, connection: &Connection) -> Result<u64> {
-        check_role(self.server, connection, info)?;
+        check_role(self.server, &self.master, info)?;
         let is_ours = info
             .text("master_replid")
             .is_none_or(|id| self.position.as_ref().is_some_and(|own| own.id == id));

@@ -83,6 +83,9 @@ fn digests(
         };
         if !is_intact(key, outcome)? {
             *entry = Entry::Changed;
+        } else if matches!(entry, Entry::Value { kind: Kind::Hash, .. }) && *digest == Digest::default() {
+            // A paused server keeps a hash whose fields have all expired.
+            *entry = Entry::Missing;
         }
     }
     Ok(all)

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kv_archive::MigrationPhase;
-use kv_source::{ChangeSource, Info};
+use kv_source::{ChangeSource, Info, Master};
 
 use self::changes::Listener;
 use self::keys::Copier;
@@ -61,6 +61,7 @@ impl Unreported {
 }
 
 struct Link<'a> {
+    master: Master,
     listener: Listener,
     copier: Copier<'a>,
     unreported: Unreported,
@@ -100,13 +101,15 @@ impl<'a> Scanner<'a> {
         if let Some(link) = self.link.take() {
             return Ok(link);
         }
+        let master = self.server.master();
         let (listener, mut copier) =
             (Listener::start(self.session, self.server)?, Copier::new(self.session, self.server)?);
         let (info, is_first) = (copier.source.connection.statistics()?, self.databases.is_empty());
-        check_role(self.server, &copier.source.connection, &info)?;
+        check_role(self.server, &master, &info)?;
         lock(&self.server.status).changes = Some(listener.source);
         self.databases.extend(info.databases());
         let mut link = Link {
+            master,
             listener,
             copier,
             unreported: Unreported::of(&info),
@@ -118,6 +121,7 @@ impl<'a> Scanner<'a> {
             let comparison = (link.listener.source == ChangeSource::Tracking).then_some(Pass::Compare);
             self.schedule(&mut link, [Pass::Copy].into_iter().chain(comparison));
         } else {
+            lock(&self.server.status).is_comparing = true;
             self.schedule_comparison(&mut link);
         }
         Ok(link)
@@ -142,7 +146,7 @@ impl<'a> Scanner<'a> {
         let changed = std::mem::take(&mut *lock(&self.server.changed));
         // Messages do not name the database, so the list must be at least as recent as the keys.
         let info = link.copier.source.connection.statistics()?;
-        check_role(self.server, &link.copier.source.connection, &info)?;
+        check_role(self.server, &link.master, &info)?;
         self.databases.extend(info.databases());
         let unreported = Unreported::of(&info);
         self.needs_comparison |= changed.is_incomplete || unreported.databases != link.unreported.databases;
@@ -183,6 +187,7 @@ impl<'a> Scanner<'a> {
         if cursor.is_empty() {
             passes.pop_front();
             copier.close_targets();
+            lock(&self.server.status).is_comparing &= !passes.is_empty();
             match passes.front() {
                 None => self.server.enter(MigrationPhase::Following),
                 Some((Pass::Compare, _)) if pass == Pass::Copy => {
@@ -211,7 +216,10 @@ impl Follower for Scanner<'_> {
         let mut link = self.take_link()?;
         let is_filling = lock(&self.server.changed).bytes > self.server.max_changed_bytes / 2;
         if is_filling || Instant::now() >= self.refresh_at {
+            let was_verified = link.passes.is_empty() && !self.needs_comparison;
             self.refresh(&mut link)?;
+            // Only the first of several comparisons in a row delays a cutover, since they may never end.
+            lock(&self.server.status).is_comparing |= was_verified && self.needs_comparison;
         }
         match self.advance(&mut link)? {
             true => {}

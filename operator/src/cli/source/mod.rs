@@ -108,7 +108,8 @@ impl Check {
 pub(super) async fn release(place: &impl Annotated) -> Result<ExitCode, Failure> {
     let (deadline, mut is_requested) = (Instant::now() + RELEASE_TIMEOUT, false);
     while Instant::now() < deadline {
-        let record = Record::of(&place.read().await?).ok_or("this cluster has no source to release")?;
+        let cluster = place.read().await?;
+        let record = Record::of(&cluster).ok_or("this cluster has no source to release")?;
         match record.stage {
             Stage::Copying => return Err("the cluster has not cut over yet: remove spec.source, and wait until the Adopting condition disappears".into()),
             Stage::Released => {
@@ -117,6 +118,7 @@ pub(super) async fn release(place: &impl Annotated) -> Result<ExitCode, Failure>
                 super::print(&format!("released {}{warning}", record.source.location()))?;
                 return Ok(ExitCode::SUCCESS);
             }
+            _ if cluster.spec.state == crate::api::WantedState::Hibernated => return Err(super::IS_HIBERNATED.into()),
             _ if !std::mem::replace(&mut is_requested, true) => place.annotate(RELEASE, Some(&record.uid)).await?,
             _ => sleep(Duration::from_millis(200)).await,
         }

@@ -95,6 +95,7 @@ impl Migrating {
                 is_routed: migrator.is_some(),
                 shards: first.map_or(spec.shards, |config| founding_shards(config, spec.shards)),
                 groups: spec.key_groups.clone(),
+                has_migrator: false,
                 counters: Vec::new(),
                 written: None,
                 warning: None,
@@ -187,8 +188,11 @@ impl Migrating {
     pub(super) fn next_record(&self, heard: &PollResult, observed: &Observed, plan: &Plan) -> Record {
         let mut next = self.record.clone();
         let has_begun = configs(observed).any(|config| config.source.is_none());
-        // Direct replication also works with node images that have no migrator.
-        let lacks_migrator = !next.is_routed && *heard != PollResult::Nothing;
+        next.has_migrator |= migration_report(heard).is_some();
+        let is_too_old =
+            !next.is_routed && matches!(heard, PollResult::Report(report) if report.migration.is_none());
+        let lacks_migrator =
+            is_too_old || (!next.is_routed && !next.has_migrator && matches!(heard, PollResult::Fault(_)));
         let replicates = plan.shards.iter().all(|shard| shard.follows)
             && reports(observed, SILENT_MS)
                 .all(|report| report.source.as_ref().is_none_or(|link| link.problem.is_none()));
@@ -199,7 +203,9 @@ impl Migrating {
                 next.is_routed = true
             }
             (Goal::Verify | Goal::CutOver, Some(report))
-                if report.phase == MigrationPhase::Verified && report.obstacles.is_empty() =>
+                if report.phase == MigrationPhase::Verified
+                    && report.obstacles.is_empty()
+                    && (next.is_routed || next.stage == Stage::Copying) =>
             {
                 (next.stage, next.counters) = (Stage::Committed, report.counters.clone());
             }
@@ -212,7 +218,9 @@ impl Migrating {
                         (Stage::Released, Vec::new(), report.detail.clone());
                 }
             }
-            (Goal::Fence | Goal::Release, None) if lacks_migrator && next.counters.is_empty() => {
+            (goal @ (Goal::Fence | Goal::Release), None)
+                if !next.has_migrator && (is_too_old || (lacks_migrator && goal == Goal::Release)) =>
+            {
                 (next.stage, next.warning) = (Stage::Released, Some(NO_MIGRATOR.to_owned()));
             }
             _ => {}
