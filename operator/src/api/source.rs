@@ -118,7 +118,7 @@ pub(crate) struct Exclude {
     pub keys: Vec<String>,
 
     /// Modules or types whose unsupported keys and indexes are not copied, such as `search`, `timeseries`,
-    /// `vectorset` or `array`.
+    /// `vectorset` or `array`. Arrays cannot be left out of RDB files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64), inner(length(min = 1, max = 256)))]
     pub modules: Vec<String>,

@@ -241,13 +241,13 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     /// Periodically reads the source's Secrets while the cluster replicates from a source or is about to.
     /// Returns false if they are needed but have not been read yet.
     fn start_login(&mut self, spec: &PlannerSpec, plan: &Plan) -> bool {
+        let migrated = self.migration_source();
         let followed = plan.shards.iter().filter_map(|shard| shard.config.as_ref()?.source.as_ref());
         let sources = spec.source.iter().flat_map(Sources::iter);
         let to_be = sources.filter(|_| plan.shards.iter().any(|shard| shard.config.is_none()));
         let asks = |source: &&Source| {
             (source.secret.is_some() || source.tls.is_some()) && !is_restore(source) && !is_migration(source)
         };
-        let migrated = self.migration_source();
         // All sources of a cluster name the same Secrets.
         let Some(source) = migrated.iter().chain(followed).chain(to_be).find(asks).cloned() else {
             self.login = None;
