@@ -101,7 +101,9 @@ pub(super) fn before_delta(
         return (has_escaped(header, removes) && is_deleted()).then_some(Preparation::Delete(written.time));
     };
     let is_extended = outlives(local, remote);
-    if is_due || (!is_extended && local <= now.clock + TOLERATED_SKEW_MS) {
+    // The cutoff allows for known skew. Otherwise, two sites with fast clocks would confirm each other's expirations
+    // forever, while a third site keeps rescuing the key.
+    if is_due || (!is_extended && local <= now.cutoff + TOLERATED_SKEW_MS) {
         return Some(Preparation::Expire);
     }
     // A site that had only part of the key has removed only elements or increments. A rescue rewrites only the
