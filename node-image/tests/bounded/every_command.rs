@@ -106,8 +106,8 @@ impl Bench {
         }
         client.require("FLUSHALL SYNC")?;
         client.require("SCRIPT FLUSH")?;
-        // Only values can be spilled, so keys must fit in memory.
-        let can_spill = self.setup.is_tiered && section.name != "keys";
+        // Only values can be spilled, so keys must fit in memory. So must a JSON document.
+        let can_spill = self.setup.is_tiered && !matches!(&*section.name, "keys" | "json");
         let (count, batch, padding) = match self.setup.shape {
             Shape::TinyElements => (400_000, 2000, 0),
             Shape::MediumElements => (if can_spill { LIMIT } else { VALUE } / 10_000, 10, 10_000),
@@ -169,6 +169,9 @@ fn failures(setup: Setup, is_quick: bool) -> Vec<String> {
     for section in sections.iter().filter(|section| !matches!(&*section.name, "any" | "exempt")) {
         if setup.shape != Shape::MediumElements && !section.builders.concat().contains('#') {
             continue; // the data has only one shape
+        }
+        if setup.shape == Shape::HugeElement && section.name == "json" {
+            continue; // appending needs several copies of the element, so `json-string` covers this shape
         }
         let mut running = None;
         let requests =
