@@ -264,6 +264,13 @@ pub fn heal(sites: &mut [Site], by_copies: bool) {
         }
         lengths(sites) == before
     };
-    assert!((0..10).any(is_quiet), "the sites never stop writing");
+    let latest = |site: &Site| {
+        let updates = site.stream.iter().skip(site.stream.len().saturating_sub(6));
+        let lines =
+            updates.map(|(key, update)| format!("{} {:?}", key.escape_ascii(), Update::decode(update)));
+        (site.now, Vec::from_iter(lines))
+    };
+    let has_settled = (0..10).any(is_quiet);
+    assert!(has_settled, "the sites never stop writing: {:#?}", Vec::from_iter(sites.iter().map(latest)));
     sites.windows(2).for_each(|both| both[0].assert_same(&both[1], "after healing"));
 }

@@ -372,11 +372,11 @@ impl Site {
                         taken.iter().filter(|(of, _)| **of == *name.key).flat_map(|(_, members)| members);
                     self.write_elements(ctx, key, of_key.map(AsRef::as_ref).collect());
                 }
+                (Merge::Counter, _) if instead.as_deref().is_some_and(changes_ttl) => {
+                    self.increment_and_expire(ctx, key, before.pop().flatten());
+                }
                 (Merge::Counter, _) => {
-                    self.increment(ctx, key, Place::WHOLE, before.pop().flatten(), args.at(2));
-                    if instead.as_deref().is_some_and(changes_ttl) {
-                        self.write_expiry(ctx, key);
-                    }
+                    self.increment(ctx, key, Place::WHOLE, before.pop().flatten(), args.at(2))
                 }
                 (Merge::Expiry, _) => self.write_expiry(ctx, key),
                 (Merge::Edit | Merge::Primary, _) => self.edit(ctx, key, instead.as_deref(), args),
@@ -585,6 +585,20 @@ impl Site {
             let value = Content::Value { bytes: result, is_dump: false, expire_at };
             delta.changes.extend(added.or_else(|| dots.write(&register, place, Some(value))));
         });
+    }
+
+    /// Emits the same updates as `INCRBY` followed by `EXPIRE` or `PERSIST`. The merge rules expect an increment to
+    /// carry the TTL that the key already had.
+    fn increment_and_expire(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>, before: Option<Vec<u8>>) {
+        let (name, at) = (key.name, ctx.at());
+        let old = if before.is_some() { kv_crdt::expiry(&key.header.whole, &key.header.expiry) } else { 0 };
+        let new = name.entry(ctx.keyspace, Layer::Keys).map_or(0, |entry| entry.expire_at);
+        ctx.keyspace.aside(false, |keyspace| keyspace.set_expire(at, name.key, old));
+        self.increment(ctx, key, Place::WHOLE, before, b"");
+        key.close(ctx.keyspace);
+        *key = Key::for_upkeep(ctx, name);
+        ctx.keyspace.aside(false, |keyspace| keyspace.set_expire(at, name.key, new));
+        self.write_expiry(ctx, key);
     }
 
     /// Emits the commands that changed a value instead of the value itself, unless the value is short or new.
