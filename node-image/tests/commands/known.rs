@@ -43,8 +43,11 @@ const REPLIES: &[(Kind, &str, &str, &str, &str)] = &[
     (Redis8, "", "", "", "-ERR invalid cursor"),
     // Redis 8 rejects repeated options, and looks up the stream before parsing IDs.
     (Redis8, "HSETEX", "", "-ERR Only one of", ""),
+    (Redis8, "HGETEX", "", "-ERR Only one of", ""),
     (Redis8, "XDELEX", "", "*[:-1", "-ERR Invalid stream ID"),
     (Redis8, "XACKDEL", "", "*[:-1", "-ERR Invalid stream ID"),
+    // Valkey accepts later expiry times for fields.
+    (Redis8, "HPEXPIREAT", "9223372036854775807", "-ERR invalid expire time", "*["),
     // Redis 8 has more fields, and does not record the gaps left by trimming with ACKED.
     (Redis8, "XINFO", "STREAM", "", ""),
 ];
