@@ -336,3 +336,16 @@ fn the_data_of_a_site_that_was_taken_over_becomes_ordinary_data() {
     assert!(!site.keyspace.is_active());
     assert_eq!(site.contents(), before);
 }
+
+#[test]
+fn two_sites_with_fast_clocks_stop_expiring_a_rescued_key() {
+    let mut sites = [0, 1, 2].map(|number| Site::new(number, number as u64));
+    sites[0].run("SADD k m; EXPIRE k 100");
+    heal(&mut sites, false);
+    for site in &mut sites[1..] {
+        site.now += 3_600_000;
+        site.tidy(site.now);
+    }
+    heal(&mut sites, false);
+    assert_eq!(sites[0].run("SCARD k"), ":1");
+}
