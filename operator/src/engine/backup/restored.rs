@@ -167,11 +167,12 @@ fn outcome(record: &Record) -> (&'static str, String) {
 /// The events for the transition from `before` to `record`.
 pub(super) fn events(before: Option<&Record>, record: &Record) -> Vec<Transition> {
     let step = match record.stage {
-        Stage::Loading if record.origin.is_none() => {
-            Some(("Restoring", "restarting the restore because an RDB file has changed".to_owned()))
-        }
         Stage::Loading if before.is_none_or(|before| before.origin != record.origin) => {
-            Some(("Restoring", format!("restoring {}", describe(record))))
+            let message = match record.origin {
+                Some(_) => format!("restoring {}", describe(record)),
+                None => "restarting the restore because an RDB file has changed".to_owned(),
+            };
+            Some(("Restoring", message))
         }
         Stage::Finished if before.is_none_or(|before| before.stage != Stage::Finished) => {
             Some(match outcome(record) {
