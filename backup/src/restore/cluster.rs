@@ -37,7 +37,7 @@ const POLL: Duration = Duration::from_millis(50);
 enum Step {
     Nothing,
     Find(Owner),
-    Write(Origin, RestoreOrder),
+    Write(Origin, Box<RestoreOrder>),
 }
 
 impl Step {
@@ -49,7 +49,7 @@ impl Step {
         let all = order.shards.iter().fold(SlotSet::default(), SlotSet::union);
         let count: usize = order.shards.iter().map(SlotSet::len).sum();
         match all.len() == count && count == usize::from(SLOT_COUNT) {
-            true => Self::Write(origin.clone(), order.clone()),
+            true => Self::Write(origin.clone(), Box::new(order.clone())),
             false => self.clone(),
         }
     }
