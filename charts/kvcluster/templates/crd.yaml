@@ -1302,7 +1302,7 @@ spec:
                       modules:
                         description: |-
                           Modules or types whose unsupported keys and indexes are not copied, such as `search`, `timeseries`,
-                          `vectorset` or `array`.
+                          `vectorset` or `array`. Arrays cannot be left out of RDB files.
                         items:
                           maxLength: 256
                           minLength: 1
@@ -2055,14 +2055,50 @@ spec:
                     peer.name == self.primary)
               source:
                 description: |-
-                  A running Redis, Valkey or Redis Cluster to migrate into a new cluster. The cluster starts as a
-                  read-only replica of the source. To cut over, remove spec.source: the cluster accepts writes as soon
+                  Running Redis-compatible servers to migrate into a new cluster. The cluster starts as a
+                  read-only copy of the source. To cut over, remove spec.source: the cluster accepts writes as soon
                   as it has all the data. Until then, setting spec.source again cancels the cutover. The Adopting
                   condition and status.shards[].source report progress.
                 nullable: true
                 properties:
+                  exclude:
+                    description: >-
+                      Data to leave out. Anything else that cannot be copied prevents the cutover. A
+                      change restarts the copy.
+                    nullable: true
+                    properties:
+                      functions:
+                        description: Names of function libraries that are not copied, or `*` for all.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 64
+                        type: array
+                      keys:
+                        description: Glob-style patterns of keys that are not copied, such as `ts:*`.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 64
+                        type: array
+                      modules:
+                        description: |-
+                          Modules or types whose unsupported keys and indexes are not copied, such as `search`, `timeseries`,
+                          `vectorset` or `array`. Arrays cannot be left out of RDB files.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 64
+                        type: array
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
                   host:
-                    description: Host name or IP address of a standalone master. Requires spec.shards to be 1.
+                    description: >-
+                      Host name or IP address of a standalone master, or of any node of a Redis
+                      Cluster.
                     maxLength: 253
                     minLength: 1
                     nullable: true
@@ -2071,7 +2107,7 @@ spec:
                     description: |-
                       The masters of a Redis Cluster and their slots, as shown by CLUSTER SHARDS. Use instead of `host` and
                       `port`. Each shard replicates one master and serves its slots, so spec.shards must equal the number of
-                      masters.
+                      masters. Prefer `host`, which discovers the masters and follows their failovers.
                     items:
                       description: A master of a Redis Cluster.
                       properties:
@@ -2102,17 +2138,56 @@ spec:
                     minItems: 1
                     nullable: true
                     type: array
+                  maxBytesPerSecond:
+                    description: |-
+                      Limits how fast a scan reads each server, such as 50Mi. Each key counts as 512 bytes in addition to its value.
+                      The limit does not apply during the cutover. Default: 256Mi.
+                    maxLength: 32
+                    minLength: 1
+                    nullable: true
+                    type: string
+                    x-kubernetes-validations:
+                    - message: spec.source.maxBytesPerSecond must be a quantity of at least 1Mi, such as 50Mi
+                      rule: isQuantity(self) && quantity(self).compareTo(quantity('1Mi')) >= 0
+                  method:
+                    description: |-
+                      How the data is copied. Replicate: as a replica, with PSYNC. Scan: with SCAN and read commands. Auto (the
+                      default): Replicate if the source allows it, and otherwise Scan.
+                    enum:
+                    - Auto
+                    - Replicate
+                    - Scan
+                    - null
+                    nullable: true
+                    type: string
                   port:
                     default: 6379
                     description: Port of the server.
                     maximum: 65535
                     minimum: 1
                     type: integer
+                  resources:
+                    description: "Compute resources for the container that copies and fences the source. A memory limit of 256Mi is enough. Default: spec.backup.resources, or the same defaults as for that field. Local clusters ignore this."
+                    properties:
+                      limits:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: "Resource limits, such as `memory: 1Gi`."
+                        maxProperties: 32
+                        type: object
+                      requests:
+                        additionalProperties:
+                          x-kubernetes-int-or-string: true
+                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        maxProperties: 32
+                        type: object
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
                   secretRef:
                     description: |-
                       A Secret in the same namespace with credentials for the source: `password`, and `username` unless it
-                      is the default user. The user must be allowed to run PSYNC, REPLCONF, PING, INFO and CLIENT, plus
-                      CLUSTER NODES for a Redis Cluster. If unset, nodes connect without authentication.
+                      is the default user. The migration guide lists the permissions that the user needs. If unset, the cluster
+                      connects without authentication.
                     nullable: true
                     properties:
                       name:
@@ -2124,6 +2199,32 @@ spec:
                     - name
                     type: object
                     x-kubernetes-preserve-unknown-fields: true
+                  servers:
+                    description: |-
+                      Independent masters that each have some of the keys, as behind Twemproxy or Codis. Use instead of `host` and
+                      `port`. A key that exists on several of them prevents the cutover.
+                    items:
+                      description: One of several independent servers.
+                      properties:
+                        host:
+                          description: Host name or IP address of the server.
+                          maxLength: 253
+                          minLength: 1
+                          type: string
+                        port:
+                          default: 6379
+                          description: Port of the server.
+                          maximum: 65535
+                          minimum: 1
+                          type: integer
+                      required:
+                      - host
+                      type: object
+                      x-kubernetes-preserve-unknown-fields: true
+                    maxItems: 256
+                    minItems: 1
+                    nullable: true
+                    type: array
                   tls:
                     description: Set this if the source uses TLS. `{}` trusts the CAs in the node image.
                     nullable: true
@@ -2151,7 +2252,7 @@ spec:
                     default: Pause
                     description: |-
                       How writes to the source are stopped at cutover. Pause: writes are paused with CLIENT PAUSE WRITE
-                      (Redis 6.2 or later) until the cluster has all the data, and for one more minute. Stopped: you stop
+                      (Redis 6.2 or later) until you run `kubectl kv source release`. Stopped: you stop
                       the writers yourself, and the cutover waits while the source is still being written to.
                     enum:
                     - Pause
@@ -2572,11 +2673,11 @@ spec:
             - message: spec.replication.acknowledge.replicas must be at most spec.replicasPerShard
               rule: "!has(self.replication.acknowledge.replicas) || self.replication.acknowledge.replicas <= self.replicasPerShard"
             - message: >-
-                spec.shards must be the number of spec.source.masters, or 1 if spec.source.host
-                is set
-              rule: "!has(self.source) || self.shards == (has(self.source.masters) ? size(self.source.masters) : 1)"
-            - message: spec.source must have exactly one of host and masters
-              rule: "!has(self.source) || has(self.source.host) != has(self.source.masters)"
+                spec.shards must be the number of spec.source.masters; spec.source.host allows
+                any number
+              rule: "!has(self.source) || !has(self.source.masters) || self.shards == size(self.source.masters)"
+            - message: spec.source must have exactly one of host, servers and masters
+              rule: "!has(self.source) || [has(self.source.host), has(self.source.servers), has(self.source.masters)].exists_one(set, set)"
             - message: "spec.proxy reserves the user name kv-proxy: rename that user in spec.users"
               rule: "!has(self.proxy) || !has(self.users) || !self.users.exists(user, user.name == 'kv-proxy')"
           status:
@@ -2601,6 +2702,7 @@ spec:
                   - Durable: acknowledged writes have the configured durability.
                   - UnusedVolumes: removed nodes have left PVCs behind. The message includes a command to delete them.
                   - Adopting: the cluster is replicating from spec.source.
+                  - SourceFenced: after the cutover, the source accepts no writes.
                   - Rebalancing: slots are migrating between shards.
                   - Secure: the nodes accept only TLS and presented a valid certificate.
                   - Shardable: the keys that clients use together on a single shard need no key groups. If false, the

@@ -25,6 +25,7 @@ pub fn arguments_per_key(row: &Row<DataHandler>) -> Option<usize> {
     match (row.spec.keys, row.details.proxy) {
         (KeySpec::ALL, Handling::Split(Split::Count)) => Some(1),
         (KeySpec::PAIRS, _) => Some(2),
+        (_, Handling::Split(Split::Triples)) => Some(3),
         _ => None,
     }
 }

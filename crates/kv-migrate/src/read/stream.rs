@@ -117,7 +117,11 @@ impl StreamReader<'_> {
         let (key, name, last) = (self.key, group.get("name").bytes(), group.get("last-delivered-id").bytes());
         let read = digits(group.get("entries-read").integer().unwrap_or(-1).max(-1));
         visit(&[b"XGROUP", b"CREATE", key, name, last, b"ENTRIESREAD", &read])?;
-        for consumer in self.connection.call(&[b"XINFO", b"CONSUMERS", key, name])?.value().items() {
+        // Kvrocks appends the consumers of later groups.
+        let count = group.get("consumers").integer().map_or(usize::MAX, |count| count as usize);
+        for consumer in
+            self.connection.call(&[b"XINFO", b"CONSUMERS", key, name])?.value().items().iter().take(count)
+        {
             visit(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer.get("name").bytes()])?;
         }
         self.each(Some(name), |id, entry| {

@@ -91,7 +91,11 @@ impl Writer {
                 });
                 for mut connection in ports.iter().filter_map(|port| connect(*port).ok()) {
                     connection.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
-                    let _ = batch.exec(&mut connection);
+                    let sent = connection.send_packed_command(&batch.get_packed_pipeline());
+                    // A paused or failed server ends the batch.
+                    let _ = sent.and_then(|()| {
+                        (0..batch.len()).try_for_each(|_| connection.recv_response().map(drop))
+                    });
                 }
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -102,7 +106,8 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        let (_, thread) = self.0.take().map(|(stop, thread)| (drop(stop), thread)).unwrap();
+        let (stop, thread) = self.0.take().unwrap();
+        drop(stop);
         let _ = thread.join();
     }
 }
@@ -123,7 +128,7 @@ fn stream(connection: &mut Connection, key: &[u8]) -> String {
             ask(connection, "XPENDING", key, &format!("{name} - + 100000"));
         let pending: Vec<_> =
             pending.iter().map(|(id, consumer, _, deliveries)| (id, consumer, deliveries)).collect();
-        text += &format!(" {name} {:?} {pending:?}", group["last-delivered-id"]);
+        text += &format!(" {name} {:?} {:?} {pending:?}", group["last-delivered-id"], group["consumers"]);
     }
     text
 }
