@@ -1,6 +1,7 @@
 //! Tests that real nodes expire keys on time during a partition, without destroying what the other site has kept.
 
 use kv_core::slot::SlotSet;
+use kv_data::active::{Migration, Updates};
 use kv_data::keyspace::Policy;
 
 use crate::large::{merge, wait_for_replica};
@@ -363,4 +364,27 @@ fn a_rescued_key_survives_a_cache_that_emptied_its_own_key_and_then_evicted_the_
     assert!(cache.evict(b"k"));
     keeper.merge(cache, cache.slots());
     assert_eq!(keeper.run("SCARD k"), ":2");
+}
+
+#[test]
+fn a_rescued_value_keeps_its_ttl_and_its_write_time_in_a_slot_migration() {
+    for write in ["SET k v", "INCR k", "RPUSH k a", "SETRANGE k 3000000 v", "HSET k f v"] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[0].run(&format!("{write}; EXPIRE k 2"));
+        heal(&mut sites, false);
+        let [source, other] = &mut sites;
+        source.run("EXPIRE k 600");
+        other.now += 5000;
+        other.tidy(u64::MAX);
+        source.receive(&other.stream);
+
+        let (slot, mut updates) = (source.keyspace.groups().slot(b"k"), Updates::default());
+        updates.push_slot(&source.keyspace, slot);
+        let mut migration = Migration::new(std::env::temp_dir());
+        while migration.send(&mut source.keyspace, slot, &mut updates).is_some() {}
+        let mut target = source.successor(0);
+        target.apply_all(&updates);
+        assert_eq!(target.run("TTL k"), ":600", "{write}");
+        target.assert_same(source, write);
+    }
 }

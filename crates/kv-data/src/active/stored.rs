@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use kv_crdt::chunk::Location;
-use kv_crdt::lifetime::Lifetime;
+use kv_crdt::lifetime::{Lifetime, rank};
 use kv_crdt::{Atom, Content, Context, Dot, Kind, Malformed, Place, Reader, Register, Wire};
 
 use crate::keyspace::{At, Expire, Keyspace, Layer, ResidentEntry};
@@ -195,7 +195,9 @@ impl<'k> Name<'k> {
     #[inline]
     pub(super) fn store_header(self, keyspace: &mut Keyspace, header: &Header, was_stored: bool) {
         let only_whole = header.expiry.atoms().is_empty() && !header.has_elements();
-        let single = shared(&header.whole).filter(|_| only_whole && header.whole.atoms().len() == 1);
+        // An entry has no room for the rank of a rescued value, which decides conflicts and which TTL writes apply.
+        let fits_entry = only_whole && matches!(header.whole.atoms(), [atom] if rank(atom) == atom.dot);
+        let single = shared(&header.whole).filter(|_| fits_entry);
         keyspace.set_dot(self.db, self.key, single);
         let at = self.at(keyspace, Layer::Headers);
         if single.is_none() && (!only_whole || header.whole.is_live()) {
