@@ -86,6 +86,10 @@ fn filters_and_slices_select_values() {
         JSON.GET k $[?@.x[*]>$[-1].i].i -> "[3]"
         JSON.GET k $[?@.s=~"(?i)C\d"].i -> "[1]"
         JSON.GET k $[?@.s=~@.p].i -> "[0]"
+        JSON.GET k $[?@.s=~"\bAb\b"&&@.s=~@.p].i -> "[0]"
+        JSON.DEL k $[?@.i%2!=0] -> -ERR invalid JSON path
+        JSON.DEL k $[?@.i-4!=0] -> -ERR invalid JSON path
+        JSON.GET k FORMAT JSON $ -> -ERR syntax error
         JSON.GET k $[::-2,:1,9].i -> "[3,1,0]"
         JSON.GET k $[?@.s=~"("] -> -ERR invalid regular expression
         JSON.GET k $.length() -> -ERR invalid JSON path: expected '.' or '[' at offset 8"#,

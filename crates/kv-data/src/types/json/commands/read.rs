@@ -28,6 +28,9 @@ pub(super) fn get(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         match args.choice(index, options) {
             Some(option) => *option = args.at(indexes.next().ok_or(CommandError::Syntax)?),
             None if args.is(index, "NOESCAPE") => {}
+            None if args.is(index, "FORMAT") && index + 1 < args.len() => {
+                indexes.next().filter(|next| args.is(*next, "STRING")).ok_or(CommandError::Syntax)?;
+            }
             None => budget.push(&mut paths, Path::parse(args.at(index), &budget)?)?,
         }
     }

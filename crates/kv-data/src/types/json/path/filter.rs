@@ -165,6 +165,8 @@ impl Evaluator<'_> {
     }
 
     fn is_match(&mut self, text: &str, pattern: &str) -> Result<bool> {
+        // In a string literal, the word boundary `\b` has been read as a backspace.
+        let pattern = &*pattern.replace('\u{8}', r"\b");
         let (budget, patterns) = (self.reader.budget, &mut self.cache.patterns);
         let compiled = match patterns.iter().position(|known| known.regex.as_str() == pattern) {
             Some(index) => patterns.swap_remove(index),

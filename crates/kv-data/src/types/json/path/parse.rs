@@ -93,10 +93,18 @@ impl<'a> Parser<'a> {
         if self.accept("*") {
             return Ok(Selector::Wildcard);
         }
-        let reserved = if self.depth == 0 { ".[]()*,'\"" } else { ".[]()*,'\"=!<>&|+" };
+        let reserved = if self.depth == 0 { ".[]()*,'\"" } else { ".[]()*,'\"=!<>&|+%/" };
         match self.take_while(|next| next.is_ascii_alphanumeric() || (next > ' ' && !reserved.contains(next)))
         {
             "" => Err(self.expected("a member name")),
+            // As a name, `@.price-4` would match nothing, and a filter with `!=` would select everything.
+            name if self.depth > 0
+                && name
+                    .rsplit_once('-')
+                    .is_some_and(|(_, end)| matches!(end, "@" | "$") || end.parse::<u64>().is_ok()) =>
+            {
+                Err(self.expected("a quoted name, because arithmetic is not supported"))
+            }
             name => Ok(Selector::Name(quote(name))),
         }
     }
