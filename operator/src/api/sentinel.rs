@@ -35,9 +35,9 @@ impl KvClusterSpec {
 
     /// The directive for the master names, if there are any. Nodes read it at startup, so that a restarted node
     /// answers to the names even while the operator is down.
-    pub(crate) fn sentinel_directive(&self) -> Option<(String, String)> {
+    pub(crate) fn sentinel_directive(&self) -> Option<(&'static str, String)> {
         let names = self.master_names();
-        (!names.is_empty()).then(|| (SENTINEL_MASTER_NAMES.to_owned(), names.join(" ")))
+        (!names.is_empty()).then(|| (SENTINEL_MASTER_NAMES, names.join(" ")))
     }
 }
 

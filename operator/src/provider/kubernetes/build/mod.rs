@@ -221,7 +221,7 @@ impl DesiredCluster {
         use kv_core::directive::is_fixed;
         let fixed = self.spec.config.iter().filter(|(name, _)| is_fixed(name));
         let fixed = fixed.map(|(name, value)| (name.clone(), value.to_string()));
-        fixed.chain(self.spec.sentinel_directive()).map(|(name, value)| {
+        fixed.map(|(name, value)| {
             let value = if value.trim_ascii().is_empty() { "\"\"" } else { &value };
             // A line break in a value would start another directive.
             format!("{name} {value}").replace(['\n', '\r'], " ")

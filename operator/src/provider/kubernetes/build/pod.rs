@@ -165,7 +165,10 @@ impl DesiredCluster {
             ("sentinel-port", names::SENTINEL_PORT.to_string()),
         ];
         let tls = self.has_tls.then(|| ("kv-tls-file", format!("/etc/kv/{TLS_FILE}")));
-        let flags = flags.into_iter().chain(tls).flat_map(|(name, value)| [format!("--{name}"), value]);
+        // Pods of older releases share node.conf, and could not restart if it contained this directive.
+        let names = self.spec.sentinel_directive().map(|(name, value)| (name, value.replace('$', "$$")));
+        let flags =
+            flags.into_iter().chain(tls).chain(names).flat_map(|(name, value)| [format!("--{name}"), value]);
         std::iter::once("/etc/kv/node.conf".to_owned()).chain(flags).collect()
     }
 

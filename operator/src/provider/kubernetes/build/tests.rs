@@ -282,8 +282,8 @@ fn the_password_key_and_the_master_names_reach_the_pods() {
     assert!(with_key.contains(r#"{"key":"redis-password","path":"auth/password"}"#), "{with_key}");
 
     let named = "{shards: 1, sentinel: {masterNames: [mymaster, other]}}";
-    assert!(cluster(named).node_conf(false).contains("\nkv-sentinel-master-names mymaster other\n"));
-    assert_ne!(template(named), template("{shards: 1}"));
+    assert_eq!(cluster(named).node_conf(false), cluster("{shards: 1}").node_conf(false));
+    assert!(template(named).contains(r#""--kv-sentinel-master-names","mymaster other""#));
     assert_eq!(template("{shards: 1, sentinel: {masterNames: []}}"), template("{shards: 1}"));
 }
 
