@@ -229,7 +229,8 @@ impl<'a> Supervisor<'a> {
             if order.pauses_writers {
                 request.backoff = BACKOFF.1.min(4 * request.backoff);
             }
-            (request.retry_at, request.failure) = (Instant::now() + request.backoff, Some(error.to_string()));
+            (request.retry_at, request.failure) =
+                (Instant::now() + request.backoff.max(now.elapsed().min(BACKOFF.1)), Some(error.to_string()));
         }
         outcome.ok()
     }

@@ -262,7 +262,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.is_fencing().then(|| self.login.as_ref().map(|login| login.1.clone()).unwrap_or_default());
         self.jobs.start(Job::Login, async move {
             let login = provider.source_credentials(&source).await;
-            let login = login.or_else(|error| fallback.ok_or(JobError::Provider(error)))?;
+            let login = login.or_else(|error| fallback.ok_or(error)).map_err(JobError::Provider)?;
             Ok(Done::Login(Box::new((source, login))))
         });
         known || self.is_fencing()
