@@ -31,7 +31,8 @@ impl Sample {
         let mut sample = Self { counters: Vec::new(), persistent_keys: Some(0), expiring_hashes: 0 };
         for server in &session.servers {
             let info = session.ask(server, Connection::statistics)?;
-            if info.master().is_some() {
+            if info.master().is_some() || info.run_id() != server.master().run_id {
+                server.disconnect();
                 return Err(Error::TopologyChanged);
             }
             sample.expiring_hashes += info.expiring_hashes();

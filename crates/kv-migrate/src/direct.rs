@@ -13,6 +13,9 @@ use crate::{Context, libraries, progress, target, writers};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long a source that this process has never reached can delay the cutover.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(30);
+
 #[derive(Default)]
 struct Watcher {
     topology: Topology,
@@ -22,7 +25,7 @@ struct Watcher {
 }
 
 pub(crate) fn run(context: &Context, settings: &CopySettings) {
-    let mut watcher = Watcher::default();
+    let (mut watcher, began) = (Watcher::default(), Instant::now());
     while context.wants(settings) {
         let order = context.order();
         let phase =
@@ -31,7 +34,7 @@ pub(crate) fn run(context: &Context, settings: &CopySettings) {
         if let Err(error) = watcher.look(context, settings, &mut next) {
             next.problem = Some(error.to_string());
             // A source that only the masters can reach is not checked. They still verify their own data.
-            if !watcher.surveys.is_empty() {
+            if !watcher.surveys.is_empty() || began.elapsed() < UNREACHABLE_AFTER {
                 next.phase = MigrationPhase::Connecting;
             }
         }

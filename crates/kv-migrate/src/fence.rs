@@ -113,7 +113,10 @@ impl Fence {
                 let has_expired = order.pauses_writers && known.is_some() && is_unpaused(address, access)?;
                 order.pauses_writers.then(|| writers::pause(&mut connection, INDEFINITELY)).transpose()?;
                 let now = writers::counters(address.clone(), &connection.statistics()?);
-                let has_writes = known.map_or(was_fenced && now.writes > Some(0), |known| {
+                // The statistics of a promoted replica include the commands that it has replicated.
+                let is_promoted = info.number("second_repl_offset").is_some()
+                    && info.number("uptime_in_seconds") > Some(60);
+                let has_writes = known.map_or(was_fenced && !is_promoted && now.writes > Some(0), |known| {
                     has_expired && now.has_writes_since(known)
                 });
                 self.counters.retain(|other| other.address != *address);

@@ -150,7 +150,10 @@ impl<'a> Supervisor<'a> {
         let sample = this.follow(&Workers::start(session))?;
         // The masters may take a while to cut over, for example because one of them has failed.
         loop {
+            session.context.wait(&*this.next_order()?, BACKOFF.0);
             this.next_order()?;
+            // After a failover, the sample is from a different process, which ends the session.
+            let _ = session.rediscover();
             match Sample::take(session) {
                 // The user may already have shut down the source.
                 Err(error) if error.is_transient() => {}
@@ -226,11 +229,13 @@ impl<'a> Supervisor<'a> {
             self.obstacles().first().map_or(Ok(()), |obstacle| Err(Error::NotReady(obstacle.to_string())))
         });
         if let (Err(error), Some(request)) = (&outcome, &mut self.request) {
+            // Attempts that keep failing must leave the source available for most of the time.
+            let rest = if order.pauses_writers { 5 * now.elapsed() } else { now.elapsed().min(BACKOFF.1) };
             if order.pauses_writers {
                 request.backoff = BACKOFF.1.min(4 * request.backoff);
             }
             (request.retry_at, request.failure) =
-                (Instant::now() + request.backoff.max(now.elapsed().min(BACKOFF.1)), Some(error.to_string()));
+                (Instant::now() + request.backoff.max(rest), Some(error.to_string()));
         }
         outcome.ok()
     }

@@ -70,6 +70,11 @@ impl Server {
         lock(&self.master).clone()
     }
 
+    /// Closes the shared connection.
+    pub fn disconnect(&self) {
+        *lock(&self.shared) = None;
+    }
+
     pub fn mark_changed(&self, key: &[u8]) {
         let mut changed = lock(&self.changed);
         if changed.bytes > self.max_changed_bytes {

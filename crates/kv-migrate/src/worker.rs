@@ -30,7 +30,7 @@ pub(crate) trait Follower {
 pub(crate) fn check_role(server: &Server, connected: &Master, info: &Info) -> Result<()> {
     match info.master() {
         Some(master) => Err(kv_source::Error::Replica { server: connected.address.clone(), master }.into()),
-        None if server.master() == *connected => Ok(()),
+        None if server.master() == *connected && ["", &connected.run_id].contains(&info.run_id()) => Ok(()),
         None => Err(Error::NotReady(format!("the master at {} has been replaced", connected.address))),
     }
 }

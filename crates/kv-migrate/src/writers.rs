@@ -39,12 +39,16 @@ pub(crate) fn pause_all(session: &Session, duration: Duration) -> Result<()> {
 pub(crate) struct Pause {
     session: Arc<Session>,
     renewal: Option<(Sender<()>, JoinHandle<()>)>,
+    /// Connections to the paused processes, whose addresses may lead elsewhere after a failover.
+    paused: Vec<Connection>,
     /// Whether to leave the writers paused when this is dropped.
     pub is_final: bool,
 }
 
 impl Pause {
     pub fn begin(session: &Arc<Session>) -> Result<Self> {
+        let paused =
+            session.servers.iter().map(|server| session.connect(server)).collect::<kv_source::Result<_>>()?;
         let ((stop, stopped), shared) = (channel(), Arc::clone(session));
         let renewal = std::thread::spawn(move || {
             while stopped.recv_timeout(LEASE / 10) == Err(RecvTimeoutError::Timeout) {
@@ -53,7 +57,7 @@ impl Pause {
             }
         });
         let is_final = !session.placement.has_all_slots();
-        let guard = Self { session: Arc::clone(session), renewal: Some((stop, renewal)), is_final };
+        let guard = Self { session: Arc::clone(session), renewal: Some((stop, renewal)), paused, is_final };
         pause_all(session, LEASE).map(|()| guard)
     }
 }
@@ -66,6 +70,7 @@ impl Drop for Pause {
         }
         if !self.is_final {
             self.session.servers.iter().for_each(|server| _ = self.session.ask(server, unpause));
+            self.paused.iter_mut().for_each(|connection| _ = unpause(connection));
         }
     }
 }

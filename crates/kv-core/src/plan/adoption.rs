@@ -133,3 +133,18 @@ pub(super) fn is_refused<'a>(
 ) -> bool {
     wanted.is_some() && configs.any(|config| config.source.is_none())
 }
+
+/// Whether a reason describes the replication from a source, or the cutover.
+pub(super) fn is_about_source(reason: &Reason) -> bool {
+    matches!(
+        reason,
+        Reason::ConnectsSource { .. }
+            | Reason::CopiesSource { .. }
+            | Reason::SourceFails { .. }
+            | Reason::FollowsSource { .. }
+            | Reason::FollowsSourceBut { .. }
+            | Reason::SourceAhead { .. }
+            | Reason::CuttingOver { .. }
+            | Reason::CutOverFails { .. }
+    )
+}

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::backup::orders::is_migration;
 use crate::capacity::PinnedByShard;
 use crate::condition::{Condition, ConditionType};
 use crate::plan::capacity::shortfall;
@@ -101,7 +102,11 @@ impl Diagnostics {
             }
             (Some(error), _) => format!("{planned}, which failed: {error}"),
         };
-        Some((code, format!("shard {}: {message}", shard.index)))
+        // The progress of a routed migration concerns the whole cluster.
+        let is_routed =
+            shard.config.as_ref().and_then(|config| config.source.as_ref()).is_some_and(is_migration);
+        let is_shared = is_routed && adoption::is_about_source(reason);
+        Some((code, if is_shared { message } else { format!("shard {}: {message}", shard.index) }))
     }
 }
 
@@ -223,7 +228,8 @@ impl Facts<'_> {
         const SHOWN: usize = 3;
         let (down, up): (Vec<_>, Vec<_>) = self.plan.shards.iter().partition(|shard| !shard.takes_writes());
         let describe = |shard| Some((shard, self.diagnostics.describe_step(shard)?));
-        let steps: Vec<_> = down.into_iter().chain(up).filter_map(describe).collect();
+        let mut steps: Vec<_> = down.into_iter().chain(up).filter_map(describe).collect();
+        steps.dedup_by(|(_, step), (_, previous)| step == previous);
         let &(_, (code, _)) = steps.first()?;
         if let Some(advice) = &self.diagnostics.unattended {
             return Some((code, vec![advice.clone()]));

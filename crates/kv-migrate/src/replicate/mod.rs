@@ -81,7 +81,7 @@ impl<'a> Replica<'a> {
         self.router.forget_reads();
         self.master = self.server.master();
         let mut stream = self.session.connect(self.server)?;
-        let info = stream.info("replication")?;
+        let info = stream.info("")?;
         check_role(self.server, &self.master, &info)?;
         let position = link::psync(&mut stream, self.position.as_ref())?;
         lock(&self.server.status).problem = None;

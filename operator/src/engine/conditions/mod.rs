@@ -86,9 +86,7 @@ impl Inputs<'_> {
         let of_nodes = self.data_loss().or_else(|| {
             let cause = match self.restore {
                 Some(restore) => Cause::of_restore(restore, &self.nodes.ready),
-                None => self
-                    .delayed_bootstrap()
-                    .or_else(|| Cause::when(&self.without_repeats(&self.nodes.ready), false))?,
+                None => self.delayed_bootstrap().or_else(|| Cause::when(&self.nodes.ready, false))?,
             };
             Some(cause.with_prefix(Cause::of_problems(self.delays).map(|delays| delays.message)))
         });
@@ -180,26 +178,11 @@ impl Inputs<'_> {
 
     fn adopting(&self) -> Option<Condition> {
         // The planner treats a restore as a migration from an external source.
-        let mut adopting =
-            self.without_repeats(self.nodes.adopting.as_ref().filter(|_| self.restore.is_none())?);
+        let mut adopting = self.nodes.adopting.clone().filter(|_| self.restore.is_none())?;
         adopting
             .message
             .extend(self.migration_warnings.iter().map(|warning| format!("; warning: {warning}")));
         Some(adopting)
-    }
-
-    /// All shards of a routed migration report the same step, which is shown only once.
-    fn without_repeats(&self, condition: &Condition) -> Condition {
-        let (mut condition, shards) = (condition.clone(), &self.nodes.overview.shards);
-        let address = |index: usize| Some(&shards.get(index)?.source.as_ref()?.address);
-        let adopting = self.nodes.adopting.as_ref().filter(|_| address(0) == address(1));
-        if let Some(step) = adopting.and_then(|adopting| adopting.message.strip_prefix("shard 0: ")) {
-            let repeats = shards.iter().map(|shard| format!("; shard {}: {step}", shard.index));
-            let rest =
-                repeats.skip(1).fold(condition.message, |message, repeat| message.replace(&repeat, ""));
-            condition.message = rest.replace(&format!("shard 0: {step}"), step);
-        }
-        condition
     }
 
     fn spread(&self) -> Option<Condition> {
@@ -232,7 +215,7 @@ impl Inputs<'_> {
     fn work_on_nodes(&self) -> Option<Cause> {
         let steps = match self.restore.filter(|restore| restore.condition.reason != HAS_DATA) {
             Some(restore) => Some(Cause::of_restore(restore, &self.nodes.progressing)),
-            None => Cause::when(&self.without_repeats(&self.nodes.progressing), true),
+            None => Cause::when(&self.nodes.progressing, true),
         };
         let work = match (steps, self.key_groups) {
             (Some(steps), change) => steps.with_prefix(change),
