@@ -90,7 +90,7 @@ impl Fence {
         // Users redirect their clients by giving the source's host name to the new cluster.
         if info.is_kvcluster() && known.is_none() {
             return Ok(Some(format!(
-                "{address} now leads to another server, which is a KvCluster node; {STAYS_PAUSED}"
+                "its address now leads to a KvCluster node ({address}); {STAYS_PAUSED}"
             )));
         }
         if let Some(master) = info.master() {
