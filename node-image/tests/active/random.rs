@@ -78,7 +78,7 @@ impl Commands {
 #[test]
 fn a_single_site_answers_as_an_ordinary_node_does_and_its_replica_is_equal() {
     let mut unused = writes();
-    for seed in seeds(6, 180) {
+    for seed in seeds(18, 180) {
         let (mut site, mut commands) = (Site::new(0, seed), Commands::new(seed));
         let mut plain = Node::new(ExpiryMode::Delete, Protocol::Resp2, seed);
         for step in 0..4000 {

@@ -34,7 +34,7 @@ const SKIPPED: &[&str] = &[
 /// Other CamelCase literals, such as Kubernetes kinds, pod states and spec values.
 const OTHER_WORDS: &str = "
     ActiveActive Age Always Approved Async Auto BlobArchived Bound Bytes Certificate CertificateRequest Cluster ClusterIP
-    Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Deferred Delete
+    Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Credentials Deferred Delete
     DeletionByPodGC Deployment Do Empty ErrImageNeverPull ErrImagePull Error Evicted ExternalIP ExternalName
     Failed FailedBinding FailedScheduling False FileSystemResizePending Gi Give IfArchiveExists Image
     ImageInspectError

@@ -167,6 +167,10 @@ impl Requests {
         loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
             let mut command = self.generator.next(now);
+            // An idempotent entry gets its ID from the clock.
+            if command.iter().any(|word| word.starts_with(b"IDMP")) && name(&command) == "XADD" {
+                continue;
+            }
             let name = name(&command).to_owned();
             let second = command.get(1).map(|word| String::from_utf8_lossy(word)).unwrap_or_default();
             self.drawn.extend([name.to_lowercase(), format!("{name}|{second}").to_lowercase()]);

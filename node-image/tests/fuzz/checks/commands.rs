@@ -105,6 +105,7 @@ pub fn check(data: &[u8]) {
     let node = |mode, seed| {
         let mut node = Node::new(mode, protocol, seed);
         node.settings.max_bulk = 1 << 16;
+        node.settings.obeys = mode == ExpiryMode::Ignore;
         node
     };
     let mut world = World {
