@@ -257,7 +257,7 @@ async fn export(options: Export) -> Result<String> {
         shares: (0..shards)
             .map(|index| (folder.path().join(name(index)), even_share(index, shards)))
             .collect(),
-        groups: found.moment.groups.clone(),
+        groups: found.moment.groups.after_migration(),
         patterns: keys,
         dialect: match dialect {
             Server::Redis => Dialect::Redis,

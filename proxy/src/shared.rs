@@ -81,6 +81,8 @@ pub struct Pushed {
     pub map: ClusterMap,
     /// `None` if the operator does not send key groups.
     pub key_groups: Option<KeyGroups>,
+    /// Overrides `key_groups`, which has only the list that release 0.2.0 can read.
+    pub key_placement: Option<KeyGroups>,
 }
 
 /// State shared by all threads.

@@ -157,6 +157,9 @@ impl View {
             }
         }
         kind.groups.iter().for_each(|group| group.hash(&mut hasher));
+        if kind.groups != kind.groups.list() {
+            kind.groups.hash(&mut hasher);
+        }
         let lacks = |(slot, owner): (Slot, &u16)| (kind.is_managed && *owner == u16::MAX).then_some(slot);
         let unowned = (0..SLOT_COUNT).zip(owners.iter()).filter_map(lacks).collect();
         Self { shards, map: hasher.finish(), kind, table, unowned, owners }

@@ -39,7 +39,7 @@ pub(crate) struct Found {
 
 impl Found {
     pub(crate) fn origin(&self) -> Origin {
-        let (cluster, groups) = (self.archive.cluster.clone(), self.moment.groups.clone());
+        let (cluster, groups) = (self.archive.cluster.clone(), self.moment.groups.after_migration());
         Origin { cluster, time_ms: self.moment.time_ms, segment: self.segment, groups, rdb_versions: None }
     }
 

@@ -24,7 +24,13 @@ pub type Slot = u16;
 /// The slot of `key`: CRC16 of its hash tag, modulo 16384.
 #[must_use]
 pub fn key_slot(key: &[u8]) -> Slot {
-    CRC16.checksum(hash_tag(key)) % SLOT_COUNT
+    tag_slot(hash_tag(key))
+}
+
+/// The slot for a result of [`hash_tag`].
+#[inline]
+pub(crate) fn tag_slot(tag: &[u8]) -> Slot {
+    CRC16.checksum(tag) % SLOT_COUNT
 }
 
 /// The part of `key` that is hashed: the text between the first `{` and the next `}` if there is any, or else the whole

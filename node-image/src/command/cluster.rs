@@ -188,6 +188,10 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
             let count = server.keyspace.slot_len(selected(server, key), slot);
             server.reply(key).count(count);
         }
+        (b"kv-countgroups", 3) if server.routing.is_managed() => {
+            let count = server.preview_groups(args.at(2))?;
+            server.reply(key).bulk(&count);
+        }
         (b"getkeysinslot", 4) => keys_in_slot(server, key, args)?,
         (b"getslotmigrations", 2) => slot_migrations::reply(server, key)?,
         (b"slot-stats", 4..) => slot_stats::reply(server, key, args)?,

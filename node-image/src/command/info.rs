@@ -205,7 +205,8 @@ fn cluster(server: &Server, text: &mut String) {
             line!(text, "kv_unconfirmed_master:1");
         }
         if !server.keyspace.groups().is_empty() {
-            line!(text, "kv_key_groups:{}", server.keyspace.groups());
+            line!(text, "kv_key_groups:{}", server.keyspace.groups().list());
+            line!(text, "kv_key_placement:{}", server.keyspace.groups());
         }
         peers(server, text);
     }

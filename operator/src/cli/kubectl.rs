@@ -180,14 +180,13 @@ enum Command {
         /// Name of the KvCluster.
         name: String,
     },
-    /// Preview scaling to a different number of shards: the slots and data to migrate, the estimated time,
+    /// Preview scaling to a different number of shards, or a change of key groups: the data to migrate,
     /// and each shard's memory usage afterwards. Changes nothing.
     Plan {
         /// Name of the KvCluster.
         name: String,
-        /// Target number of shards.
-        #[arg(long)]
-        shards: u16,
+        #[command(flatten)]
+        change: slots::PlanArgs,
     },
     /// Inject faults into masters, one at a time, and report the impact on clients. Requires
     /// spec.failover.gameDays to be Allowed, and permission to read the KvCluster and its Secrets and to
@@ -306,9 +305,7 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
         Command::Drill { name } => super::backup::drill(&Forwarded::of(reach(name)).await?).await,
         Command::Conflicts { name, conflicts } => conflicts.run(&reach(name)).await,
         Command::Slots { name } => slots::print_slots(&of(name).get().await?),
-        Command::Plan { name, shards } => {
-            slots::print_plan(&reach(name.clone()), &of(name).get().await?, shards).await
-        }
+        Command::Plan { name, change } => change.run(&reach(name.clone()), &of(name).get().await?).await,
         Command::Gameday { name, day } => day.run(Pods::of(&client, of(name), &namespace).await?).await,
         Command::Receipts { name, output } => {
             let (_, status) = of(name).look().await?;

@@ -144,12 +144,11 @@ enum Command {
     StartEmpty(StartEmpty),
     /// Show which shard serves which slots, and how much memory their data uses.
     Slots,
-    /// Preview scaling to a different number of shards: the slots and data to migrate, the estimated time,
+    /// Preview scaling to a different number of shards, or a change of key groups: the data to migrate,
     /// and each shard's memory usage afterwards. Changes nothing.
     Plan {
-        /// Target number of shards.
-        #[arg(long)]
-        shards: u16,
+        #[command(flatten)]
+        change: slots::PlanArgs,
     },
     /// Show the records (receipts) of recent failovers and switchovers: cause, timeline, candidates and any
     /// data loss.
@@ -304,9 +303,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Source(SourceCommand::Release) => super::source::release(&layout).await,
         Command::StartEmpty(consent) => consent.run(&layout).await,
         Command::Slots => slots::print_slots(&status::look_at(&layout).await?.0),
-        Command::Plan { shards } => {
+        Command::Plan { change } => {
             let (cluster, _) = status::look_at(&layout).await?;
-            slots::print_plan(&Folder::of(layout)?, &cluster, shards).await
+            change.run(&Folder::of(layout)?, &cluster).await
         }
         Command::Gameday(day) => gameday::gameday(layout, day).await,
         Command::Receipts { output } => receipts(&layout, output),

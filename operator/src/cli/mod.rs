@@ -18,6 +18,7 @@ mod client;
 pub mod crd;
 mod dashboard;
 mod gameday;
+mod group_preview;
 #[cfg(feature = "kubernetes")]
 pub mod kubectl;
 pub mod local;

@@ -4,20 +4,42 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use kv_core::capacity::{Capacity, Resource, Shortfall, SlotBytes};
+use kv_core::key_groups::KeyGroups;
 use kv_core::load::{self, Measure, Piece, SlotLoads};
 use kv_core::plan::Reason;
 use kv_core::rebalance::{self, Move};
 use kv_core::slot::SlotSet;
 use serde::Serialize;
 
-use super::Failure;
 use super::client::{SlotSizes, Who};
 use super::overview::{before_growth, shardable};
 use super::reach::Reach;
 use super::show::{columns, size, words};
+use super::{Failure, group_preview};
 use crate::api::{
     HIBERNATED, KvCluster, KvClusterStatus, NodeHealth, ShardStatus, ShardUsage, WantedState, quantity,
 };
+
+/// The change that `plan` previews.
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+pub(super) struct PlanArgs {
+    /// Target number of shards.
+    #[arg(long)]
+    shards: Option<u16>,
+    /// The complete new value of spec.keyGroups, as YAML or JSON.
+    #[arg(long, value_name = "LIST", value_parser = group_preview::parse)]
+    key_groups: Option<KeyGroups>,
+}
+
+impl PlanArgs {
+    pub(super) async fn run(self, reach: &impl Reach, cluster: &KvCluster) -> Result<ExitCode, Failure> {
+        match self.shards {
+            Some(shards) => print_plan(reach, cluster, shards).await,
+            None => group_preview::print(reach, cluster, &self.key_groups.unwrap_or_default()).await,
+        }
+    }
+}
 
 /// Prints the slots and data of each shard.
 /// Fails if the output cannot be written.
@@ -28,11 +50,7 @@ pub(crate) fn print_slots(cluster: &KvCluster) -> Result<ExitCode, Failure> {
 
 /// Prints the slot migrations needed to reach `shards` shards, without changing anything. Fails if the count
 /// is invalid, some slots have no known owner, or the output cannot be written.
-pub(super) async fn print_plan(
-    reach: &impl Reach,
-    cluster: &KvCluster,
-    shards: u16,
-) -> Result<ExitCode, Failure> {
+async fn print_plan(reach: &impl Reach, cluster: &KvCluster, shards: u16) -> Result<ExitCode, Failure> {
     let sizes = SlotSizes::measure(reach, &Who::default(), cluster).await;
     super::print(&plan(cluster, shards, sizes)?.join("\n"))?;
     Ok(ExitCode::SUCCESS)
@@ -41,15 +59,17 @@ pub(super) async fn print_plan(
 /// Returns the reason if `spec.keyGroups` is being rejected, which also blocks slot migration.
 fn keys_in_the_way(cluster: &KvCluster) -> Option<String> {
     let mut conditions = cluster.status.as_ref()?.conditions.iter();
-    let refusal = conditions.find(|it| it.type_ == "Degraded" && it.reason == "KeysInTheWay")?;
+    let refusal = conditions.find(|it| {
+        it.type_ == "Degraded" && ["KeysInTheWay", "NoRoomForKeyGroups"].contains(&it.reason.as_str())
+    })?;
     Some(refusal.message.clone())
 }
 
-fn shards_of(cluster: &KvCluster) -> &[ShardStatus] {
+pub(super) fn shards_of(cluster: &KvCluster) -> &[ShardStatus] {
     cluster.status.as_ref().map(|status| status.shards.as_slice()).unwrap_or_default()
 }
 
-fn usage(shard: &ShardStatus) -> ShardUsage {
+pub(super) fn usage(shard: &ShardStatus) -> ShardUsage {
     shard.usage.clone().unwrap_or_default()
 }
 
@@ -81,7 +101,7 @@ fn slots(cluster: &KvCluster) -> Vec<Vec<String>> {
     rows
 }
 
-fn served(shard: &ShardStatus) -> SlotSet {
+pub(super) fn served(shard: &ShardStatus) -> SlotSet {
     SlotSet::try_from(shard.slots.clone()).unwrap_or_default()
 }
 
@@ -233,9 +253,13 @@ fn shortfall(
     of_memory.or_else(|| Shortfall::find(Resource::Data, &sizes.data, moves, capacity))
 }
 
-fn describe(cluster: &KvCluster, shortfall: &Shortfall) -> String {
+pub(super) fn evicts_any_key(cluster: &KvCluster) -> bool {
     let policy = cluster.spec.config.get("maxmemory-policy");
-    if policy.is_some_and(|policy| policy.to_string().to_ascii_lowercase().starts_with("allkeys")) {
+    policy.is_some_and(|policy| policy.to_string().to_ascii_lowercase().starts_with("allkeys"))
+}
+
+fn describe(cluster: &KvCluster, shortfall: &Shortfall) -> String {
+    if evicts_any_key(cluster) {
         let (shard, needed, limit) = (shortfall.shard, size(shortfall.needed), size(shortfall.limit));
         return format!("shard {shard} would evict keys, because {needed} do not fit in {limit}");
     }

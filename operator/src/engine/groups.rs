@@ -6,13 +6,17 @@ use std::time::Duration;
 
 use kv_core::capacity::PinnedByShard;
 use kv_core::id::NodeId;
+use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::protocol::{Order, Report, Stage, State};
-use kv_core::plan::{GroupsAnswers, GroupsPlan, Observed, Plan, plan_with_key_groups};
+use kv_core::plan::{
+    GroupsAnswers, GroupsDelay, GroupsPlan, Observed, Plan, plan_with_key_groups, resolve_key_groups,
+};
+use kv_core::sites::MODE_DIRECTIVE;
 use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
 
-use super::ClusterEngine;
 use super::jobs::{Done, Job};
+use super::{ClusterEngine, DesiredState};
 use crate::provider::Platform;
 
 /// Polling interval in a cluster with key groups, in case another operator has changed them.
@@ -20,6 +24,8 @@ const PERIOD: Duration = Duration::from_secs(10);
 
 /// Delay before conflicting keys are counted again after a change is rejected.
 const REFUSED: Duration = Duration::from_secs(1);
+
+const MIGRATING: &str = "MigratingKeyGroups";
 
 /// The engine's key group state.
 #[derive(Default)]
@@ -29,6 +35,8 @@ pub(super) struct Groups {
     sent: BTreeMap<NodeId, Sent>,
     /// The last plan.
     pub plan: GroupsPlan,
+    /// The primary site's groups, if this site must adopt their rule for hash tags.
+    pub of_peer: Option<KeyGroups>,
     /// Code of the most recently reported delay.
     told: Option<&'static str>,
 }
@@ -40,12 +48,29 @@ struct Sent {
 }
 
 impl Groups {
-    /// Computes the plan for a reconciliation pass.
-    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed, pinned: &PinnedByShard) -> Plan {
+    /// Discards the replies of restarted nodes, which may run a different release.
+    fn forget_restarted(&mut self, observed: &Observed) {
         let runs = runs(observed);
-        // A restarted node may run a different release.
         self.sent.retain(|id, sent| runs.get(id) == Some(&sent.run_id.as_str()));
         self.answers.retain(|id, _| self.sent.contains_key(id));
+    }
+
+    /// Completes the spec's list of groups with the rule for hash tags. Returns `None` if nothing changes.
+    pub fn resolve(&mut self, wanted: &DesiredState, observed: &Observed) -> Option<DesiredState> {
+        if !may_match_tags(&wanted.spec) {
+            return None;
+        }
+        self.forget_restarted(observed);
+        let of_peer = self.of_peer.as_ref().filter(|_| wanted.archiving.sites.is_some());
+        let mut resolved = wanted.clone();
+        resolved.spec.key_groups =
+            resolve_key_groups(&wanted.spec.key_groups, of_peer, observed, &self.answers);
+        Some(resolved)
+    }
+
+    /// Computes the plan for a reconciliation pass.
+    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed, pinned: &PinnedByShard) -> Plan {
+        self.forget_restarted(observed);
         let plan;
         (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers, pinned);
         plan
@@ -55,6 +80,11 @@ impl Groups {
     pub fn state(&self) -> Option<&State> {
         self.plan.state.as_ref().filter(|state| state.version > 0)
     }
+}
+
+/// Active-active sites cannot change their groups, so they keep the rule that sites of every release share.
+fn may_match_tags(spec: &PlannerSpec) -> bool {
+    !spec.key_groups.is_empty() && !spec.config.contains_key(MODE_DIRECTIVE)
 }
 
 /// The run id of each node.
@@ -98,10 +128,14 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                     self.reporter.event(None, true, delay.code(), delay.to_string());
                 }
             }
+            (Some(delay @ GroupsDelay::Staging { .. }), _) if self.groups.told != Some(MIGRATING) => {
+                self.groups.told = Some(MIGRATING);
+                self.reporter.event(None, false, MIGRATING, delay.to_string());
+            }
             (Some(delay), Some(state)) if state.stage != Stage::Open => self.groups.told = Some(delay.code()),
             (None, Some(state)) if self.groups.told.is_some() => {
                 self.groups.told = None;
-                let text = format!("spec.keyGroups is in effect: {}", state.groups);
+                let text = format!("spec.keyGroups is in effect: {}", state.groups.list());
                 self.reporter.event(None, false, "KeyGroupsInForce", text);
             }
             _ => {}
@@ -132,11 +166,16 @@ pub(super) async fn preview(
     const LONGEST: Duration = Duration::from_secs(30);
     let (began, mut answers) = (Instant::now(), GroupsAnswers::new());
     let pinned = prober.pinned_memory();
+    let plan = |answers: &GroupsAnswers| {
+        let mut spec = spec.clone();
+        if may_match_tags(&spec) {
+            spec.key_groups = resolve_key_groups(&spec.key_groups, None, observed, answers);
+        }
+        plan_with_key_groups(&spec, observed, answers, &pinned)
+    };
     for round in 0_u32.. {
-        let (_, groups) = plan_with_key_groups(spec, observed, &answers, &pinned);
-        if round > 0
-            && (groups.delay != Some(kv_core::plan::GroupsDelay::Counting) || began.elapsed() > LONGEST)
-        {
+        let (_, groups) = plan(&answers);
+        if round > 0 && (groups.delay != Some(GroupsDelay::Counting) || began.elapsed() > LONGEST) {
             break;
         }
         let asked = groups.orders.into_iter().map(|(id, order)| async move {
@@ -145,5 +184,5 @@ pub(super) async fn preview(
         answers.extend(futures::future::join_all(asked).await.into_iter().flatten());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    plan_with_key_groups(spec, observed, &answers, &pinned)
+    plan(&answers)
 }

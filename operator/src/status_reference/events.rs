@@ -33,6 +33,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("CertificateRenewed", "The nodes are switching to a new certificate."),
             ("Rebalancing", "Slot migration has started or resumed."),
             ("Rebalanced", "All slots are on their target shards."),
+            ("MigratingKeyGroups", "A key group change has started to migrate keys between shards."),
             ("KeyGroupsInForce", "A key group change has taken effect."),
             ("HandedOver", "A switchover has completed."),
             ("SwitchedOver", "The requested node is now the master."),

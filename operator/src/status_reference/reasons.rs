@@ -158,7 +158,14 @@ pub(super) const SECTIONS: &[Section] = &[
             ("MemoryLimitRefused", "A lower memory limit cannot be applied because the data would not fit."),
             ("TieringNotApplied", "A node's image is too old for tiering."),
             ("TieringStillNeeded", "Tiering stays enabled because the data does not fit in memory."),
-            ("KeysInTheWay", "`spec.keyGroups` cannot be applied because existing keys would change shard."),
+            (
+                "KeysInTheWay",
+                "`spec.keyGroups` cannot be applied because existing keys would change shard and cannot be migrated.",
+            ),
+            (
+                "NoRoomForKeyGroups",
+                "`spec.keyGroups` cannot be applied because a shard could not hold its new keys.",
+            ),
             (
                 "ZonesUnknown",
                 "The preferred zone has no effect because the operator cannot read Kubernetes nodes.",

@@ -153,7 +153,7 @@ fn shown<'a>(title: &str, name: &str, value: Cow<'a, str>, front: Front) -> Opti
         (_, "total_connections_received") => front.connections.to_string().into(),
         (_, "rejected_connections") => front.rejected_connections.to_string().into(),
         ("Replication", _) if name.starts_with("master_repl") || name.contains("repl_backlog") => value,
-        (_, "second_repl_offset" | "kv_cluster_uid" | "kv_key_groups") => value,
+        (_, "second_repl_offset" | "kv_cluster_uid" | "kv_key_groups" | "kv_key_placement") => value,
         ("Replication" | "Cluster" | "Cluster Info", _) | (_, "errorstat_MOVED" | "errorstat_ASK") => {
             return None;
         }

@@ -155,7 +155,9 @@ impl Watcher {
 
     fn step(&mut self) {
         let now = self.shared.now();
-        if let Some((Pushed { map, key_groups }, Zones { zone, zones })) = lock(&self.shared.pushed).take() {
+        if let Some((Pushed { map, key_groups, key_placement }, Zones { zone, zones })) =
+            lock(&self.shared.pushed).take()
+        {
             let members = map.shards.iter().flat_map(|shard| &shard.members);
             let placed = members.filter_map(|member| {
                 Some((Address::of(map.addresses.get(&member.id)?)?.socket, zones.get(&member.name)?.clone()))
@@ -163,7 +165,7 @@ impl Watcher {
             self.zones =
                 (zone.or(self.zones.0.take()), placed.chain(self.shared.config.zones.clone()).collect());
             self.survey.take_map(now, Layout::of_map(&map));
-            self.survey.take_groups(now, key_groups);
+            self.survey.take_groups(now, key_placement.or(key_groups));
             self.survey.set_spread(map.shards.len() > 1);
         }
         if self.survey.take_changed() {

@@ -303,7 +303,8 @@ impl Line {
     async fn groups(&self) -> io::Result<Option<KeyGroups>> {
         let reply = self.ask(&[b"INFO", b"cluster"]).await?;
         let text = reply.value().text();
-        let groups = field(text, "kv_key_groups").map(serde_json::from_str).transpose()?;
+        let groups = field(text, "kv_key_placement").or_else(|| field(text, "kv_key_groups"));
+        let groups = groups.map(serde_json::from_str).transpose()?;
         Ok((field(text, "kv_state") != Some("Blank")).then(|| groups.unwrap_or_default()))
     }
 

@@ -3,6 +3,8 @@
 //! [`protocol`] says how the nodes change from one list of groups to another, and [`advice`] finds the groups that clients need.
 
 pub mod advice;
+mod encoding;
+pub(crate) mod migration;
 pub mod protocol;
 
 use std::cmp::Reverse;
@@ -12,7 +14,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::slot::{Slot, SlotSet, hash_tag, key_slot};
+use self::encoding::Encoded;
+use self::migration::{Migration, Ownership};
+use crate::capacity::SlotBytes;
+use crate::slot::{Slot, SlotSet, hash_tag, key_slot, tag_slot};
 
 /// The field's path in a KvCluster.
 pub const FIELD: &str = "spec.keyGroups";
@@ -70,7 +75,7 @@ pub enum InvalidGroups {
 
 /// A cluster's key groups. Independent of input order, and cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(try_from = "Vec<KeyGroup>", into = "Vec<KeyGroup>")]
+#[serde(try_from = "Encoded", into = "Encoded")]
 pub struct KeyGroups(Option<Arc<Table>>);
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -79,6 +84,9 @@ struct Table {
     groups: Vec<(KeyGroup, Slot)>,
     /// For each byte, whether any prefix starts with it. Quickly rules out most ungrouped keys.
     first_bytes: [bool; 256],
+    /// Whether a key also belongs to a group if its hash tag has the group's prefix.
+    matches_tags: bool,
+    migration: Option<Migration>,
 }
 
 impl Table {
@@ -87,14 +95,84 @@ impl Table {
         self.groups.iter().find(|(group, _)| key.starts_with(group.prefix.as_bytes()))
     }
 
+    fn find_by_tag(&self, tag: &[u8]) -> Option<&(KeyGroup, Slot)> {
+        self.matches_tags.then(|| self.find(tag))?
+    }
+
+    fn slot_of_tag(&self, tag: &[u8]) -> Slot {
+        self.find_by_tag(tag).map_or_else(|| tag_slot(tag), |(_, slot)| *slot)
+    }
+
     #[inline(never)]
     fn slot(&self, key: &[u8]) -> Slot {
-        self.find(key).map_or_else(|| key_slot(key), |(_, slot)| *slot)
+        let slot = self.find(key).map_or_else(|| self.slot_of_tag(hash_tag(key)), |(_, slot)| *slot);
+        self.migration.as_ref().map_or(slot, |migration| migration.slot(slot, migration.to.slot(key)))
     }
 }
 
 impl KeyGroups {
-    /// Whether there are no groups.
+    /// `groups` must be valid and sorted.
+    fn build(groups: Vec<KeyGroup>, matches_tags: bool, migration: Option<Migration>) -> Self {
+        if groups.is_empty() && migration.is_none() {
+            return Self(None);
+        }
+        let firsts: BTreeSet<_> = groups.iter().filter_map(|group| group.prefix.bytes().next()).collect();
+        let first_bytes = std::array::from_fn(|byte| u8::try_from(byte).is_ok_and(|it| firsts.contains(&it)));
+        let groups = groups.into_iter().map(|group| (group.clone(), group.slot())).collect();
+        Self(Some(Arc::new(Table { groups, first_bytes, matches_tags, migration })))
+    }
+
+    /// The same groups, which also contain the keys whose hash tag has a group's prefix.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_tag_matching(&self) -> Self {
+        Self::build(self.clone().into(), true, None)
+    }
+
+    /// The list of groups alone, as in the spec and as release 0.2.0 applies it.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn list(&self) -> Self {
+        Self::build(self.clone().into(), false, None)
+    }
+
+    /// Whether the groups contain the keys whose hash tag has a group's prefix.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn matches_tags(&self) -> bool {
+        self.0.as_ref().is_some_and(|table| table.matches_tags)
+    }
+
+    /// The intermediate placement for a change to the groups `to`, or `None` if a shard has too few slots.
+    pub(crate) fn staged_for(&self, to: &Self, owned: &Ownership, sizes: &SlotBytes) -> Option<Self> {
+        let migration = Migration::plan(self, to, owned, sizes)?;
+        Some(Self::build(self.clone().into(), self.matches_tags(), Some(migration)))
+    }
+
+    pub(crate) fn migration(&self) -> Option<&Migration> {
+        self.0.as_ref()?.migration.as_ref()
+    }
+
+    /// While keys are migrating for a change of groups, the new groups.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn migrating_to(&self) -> Option<&Self> {
+        self.migration().map(|migration| &migration.to)
+    }
+
+    /// The groups that are in effect if any key migration is undone.
+    pub(crate) fn before_migration(&self) -> Self {
+        Self::build(self.clone().into(), self.matches_tags(), None)
+    }
+
+    /// The groups that are in effect once any key migration has finished.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn after_migration(&self) -> Self {
+        self.migrating_to().unwrap_or(self).clone()
+    }
+
+    /// Whether there are no groups, and no keys are migrating into one.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -106,10 +184,23 @@ impl KeyGroups {
         self.0.iter().flat_map(|table| &table.groups).map(|(group, _)| group)
     }
 
-    /// Returns the group with the longest prefix that matches `key`.
+    /// Returns the group with the longest prefix that matches `key`, or otherwise its hash tag if the groups
+    /// match tags.
     #[must_use]
     pub fn group(&self, key: &[u8]) -> Option<&KeyGroup> {
+        let table = self.0.as_ref()?;
+        table.find(key).or_else(|| table.find_by_tag(hash_tag(key))).map(|(group, _)| group)
+    }
+
+    fn group_by_prefix(&self, key: &[u8]) -> Option<&KeyGroup> {
         self.0.as_ref()?.find(key).map(|(group, _)| group)
+    }
+
+    /// The slot of the keys that have this hash tag and no group's prefix, regardless of any key migration.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn slot_of_tag(&self, tag: &[u8]) -> Slot {
+        self.0.as_ref().map_or_else(|| tag_slot(tag), |table| table.slot_of_tag(tag))
     }
 
     /// Returns the slot of the key's group, even if the key has a hash tag. Falls back to [`key_slot`] for
@@ -126,6 +217,11 @@ impl KeyGroups {
     /// Returns the slot of all keys that start with `head`, if they are guaranteed to share one.
     #[must_use]
     pub fn slot_of_all(&self, head: &[u8]) -> Option<Slot> {
+        if let Some(migration) = self.migration() {
+            return Some(
+                migration.slot(self.before_migration().slot_of_all(head)?, migration.to.slot_of_all(head)?),
+            );
+        }
         let is_decided = self.group(head).is_some() || hash_tag(head).len() < head.len();
         let slot = is_decided.then(|| self.slot(head))?;
         let mut longer = self.iter().filter(|group| group.prefix.as_bytes().starts_with(head));
@@ -136,8 +232,7 @@ impl KeyGroups {
     /// shard that owns `slots`.
     #[must_use]
     pub fn is_in_the_way(&self, other: &Self, slots: &SlotSet, key: &[u8]) -> bool {
-        (self.group(key).is_some() || other.group(key).is_some())
-            && slots.contains(self.slot(key)) != slots.contains(other.slot(key))
+        slots.contains(self.slot(key)) != slots.contains(other.slot(key))
     }
 }
 
@@ -163,10 +258,7 @@ impl TryFrom<Vec<KeyGroup>> for KeyGroups {
             hash_tag.take_if(|tag| tag == prefix);
         }
         groups.sort_by_key(|group| (Reverse(group.prefix.len()), group.prefix.clone()));
-        let firsts: BTreeSet<_> = groups.iter().filter_map(|group| group.prefix.bytes().next()).collect();
-        let first_bytes = std::array::from_fn(|byte| u8::try_from(byte).is_ok_and(|it| firsts.contains(&it)));
-        let groups: Vec<_> = groups.into_iter().map(|group| (group.clone(), group.slot())).collect();
-        Ok(Self((!groups.is_empty()).then(|| Arc::new(Table { groups, first_bytes }))))
+        Ok(Self::build(groups, false, None))
     }
 }
 
@@ -205,6 +297,15 @@ mod tests {
         ] {
             assert_eq!(groups.slot(key.as_bytes()), key_slot(like.as_bytes()), "{key}");
         }
+    }
+
+    #[test]
+    fn a_hash_tag_with_the_prefix_joins_the_group_unless_it_was_stored_as_a_list() {
+        let released: KeyGroups = serde_json::from_str(r#"[{"prefix":"order:"}]"#).unwrap();
+        let (current, key) = (released.with_tag_matching(), b"channel:{order:1}");
+        assert_eq!((released.slot(key), current.slot(key)), (key_slot(key), current.slot(b"order:1")));
+        assert_eq!(released.to_string(), r#"[{"prefix":"order:"}]"#);
+        assert!(serde_json::from_str::<Vec<KeyGroup>>(&current.to_string()).is_err());
     }
 
     #[test]

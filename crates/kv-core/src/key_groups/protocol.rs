@@ -1,9 +1,10 @@
 //! `KV GROUPS uid order`: the protocol by which the operator changes the key groups on all nodes. The reply
 //! is a [`Report`].
 //!
-//! A change never moves keys between shards. It is therefore allowed only if there are no conflicting keys
-//! ("in the way" in identifiers): keys that would belong to another shard afterwards. Nodes go through the
-//! following stages, each with a higher version:
+//! The protocol never moves keys between shards. It therefore proceeds only if there are no conflicting keys
+//! ("in the way" in identifiers): keys that would belong to another shard afterwards. If there are any, the
+//! operator runs the protocol twice, and migrates slots in between. Nodes go through the following stages,
+//! each with a higher version:
 //!
 //! | stage | starts when | requests for conflicting keys |
 //! |---|---|---|
@@ -21,7 +22,10 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::KeyGroups;
+use crate::capacity::SlotBytes;
 use crate::id::{Epoch, NodeId};
+use crate::load::SlotLoads;
+use crate::slot::SlotSet;
 
 /// A node's key groups and the progress of any change to them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,13 +113,17 @@ pub struct Report {
     pub regrouping: bool,
     /// The node's last completed count of conflicting keys.
     pub count: Option<Count>,
+    /// Whether the node supports staging slots and groups that match hash tags.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub migrates_keys: bool,
 }
 
 impl Report {
     /// Creates the report of a node that is not regrouping keys and has not counted conflicting keys.
     #[must_use]
     pub fn new(id: NodeId, state: State) -> Self {
-        Self { id, state, regrouping: false, count: None }
+        Self { id, state, regrouping: false, count: None, migrates_keys: false }
     }
 }
 
@@ -133,13 +141,68 @@ pub struct Count {
     pub keys: BTreeMap<String, u64>,
     /// A replica that has reached this offset has no conflicting keys beyond those counted.
     pub offset: u64,
+    /// The bytes of the conflicting keys, by their new slot.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub leaving: SlotLoads,
+    /// The shard's part of each proposed group, by prefix.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub sizes: BTreeMap<String, GroupSize>,
+    /// Whether the groups affect copies that remain from a slot migration. In another slot, those copies would
+    /// never be deleted.
+    #[serde(default)]
+    #[doc(hidden)]
+    pub has_leftovers: bool,
+}
+
+/// The existing keys that a proposed group would contain.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub struct GroupSize {
+    pub keys: u64,
+    /// Approximate size in memory and on disk.
+    pub bytes: u64,
+    /// The number of keys that the group would take out of the slot of their hash tag.
+    pub foreign_tags: u64,
+}
+
+impl GroupSize {
+    /// Sums the counts of all shards, by prefix.
+    pub fn totals<'a>(counts: impl IntoIterator<Item = &'a Count>) -> BTreeMap<String, Self> {
+        let mut totals = BTreeMap::<String, Self>::new();
+        for (prefix, size) in counts.into_iter().flat_map(|count| &count.sizes) {
+            let total = totals.entry(prefix.clone()).or_default();
+            total.keys += size.keys;
+            total.bytes += size.bytes;
+            total.foreign_tags += size.foreign_tags;
+        }
+        totals
+    }
 }
 
 impl Count {
+    /// The bytes that each slot would receive from other shards.
+    #[doc(hidden)]
+    pub fn arriving<'a>(counts: impl IntoIterator<Item = &'a Self>) -> SlotBytes {
+        let mut bytes = SlotBytes::default();
+        counts.into_iter().for_each(|count| bytes.add_report(&count.leaving, &SlotSet::all()));
+        bytes
+    }
+
     /// A count that has found nothing yet.
     #[must_use]
     pub fn new(groups: KeyGroups, version: u64, epoch: Epoch) -> Self {
-        Self { groups, version, epoch, keys: BTreeMap::new(), offset: 0 }
+        Self {
+            groups,
+            version,
+            epoch,
+            keys: BTreeMap::new(),
+            offset: 0,
+            leaving: SlotLoads::default(),
+            sizes: BTreeMap::new(),
+            has_leftovers: false,
+        }
     }
 
     /// Whether the count applies to these groups, version and epoch.

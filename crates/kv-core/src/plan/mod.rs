@@ -58,9 +58,9 @@ mod status;
 pub use crate::compat::plan::{plan, plan_with_groups, succeed};
 #[allow(deprecated)]
 pub use crate::compat::status::{ClusterStatus, Condition, ConditionKind, status};
-#[doc(hidden)]
-pub use groups::plan_with_key_groups;
 pub use groups::{GroupsAnswers, GroupsDelay, GroupsPlan};
+#[doc(hidden)]
+pub use groups::{plan_with_key_groups, resolve_key_groups};
 pub use observed::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, Vote};
 pub use progress::{MoveState, MoveStatus};
 pub use reason::{Change, Departure, DiskError, Loss, Reason};
@@ -75,6 +75,7 @@ pub use step::{Action, Plan, ShardPlan, Step, WishEnd, Workload};
 pub type NodeCondition = NodeHealth;
 
 use crate::capacity::PinnedByShard;
+use crate::key_groups::migration::Ownership;
 use crate::spec::PlannerSpec;
 use free::Free;
 use next::Candidates;
@@ -94,11 +95,17 @@ pub fn plan_failover(spec: &PlannerSpec, observed: &Observed, shard: u16) -> Opt
 #[must_use]
 #[doc(hidden)]
 pub fn plan_cluster(spec: &PlannerSpec, observed: &Observed) -> Plan {
-    plan_with_pinned_memory(spec, observed, &PinnedByShard::new())
+    plan_with_pinned_memory(spec, observed, &PinnedByShard::new(), None)
 }
 
-/// Like [`plan_cluster`], and also checks that tiered shards have enough memory for migrating slots.
-fn plan_with_pinned_memory(spec: &PlannerSpec, observed: &Observed, pinned: &PinnedByShard) -> Plan {
+/// Like [`plan_cluster`], and also checks that tiered shards have enough memory for migrating slots. If there is
+/// a `goal`, slots migrate to reach it instead of being rebalanced.
+fn plan_with_pinned_memory(
+    spec: &PlannerSpec,
+    observed: &Observed,
+    pinned: &PinnedByShard,
+    goal: Option<&Ownership>,
+) -> Plan {
     // Gather facts about the shards.
     let mut shards = survey(spec, observed);
     claims::find(&mut shards);
@@ -107,7 +114,7 @@ fn plan_with_pinned_memory(spec: &PlannerSpec, observed: &Observed, pinned: &Pin
 
     // Find each shard's candidate steps, and the slots to migrate.
     let candidates: Vec<_> = shards.iter().map(|view| Candidates::of(view, &shards, &free)).collect();
-    let moves = transfer::moves(&shards);
+    let moves = goal.map_or_else(|| transfer::moves(&shards), |goal| transfer::moves_to(goal, &shards));
     let hindrance = preflight::hindrance(&shards, &moves, pinned);
     let stages = schedule::schedule(&shards, &moves, hindrance.is_some());
     let idle = shards.iter().zip(&candidates).filter(|(_, candidates)| candidates.is_free());

@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::control::{ExportReport, ImportReport};
+use crate::key_groups::migration::Ownership;
 use crate::plan::reason::{Change, Reason};
 use crate::plan::schedule::Stage;
 use crate::plan::side::{Side, completed};
@@ -65,29 +66,44 @@ pub(super) fn held_up(view: &View<'_>, moves: &[Move], hindrance: Option<&Reason
     reason.or_else(|| is_extra.then_some(Reason::Retiring)).map(Step::Wait)
 }
 
-/// All desired migrations. Empty until every slot's owner is known. Slots in mid-handover count towards their
-/// target.
+/// All migrations that rebalancing needs. Empty until every shard exists and every slot's owner is known.
 pub(super) fn moves(views: &[View<'_>]) -> Vec<Move> {
+    let owned = ownership(views).filter(|_| views.iter().all(|view| view.config.is_some()));
+    let (Some(owned), Some(first)) = (owned, views.first()) else { return Vec::new() };
+    let spec = &first.spec;
+    match spec.rebalance.strategy.measure() {
+        None => rebalance::moves(&owned, spec.shards, &spec.rebalance.weights),
+        Some(measure) => load::moves(measure, views, owned),
+    }
+}
+
+/// The migrations that lead to `goal`. Empty until every slot's owner is known.
+pub(super) fn moves_to(goal: &Ownership, views: &[View<'_>]) -> Vec<Move> {
+    let mut moves = Vec::new();
+    for (from, own) in ownership(views).unwrap_or_default() {
+        let targets = goal.iter().filter(|(to, slots)| **to != from && !slots.is_disjoint(&own));
+        moves.extend(targets.map(|(to, slots)| Move {
+            slots: own.clone().intersection(slots),
+            from,
+            to: *to,
+        }));
+    }
+    moves
+}
+
+/// Each shard's slots, if all are known and may migrate. Slots in mid-handover count towards their target.
+fn ownership(views: &[View<'_>]) -> Option<Ownership> {
+    let configs = || views.iter().filter_map(|view| Some((view.index, view.config?)));
     // While a shard replicates from an external source, it must own the same slots as that source.
-    let configs = views.iter().map(|view| {
-        let config = view.config.filter(|config| config.source.is_none())?;
-        Some((view.index, config.slots.clone()))
-    });
-    let owned: Option<BTreeMap<_, _>> = configs.collect();
-    let (Some(mut owned), Some(first)) = (owned, views.first()) else { return Vec::new() };
-    for given in views.iter().filter_map(|view| view.config).flat_map(|config| &config.given) {
+    let own = configs().map(|(index, config)| config.source.is_none().then(|| (index, config.slots.clone())));
+    let mut owned: Ownership = own.collect::<Option<_>>()?;
+    for given in configs().flat_map(|(_, config)| &config.given) {
         let slots = owned.entry(given.to).or_default();
         *slots = std::mem::take(slots).union(&given.slots);
     }
     let total: usize = owned.values().map(SlotSet::len).sum();
     let all = owned.values().fold(SlotSet::default(), SlotSet::union);
-    let known = total == usize::from(SLOT_COUNT) && all.len() == total;
-    let spec = &first.spec;
-    match spec.rebalance.strategy.measure() {
-        _ if !known => Vec::new(),
-        None => rebalance::moves(&owned, spec.shards, &spec.rebalance.weights),
-        Some(measure) => load::moves(measure, views, owned),
-    }
+    (total == usize::from(SLOT_COUNT) && all.len() == total).then_some(owned)
 }
 
 /// The steps that change the configuration or the import of a migration's source or target shard.

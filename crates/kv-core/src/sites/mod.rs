@@ -38,7 +38,7 @@ use std::path::PathBuf;
 
 pub use decide::{Hindrance, check_peer, decide, hindrance, is_peer_away, stage_of};
 #[doc(hidden)]
-pub use peer::{PeerData, PeerObservations, clock_skew_ms};
+pub use peer::{PeerData, PeerObservations, clock_skew_ms, groups_to_adopt};
 pub use record::{
     Batch, Discarded, Forced, Local, Loss, Order, Place, Places, Position, Record, Refused, SiteRole, Stage,
 };

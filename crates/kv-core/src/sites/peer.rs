@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use serde::{Deserialize, Serialize};
 
 use super::{Status, is_whole};
+use crate::key_groups::KeyGroups;
 
 /// Whether the other site of a primary and standby pair has data.
 #[doc(hidden)]
@@ -47,6 +48,25 @@ pub struct PeerObservations {
     pub data: PeerData,
     /// The [`clock_skew_ms`] of each peer, by name.
     pub clock_skew_ms: BTreeMap<String, i64>,
+    /// See [`groups_to_adopt`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_groups: Option<KeyGroups>,
+}
+
+/// Returns the peer's key groups if they differ only in whether they match hash tags, and this is the site
+/// that must change. The same spec can lead to either rule, depending on the release that applied it.
+#[doc(hidden)]
+#[must_use]
+pub fn groups_to_adopt(own: &[Status], peer: &[Status]) -> Option<KeyGroups> {
+    let (own, peer) = (own.first()?, peer.first()?);
+    let is_standby = |master: &Status| {
+        master
+            .stage()
+            .map_or(master.wish.site != master.wish.primary, |stage| stage.role == super::SiteRole::Standby)
+    };
+    let theirs = peer.groups.after_migration();
+    let differs = own.groups.iter().eq(theirs.iter()) && own.groups.matches_tags() != theirs.matches_tags();
+    (differs && is_standby(own) && !is_standby(peer)).then_some(theirs)
 }
 
 /// How far the worst of a peer's clocks is ahead of the local clock, or behind it if negative. `readings` were taken

@@ -145,6 +145,15 @@ impl<'a> Entry<'a> {
         }
     }
 
+    /// The approximate size of the value in memory and on disk.
+    #[must_use]
+    pub fn stored_bytes(&self) -> usize {
+        match self.value {
+            Stored::Cold(stub) => stub.locator.size(),
+            Stored::Resident(value) => value.memory() + value.chunked().map_or(0, |chunked| chunked.bytes()),
+        }
+    }
+
     /// The value's location on disk, if the entry is cold.
     #[inline]
     #[must_use]

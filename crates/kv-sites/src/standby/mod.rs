@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use kv_core::sites::{
     Discarded, PeerData, PeerObservations, SiteReport, SiteRole, Stage, Status, check_peer, decide,
-    hindrance, is_peer_away, is_whole, new_loss, noted_loss, stage_of, synced_ms,
+    groups_to_adopt, hindrance, is_peer_away, is_whole, new_loss, noted_loss, stage_of, synced_ms,
 };
 use tokio::time::sleep;
 
@@ -227,7 +227,11 @@ impl Rounds {
         let failure = self.link.problems.of(Component::Peer).map(|problem| problem.reason);
         let is_failing = failure.is_some_and(|reason| !crate::peer::is_credential_error(&reason));
         let data = PeerData::of(peer, is_failing);
-        let observations = PeerObservations { data, clock_skew_ms: [self.link.clock_skew()].into() };
+        let observations = PeerObservations {
+            data,
+            clock_skew_ms: [self.link.clock_skew()].into(),
+            key_groups: groups_to_adopt(own, peer),
+        };
         self.reports.send_replace(Some((report, observations)));
     }
 }

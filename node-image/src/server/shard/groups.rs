@@ -10,8 +10,9 @@ use kv_core::shard::ShardConfig;
 use kv_core::slot::{Slot, SlotSet, key_slot};
 
 use super::Shard;
+use super::group_count::{BATCH, Counter};
 use crate::command::{CommandError, CommandResult, CommandSpec};
-use crate::keyspace::{At, Keyspace};
+use crate::keyspace::Keyspace;
 use crate::notice;
 use crate::server::write_log::Log;
 use crate::server::{Clock, Refusal, Routing, Server};
@@ -19,28 +20,12 @@ use crate::server::{Clock, Refusal, Routing, Server};
 /// Time slice for scanning keys. Clients are blocked for this long.
 const SLICE: Duration = Duration::from_micros(250);
 
-/// Number of keys scanned between clock checks.
-const BATCH: usize = 64;
-
-/// After counting conflicting keys, the node waits for this multiple of the scan's duration, and at least
-/// [`LEAST_REST`], before counting again.
-const REST: u32 = 20;
-const LEAST_REST: Duration = Duration::from_secs(1);
-
-/// Counts of the keys that conflict with proposed key groups.
+/// Counts of the keys that proposed key groups would affect.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
-    running: Option<Counting>,
-    /// The last completed count, and the earliest time at which it may be repeated.
-    last: Option<(Count, Instant)>,
-}
-
-#[derive(Debug)]
-struct Counting {
-    count: Count,
-    db: usize,
-    cursor: u64,
-    took: Duration,
+    for_operator: Counter,
+    /// Separate, so that a preview cannot delay a change.
+    for_preview: Counter,
 }
 
 /// The error for a request that cannot run until a key group change completes.
@@ -100,23 +85,19 @@ impl Shard {
             self.counts = Counts::default();
             return;
         };
-        let (version, epoch, now) = (routing.groups().version, config.epoch, clock.instant);
-        let has_all_slots = config.slots == SlotSet::all();
-        let Counts { running, last } = &mut self.counts;
-        let is_same = |count: &Count| count.is_of(&groups, version, epoch);
-        let is_known = running.as_ref().is_some_and(|running| is_same(&running.count))
-            || last.as_ref().is_some_and(|(count, again)| is_same(count) && now < *again);
-        let count = Count::new(groups, version, epoch);
-        if has_all_slots {
-            *last = Some((count, now));
-        } else if !is_known {
-            *running = Some(Counting { count, db: 0, cursor: 0, took: Duration::ZERO });
+        let count = Count::new(groups, routing.groups().version, config.epoch);
+        if config.slots == SlotSet::all() {
+            self.counts.for_operator = Counter::finished(count, clock.instant);
+        } else {
+            self.counts.for_operator.request(count, clock.instant);
         }
     }
 
     /// Whether keys are being counted or moved to their new slots.
     pub(in crate::server) fn has_group_work(&self, keyspace: &Keyspace) -> bool {
-        keyspace.is_regrouping() || self.counts.running.is_some()
+        keyspace.is_regrouping()
+            || self.counts.for_operator.is_running()
+            || self.counts.for_preview.is_running()
     }
 
     /// Runs one time slice of counting or regrouping.
@@ -131,34 +112,9 @@ impl Shard {
         while keyspace.is_regrouping() && began.elapsed() < SLICE {
             keyspace.regroup(BATCH);
         }
-        let Some(mut running) = self.counts.running.take() else { return };
-        let Some(config) =
-            self.config_for_count(keyspace, routing).filter(|config| config.epoch == running.count.epoch)
-        else {
-            return;
-        };
-        let (present, Count { groups, keys, .. }) = (keyspace.groups(), &mut running.count);
-        while running.db < keyspace.databases() && began.elapsed() < SLICE {
-            let at = At { db: running.db, now: clock.unix_ms };
-            running.cursor = keyspace.scan_entries(at, running.cursor, BATCH, |entry| {
-                // A source that already uses these groups sends keys that hash outside this shard until the
-                // groups take effect.
-                let is_awaited = || config.source.is_some() && config.slots.contains(groups.slot(entry.key));
-                if present.is_in_the_way(groups, &config.slots, entry.key) && !is_awaited() {
-                    let of = [groups.group(entry.key), present.group(entry.key)].into_iter().flatten();
-                    let prefix = of.map(|group| &group.prefix).max_by_key(|prefix| prefix.len());
-                    *keys.entry(prefix.cloned().unwrap_or_default()).or_default() += 1;
-                }
-            });
-            running.db += usize::from(running.cursor == 0);
-        }
-        running.took += began.elapsed();
-        if running.db < keyspace.databases() {
-            self.counts.running = Some(running);
-        } else {
-            running.count.offset = log.offset();
-            let again = clock.instant + LEAST_REST.max(running.took * REST);
-            self.counts.last = Some((running.count, again));
+        let config = self.config_for_count(keyspace, routing);
+        for counter in [&mut self.counts.for_operator, &mut self.counts.for_preview] {
+            counter.step(keyspace, config, log.offset(), clock, SLICE);
         }
     }
 }
@@ -187,8 +143,30 @@ impl Server {
         }
         let mut report = Report::new(self.routing.id(), self.routing.groups().clone());
         report.regrouping = self.keyspace.is_regrouping();
-        report.count = self.shard.counts.last.as_ref().map(|(count, _)| count.clone());
+        report.count = self.shard.counts.for_operator.last().cloned();
+        report.migrates_keys = true;
         Ok(report)
+    }
+
+    /// `CLUSTER KV-COUNTGROUPS`: returns the [`Count`] for the given groups as JSON, or nothing while the keys are
+    /// still being scanned.
+    pub(crate) fn preview_groups(&mut self, groups: &[u8]) -> Result<Vec<u8>, CommandError> {
+        /// Enough for the longest valid list, even if every character is escaped.
+        const MAX_BYTES: usize = 256 * 1024;
+        let groups = Some(groups)
+            .filter(|text| text.len() <= MAX_BYTES)
+            .and_then(|text| serde_json::from_slice(text).ok());
+        let groups = groups
+            .filter(|groups: &KeyGroups| groups.migrating_to().is_none())
+            .ok_or(CommandError::Syntax)?;
+        let config = self.shard.config_for_count(&self.keyspace, &self.routing).ok_or_else(|| {
+            CommandError::text(
+                "ERR only a master can count keys, and only while no keys or slots are migrating",
+            )
+        })?;
+        let count = Count::new(groups, self.routing.groups().version, config.epoch);
+        let count = self.shard.counts.for_preview.request(count, self.clock.instant);
+        Ok(count.and_then(|count| serde_json::to_vec(count).ok()).unwrap_or_default())
     }
 
     fn apply_groups(&mut self) {

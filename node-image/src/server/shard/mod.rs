@@ -1,6 +1,7 @@
 //! This node's membership in its shard and cluster: promises, shard configuration, cluster map, role, lease,
 //! and slot and key migrations. Code that reacts to a new configuration or map belongs here.
 
+mod group_count;
 pub(crate) mod groups;
 mod herald;
 pub(crate) mod lease;

@@ -18,6 +18,7 @@ use super::reach::Reach;
 use super::{Failure, note, print};
 
 mod conflicts;
+mod group_counts;
 mod history;
 mod link;
 mod login;
@@ -29,6 +30,7 @@ mod session;
 mod slot_sizes;
 
 pub(super) use conflicts::Conflicts;
+pub(super) use group_counts::count_groups;
 pub(super) use link::{ANSWER_WITHIN, Link};
 pub(super) use login::{Login, Who};
 use pool::Pool;

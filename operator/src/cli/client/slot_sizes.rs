@@ -56,10 +56,18 @@ async fn metric(pool: &mut Pool<'_, impl Reach>, name: &str) -> Result<SlotBytes
 }
 
 async fn ask(pool: &mut Pool<'_, impl Reach>, words: &[&str]) -> Result<Vec<Reply>, Failure> {
+    Ok(ask_by_name(pool, words).await?.into_iter().map(|(_, reply)| reply).collect())
+}
+
+/// Returns each master's name and reply. Fails if any reply is an error.
+pub(super) async fn ask_by_name(
+    pool: &mut Pool<'_, impl Reach>,
+    words: &[&str],
+) -> Result<Vec<(String, Reply)>, Failure> {
     let words: Vec<_> = words.iter().map(|word| word.as_bytes().to_vec()).collect();
     let checked = |(node, reply): (String, Reply)| match reply.error() {
         Some(why) => Err(format!("{node}: {why}").into()),
-        None => Ok(reply),
+        None => Ok((node, reply)),
     };
     pool.at_masters(&words, Join::Concat).await?.into_iter().map(checked).collect()
 }

@@ -311,6 +311,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.backups.primary_start = PrimaryStart::default();
             return None;
         };
+        if let PollResult::Report(report) = heard {
+            self.groups.of_peer = report.peers.as_ref().and_then(|peers| peers.key_groups.clone());
+        }
         self.backups.primary_start.steer(sites, heard, observed, plan).or_else(|| {
             self.sight.prober.awaits_initial_sync().then(|| Problem {
                 reason: INITIAL_SYNC.to_owned(),

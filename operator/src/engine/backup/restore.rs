@@ -13,6 +13,7 @@ use kv_core::id::Epoch;
 use kv_core::key_groups::KeyGroups;
 use kv_core::plan::{Action, Change, GroupsPlan, Observed, Plan, Reason, Step};
 use kv_core::shard::ShardConfig;
+use kv_core::sites::MODE_DIRECTIVE;
 use kv_core::slot::even_share;
 use kv_core::source::{Source, Sources, Tls, Writers};
 use kv_core::spec::PlannerSpec;
@@ -116,6 +117,10 @@ impl Restoring {
             _ if has_own_groups => own,
             (Some(record), _) if record.stage == Stage::Refused => record.groups.clone(),
             (_, Phase::Refused) => own,
+            // The groups of active-active sites never match hash tags.
+            (Some(Record { origin: Some(origin), .. }), _) if spec.config.contains_key(MODE_DIRECTIVE) => {
+                origin.groups.list()
+            }
             (Some(Record { origin: Some(origin), .. }), _) => origin.groups.clone(),
             _ => own,
         };
@@ -144,7 +149,7 @@ impl Restoring {
     /// whose record was lost.
     pub fn keep_groups(&mut self, present: &GroupsPlan) {
         if let Some(state) = present.state.as_ref().filter(|_| self.inherits_from_nodes()) {
-            self.groups = state.groups.clone();
+            self.groups = state.groups.after_migration();
         }
     }
 

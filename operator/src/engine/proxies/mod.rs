@@ -35,7 +35,10 @@ struct Map<'a> {
     #[serde(flatten)]
     map: &'a ClusterMap,
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_groups: Option<&'a KeyGroups>,
+    key_placement: Option<&'a KeyGroups>,
+    /// For proxies of release 0.2.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_groups: Option<KeyGroups>,
 }
 
 /// The engine's proxy state.
@@ -95,9 +98,12 @@ impl Proxies {
         if self.news.borrow().as_ref().is_some_and(is_told) {
             return;
         }
-        if let Ok(map) =
-            serde_json::to_vec(&Map { map: &plan.map, key_groups: groups.map(|state| &state.groups) })
-        {
+        let key_placement = groups.map(|state| &state.groups);
+        if let Ok(map) = serde_json::to_vec(&Map {
+            map: &plan.map,
+            key_placement,
+            key_groups: key_placement.map(KeyGroups::list),
+        }) {
             let news = RoutingUpdate { digest, map: map.into(), zones };
             self.news.send_replace(Some(Arc::new(news)));
         }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 
 use super::GroupsDelay;
 use super::nodes::{Node, Nodes};
-use crate::control::LinkState;
+use crate::capacity::SlotBytes;
+use crate::control::{LinkState, NodeReport};
 use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
+use crate::key_groups::migration::Ownership;
 use crate::key_groups::protocol::{Count, Stage, State};
 use crate::plan::{Plan, ShardPlan};
 use crate::shard::{Member, ShardConfig};
@@ -32,26 +34,30 @@ impl Next {
     }
 }
 
-/// The step that leads from the newest state towards the `wanted` groups.
-pub(super) fn next(state: &State, wanted: &KeyGroups, nodes: &Nodes<'_>, plan: &Plan) -> Next {
-    let change = Change { state, nodes, plan };
-    match &state.stage {
-        Stage::Open => change.begin(wanted),
-        Stage::Checking(next) => change.decide(next, wanted),
-        Stage::Closing(_) => change.end(),
-    }
-}
-
-struct Change<'a> {
-    state: &'a State,
-    nodes: &'a Nodes<'a>,
-    plan: &'a Plan,
+pub(super) struct Change<'a> {
+    /// The newest state.
+    pub state: &'a State,
+    pub nodes: &'a Nodes<'a>,
+    pub plan: &'a Plan,
+    /// Whether the user has paused slot migration.
+    pub is_paused: bool,
 }
 
 impl<'a> Change<'a> {
+    /// The step that leads towards the `wanted` groups.
+    pub fn next(&self, wanted: &KeyGroups) -> Next {
+        match &self.state.stage {
+            Stage::Open => self.begin(wanted),
+            Stage::Checking(next) => self.decide(next, wanted),
+            Stage::Closing(_) => self.end(),
+        }
+    }
+
     /// Counts conflicting keys without blocking any, so that a rejected change does not affect clients.
     fn begin(&self, wanted: &KeyGroups) -> Next {
-        let (state, old) = (self.state, self.nodes.names(Node::is_old));
+        let state = self.state;
+        let old =
+            self.nodes.names(|node| node.is_old() || (wanted.matches_tags() && node.cannot_migrate_keys()));
         if self.is_split() {
             return Next::go(state.then(state.groups.clone(), Stage::Open));
         }
@@ -71,6 +77,10 @@ impl<'a> Change<'a> {
                 Next::wait(GroupsDelay::Agreeing)
             };
         }
+        let is_migrating = state.groups.migration().is_some();
+        if is_migrating && !(self.plan.moves.is_empty() && self.plan.under_way.is_empty()) {
+            return Next::wait(GroupsDelay::Migrating);
+        }
         if let Some(delay) =
             self.obstacle().or_else(|| (!self.is_everywhere()).then_some(GroupsDelay::Agreeing))
         {
@@ -78,9 +88,55 @@ impl<'a> Change<'a> {
         }
         match self.in_the_way(wanted) {
             None => self.count(wanted, GroupsDelay::Counting),
-            Some(keys) if !keys.is_empty() => self.count(wanted, GroupsDelay::KeysInTheWay(keys)),
-            Some(_) => Next::go(state.then(state.groups.clone(), Stage::Checking(wanted.clone()))),
+            Some(_) if self.has_leftovers(wanted) => self.count(wanted, GroupsDelay::Moves),
+            Some(keys) if keys.is_empty() => self.propose(wanted.clone()),
+            Some(_) if is_migrating => self.count(wanted, GroupsDelay::Migrating),
+            Some(keys) => self.stage(wanted, keys),
         }
+    }
+
+    fn propose(&self, groups: KeyGroups) -> Next {
+        Next::go(self.state.then(self.state.groups.clone(), Stage::Checking(groups)))
+    }
+
+    /// Starts migrating the conflicting `keys`, if that is possible.
+    fn stage(&self, wanted: &KeyGroups, keys: BTreeMap<String, u64>) -> Next {
+        let is_supported = self.nodes.names(Node::cannot_migrate_keys).is_empty()
+            && self.shards().all(|(_, config)| config.source.is_none());
+        let mut sizes = SlotBytes::default();
+        for (config, master) in self.masters() {
+            master.loads.iter().for_each(|loads| sizes.add_report(loads, &config.slots));
+        }
+        let staged = self.state.groups.staged_for(wanted, &self.ownership(), &sizes);
+        let Some(staged) = staged.filter(|_| is_supported) else {
+            return self.count(wanted, GroupsDelay::KeysInTheWay(keys));
+        };
+        if let Some(shortfall) = self.shortfall(wanted) {
+            return self.count(wanted, shortfall);
+        }
+        if self.is_paused {
+            return Next::wait(GroupsDelay::Paused);
+        }
+        let bytes = self.counts(wanted).map(|count| count.leaving.total()).sum();
+        Next {
+            delay: Some(GroupsDelay::Staging { keys: keys.values().sum(), bytes }),
+            ..self.propose(staged)
+        }
+    }
+
+    /// Finds a shard that cannot hold the keys that it would receive. Shards that may evict any key are exempt.
+    fn shortfall(&self, wanted: &KeyGroups) -> Option<GroupsDelay> {
+        let arriving = Count::arriving(self.counts(wanted));
+        self.masters().find_map(|(config, master)| {
+            let usage = Some(&master.usage).filter(|usage| usage.max_bytes > 0 && !usage.evicts)?;
+            let bytes = arriving.sum(&config.slots);
+            let (needed, limit) = (usage.used_bytes.saturating_add(bytes), usage.max_bytes);
+            (bytes > 0 && needed > limit).then_some(GroupsDelay::NoRoom {
+                shard: config.shard,
+                needed,
+                limit,
+            })
+        })
     }
 
     /// Counts again while no conflicting keys can be created. Clients may be blocked on such keys, so any
@@ -88,8 +144,10 @@ impl<'a> Change<'a> {
     fn decide(&self, next: &KeyGroups, wanted: &KeyGroups) -> Next {
         let state = self.state;
         let keys = self.in_the_way(next);
-        let is_refused = keys.as_ref().is_some_and(|keys| !keys.is_empty());
-        if next != wanted || is_refused || self.is_split() || self.obstacle().is_some() {
+        let is_refused = keys.as_ref().is_some_and(|keys| !keys.is_empty()) || self.has_leftovers(next);
+        let is_outdated = next.after_migration() != *wanted
+            || next.migration().is_some_and(|migration| migration.ownership_before() != self.ownership());
+        if is_outdated || is_refused || self.is_split() || self.obstacle().is_some() {
             Next::go(state.then(state.groups.clone(), Stage::Closing(next.clone())))
         } else if keys.is_some() && self.is_everywhere() && self.have_replicas_caught_up(next) {
             Next::go(state.then(next.clone(), Stage::Closing(state.groups.clone())))
@@ -119,6 +177,14 @@ impl<'a> Change<'a> {
     fn shards(&self) -> impl Iterator<Item = (&'a ShardPlan, &'a ShardConfig)> {
         let founded = self.plan.shards.iter().filter_map(|shard| Some((shard, shard.config.as_ref()?)));
         founded.filter(|(_, config)| !config.slots.is_empty() || !config.given.is_empty())
+    }
+
+    fn ownership(&self) -> Ownership {
+        self.shards().map(|(shard, config)| (shard.index, config.slots.clone())).collect()
+    }
+
+    fn masters(&self) -> impl Iterator<Item = (&'a ShardConfig, &'a NodeReport)> {
+        self.shards().filter_map(|(_, config)| Some((config, self.nodes.get(config.master)?.report)))
     }
 
     fn members(&self) -> impl Iterator<Item = &'a Member> {
@@ -178,6 +244,14 @@ impl<'a> Change<'a> {
     fn counted(&self, config: &ShardConfig, groups: &KeyGroups) -> Option<&'a Count> {
         let count = self.nodes.get(config.master)?.groups?.count.as_ref();
         count.filter(|count| count.is_of(groups, self.state.version, config.epoch))
+    }
+
+    fn counts(&self, groups: &KeyGroups) -> impl Iterator<Item = &'a Count> {
+        self.shards().filter_map(move |(_, config)| self.counted(config, groups))
+    }
+
+    fn has_leftovers(&self, groups: &KeyGroups) -> bool {
+        self.counts(groups).any(|count| count.has_leftovers)
     }
 
     /// The number of conflicting keys per prefix, once all masters have finished counting.

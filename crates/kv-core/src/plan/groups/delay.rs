@@ -2,14 +2,17 @@
 
 use std::collections::BTreeMap;
 
+const MIB: u64 = 1 << 20;
+
 /// Why the spec's key groups are not yet in effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupsDelay {
-    /// Some keys would belong to another shard. Holds their count per group prefix.
+    /// Some keys would belong to another shard and cannot be migrated. Holds their count per group prefix.
     #[error(
-        "spec.keyGroups cannot be applied: {}; delete them or let them expire, undo the change, or set \
-         spec.shards to 1 until it takes effect",
+        "spec.keyGroups cannot be applied: {}. Keys are migrated only if all nodes are newer than release \
+         0.2.0, no restore or spec.source is in progress, and each shard has more slots than there are shards. \
+         Otherwise, delete the keys or undo the change",
         in_the_way(.0)
     )]
     KeysInTheWay(BTreeMap<String, u64>),
@@ -34,6 +37,28 @@ pub enum GroupsDelay {
     /// These nodes are moving keys to their new slots.
     #[error("keys are being moved to their new slots for spec.keyGroups on {}", some(.0))]
     Regrouping(Vec<String>),
+    /// A key migration is about to start.
+    #[error("the spec.keyGroups change migrates {keys} keys with {}mb of data to other shards", .bytes.div_ceil(MIB))]
+    #[doc(hidden)]
+    Staging { keys: u64, bytes: u64 },
+    /// The staging slots are migrating.
+    #[error("keys are being migrated to other shards for spec.keyGroups")]
+    #[doc(hidden)]
+    Migrating,
+    /// Keys would have to migrate, but slot migration is paused.
+    #[error(
+        "the spec.keyGroups change must migrate keys, but spec.rebalance.paused or spec.state has paused migrations"
+    )]
+    #[doc(hidden)]
+    Paused,
+    /// A shard cannot hold the keys that it would receive.
+    #[error(
+        "spec.keyGroups cannot be applied: shard {shard} would hold {}mb of data, and its capacity is {}mb; raise \
+         spec.resources.limits.memory (or spec.config.maxmemory if it is set), delete data, or undo the change",
+        .needed.div_ceil(MIB), .limit / MIB
+    )]
+    #[doc(hidden)]
+    NoRoom { shard: u16, needed: u64, limit: u64 },
 }
 
 impl GroupsDelay {
@@ -42,6 +67,7 @@ impl GroupsDelay {
     pub fn code(&self) -> &'static str {
         match self {
             Self::KeysInTheWay(_) => "KeysInTheWay",
+            Self::NoRoom { .. } => "NoRoomForKeyGroups",
             _ if self.is_refusal() => "KeyGroupsRefused",
             _ => "ChangingKeyGroups",
         }
@@ -50,7 +76,7 @@ impl GroupsDelay {
     /// Whether user action is required.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::KeysInTheWay(_) | Self::OldRelease(_))
+        matches!(self, Self::KeysInTheWay(_) | Self::OldRelease(_) | Self::NoRoom { .. })
     }
 }
 

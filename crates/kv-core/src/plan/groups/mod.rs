@@ -1,26 +1,29 @@
 //! Planning with key groups: the next step of a key group change, and the steps that must wait for it.
 //!
 //! [`protocol`](crate::key_groups::protocol) describes the stages of a change. Two rules constrain all other
-//! steps: a node cannot join a shard until it has the cluster's groups, and slots are not migrated until all
+//! steps: a node cannot join a shard until it has the cluster's groups, and slots are not rebalanced until all
 //! nodes have the spec's groups.
 
 mod change;
 mod delay;
 mod nodes;
+mod rule;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 pub use delay::GroupsDelay;
+pub use rule::resolve_key_groups;
 
 use super::{Action, Observed, Plan, Problem, Reason, Step, plan_with_pinned_memory};
 use crate::capacity::PinnedByShard;
 use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
+use crate::key_groups::migration::Ownership;
 use crate::key_groups::protocol::{Order, Report, Stage, State};
 use crate::rebalance::SingleServerClients;
 use crate::spec::PlannerSpec;
-use change::Next;
+use change::{Change, Next};
 use nodes::Nodes;
 
 /// Each node's latest reply to `KV GROUPS` since it started. `None` if its release does not support key
@@ -59,19 +62,25 @@ pub fn plan_with_key_groups(
     let differs = state.as_ref().is_some_and(|state| state.groups != wanted);
     let is_under_way =
         state.as_ref().is_some_and(|state| state.stage != Stage::Open) || !nodes.regrouping().is_empty();
+    let (target, goal) = state.as_ref().and_then(|state| end_of_migration(&state.groups, &wanted)).unzip();
     // Scaling in to a single shard is allowed, since keys cannot conflict there.
-    let holds_moves = is_under_way || (differs && spec.shards > 1);
+    let holds_moves = is_under_way || (differs && spec.shards > 1 && goal.is_none());
     let mut held = Cow::Borrowed(spec);
-    if holds_moves {
+    if holds_moves || goal.is_some() {
         let rebalance = &mut held.to_mut().rebalance;
+        rebalance.paused |= holds_moves;
         // Defer the check for cross-slot clients until the groups are in effect.
-        (rebalance.paused, rebalance.single_server_clients) = (true, SingleServerClients::Refuse);
+        rebalance.single_server_clients = SingleServerClients::Refuse;
     }
-    let mut plan = plan_with_pinned_memory(&held, &nodes.without_newcomers(state.as_ref()), pinned);
+    let mut plan =
+        plan_with_pinned_memory(&held, &nodes.without_newcomers(state.as_ref()), pinned, goal.as_ref());
     hold_imports(&mut plan, &nodes, state.as_ref());
 
     let next = match &state {
-        Some(state) if state.version > 0 || differs => change::next(state, &wanted, &nodes, &plan),
+        Some(state) if state.version > 0 || differs => {
+            Change { state, nodes: &nodes, plan: &plan, is_paused: spec.rebalance.paused }
+                .next(target.as_ref().unwrap_or(&wanted))
+        }
         _ => Next::default(),
     };
     let is_known = state.is_some() || wanted.is_empty();
@@ -83,6 +92,16 @@ pub fn plan_with_key_groups(
         holds_moves: holds_moves && !spec.rebalance.paused,
     };
     (plan, groups)
+}
+
+/// The groups with which a running key migration ends, and the slot ownership that they need. A migration to
+/// groups that are no longer wanted is undone.
+fn end_of_migration(present: &KeyGroups, wanted: &KeyGroups) -> Option<(KeyGroups, Ownership)> {
+    let migration = present.migration()?;
+    Some(match present.migrating_to() == Some(wanted) {
+        true => (wanted.clone(), migration.ownership_after()),
+        false => (present.before_migration(), migration.ownership_before()),
+    })
 }
 
 /// The initial state of a new cluster. A cluster that replicates from several source masters inherits their

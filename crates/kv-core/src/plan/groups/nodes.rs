@@ -8,7 +8,7 @@ use crate::control::NodeReport;
 use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
 use crate::key_groups::protocol::{Order, Report, State};
-use crate::plan::{NodeObserved, Observed, ShardObserved};
+use crate::plan::{NodeObserved, Observed, ShardObserved, Template};
 use crate::shard::ShardConfig;
 
 /// A node that has been unresponsive for this long is sent no requests and blocks any change.
@@ -19,6 +19,8 @@ pub(super) struct Node<'a> {
     pub name: &'a str,
     pub report: &'a NodeReport,
     pub answers: bool,
+    /// Whether a rolling update is due to replace the node.
+    pub is_outdated: bool,
     /// Whether the node has been queried for its key groups.
     is_asked: bool,
     /// `None` if the node has not been queried yet or does not support groups.
@@ -28,6 +30,10 @@ pub(super) struct Node<'a> {
 impl Node<'_> {
     pub fn is_old(&self) -> bool {
         self.is_asked && self.groups.is_none()
+    }
+
+    pub fn cannot_migrate_keys(&self) -> bool {
+        self.groups.is_some_and(|groups| !groups.migrates_keys)
     }
 
     pub fn state(&self) -> Option<&State> {
@@ -56,7 +62,17 @@ impl<'a> Nodes<'a> {
             let answer = answers.get(&report.id);
             let (is_asked, groups) = (answer.is_some(), answer.and_then(Option::as_ref));
             let answers = node.silent_ms < SILENT_MS;
-            Some((report.id, Node { name: &node.name, report, answers, is_asked, groups }))
+            Some((
+                report.id,
+                Node {
+                    name: &node.name,
+                    report,
+                    answers,
+                    is_outdated: node.template != Template::Current,
+                    is_asked,
+                    groups,
+                },
+            ))
         });
         Self { observed, all: nodes.collect() }
     }
