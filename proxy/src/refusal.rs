@@ -66,6 +66,11 @@ impl<'a> Refusal<'a> {
     }
 }
 
+/// The slot that a `MOVED` error names.
+pub(crate) fn moved_slot(error: &[u8]) -> Option<u16> {
+    str::from_utf8(error).ok()?.split_once("MOVED ")?.1.split(' ').next()?.parse().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -18,12 +18,17 @@ use tokio::time::Instant;
 use super::jobs::{Done, Job};
 use super::{ClusterEngine, DesiredState};
 use crate::provider::Platform;
+use crate::{migration, restore};
 
 /// Polling interval in a cluster with key groups, in case another operator has changed them.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Delay before conflicting keys are counted again after a change is rejected.
 const REFUSED: Duration = Duration::from_secs(1);
+
+/// Time for the provider to notice that an edit of the groups also upgrades the nodes. Otherwise, the old nodes
+/// would apply the new list with their rule for hash tags.
+const UPGRADE_NOTICED: Duration = Duration::from_secs(3);
 
 const MIGRATING: &str = "MigratingKeyGroups";
 
@@ -37,6 +42,8 @@ pub(super) struct Groups {
     pub plan: GroupsPlan,
     /// The primary site's groups, if this site must adopt their rule for hash tags.
     pub of_peer: Option<KeyGroups>,
+    /// The spec's generation, and when it was first seen.
+    edited: Option<(i64, Instant)>,
     /// Code of the most recently reported delay.
     told: Option<&'static str>,
 }
@@ -56,15 +63,26 @@ impl Groups {
     }
 
     /// Completes the spec's list of groups with the rule for hash tags. Returns `None` if nothing changes.
-    pub fn resolve(&mut self, wanted: &DesiredState, observed: &Observed) -> Option<DesiredState> {
+    pub fn resolve(
+        &mut self,
+        wanted: &DesiredState,
+        observed: &Observed,
+        annotations: impl FnOnce() -> BTreeMap<String, String>,
+    ) -> Option<DesiredState> {
+        if self.edited.is_none_or(|(generation, _)| generation != wanted.generation) {
+            self.edited = Some((wanted.generation, Instant::now()));
+        }
         if !may_match_tags(&wanted.spec) {
             return None;
         }
         self.forget_restarted(observed);
-        let of_peer = self.of_peer.as_ref().filter(|_| wanted.archiving.sites.is_some());
+        let preferred = match self.answers.is_empty() {
+            true => recorded(&annotations(), &wanted.archiving.uid),
+            false => self.of_peer.clone().filter(|_| wanted.archiving.sites.is_some()),
+        };
         let mut resolved = wanted.clone();
         resolved.spec.key_groups =
-            resolve_key_groups(&wanted.spec.key_groups, of_peer, observed, &self.answers);
+            resolve_key_groups(&wanted.spec.key_groups, preferred.as_ref(), observed, &self.answers);
         Some(resolved)
     }
 
@@ -87,6 +105,14 @@ fn may_match_tags(spec: &PlannerSpec) -> bool {
     !spec.key_groups.is_empty() && !spec.config.contains_key(MODE_DIRECTIVE)
 }
 
+/// The groups of a restore or migration, whose copy would start again if their rule changed.
+fn recorded(annotations: &BTreeMap<String, String>, uid: &str) -> Option<KeyGroups> {
+    let of_migration =
+        annotations.get(migration::ANNOTATION).and_then(|text| migration::Record::read(text, uid));
+    let of_restore = || Some(restore::Record::read(annotations.get(restore::ANNOTATION)?, uid)?.groups);
+    of_migration.map(|record| record.groups).or_else(of_restore)
+}
+
 /// The run id of each node.
 fn runs(observed: &Observed) -> BTreeMap<NodeId, &str> {
     let reports =
@@ -98,6 +124,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     /// Sends the key group commands from the last plan, and reports the outcome of a change.
     pub(super) fn start_groups(&mut self, observed: &Observed) {
         let mut orders = self.groups.plan.orders.clone();
+        let has_old_nodes = self.groups.answers.values().flatten().any(|report| !report.migrates_keys);
+        if has_old_nodes && self.groups.edited.is_some_and(|(_, at)| at.elapsed() < UPGRADE_NOTICED) {
+            for order in orders.values_mut() {
+                order.state.take_if(|state| matches!(state.stage, Stage::Checking(_)));
+            }
+        }
         if self.groups.state().is_some() {
             for (id, _) in self.groups.sent.iter().filter(|(_, sent)| sent.at.elapsed() >= PERIOD) {
                 orders.entry(*id).or_default();

@@ -327,7 +327,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let mut observed = self.sight.observe(&self.identity, &inventory, wanted).await;
         let stored = capacity::with_storage(wanted, &inventory);
         let wanted = stored.as_ref().unwrap_or(wanted);
-        let grouped = self.groups.resolve(wanted, &observed);
+        let grouped =
+            self.groups.resolve(wanted, &observed, || self.provider.annotations().unwrap_or_default());
         let wanted = grouped.as_ref().unwrap_or(wanted);
         let shaped = self.look_at_restore(wanted, &observed);
         let wanted = shaped.as_ref().unwrap_or(wanted);

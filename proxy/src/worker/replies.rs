@@ -8,7 +8,7 @@ use kv_data::command::Args;
 
 use super::Worker;
 use super::client::{Phase, consume};
-use super::job::Job;
+use super::job::{Job, Route};
 use super::link::{Heard, Lane, LinkKey};
 use super::links::Unready;
 use super::long_replies::REVIEW_BYTES;
@@ -19,7 +19,7 @@ use super::streaming::Sink;
 use crate::freshness::Micros;
 use crate::net::Got;
 use crate::pipeline::Ticket;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, moved_slot};
 use crate::shared::lock;
 use crate::stats::Failure;
 use crate::view::{Node, View};
@@ -279,6 +279,10 @@ impl Serve<'_> {
         if is_unconfirmed_read && is_lost_twice(job, node) {
             self.end_lost_twice(ticket, &cause);
             return true;
+        }
+        // The key's slot may have changed with the key groups. `WAIT` must count the replicas of its new shard.
+        if let (Route::Slot(slot), Some(moved)) = (&mut job.route, redirect.and(moved_slot(error))) {
+            *slot = moved;
         }
         let redirect = redirect.and_then(|(host, port, asks)| self.hub.follow((host, port), asks, node));
         self.hub.note_refusal(link);

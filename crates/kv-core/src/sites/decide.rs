@@ -37,7 +37,7 @@ pub enum Hindrance {
     #[error("the address for the site {0} points to the site {1}; correct spec.sites.peers")]
     OtherName(String, String),
     /// The local and the peer's key groups differ.
-    #[error("this site has the key groups {0}, and the other has {1}; give both the same spec.keyGroups")]
+    #[error("{}", groups_differ(.0, .1))]
     KeyGroupsDiffer(KeyGroups, KeyGroups),
     /// The local and the peer's database counts differ.
     #[error(
@@ -97,6 +97,14 @@ pub enum Hindrance {
     NotActive(String),
 }
 
+fn groups_differ(own: &KeyGroups, peer: &KeyGroups) -> String {
+    let [own, peer] = [own, peer].map(|groups| groups.after_migration().list());
+    if own == peer {
+        return "replication resumes once both sites have applied spec.keyGroups; see their Progressing conditions".to_owned();
+    }
+    format!("this site has the key groups {own}, and the other has {peer}; give both the same spec.keyGroups")
+}
+
 impl Hindrance {
     /// The reason and message for the status.
     #[must_use]
@@ -154,7 +162,8 @@ pub fn check_peer(own: &[Status], peer: &[Status], name: &str) -> Result<(), Hin
         () if peer.uid == own.uid => Err(Hindrance::PeerIsSelf),
         () if peer.wish.site == own.wish.site => Err(Hindrance::SameName(own.wish.site.clone())),
         () if peer.wish.site != name => Err(Hindrance::OtherName(name.to_owned(), peer.wish.site.clone())),
-        () if peer.groups != own.groups => {
+        // Incomplete copies are tracked by slot, and the keys of a staging slot are about to leave it.
+        () if peer.groups != own.groups || own.groups.migrating_to().is_some() => {
             Err(Hindrance::KeyGroupsDiffer(own.groups.clone(), peer.groups.clone()))
         }
         () if peer.databases != own.databases => {

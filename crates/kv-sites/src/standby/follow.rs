@@ -87,6 +87,7 @@ impl Follower {
             if self.is_source(&source) { self.ask_targets(&source.slots).await? } else { Vec::new() };
         // `Rounds` reports the cause if it is relevant to users.
         if standby.is_empty()
+            || source.groups.migrating_to().is_some()
             || standby
                 .iter()
                 .any(|master| master.groups != source.groups || master.databases != source.databases)

@@ -92,7 +92,8 @@ impl Counter {
         } else {
             scan.count.offset = offset;
             scan.count.leaving = SlotLoads::new(|slot| scan.leaving.get(slot));
-            self.last = Some((scan.count, clock.instant + LEAST_REST.max(scan.took * REST)));
+            let rest = if scan.count.has_leftovers { Duration::ZERO } else { scan.took * REST };
+            self.last = Some((scan.count, clock.instant + LEAST_REST.max(rest)));
         }
     }
 }

@@ -74,8 +74,10 @@ impl Shard {
     /// Returns the configuration if this node is a master and no keys are being migrated or regrouped, so
     /// that a count cannot miss any.
     fn config_for_count<'a>(&self, keyspace: &Keyspace, routing: &'a Routing) -> Option<&'a ShardConfig> {
-        let is_still =
-            !self.moves.is_exporting() && self.moves.imports().is_empty() && !keyspace.is_regrouping();
+        let is_still = !self.moves.is_exporting()
+            && !self.moves.is_purging()
+            && self.moves.imports().is_empty()
+            && !keyspace.is_regrouping();
         let leads = routing.state() == NodeState::Master;
         routing.config().filter(|config| leads && is_still && config.given.is_empty())
     }

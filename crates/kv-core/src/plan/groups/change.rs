@@ -10,7 +10,7 @@ use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
 use crate::key_groups::migration::Ownership;
 use crate::key_groups::protocol::{Count, Stage, State};
-use crate::plan::{Plan, ShardPlan};
+use crate::plan::{Plan, Reason, ShardPlan};
 use crate::shard::{Member, ShardConfig};
 use crate::slot::SlotSet;
 
@@ -79,7 +79,12 @@ impl<'a> Change<'a> {
         }
         let is_migrating = state.groups.migration().is_some();
         if is_migrating && !(self.plan.moves.is_empty() && self.plan.under_way.is_empty()) {
-            return Next::wait(GroupsDelay::Migrating);
+            let lacks_room = matches!(self.plan.hindrance, Some(Reason::NoRoom { .. }));
+            return Next::wait(if lacks_room {
+                GroupsDelay::MigrationLacksRoom
+            } else {
+                GroupsDelay::Migrating
+            });
         }
         if let Some(delay) =
             self.obstacle().or_else(|| (!self.is_everywhere()).then_some(GroupsDelay::Agreeing))

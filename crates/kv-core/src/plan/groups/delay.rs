@@ -12,7 +12,7 @@ pub enum GroupsDelay {
     #[error(
         "spec.keyGroups cannot be applied: {}. Keys are migrated only if all nodes are newer than release \
          0.2.0, no restore or spec.source is in progress, and each shard has more slots than there are shards. \
-         Otherwise, delete the keys or undo the change",
+         With spec.source, set its method to Scan. Otherwise, delete the keys or undo the change",
         in_the_way(.0)
     )]
     KeysInTheWay(BTreeMap<String, u64>),
@@ -45,6 +45,13 @@ pub enum GroupsDelay {
     #[error("keys are being migrated to other shards for spec.keyGroups")]
     #[doc(hidden)]
     Migrating,
+    /// The capacity check of slot migration has stopped the staging slots.
+    #[error(
+        "the key migration for spec.keyGroups is waiting for free space; add memory, delete data or undo the change \
+         (spec.shards takes effect only afterwards)"
+    )]
+    #[doc(hidden)]
+    MigrationLacksRoom,
     /// Keys would have to migrate, but slot migration is paused.
     #[error(
         "the spec.keyGroups change must migrate keys, but spec.rebalance.paused or spec.state has paused migrations"
@@ -71,6 +78,11 @@ impl GroupsDelay {
             _ if self.is_refusal() => "KeyGroupsRefused",
             _ => "ChangingKeyGroups",
         }
+    }
+
+    /// Whether the delay can last so long that the spec's generation counts as observed in the meantime.
+    pub(super) fn is_lasting(&self) -> bool {
+        self.is_refusal() || matches!(self, Self::Migrating | Self::MigrationLacksRoom | Self::Paused)
     }
 
     /// Whether user action is required.

@@ -40,7 +40,7 @@ pub struct GroupsPlan {
     pub state: Option<State>,
     /// Why the spec's groups are not in effect. `None` if they are, or if this is unknown.
     pub delay: Option<GroupsDelay>,
-    /// Whether the spec's groups have either taken effect or been rejected.
+    /// Whether the spec's groups have taken effect, have been rejected, or are waiting for a key migration.
     pub is_settled: bool,
     /// Whether slot migration is paused only because of key groups.
     holds_moves: bool,
@@ -87,7 +87,7 @@ pub fn plan_with_key_groups(
     let groups = GroupsPlan {
         orders: nodes.orders(next.state.as_ref().or(state.as_ref()), &next.counts),
         state,
-        is_settled: is_known && next.delay.as_ref().is_none_or(GroupsDelay::is_refusal),
+        is_settled: is_known && next.delay.as_ref().is_none_or(GroupsDelay::is_lasting),
         delay: next.delay,
         holds_moves: holds_moves && !spec.rebalance.paused,
     };
@@ -115,10 +115,12 @@ fn first_state(spec: &PlannerSpec, wanted: &KeyGroups) -> State {
     }
 }
 
-/// Blocks new imports while any node's groups may differ from the cluster's.
+/// Blocks new imports while any node's groups may differ from the cluster's. Until the groups are known, imports are
+/// not cancelled either, because they may belong to a key migration.
 fn hold_imports(plan: &mut Plan, nodes: &Nodes<'_>, state: Option<&State>) {
     for shard in &mut plan.shards {
-        if matches!(&shard.step, Step::Do(Action::Import { slots, .. }, _) if !slots.is_empty()) {
+        if matches!(&shard.step, Step::Do(Action::Import { slots, .. }, _) if !slots.is_empty() || state.is_none())
+        {
             let nodes = nodes.lacking(state);
             if !nodes.is_empty() {
                 shard.step = Step::Wait(Reason::WaitingForNodes { nodes });

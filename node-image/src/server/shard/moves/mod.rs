@@ -139,6 +139,11 @@ impl Moves {
         !self.exports.is_empty()
     }
 
+    /// Whether the copies that remain from a slot migration are being deleted.
+    pub(in crate::server) fn is_purging(&self) -> bool {
+        self.purging.is_some()
+    }
+
     /// Hides keys that are present only because of a slot migration. Hidden keys are also exempt from expiry
     /// and eviction.
     pub(crate) fn hide_keys_in_transit(&self, keyspace: &mut Keyspace, routing: &Routing) {
