@@ -334,7 +334,14 @@ async fn bench(what: Bench) -> Result<(), String> {
         },
         Bench::Failovers { count, seed } => failovers::measure(count, seed).await,
         Bench::History { operations, faults, seed } => {
-            history::run(history::Options { operations, faults, pause: Duration::ZERO, seed }).await
+            history::run(history::Options {
+                operations,
+                faults,
+                pause: Duration::ZERO,
+                seed,
+                group_size: None,
+            })
+            .await
         }
         Bench::Detection { shards, replicas, minutes, moves, spinners, rounds } => {
             let size = Size { shards: shards.into(), nodes: usize::from(replicas) + 1 };

@@ -21,6 +21,8 @@ use crate::scenario::SETTLE_WITHIN;
 const KEYS: u64 = 32;
 const OPERATIONS_PER_KEY: u64 = 400;
 
+pub(super) const PREFIX: &str = "key:";
+
 const AFTER_ERROR: Duration = Duration::from_millis(20);
 
 /// State shared by all clients.
@@ -54,6 +56,25 @@ impl Shared {
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    /// Increments `count` keys that no client uses. Fails unless each reaches `expected`.
+    pub(super) async fn increment_idle_keys(&self, count: u64, expected: u64) -> Result<()> {
+        const BATCH: usize = 500;
+        for first in (0..count).step_by(BATCH) {
+            let (mut pipeline, mut connection) =
+                (redis::pipe(), self.access.connect(&self.proxy, SETTLE_WITHIN).await?);
+            (first..count)
+                .take(BATCH)
+                .for_each(|number| _ = pipeline.incr(format!("{PREFIX}idle:{number}"), 1));
+            let values: Vec<u64> = pipeline.query_async(&mut connection).await?;
+            if values.iter().any(|value| *value != expected) {
+                return Err(Error::Unexpected(format!(
+                    "idle keys from {first} are {values:?} instead of {expected}"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn oldest_key(&self) -> u64 {
@@ -96,6 +117,8 @@ pub(super) struct Client {
     shared: Arc<Shared>,
     random: Rng,
     routes: Routes,
+    /// Each key's slot according to the last redirect, which reflects the key groups.
+    slots: HashMap<String, u16>,
     connections: HashMap<String, MultiplexedConnection>,
     pub(super) history: Vec<Operation>,
 }
@@ -108,6 +131,7 @@ impl Client {
             shared,
             random,
             routes: Routes::default(),
+            slots: HashMap::new(),
             connections: HashMap::new(),
             history: Vec::new(),
         }
@@ -163,7 +187,7 @@ impl Client {
     /// Sends a request and records it, unless it failed with no possible effect. Returns whether it
     /// completed.
     async fn ask(&mut self, key: u64, request: Request) -> bool {
-        let name = format!("key:{key}");
+        let name = format!("{PREFIX}{key}");
         let Some((address, mut connection)) = self.connection(&name).await else {
             self.routes = Routes::default();
             return false;
@@ -177,7 +201,10 @@ impl Client {
         }
         match &result {
             Ok(_) => _ = self.shared.completed.fetch_add(1, Relaxed),
-            Err(error) => self.recover(&address, error),
+            Err(error) => {
+                self.slots.extend(error.redirect_node().map(|(_, slot)| (name, slot)));
+                self.recover(&address, error);
+            }
         }
         result.is_ok()
     }
@@ -200,7 +227,8 @@ impl Client {
             if self.routes.shards.is_empty() {
                 self.routes = access.routes_from(self.random.choice(&access.seeds)?).await.ok()?;
             }
-            self.routes.shard_of(key_slot(key.as_bytes()))?.master.clone()
+            let slot = self.slots.get(key).copied().unwrap_or_else(|| key_slot(key.as_bytes()));
+            self.routes.shard_of(slot)?.master.clone()
         };
         if !self.connections.contains_key(&address) {
             let connection = access.connect(&address, self.kind.timeout()).await.ok()?;

@@ -37,8 +37,9 @@ pub(super) enum Fault {
     Switchover,
 }
 
-pub(super) fn cluster(shards: usize) -> Value {
+pub(super) fn cluster(shards: usize, is_grouped: bool) -> Value {
     let rest = json!({
+        "keyGroups": is_grouped.then(|| json!({"prefix": super::client::PREFIX})).as_slice(),
         "replication": {"acknowledge": {"mode": "Quorum", "copies": 2}},
         "failover": {"downAfter": "1s", "gameDays": "Allowed"},
     });
@@ -52,6 +53,8 @@ pub(super) struct Faults {
     next: Vec<Fault>,
     size: Size,
     rounds: usize,
+    /// Whether each round adds or removes a key group.
+    regroups: bool,
     /// Number of times that the shard count has changed.
     pub(super) reshards: usize,
     /// Number of injected faults of each kind.
@@ -59,8 +62,16 @@ pub(super) struct Faults {
 }
 
 impl Faults {
-    pub(super) fn new(random: Rng) -> Self {
-        Self { random, next: Vec::new(), size: FIRST, rounds: 0, reshards: 0, counts: BTreeMap::new() }
+    pub(super) fn new(random: Rng, regroups: bool) -> Self {
+        Self {
+            random,
+            next: Vec::new(),
+            size: FIRST,
+            rounds: 0,
+            regroups,
+            reshards: 0,
+            counts: BTreeMap::new(),
+        }
     }
 
     pub(super) fn total(&self) -> usize {
@@ -71,11 +82,14 @@ impl Faults {
     pub(super) async fn round(&mut self, local: &mut Local) -> Result<()> {
         self.rounds += 1;
         let mut within_ms = 200;
-        if self.rounds % RESHARD_EVERY == 2 {
+        let reshards = self.rounds % RESHARD_EVERY == 2;
+        if reshards {
             self.size.shards = FIRST.shards + usize::from(self.size == FIRST);
-            local.apply(&cluster(self.size.shards)).await?;
             self.reshards += 1;
-            within_ms = 2000;
+        }
+        if reshards || self.regroups {
+            local.apply(&cluster(self.size.shards, self.regroups && self.rounds % 2 == 1)).await?;
+            within_ms = if self.regroups { 4000 } else { 2000 };
         }
         let drawn: Vec<_> =
             (0..FIRST.shards).map(|shard| (shard, self.draw(), self.random.u64(..within_ms))).collect();

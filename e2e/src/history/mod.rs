@@ -36,6 +36,8 @@ pub struct Options {
     pub pause: Duration,
     /// The seed of requests and faults.
     pub seed: u64,
+    /// If set, each round of faults adds or removes a key group with the history's keys and this many others.
+    pub group_size: Option<u64>,
 }
 
 /// Records and checks a history. Returns the verdict and a summary of the faults.
@@ -66,10 +68,12 @@ pub async fn run(options: Options) -> Result<String> {
 
 async fn record(options: Options) -> Result<(Vec<Operation>, Faults)> {
     let mut random = Rng::with_seed(options.seed);
-    let mut faults = Faults::new(random.fork());
-    let mut local = Local::up(&faults::cluster(faults::FIRST.shards)).await?;
+    let mut faults = Faults::new(random.fork(), options.group_size.is_some());
+    let mut local = Local::up(&faults::cluster(faults::FIRST.shards, false)).await?;
     scenario::settled(&local, faults::FIRST).await?;
     let shared = Arc::new(Shared::new(local.access().await?, local.proxy().await?));
+    let idle_keys = options.group_size.unwrap_or(0);
+    shared.increment_idle_keys(idle_keys, 1).await?;
     let kinds = [Kind::Proxied, Kind::Direct, Kind::Sticky].repeat(CLIENTS);
     let mut last = Client::new(kinds.len(), Kind::Direct, shared.clone(), random.fork());
     let mut clients = JoinSet::new();
@@ -85,6 +89,7 @@ async fn record(options: Options) -> Result<(Vec<Operation>, Faults)> {
     shared.ends.store(true, Relaxed);
     let mut history = clients.join_all().await.concat();
     last.read_all().await?;
+    shared.increment_idle_keys(idle_keys, 2).await?;
     history.append(&mut last.history);
     Ok((history, faults))
 }

@@ -67,6 +67,11 @@ impl Reply {
         }
     }
 
+    fn moved_slot(&self) -> Option<Slot> {
+        let Self::Refused(text) = self else { return None };
+        text.strip_prefix("MOVED ")?.split(' ').next()?.parse().ok()
+    }
+
     pub fn is_oom(&self) -> bool {
         matches!(self, Self::Refused(text) if text.starts_with("OOM"))
     }
@@ -122,24 +127,39 @@ impl Client {
 
     /// Sends each command to its key's server, with one pipeline per connection.
     pub async fn send(&mut self, requests: Vec<(&Key, Cmd)>) -> Result<Vec<Reply>> {
+        let routed = requests.iter().map(|(key, command)| (key.slot(), key.db, command.clone()));
+        let mut replies = self.send_to_slots(routed.collect()).await?;
+        // Only the servers know the slot of a key whose group is added and removed.
+        let (routed, places): (_, Vec<_>) = (requests.into_iter().zip(&mut replies))
+            .filter_map(|((key, command), reply)| {
+                Some(((reply.moved_slot().filter(|slot| *slot != key.slot())?, key.db, command), reply))
+            })
+            .unzip();
+        for (place, reply) in places.into_iter().zip(self.send_to_slots(routed).await?) {
+            *place = reply;
+        }
+        if replies.iter().any(|reply| reply.outcome() != Outcome::Acknowledged) {
+            self.ports.clear();
+        }
+        Ok(replies)
+    }
+
+    async fn send_to_slots(&mut self, requests: Vec<(Slot, u8, Cmd)>) -> Result<Vec<Reply>> {
         if self.ports.is_empty() {
             // The shards that have a server are usable even if others have none.
             let _ = self.discover();
         }
         let mut replies = vec![Reply::Refused("the slot has no server".into()); requests.len()];
         let mut pipelines = BTreeMap::<_, (Vec<_>, Vec<_>)>::new();
-        for ((key, command), reply) in requests.into_iter().zip(&mut replies) {
-            if let Some((_, port)) = self.ports.range(..=key.slot()).next_back() {
-                pipelines.entry((*port, key.db)).or_default().extend([(command, reply)]);
+        for ((slot, db, command), reply) in requests.into_iter().zip(&mut replies) {
+            if let Some((_, port)) = self.ports.range(..=slot).next_back() {
+                pipelines.entry((*port, db)).or_default().extend([(command, reply)]);
             }
         }
         for ((port, db), (commands, places)) in pipelines {
             for (place, reply) in places.into_iter().zip(self.pipeline(port, db, commands).await?) {
                 *place = reply;
             }
-        }
-        if replies.iter().any(|reply| reply.outcome() != Outcome::Acknowledged) {
-            self.ports.clear();
         }
         Ok(replies)
     }

@@ -84,6 +84,8 @@ pub enum Feature {
     Migration,
     /// JSON documents, including one that is transferred in chunks.
     Json,
+    /// A key group is added for 100,000 existing keys, and removed again.
+    Regrouping,
 }
 
 /// The features with which the operator sizes the cluster.
@@ -97,7 +99,8 @@ pub(super) const RECOVERIES: [Feature; 4] =
 pub type Features = BTreeSet<Feature>;
 
 /// Pairs that the product rejects, or after which it waits for a decision by the user.
-const CONFLICTS: [(Feature, Feature); 8] = [
+const CONFLICTS: [(Feature, Feature); 9] = [
+    (Feature::Regrouping, Feature::ActiveActive),
     (Feature::StorageChange, Feature::Tiering),
     (Feature::ShardRestore, Feature::Standby),
     (Feature::ShardRestore, Feature::SiteSwitchover),

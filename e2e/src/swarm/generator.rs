@@ -6,7 +6,7 @@ use fastrand::Rng;
 
 use super::data::{Content, EXPIRATION, Key, Kind, Write};
 use super::feature::Feature;
-use super::plan::{KEY_GROUP, MIB, Plan};
+use super::plan::{KEY_GROUP, MIB, Plan, TEMPORARY_GROUP};
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -107,6 +107,19 @@ impl<'a> Generator<'a> {
         writes
     }
 
+    /// The keys of the group that `Regrouping` adds, including one that is transferred in chunks.
+    pub fn temporary_group(&self) -> Vec<Write> {
+        let strings =
+            (0..100_000).map(|number| self.write(&self.key(Kind::String, TEMPORARY_GROUP, number), 0, None));
+        let large = self.key(Kind::Hash, TEMPORARY_GROUP, self.plan.seed as usize % 6);
+        strings.chain((0..400).map(|_| self.write(&large, 2000, None))).collect()
+    }
+
+    /// With `Regrouping`, half of the requests use that group instead of `prefix`.
+    fn prefix<'p>(&self, random: &mut Rng, prefix: &'p str) -> &'p str {
+        if self.plan.has(Feature::Regrouping) && random.bool() { TEMPORARY_GROUP } else { prefix }
+    }
+
     /// More data than the memory of two shards. Tiering cannot spill values whose keys are this long.
     pub fn filler(&self, shards: usize, now_ms: u64) -> Vec<Write> {
         let expires = self.plan.has(Feature::Eviction).then_some(now_ms + DAY_MS);
@@ -134,7 +147,7 @@ impl<'a> Generator<'a> {
         let drawn = random.choice(STRINGS).filter(|(feature, ..)| self.plan.has(*feature) && random.bool());
         self.key(
             Kind::String,
-            drawn.map_or("key:", |(_, prefix, ..)| prefix),
+            self.prefix(random, drawn.map_or("key:", |(_, prefix, ..)| prefix)),
             150 * site + random.usize(..200),
         )
     }
@@ -147,8 +160,12 @@ impl<'a> Generator<'a> {
                 None => self.string(random, site),
             },
             1 if self.plan.has(Feature::HugeKey) && self.plan.huge_kind != Kind::String => self.huge_key(),
-            2 => self.key(Kind::Counters, "counters:", random.usize(..12)),
-            3 | 4 => self.key(random.choice(Kind::TYPES).unwrap_or(Kind::Hash), "small:", random.usize(..6)),
+            2 => self.key(Kind::Counters, self.prefix(random, "counters:"), random.usize(..12)),
+            3 | 4 => self.key(
+                random.choice(Kind::TYPES).unwrap_or(Kind::Hash),
+                self.prefix(random, "small:"),
+                random.usize(..6),
+            ),
             // The model tracks members, but concurrent writes at two sites replace the whole document.
             5 if self.plan.has(Feature::Json) && (site == 0 || !self.plan.has(Feature::ActiveActive)) => {
                 self.document(random.usize(..6))

@@ -11,6 +11,9 @@ pub(super) const MIB: usize = 1 << 20;
 pub(super) const LIMITS: Limits = Limits { node: 64 << 20, proxy: 64 << 20, backup: 128 << 20 };
 pub(super) const KEY_GROUP: &str = "group:";
 
+/// The prefix of the group that `Regrouping` adds and removes.
+pub(super) const TEMPORARY_GROUP: &str = "job:";
+
 /// The initial volume size with `VolumeGrowth`.
 pub(super) const SMALL_VOLUME: &str = "1Mi";
 
@@ -64,7 +67,7 @@ impl Plan {
             .filter(|one| {
                 !RECOVERIES.contains(one)
                     && !SIZING.contains(one)
-                    && ![Feature::Json, Feature::Migration].contains(one)
+                    && ![Feature::Json, Feature::Migration, Feature::Regrouping].contains(one)
             })
             .collect();
         random.shuffle(&mut candidates);
@@ -95,7 +98,25 @@ impl Plan {
             &mut Rng::with_seed(seed.rotate_left(48)),
         );
         draw_features(&mut plan.features, vec![Feature::Json; 2], &mut Rng::with_seed(seed.rotate_left(16)));
+        plan.draw_regrouping(&mut Rng::with_seed(seed.rotate_left(8)));
         plan.without(&Features::new())
+    }
+
+    /// Adds a round that adds a key group, and a round that removes it.
+    fn draw_regrouping(&mut self, random: &mut Rng) {
+        draw_features(&mut self.features, vec![Feature::Regrouping], random);
+        if !self.has(Feature::Regrouping) {
+            return;
+        }
+        let faults: Vec<_> =
+            FAULTS.into_iter().filter(|one| self.has(*one) && *one != Feature::Flush).collect();
+        self.rounds.extend([(); 2].map(|()| Round {
+            fills: false,
+            change: Some(Feature::Regrouping),
+            delay_ms: random.u64(..1500),
+            fault: random.choice(&faults).copied(),
+            target: random.u8(..),
+        }));
     }
 
     /// Adds the sizing features, whose rounds come last.
@@ -122,6 +143,9 @@ impl Plan {
         plan.features
             .retain(|on| !off.contains(on) && on.prerequisite().is_none_or(|needed| !off.contains(&needed)));
         let fills = plan.has(Feature::FullMemory) || plan.has(Feature::Eviction);
+        if off.contains(&Feature::Regrouping) {
+            plan.rounds.retain(|round| round.change != Some(Feature::Regrouping));
+        }
         for round in &mut plan.rounds {
             round.fills &= fills;
             round.change.take_if(|change| !plan.features.contains(change));

@@ -19,10 +19,26 @@ fn has_go() -> bool {
 async fn a_history_with_faults_of_every_kind_is_linearizable() -> Result<()> {
     if has_go() {
         let (operations, faults) = short_or_long((1000, 5), (20_000, 40));
-        let options =
-            Options { operations, faults, pause: Duration::from_millis(30), seed: number("SEED", 1)? };
+        let options = Options {
+            operations,
+            faults,
+            pause: Duration::from_millis(30),
+            seed: number("SEED", 1)?,
+            group_size: None,
+        };
         println!("{}", history::run(options).await?);
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_history_is_linearizable_while_a_key_group_is_added_and_removed_at_scale() -> Result<()> {
+    let (pause, seed) = (Duration::from_millis(30), number("SEED", 1)?);
+    println!(
+        "{}",
+        history::run(Options { operations: 5000, faults: 18, pause, seed, group_size: Some(100_000) })
+            .await?
+    );
     Ok(())
 }
 

@@ -14,6 +14,7 @@ mod faults;
 mod found_groups;
 mod frameworks;
 mod history;
+mod key_groups;
 mod large_data;
 mod migration;
 mod moves;

@@ -1,4 +1,4 @@
-//! Tests for key groups: set at creation, added to a cluster with data and clients, and rejected.
+//! Tests for key groups: set at creation, and added to or removed from a cluster with data and clients.
 
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::AtomicBool;
@@ -6,7 +6,6 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use kv_core::slot::key_slot;
 use redis::{Connection, RedisResult, cmd, pipe};
-use serde_json::Value;
 
 use crate::harness::{Cluster, connect, eventually, master, node_program, signal};
 
@@ -29,11 +28,6 @@ fn enqueue(client: &mut Connection, job: u32) -> RedisResult<()> {
 
 fn in_slot(cluster: &Cluster, node: &str) -> u32 {
     cmd("CLUSTER").arg("COUNTKEYSINSLOT").arg(key_slot(b"rq:")).query(&mut cluster.connect(node)).unwrap()
-}
-
-fn degraded(cluster: &Cluster) -> Option<Value> {
-    let conditions = cluster.status()?["cluster"]["status"]["conditions"].as_array()?.clone();
-    conditions.into_iter().find(|condition| condition["type"] == "Degraded")
 }
 
 #[test]
@@ -102,7 +96,7 @@ fn one_shard_with_data_and_clients_gets_groups_and_a_second_shard_in_one_edit() 
 }
 
 #[test]
-fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
+fn several_shards_migrate_the_keys_that_a_change_affects() {
     let spec = |groups: &str| format!("{{shards: 2, replicasPerShard: 0, {groups}}}");
     let cluster = Cluster::ready(&spec("keyGroups: []"));
     let mut client = proxy(&cluster);
@@ -110,34 +104,23 @@ fn several_shards_refuse_a_change_while_keys_are_in_the_way() {
     let (staying, in_the_way): (Vec<_>, Vec<_>) =
         keys.partition(|key| (key_slot(key.as_bytes()) < 8192) == (key_slot(b"rq:") < 8192));
     staying.iter().chain(&in_the_way).for_each(|key| cmd("SET").arg(key).arg(1).exec(&mut client).unwrap());
-    let await_refusal = |keys: &str| {
-        eventually(keys, || {
-            degraded(&cluster)
-                .filter(|it| it["reason"] == "KeysInTheWay" && it["message"].as_str().unwrap().contains(keys))
-        })
-    };
-
-    cluster.apply(&spec(GROUPS));
-    await_refusal(&format!(": {} keys are blocking the change", in_the_way.len()));
-    assert_eq!(cmd("EXISTS").arg(&staying).arg(&in_the_way).query(&mut client), Ok(40));
-    let plan = cluster.run(&["plan", "--shards", "3"]).stdout;
-    assert!(String::from_utf8(plan).unwrap().contains("keys are blocking the change"));
-    assert!(cluster.said().contains("KeysInTheWay"));
     assert_eq!(enqueue(&mut client, 0).map_err(drop), Err(()));
 
-    cmd("DEL").arg(&in_the_way).exec(&mut client).unwrap();
-    eventually("the groups", || cluster.said().contains("KeyGroupsInForce").then_some(()));
-    eventually("the proxy knows them", || {
+    cluster.apply(&spec(GROUPS));
+    for _ in (0..100_000).take_while(|_| !cluster.said().contains("KeyGroupsInForce")) {
+        assert_eq!(cmd("EXISTS").arg(&staying).arg(&in_the_way).query(&mut client), Ok(40));
+    }
+    assert!(cluster.said().contains(&format!("migrates {} keys", in_the_way.len())), "{}", cluster.said());
+    eventually("the proxy knows the groups", || {
         cmd("RENAME").arg(&staying[0]).arg(&in_the_way[0]).exec(&mut client).ok()
     });
-    assert_eq!(cmd("EXISTS").arg(&staying).arg(&in_the_way).query(&mut client), Ok(staying.len()));
+    assert_eq!(cmd("DEL").arg(&in_the_way).query(&mut client), Ok(in_the_way.len()));
 
-    // The same rule applies when groups are removed.
-    cluster.apply(&spec("keyGroups: []"));
-    await_refusal(": 1 key is blocking the change");
+    // Without keys to migrate, the change takes a single step.
+    cluster.wait_ready();
     let mut watcher = connect(cluster.base_port + 4500);
     cmd("WATCH").arg(&staying[1]).exec(&mut watcher).unwrap();
-    cmd("DEL").arg(&in_the_way[0]).exec(&mut client).unwrap();
+    cluster.apply(&spec("keyGroups: []"));
     // The key group change may delay a whole request, or the first or last part of a split request. Cover all
     // three cases. Each request spans several slots after the change.
     let grouped = [&in_the_way[1], &staying[1]];

@@ -6,6 +6,8 @@
 //! | `groups keys a-1-0 5` | this master has 5 conflicting keys, counted as of offset 100 |
 //! | `groups old a-0-1`, `groups new a-0-1` | the node's release lacks or supports key groups |
 //! | `groups slow a-0-1`, `groups done a-0-1` | the node is still moving keys to their new slots, or has finished |
+//! | `groups migrate yes` | the nodes support key migration |
+//! | `groups leftovers a-0-0`, `groups leftovers none` | the master that still has copies of migrated keys |
 //! | `groups round 3` | the nodes execute the plan's orders 3 times |
 //!
 //! After any of these lines, the output includes the key group plan.
@@ -29,6 +31,8 @@ pub struct Groups {
     keys: BTreeMap<String, u64>,
     old: BTreeSet<String>,
     slow: BTreeSet<String>,
+    migrates: bool,
+    leftovers: String,
     pub is_shown: bool,
 }
 
@@ -43,7 +47,9 @@ fn reports(observed: &Observed) -> impl Iterator<Item = &NodeReport> {
 }
 
 fn prefixes(groups: &KeyGroups) -> String {
-    format!("[{}]", groups.iter().map(|group| group.prefix.as_str()).collect::<Vec<_>>().join(" "))
+    let next =
+        groups.migrating_to().map(|next| format!(" migrating to {}", prefixes(next))).unwrap_or_default();
+    format!("[{}]{next}", groups.iter().map(|group| group.prefix.as_str()).collect::<Vec<_>>().join(" "))
 }
 
 fn state(state: &State) -> String {
@@ -66,6 +72,8 @@ impl Groups {
             "new" => (_, self.answers) = (self.old.remove(&name), GroupsAnswers::new()),
             "slow" => _ = self.slow.insert(name),
             "done" => _ = self.slow.remove(&name),
+            "migrate" => self.migrates = name == "yes",
+            "leftovers" => self.leftovers = name,
             "round" => {
                 for _ in 0..name.parse().expect("a number") {
                     for (id, order) in
@@ -88,12 +96,16 @@ impl Groups {
             *state = next;
         }
         let mut report = Report::new(id, state.clone());
+        report.migrates_keys = self.migrates;
         report.regrouping = self.slow.contains(&node.name);
         report.count = order.count.zip(node.config.as_ref()).map(|(groups, config)| {
             let prefix = groups.iter().chain(state.groups.iter()).next().map(|group| group.prefix.clone());
             let mut count = Count::new(groups, state.version, config.epoch);
             count.keys.extend(prefix.zip(self.keys.get(&node.name).copied().filter(|keys| *keys > 0)));
-            count.offset = 100;
+            if count.groups.migrating_to().or(state.groups.migrating_to()).is_some() {
+                count.keys.clear();
+            }
+            (count.offset, count.has_leftovers) = (100, self.leftovers == node.name);
             count
         });
         Some(report)

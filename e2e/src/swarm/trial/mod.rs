@@ -2,6 +2,7 @@
 
 mod migration;
 mod recovery;
+mod regrouping;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -164,6 +165,9 @@ impl Trial<'_> {
             self.collect_evidence().await?;
             self.exercised.insert(Feature::FullMemory);
         }
+        if round.change == Some(Feature::Regrouping) {
+            self.prepare_regrouping().await?;
+        }
         let needs_detection = round.fault.is_some_and(faults::needs_detection);
         if needs_detection {
             // From here on, a busy host can cause a failover of any shard.
@@ -174,7 +178,7 @@ impl Trial<'_> {
         let checks_reads = is_only_writer && round.change != Some(Feature::SiteSwitchover);
         let endpoints = self.endpoints();
         let disturb = async {
-            self.change(round.change).await?;
+            self.change(round).await?;
             tokio::time::sleep(Duration::from_millis(round.delay_ms)).await;
             self.note("injecting the fault");
             self.fault(round).await?;
@@ -199,8 +203,9 @@ impl Trial<'_> {
     }
 
     /// Starts a spec change. Only hibernation is complete on return.
-    async fn change(&mut self, change: Option<Feature>) -> Result<()> {
-        match change {
+    async fn change(&mut self, round: Round) -> Result<()> {
+        match round.change {
+            Some(Feature::Regrouping) => self.regroup(round).await,
             Some(Feature::Standby | Feature::ActiveActive) => self.add_peer().await,
             Some(Feature::SiteSwitchover) => self.set_primary(PEER).await,
             Some(Feature::Backup) => {

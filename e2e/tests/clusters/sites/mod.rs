@@ -3,6 +3,7 @@
 mod active;
 mod certificates;
 mod changes;
+mod key_groups;
 mod large;
 mod ledger;
 mod line;
