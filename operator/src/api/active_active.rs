@@ -6,7 +6,7 @@ use kv_core::sites::Mode;
 #[cfg(feature = "kubernetes")]
 use serde_json::{Value, json};
 
-use super::backup::Policy;
+use super::restore::Policy;
 use super::validate::{Findings, InvalidField};
 use super::{KvClusterSpec, Sites};
 
@@ -48,7 +48,7 @@ pub(super) fn root_rules() -> impl Iterator<Item = Value> {
             NO_POLICY,
             format!(
                 "!{is} || !has(self.spec.restore) || !({})",
-                super::backup::is_optional("self.spec.restore")
+                super::restore::is_optional("self.spec.restore")
             ),
         ),
         (

@@ -43,6 +43,7 @@ mod receipt;
 #[cfg(feature = "kubernetes")]
 mod reference;
 mod replication;
+mod restore;
 mod risks;
 mod schedule;
 mod scheduling;
@@ -71,10 +72,7 @@ pub(crate) use active_active::active_active_refusals;
 use autoscaling::Autoscaling;
 #[cfg(feature = "kubernetes")]
 pub(crate) use backup::Scratch;
-pub(crate) use backup::{
-    Backup, BackupResources, HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORABLE, RESTORED, Restore,
-    RestoreSpec, Stream,
-};
+pub(crate) use backup::{Backup, BackupResources, RESTORABLE, Stream};
 pub(crate) use document::keys_without_value;
 pub(crate) use document::read;
 pub use document::{ReadError, is_cluster, objects, secrets};
@@ -104,6 +102,7 @@ pub use receipt::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
 #[cfg(feature = "kubernetes")]
 pub use reference::reference;
 pub use replication::{Acknowledge, AcknowledgeMode, Replication, Topology, TopologyType};
+pub(crate) use restore::{HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORED, Restore, RestoreSpec};
 pub use scheduling::{Scheduling, TaintEffect, Toleration, TolerationOperator};
 #[cfg(feature = "kubernetes")]
 pub(crate) use schema::{backup_definition, template_of, yaml_of};

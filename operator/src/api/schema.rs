@@ -89,7 +89,7 @@ pub fn definition() -> Value {
     tidy(&mut value);
     let root = "/spec/versions/0/schema/openAPIV3Schema";
     if let Some(Value::Object(schema)) = value.pointer_mut(root) {
-        let rules = std::iter::once(name_rule()).chain(super::backup::root_rules());
+        let rules = std::iter::once(name_rule()).chain(super::restore::root_rules());
         let rules = rules.chain(super::active_active::root_rules());
         schema.insert("x-kubernetes-validations".into(), rules.collect());
     }
