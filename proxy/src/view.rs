@@ -34,6 +34,9 @@ pub struct Node {
     pub weight: AtomicU32,
     /// The node's `timeout` directive: seconds before it closes an idle client, or 0 for never.
     pub timeout: AtomicU64,
+    /// How long requests wait for this node while it may be running a long command, in microseconds. It applies only
+    /// if it exceeds `maxWait`, and is 0 while the node is unreachable.
+    pub busy_timeout: AtomicU64,
     /// Whether this server may soon evict by LRU or LFU without knowing about reads on its replicas.
     pub evicts_unused: AtomicBool,
     /// Number of requests that workers have sent to this node.
@@ -57,6 +60,7 @@ impl Node {
             leads_since: AtomicU64::new(0),
             weight: AtomicU32::new(0),
             timeout: AtomicU64::new(0),
+            busy_timeout: AtomicU64::new(0),
             evicts_unused: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             reads: AtomicU64::new(0),

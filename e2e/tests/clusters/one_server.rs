@@ -78,11 +78,14 @@ async fn subscribers_are_counted_and_messages_keep_their_order_under_each_master
     let address = local.proxy().await?;
     let mut client = connect(&address);
     // `b` belongs to the first shard.
-    let mut subscribers = ["SUBSCRIBE orders", "PSUBSCRIBE news.*", "SSUBSCRIBE b"].map(|request| {
-        let mut subscriber = connect(&address);
-        ask::<redis::Value>(&mut subscriber, request).unwrap();
-        subscriber
-    });
+    let subscribe = || {
+        ["SUBSCRIBE orders", "PSUBSCRIBE news.*", "SSUBSCRIBE b"].map(|request| {
+            let mut subscriber = connect(&address);
+            ask::<redis::Value>(&mut subscriber, request).unwrap();
+            subscriber
+        })
+    };
+    let mut subscribers = subscribe();
     ask::<()>(&mut client, "CONFIG SET notify-keyspace-events K$")?;
     ask::<redis::Value>(&mut subscribers[0], "SUBSCRIBE __keyspace@0__:b")?;
     for change in ["switchover", "switchover back", "kill"] {
@@ -93,6 +96,13 @@ async fn subscribers_are_counted_and_messages_keep_their_order_under_each_master
             local.switchover(0, None).await?;
         }
         view = settled(&local, size).await?;
+        if change == "kill" {
+            for index in [0, 2] {
+                assert!(!subscribers[index].recv_response().unwrap_err().is_timeout(), "still connected");
+            }
+            subscribers = subscribe();
+            ask::<redis::Value>(&mut subscribers[0], "SUBSCRIBE __keyspace@0__:b")?;
+        }
         let mut master =
             connect(&format!("127.0.0.1:{}", local.process(view.master(0).unwrap()).await?.port));
         for connection in [&mut master, &mut client] {

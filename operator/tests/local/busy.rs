@@ -2,7 +2,7 @@
 
 use redis::Commands;
 
-use crate::harness::{Cluster, eventually, master, signal};
+use crate::harness::{Cluster, connect, eventually, master, signal};
 
 fn table(cluster: &Cluster) -> String {
     String::from_utf8(cluster.run(&["status"]).stdout).unwrap()
@@ -46,4 +46,25 @@ fn without_an_operator_status_has_the_last_known_slots_of_a_silent_shard() {
         assert!(told.contains(said), "{said}: {told}");
     }
     assert!(!told.contains("Starting"), "{told}");
+}
+
+#[test]
+fn the_proxy_waits_for_a_busy_master_beyond_its_request_timeout() {
+    // The request timeout is 10 s. The threshold keeps the node from answering other clients with BUSY.
+    let cluster = Cluster::ready(
+        "{shards: 2, replicasPerShard: 0, failover: {busyAfter: 1m}, config: {busy-reply-threshold: 60000}}",
+    );
+    let port = cluster.base_port + 4500;
+    let mut other =
+        eventually("the proxy", || redis::Client::open(("127.0.0.1", port)).ok()?.get_connection().ok());
+    let script = "local last = redis.call('time')[1] + 14 \
+                  while tonumber(redis.call('time')[1]) < last do end return 7";
+    let slow =
+        std::thread::spawn(move || redis::cmd("EVAL").arg(script).arg(1).arg("n").query(&mut connect(port)));
+    while !slow.is_finished() {
+        other.incr::<_, _, ()>("n", 1).unwrap();
+        // A blocking command needs a new connection to the node.
+        connect(port).blpop::<_, ()>("{n}list", 0.1).unwrap();
+    }
+    assert_eq!(slow.join().unwrap(), Ok(7));
 }

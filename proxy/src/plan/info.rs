@@ -33,12 +33,13 @@ const JOINED: [&str; 12] = [
 ];
 
 /// Fields aggregated by maximum instead of sum: flags, durations, and counts that every master duplicates.
-const GREATEST: [&str; 18] = [
+const GREATEST: [&str; 19] = [
     "loading",
     "async_loading",
     "loading_eta_seconds",
     "maxclients",
     "kv_timeout",
+    "kv_busy_after_ms",
     "pubsub_clients",
     "pubsub_channels",
     "pubsub_patterns",

@@ -297,11 +297,22 @@ impl Watcher {
         // too.
         let holds_up_others = any_serves && down != SlotSet::all();
         let lasting = self.outages.lasting(down, now, micros(self.shared.config.max_wait));
-        let given_up = if holds_up_others { lasting } else { SlotSet::default() };
+        let given_up =
+            if holds_up_others { lasting.without(&self.slots_maybe_busy(now)) } else { SlotSet::default() };
         if given_up != self.given_up {
             self.given_up = given_up.clone();
             self.crew.tell_all(move |worker| worker.give_up(given_up.clone()));
         }
+    }
+
+    /// The slots whose unresponsive master may still be running a long command.
+    fn slots_maybe_busy(&self, now: Micros) -> SlotSet {
+        let may_be_busy = |shard: &&Shard| {
+            !shard.master.answers.load(Relaxed)
+                && self.outages.length(shard.slot(), now) < shard.master.busy_timeout.load(Relaxed)
+        };
+        let ranges = self.view.shards.iter().filter(may_be_busy).flat_map(|shard| &shard.slots);
+        ranges.flat_map(|&(first, last)| first..=last).collect()
     }
 
     /// The slots whose master is missing, unresponsive or isolated.

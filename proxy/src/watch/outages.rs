@@ -1,7 +1,7 @@
 //! Keeps one shard's outage from affecting the others, by deciding when the proxy is ready and which slots
 //! fail fast. This module does no I/O.
 
-use kv_core::slot::SlotSet;
+use kv_core::slot::{Slot, SlotSet};
 
 use crate::freshness::Micros;
 
@@ -21,6 +21,12 @@ impl Outages {
     pub fn not_ready(&mut self, fault: Option<String>, any_serves: bool) -> Option<String> {
         self.has_started |= fault.is_none();
         fault.filter(|_| !(self.has_started && any_serves))
+    }
+
+    /// How long a slot has been down, or 0 if it is being served.
+    pub fn length(&self, slot: Slot, now: Micros) -> Micros {
+        let outage = self.since.iter().find(|(slots, _)| slots.contains(slot));
+        outage.map_or(0, |(_, since)| now.saturating_sub(*since))
     }
 
     /// Records the slots that are currently down. Returns those that have been down for at least `patience`.

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::layout::{Address, Layout};
 use super::survey::{Replication, Sample};
 use crate::config::ReadFrom;
-use crate::shared::{Shared, lock};
+use crate::shared::{Shared, lock, micros};
 use crate::view::{Kind, Node};
 use crate::wire::{self, field};
 
@@ -35,6 +35,12 @@ const LEAST: Duration = Duration::from_millis(1);
 
 /// How often to poll a node's `timeout` directive.
 const TIMEOUT_PERIOD: Duration = Duration::from_secs(1);
+
+/// Added to a node's `busyAfter`, so that requests outlast the abort of a script or the start of a failover.
+const BUSY_MARGIN: Duration = Duration::from_secs(5);
+
+/// The ACL user of the proxies that the operator manages. Other proxies use `maxWait` exactly as it is configured.
+const MANAGED_USER: &str = "kv-proxy";
 
 /// How long a DNS result is cached.
 const NAME_LASTS: Duration = Duration::from_secs(2);
@@ -142,7 +148,7 @@ async fn ask(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Li
             Err(_) => {}
         }
     }
-    line.read_timeout(node).await?;
+    line.read_timeouts(shared, node).await?;
     Ok(sample)
 }
 
@@ -199,8 +205,14 @@ struct Line {
 impl Line {
     async fn open(shared: &Shared, node: &Node) -> io::Result<Self> {
         let tls = lock(&shared.tls).toward(&node.host)?;
-        let options = Options { tls, timeout: GIVE_UP, most_bytes: MOST_BYTES };
-        let client = Client::connect(node.address, options).await.map_err(|error| explain(b"", error))?;
+        // Time out before the whole probe does, in order to tell an unreachable host from a busy process.
+        let options = Options { tls, timeout: GIVE_UP / 2, most_bytes: MOST_BYTES };
+        let client = Client::connect(node.address, options).await.map_err(|error| {
+            if !matches!(error, Error::TlsTimeout(_)) {
+                node.busy_timeout.store(0, Relaxed);
+            }
+            explain(b"", error)
+        })?;
         let mut line = Self {
             client,
             kind: Kind::default(),
@@ -255,16 +267,22 @@ impl Line {
         self.client.call(&wire::request(words), GIVE_UP).await.map_err(|error| explain(command, error))
     }
 
-    /// Refreshes the node's `timeout` setting when due. KV nodes expose it even to users without `CONFIG GET`
-    /// permission.
-    async fn read_timeout(&mut self, node: &Node) -> io::Result<()> {
+    /// Refreshes the node's `timeout` and `busyAfter` settings when due. KV nodes expose them even to users without
+    /// `CONFIG GET` permission.
+    async fn read_timeouts(&mut self, shared: &Shared, node: &Node) -> io::Result<()> {
         if self.timeout_due.take_if(|due| *due <= Instant::now()).is_none() {
             return Ok(());
         }
         let mut seconds = None;
         if self.kind.is_kv {
             let clients = self.ask(&[b"INFO", b"clients"]).await?;
-            seconds = field(clients.value().text(), "kv_timeout").and_then(|text| text.parse().ok());
+            let number = |name| field(clients.value().text(), name).and_then(|text| text.parse::<u64>().ok());
+            seconds = number("kv_timeout");
+            if shared.config.login.user.as_deref() == Some(MANAGED_USER)
+                && let Some(milliseconds) = number("kv_busy_after_ms")
+            {
+                node.busy_timeout.store(micros(Duration::from_millis(milliseconds) + BUSY_MARGIN), Relaxed);
+            }
         }
         if seconds.is_none() {
             match self.client.call(&wire::request(&[b"CONFIG", b"GET", b"timeout"]), GIVE_UP).await {

@@ -16,14 +16,14 @@ use super::login::{is_login_refused, log_out};
 use super::long_merges::ordered_parts;
 use super::resending;
 use super::script_errors::check_ahead;
+use super::script_loading;
 use super::serve::Serve;
 use super::sharing::Sharing;
 use super::split_transaction::smaller_jobs;
 use crate::freshness::Micros;
 use crate::pipeline::{Access, Next};
 use crate::plan::Handling;
-use crate::scripts::MOST_SCRIPTS;
-use crate::shared::{lock, micros};
+use crate::shared::micros;
 use crate::stats::Failure;
 use crate::view::{Node, Shard, View};
 use crate::wire;
@@ -181,6 +181,13 @@ impl Hub {
                 self.write(link, client, &mut next);
                 Step::Sent { to_replica: false }
             }
+            // A master that is running a long command cannot complete the setup of a new link.
+            Err(Unready::Soon | Unready::Failed(_))
+                if (self.max_wait..node.busy_timeout.load(Relaxed))
+                    .contains(&self.now.saturating_sub(next.job.since)) =>
+            {
+                Step::Waits
+            }
             // Fail fast only if the master is unresponsive. An isolated master may still serve reads.
             Err(Unready::Soon)
                 if !node.answers.load(Relaxed)
@@ -268,19 +275,12 @@ impl Hub {
         let Some(link) = self.links.writable(index) else { return };
         let (job, now) = (&mut *next.job, self.now);
         check_ahead(link, &self.view.table, job, now);
-        let mut shortened = None;
+        let mut rewritten = None;
         if let Some(more) = &job.more {
-            shortened = job.shortened(now);
-            for sha in &more.scripts {
-                if !link.scripts.contains(sha)
-                    && let Some(text) = lock(&self.shared.scripts).text(sha)
-                {
-                    if link.scripts.len() >= MOST_SCRIPTS {
-                        link.scripts.clear();
-                    }
-                    link.scripts.insert(*sha);
-                    link.send(&wire::request(&[b"SCRIPT", b"LOAD", &text]), Expect::Ignored, now);
-                }
+            rewritten = job.shortened(now);
+            if more.scripts.iter().any(|sha| !link.scripts.contains(sha)) {
+                let rights = client.profile.rights.borrow();
+                rewritten = script_loading::load(link, job, &self.shared.scripts, &rights, now);
             }
             if let Some(preface) = &more.preface {
                 link.send(preface, Expect::Ignored, now);
@@ -293,7 +293,7 @@ impl Hub {
             }
         }
         link.send(
-            shortened.as_deref().unwrap_or(&job.request),
+            rewritten.as_deref().unwrap_or(&job.request),
             Expect::Job { client: client.me, ticket: next.ticket, blocks: job.traits.blocks },
             now,
         );

@@ -3,13 +3,18 @@
 //! would delete newer writes.
 //!
 //! A migration source rejects flushes, which tells the proxy to wait for a newer map.
+//!
+//! Changes to function libraries are repeated in the same way, so that they reach a shard that has just received its
+//! first slots.
 
 use kv_core::slot::Slot;
 
 use super::job::{Finish, Job, Route, Then};
+use super::script_errors::needs_own_link;
 use super::serve::Serve;
 use crate::freshness::Micros;
 use crate::pipeline::Access;
+use crate::table::Command;
 use crate::wire;
 
 /// How long a rejected flush waits for a newer map.
@@ -19,8 +24,7 @@ const PAUSE: Micros = 300_000;
 const ROUNDS: u8 = 10;
 
 /// The error returned if slots were still migrating in the last round.
-const UNFINISHED: &str =
-    "UNCERTAIN slots were being migrated throughout this flush, so some keys may remain. Retry the command";
+const UNFINISHED: &str = "UNCERTAIN slots were being migrated throughout this command, so it may have missed some of them. Retry the command";
 
 /// The progress of a flush.
 #[derive(Debug)]
@@ -34,6 +38,20 @@ pub(super) struct Flushed {
     round: u8,
     /// Whether the current job only delays the next flush round.
     is_pause: bool,
+    /// The number of replies from earlier rounds.
+    earlier_replies: usize,
+}
+
+/// Whether a command must be repeated on the shards whose slots change while it runs.
+pub(super) fn is_repeated(command: &Command) -> bool {
+    command.name.starts_with("flush")
+        || matches!(command.name.strip_prefix("function|"), Some("load" | "delete" | "flush" | "restore"))
+}
+
+/// Whether the reply to a repeated `FUNCTION` command means that the shard already has the change.
+fn is_already_applied(reply: &[u8]) -> bool {
+    let error = wire::error_text(reply).filter(|error| error.starts_with(b"ERR Library "));
+    error.is_some_and(|error| error.ends_with(b" already exists") || error.ends_with(b" not found"))
 }
 
 impl Serve<'_> {
@@ -41,7 +59,8 @@ impl Serve<'_> {
     pub fn first_flush(&self, request: &[u8]) -> Flushed {
         let slots = self.hub.view.shards.iter().map(|shard| shard.slots.clone()).collect();
         let (map, returns) = (self.hub.view.map, self.busy.pipeline.returns());
-        Flushed { request: request.to_vec(), map, slots, returns, round: 1, is_pause: false }
+        let earlier_replies = self.busy.gathered.0.len();
+        Flushed { request: request.to_vec(), map, slots, returns, round: 1, is_pause: false, earlier_replies }
     }
 
     /// Handles the last reply of a round. Returns whether the flush continues.
@@ -49,6 +68,11 @@ impl Serve<'_> {
         let view = std::rc::Rc::clone(&self.hub.view);
         if !flushed.is_pause {
             self.gather(reply);
+        }
+        let (replies, bytes) = &mut self.busy.gathered;
+        if flushed.round > 1 && flushed.earlier_replies <= replies.len() {
+            let ignored = replies.extract_if(flushed.earlier_replies.., |reply| is_already_applied(reply));
+            *bytes -= ignored.map(|reply| reply.len()).sum::<usize>();
         }
         if !view.kind.is_cluster {
             return false;
@@ -70,6 +94,7 @@ impl Serve<'_> {
         }
         for (index, shard) in changed.iter().enumerate() {
             let mut job = Job { then: Then::Gather, ..self.job(&flushed.request, Route::Slot(shard.slot())) };
+            job.traits.on_own_link = view.table.get(job.command).is_some_and(needs_own_link);
             if index + 1 == changed.len() {
                 let next = Flushed { round: flushed.round + 1, ..self.first_flush(&flushed.request) };
                 job.then = Then::Finish(Box::new(Finish::Flush(next)));

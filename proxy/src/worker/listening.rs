@@ -5,8 +5,8 @@
 //! them. The client is also subscribed on every master, because each master counts only its own subscribers
 //! and sends notifications only for its own keys.
 //!
-//! A client that loses its home is disconnected, because that is how libraries detect lost messages. The
-//! exception is a master failure, where the client moves to another node during the election.
+//! A client is disconnected when a node that delivers its messages fails, because that is how libraries detect lost
+//! messages.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -102,8 +102,6 @@ pub(super) struct Listening {
     /// view or link, and every second.
     pub is_uncounted: bool,
     copies: Copies,
-    /// The slot map in effect when the client moved off a failed master.
-    moved_under: Option<u64>,
     /// The error from a node that rejected a subscription.
     error: Option<Vec<u8>>,
 }
@@ -126,16 +124,18 @@ impl Listening {
     }
 
     /// Clears the subscriptions requested from a node whose link has closed.
-    pub fn forget(&mut self, node: u64, view: &View) {
+    pub fn forget(&mut self, node: u64) {
         self.asked.remove(&node);
         self.muted.remove(&node);
-        if self.home.take_if(|home| home.id == node).is_some_and(|home| view.is_master(&home))
-            && self.needs_home()
-        {
-            let mut others = view.masters().chain(view.nodes());
-            self.home = others.find(|other| other.id != node && other.answers.load(Relaxed)).cloned();
-            self.moved_under = Some(view.map);
-        }
+        self.home.take_if(|home| home.id == node);
+    }
+
+    /// Whether the client may miss messages if its link to this node fails.
+    pub fn depends_on(&self, node: u64) -> bool {
+        let asked = self.asked.get(&node).into_iter().flat_map(|names| &names.0);
+        asked.filter(|(kind, _)| **kind != Kind::Monitor).any(|(&kind, names)| {
+            names.iter().any(|name| self.confirmed.has(kind, name) && self.is_source(node, kind, name))
+        })
     }
 
     fn needs_home(&self) -> bool {
@@ -154,18 +154,21 @@ impl Listening {
                 view.shard(key_slot(name)).map(|(_, shard)| Arc::clone(&shard.master)).into_iter().collect()
             }
             Kind::Monitor => view.masters().cloned().collect(),
-            Kind::Channel | Kind::Pattern => {
-                self.home.iter().chain(view.masters().filter(|node| !self.is_home(node))).cloned().collect()
-            }
+            Kind::Channel | Kind::Pattern => self
+                .home
+                .iter()
+                .chain(view.masters().filter(|node| !self.is_home(node.id)))
+                .cloned()
+                .collect(),
         }
     }
 
-    fn is_home(&self, node: &Node) -> bool {
-        self.home.as_ref().is_some_and(|home| home.id == node.id)
+    fn is_home(&self, node: u64) -> bool {
+        self.home.as_ref().is_some_and(|home| home.id == node)
     }
 
     /// Whether a node may deliver messages for a subscription, rather than only count the subscriber.
-    fn is_source(&self, node: &Node, kind: Kind, name: &[u8]) -> bool {
+    fn is_source(&self, node: u64, kind: Kind, name: &[u8]) -> bool {
         let literal =
             name.split(|byte| kind == Kind::Pattern && b"*?[\\".contains(byte)).next().unwrap_or_default();
         let may_notify = is_notification(literal)
@@ -176,7 +179,7 @@ impl Listening {
     /// The request, if one is needed, that mutes or unmutes a KV node so that only the home sends published
     /// messages.
     fn mute(&mut self, node: &Node) -> Option<Vec<u8>> {
-        let is_home = self.is_home(node);
+        let is_home = self.is_home(node.id);
         let has_changed = if is_home { self.muted.remove(&node.id) } else { self.muted.insert(node.id) };
         has_changed
             .then(|| wire::request(&[b"HELLO", b"3", b"MESSAGES", if is_home { b"YES" } else { b"NO" }]))
@@ -320,7 +323,7 @@ impl Serve<'_> {
             }
         }
         for (node, mut names) in wanted.into_values() {
-            let only_counts = !names.iter().any(|name| self.listening().is_source(&node, kind, name));
+            let only_counts = !names.iter().any(|name| self.listening().is_source(node.id, kind, name));
             if only_counts && !node.answers.load(Relaxed) {
                 let Listening { asked, is_uncounted, .. } = self.listening();
                 *is_uncounted |=
@@ -410,16 +413,14 @@ impl Serve<'_> {
     /// Re-establishes subscriptions and tracking on the nodes that now need them.
     pub fn restore(&mut self) {
         let view = Rc::clone(&self.hub.view);
-        // Every cluster node receives all messages. In non-cluster mode, a replica does so only until another
-        // replica is promoted.
-        let has_messages = view.kind.is_cluster || self.listening().moved_under == Some(view.map);
+        // Every cluster node receives all messages, so a home that was demoted in a switchover can stay.
         let is_member =
             |home: &Node| home.answers.load(Relaxed) && view.nodes().any(|node| node.id == home.id);
-        let is_fit = |home: &Node| view.is_master(home) || (has_messages && is_member(home));
+        let is_fit = |home: &Node| view.is_master(home) || (view.kind.is_cluster && is_member(home));
         if let Some(home) = self.listening().home.take_if(|home| !is_fit(home)) {
             self.drop_listener(home.id);
         }
-        if self.listening().home.is_none() && self.listening().needs_home() {
+        if (self.listening().home.is_none() && self.listening().needs_home()) || self.has_failed_source() {
             return self.client.reach(Phase::Closing);
         }
         self.listening().is_uncounted = false;
@@ -450,6 +451,19 @@ impl Serve<'_> {
         }
     }
 
+    /// Whether a node that delivers messages to the client is unresponsive, and has been replaced as master.
+    fn has_failed_source(&mut self) -> bool {
+        let (owner, hub) = (self.client.me.id, &*self.hub);
+        let listening = &self.client.extras().listening;
+        let links = listening
+            .asked
+            .keys()
+            .filter_map(|node| hub.links.get(&LinkKey::dedicated(owner, *node, Lane::Listener)));
+        links.map(|link| &link.node).any(|node| {
+            !node.answers.load(Relaxed) && !hub.view.is_master(node) && listening.depends_on(node.id)
+        })
+    }
+
     /// Schedules a retry on the masters that do not count this subscriber yet.
     pub fn recount(&mut self) {
         if let Some(extras) = &mut self.client.extras {
@@ -460,7 +474,7 @@ impl Serve<'_> {
     fn drop_listener(&mut self, node: u64) {
         let key = LinkKey::dedicated(self.client.me.id, node, Lane::Listener);
         self.hub.links.close(&key);
-        self.client.extras().listening.forget(node, &self.hub.view);
+        self.client.extras().listening.forget(node);
         self.client.extras().needs_restoring = true;
         self.lose_tracking(key);
     }
@@ -513,7 +527,7 @@ impl Serve<'_> {
             _ if is_wanted => true,
             Kind::ShardChannel => true,
             Kind::Monitor => view.is_master(node),
-            _ if !is_notification(channel) => listening.is_home(node),
+            _ if !is_notification(channel) => listening.is_home(node.id),
             _ if view.shards.len() < 2 || !view.is_master(node) => view.is_master(node),
             _ => {
                 let key = notified_key(channel, push.items().last().map_or(&[][..], Value::bytes));

@@ -34,6 +34,7 @@ mod requests;
 mod resending;
 mod rights;
 mod script_errors;
+mod script_loading;
 mod scripting;
 mod serve;
 mod sharing;

@@ -202,6 +202,7 @@ impl Serve<'_> {
         let Some(error) = wire::error_text(reply) else {
             return self.pass_on(ticket, marked(reply).unwrap_or(reply));
         };
+        self.note_script_error(ticket, link);
         match self.author(ticket, error, link) {
             Author::Unknown => {}
             Author::Node if self.is_refused(ticket, error, node, link) => {}
@@ -326,10 +327,13 @@ impl Serve<'_> {
     }
 
     pub fn on_link_lost(&mut self, key: LinkKey, was_ready: bool) {
+        if key.lane == Lane::Listener && self.client.extras().listening.depends_on(key.node) {
+            self.client.reach(Phase::Closing);
+        }
         let extras = self.client.extras();
         extras.links.retain(|own| *own != key);
         if key.lane == Lane::Listener {
-            extras.listening.forget(key.node, &self.hub.view);
+            extras.listening.forget(key.node);
         }
         if was_ready {
             extras.needs_restoring = true;

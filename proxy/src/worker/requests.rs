@@ -85,12 +85,14 @@ impl Serve<'_> {
             self.refuse("ERR the proxy does not accept a script with a backslash in its #! line");
             return Ok(());
         }
-        if command.is_special
-            && let Some(error) =
+        if command.is_special {
+            if let Some(error) =
                 command.unknown_subcommand(args).or_else(|| self.objection_to_script(view, command, args))
-        {
-            self.refuse(error);
-            return Ok(());
+            {
+                self.refuse(error);
+                return Ok(());
+            }
+            self.check_script_rights(command, args)?;
         }
         if self.client.extras.is_some()
             && (self.refuses_subscriber(command) || self.queues(view, command, asked))
@@ -376,7 +378,7 @@ impl Serve<'_> {
                 job.more().scripts.clone_from(&scripts);
             }
             job.then = match index + 1 == count {
-                true if command.name.starts_with("flush") => {
+                true if super::flush::is_repeated(command) => {
                     Then::Finish(Box::new(Finish::Flush(self.first_flush(asked.bytes))))
                 }
                 true => Then::Finish(Box::new(Finish::Merge { merge: Merge::Combine(combine), writes })),

@@ -47,6 +47,11 @@ struct Answer {
 }
 
 impl Rights {
+    /// Whether the last check of this permission failed.
+    pub fn is_denied(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|answer| answer.denial.is_some())
+    }
+
     /// Invalidates all cached results.
     pub fn expire(&mut self) {
         self.0.values_mut().for_each(|answer| answer.until = 0);
@@ -66,22 +71,30 @@ impl Serve<'_> {
         let Some(form) = harmless_form(local, args).filter(|_| self.client.login == Login::Done) else {
             return Ok(true);
         };
-        let (until, denial) = match self.client.profile.rights.borrow().0.get(form) {
-            Some(answer) => (answer.until, answer.denial.clone()),
-            None => (0, None),
-        };
-        if until <= self.hub.now && self.hub.view.any_master().is_some_and(|node| node.answers.load(Relaxed))
-        {
-            self.alone()?;
-            let words: Vec<_> = form.split(' ').map(str::as_bytes).collect();
-            let mut job = self.job(&wire::request(&words), Route::Any);
-            job.more().profile = Some(self.client.profile.clone());
-            self.submit_finishing(job, Finish::Right(form));
-            return Err(Later);
+        if self.is_check_due(form, 0) {
+            self.check_right(form, &form.split(' ').map(str::as_bytes).collect::<Vec<_>>())?;
         }
+        let denial = self.client.profile.rights.borrow().0.get(form).and_then(|answer| answer.denial.clone());
         let Some(denial) = denial else { return Ok(true) };
         self.refuse(denial);
         Ok(false)
+    }
+
+    /// Whether a permission should be checked now. A result is still used for `grace` after it has expired, unless it
+    /// was invalidated.
+    pub fn is_check_due(&self, name: &str, grace: Micros) -> bool {
+        let until = self.client.profile.rights.borrow().0.get(name).map_or(0, |answer| answer.until);
+        (until == 0 || until + grace <= self.hub.now)
+            && self.hub.view.any_master().is_some_and(|node| node.answers.load(Relaxed))
+    }
+
+    /// Checks a permission with a harmless request, and caches the result under `name`. Always returns [`Later`].
+    pub fn check_right(&mut self, name: &'static str, request: &[&[u8]]) -> Result<(), Later> {
+        self.alone()?;
+        let mut job = self.job(&wire::request(request), Route::Any);
+        job.more().profile = Some(self.client.profile.clone());
+        self.submit_finishing(job, Finish::Right(name));
+        Err(Later)
     }
 
     /// Records the result of a permission check. An ordinary command error means that the user has

@@ -125,7 +125,7 @@ impl Worker {
             if (is_replaced && is_needed && silence > ABANDON)
                 || hub.leads_into_outage(link)
                 || is_slow_replica
-                || (is_expected && silence > hub.max_wait)
+                || (is_expected && silence > hub.max_wait.max(link.node.busy_timeout.load(Relaxed)))
             {
                 silent.push((index, silence));
             }

@@ -38,8 +38,7 @@ fn a_write_in_flight_is_never_sent_twice_and_a_read_is() {
     client.expect("WAIT 1 0", "0"); // one of this client's writes may have been lost
     assert_eq!(reader.next(), "[[events [[1-1 [f v]]]]]");
     assert_eq!(worker.next(), "closed", "as when a single server dies");
-    until("the subscriber is back", || client.ask("PUBLISH news hi") == "1");
-    assert_eq!(subscriber.next(), "[message news hi]");
+    assert_eq!(subscriber.next(), "closed");
     assert_eq!(proxy.metric("errors_total", &["uncertain"]), Some(2.0));
 }
 

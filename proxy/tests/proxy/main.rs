@@ -15,6 +15,7 @@ mod pops;
 mod process;
 mod reads;
 mod reports;
+mod scripts;
 mod split_transactions;
 mod streaming;
 mod subscribers;

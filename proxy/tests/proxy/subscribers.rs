@@ -55,3 +55,23 @@ fn a_subscriber_rests_while_a_master_stands_still_and_is_counted_there_afterward
     cluster[1].process.signal(Signal::CONT);
     until("the master counts the subscriber", || cluster[1].client().ask("PUBSUB NUMSUB news") == "[news 1]");
 }
+
+#[test]
+fn a_failed_master_disconnects_exactly_the_subscribers_that_it_served() {
+    let cluster = Server::cluster(3);
+    let proxy = Proxy::start(&cluster[0], "");
+    let [lost, kept] = [0, 1].map(|shard| key_of(shard, 3));
+    let subscribe = |request: &str| {
+        let mut subscriber = proxy.client();
+        subscriber.expect_part(request, " 1]");
+        subscriber
+    };
+    let affected = ["PSUBSCRIBE __keyevent@*", &format!("SSUBSCRIBE {lost}")].map(subscribe);
+    let mut unaffected = subscribe(&format!("SSUBSCRIBE {kept}"));
+    cluster[0].process.signal(Signal::KILL);
+    for mut subscriber in affected {
+        assert_eq!(subscriber.next(), "closed");
+    }
+    cluster[1].client().expect(&format!("SPUBLISH {kept} hi"), "1");
+    assert_eq!(unaffected.next(), format!("[smessage {kept} hi]"));
+}

@@ -189,17 +189,20 @@ impl Routing {
     /// Whether the command is a flush that, even if sent to all masters, could miss keys that this master has
     /// just handed over. Clients are not yet aware of a shard that is receiving its first slots. Any other
     /// target may have been flushed before it took over the keys, which a proxy compensates for.
+    ///
+    /// A proxy's change to the function libraries could miss a new shard in the same way.
     #[cold]
     pub(in crate::server) fn would_miss_slots(&self, client: &Client, spec: &CommandSpec) -> bool {
         let is_first = |given: &Transfer| {
             let target = self.shards().find(|config| config.shard == given.to);
             target.is_none_or(|config| given.slots.is_superset(&config.slots))
         };
-        is_flush(spec.name.as_bytes())
+        let flushes = is_flush(spec.name.as_bytes());
+        (flushes || (client.is_proxy && spec.full_name.starts_with("function|")))
             && self.state() == NodeState::Master
-            && self
-                .config()
-                .is_some_and(|config| config.given.iter().any(|it| client.is_proxy || is_first(it)))
+            && self.config().is_some_and(|config| {
+                config.given.iter().any(|it| (flushes && client.is_proxy) || is_first(it))
+            })
     }
 
     /// Whether the command is a flush inside a transaction from a proxy that assumed a single shard, although
