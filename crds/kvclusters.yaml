@@ -70,11 +70,13 @@ spec:
                       applications time to pick up the new password. Applies to all users in the spec. `0s` revokes old
                       passwords immediately.
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.auth.gracePeriod must be at most 720h
-                      rule: duration(self) <= duration('720h')
+                    - message: >-
+                        spec.auth.gracePeriod must be from 0s to 720h, written as a number followed by
+                        ms, s, m (minutes), h, d or w
+                      rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 0.0 && s <= 2592000.0) : duration(self) >= duration('0s') && duration(self) <= duration('720h'))"
                   secretRef:
                     description: |-
                       A Secret in the same namespace that holds the `default` user's password. If unset, the
@@ -152,11 +154,13 @@ spec:
                   scaleInAfter:
                     description: "How long a smaller size must have been sufficient before the cluster shrinks, from 10s to 168h. Default: 1h."
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.autoscaling.scaleInAfter must be from 10s to 168h
-                      rule: duration(self) >= duration('10s') && duration(self) <= duration('168h')
+                    - message: >-
+                        spec.autoscaling.scaleInAfter must be from 10s to 168h, written as a number
+                        followed by ms, s, m (minutes), h, d or w
+                      rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 10.0 && s <= 604800.0) : duration(self) >= duration('10s') && duration(self) <= duration('168h'))"
                   shards:
                     description: Bounds for spec.shards. Requires a memory limit, `maxmemory` or `memory`.
                     properties:
@@ -319,14 +323,17 @@ spec:
                   retention:
                     default: 336h
                     description: >-
-                      Length of the recovery window, from 1m to 87600h. Data that is not needed for
-                      recovery within the window is deleted. The latest backup is always kept.
+                      Length of the recovery window, such as `14d`, from one minute to ten years.
+                      Data that is not needed for recovery within the window is deleted. The latest backup
+                      is always kept.
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.backup.retention must be from 1m to 87600h
-                      rule: duration(self) >= duration('1m') && duration(self) <= duration('87600h')
+                    - message: >-
+                        spec.backup.retention must be from 1m to 87600h, written as a number followed
+                        by ms, s, m (minutes), h, d or w
+                      rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 60.0 && s <= 315360000.0) : duration(self) >= duration('1m') && duration(self) <= duration('87600h'))"
                   schedule:
                     default:
                       cron: 0 2 * * *
@@ -420,7 +427,6 @@ spec:
                       endpoint:
                         description: "URL of the storage service, such as `https://s3.example.com`. Default: the cloud provider's endpoint. Azure with workloadIdentity requires `https://ACCOUNT.blob.core.windows.net`."
                         maxLength: 1024
-                        pattern: ^https?://[^/?#@ ]+(/[^?# ]*)?$
                         type: string
                       kmsKeyId:
                         description: "ID, ARN or alias of the KMS key. Requires serverSideEncryption `aws:kms` or `aws:kms:dsse`. Default: the AWS managed key."
@@ -442,7 +448,6 @@ spec:
                       url:
                         description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///PATH`. Several clusters can share one URL."
                         maxLength: 1024
-                        pattern: ^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$
                         type: string
                       virtualHostedStyle:
                         description: >-
@@ -453,6 +458,15 @@ spec:
                     - url
                     type: object
                     x-kubernetes-validations:
+                    - message: >-
+                        spec.backup.store.url must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX,
+                        az://CONTAINER/PREFIX or file:///PATH
+                      rule: >-
+                        self.url.matches('^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$')
+                    - message: >-
+                        spec.backup.store.endpoint must be a URL such as https://s3.example.com:9000,
+                        without credentials
+                      rule: "!has(self.endpoint) || self.endpoint.matches('^https?://[^/?#@ ]+(/[^?# ]*)?$')"
                     - message: "spec.backup.store.credentials is required, because credentials are not discovered automatically: set secretRef, or workloadIdentity: {}"
                       rule: self.url.startsWith('file:') || has(self.credentials)
                     - message: >-
@@ -510,22 +524,28 @@ spec:
                   busyAfter:
                     description: "How long a node may spend on a single command or script, from 1s to 1h. A busy master keeps its role during this time. After that it is considered unresponsive, and is replaced once `downAfter` has passed. Default: 15s."
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.failover.busyAfter must be from 1s to 1h
-                      rule: duration(self) >= duration('1s') && duration(self) <= duration('1h')
+                    - message: >-
+                        spec.failover.busyAfter must be from 1s to 1h, written as a number followed by
+                        ms, s, m (minutes), h, d or w
+                      rule: >-
+                        self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('1s') && duration(self) <= duration('1h')
                   downAfter:
                     default: 2s
                     description: |-
                       How long a master may be unresponsive before it is considered down, from 500ms to 60s. A master is
                       replaced immediately if its process is known to have exited or its pod is being deleted.
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.failover.downAfter must be from 500ms to 60s
-                      rule: duration(self) >= duration('500ms') && duration(self) <= duration('60s')
+                    - message: >-
+                        spec.failover.downAfter must be from 500ms to 60s, written as a number followed
+                        by ms, s, m (minutes), h, d or w
+                      rule: >-
+                        self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('500ms') && duration(self) <= duration('60s')
                   failback:
                     default: Never
                     description: |-
@@ -541,11 +561,13 @@ spec:
                       How long a preferred node must be continuously in sync before failback, from 1s to 24h. This prevents
                       failing back to a flapping node.
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.failover.failbackAfter must be from 1s to 24h
-                      rule: duration(self) >= duration('1s') && duration(self) <= duration('24h')
+                    - message: >-
+                        spec.failover.failbackAfter must be from 1s to 24h, written as a number
+                        followed by ms, s, m (minutes), h, d or w
+                      rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 1.0 && s <= 86400.0) : duration(self) >= duration('1s') && duration(self) <= duration('24h'))"
                   gameDays:
                     default: Forbidden
                     description: |-
@@ -562,11 +584,14 @@ spec:
                       number of nodes is even. Default: three quarters of `downAfter`.
                     maxLength: 16
                     nullable: true
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.failover.lease must be from 200ms to 60s
-                      rule: duration(self) >= duration('200ms') && duration(self) <= duration('60s')
+                    - message: >-
+                        spec.failover.lease must be from 200ms to 60s, written as a number followed by
+                        ms, s, m (minutes), h, d or w
+                      rule: >-
+                        self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('200ms') && duration(self) <= duration('60s')
                   onIsolation:
                     default: RefuseWrites
                     description: |-
@@ -595,11 +620,14 @@ spec:
                       lease. Default: 250ms or a quarter of the lease, whichever is less.
                     maxLength: 16
                     nullable: true
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.failover.pingInterval must be from 50ms to 5s
-                      rule: duration(self) >= duration('50ms') && duration(self) <= duration('5s')
+                    - message: >-
+                        spec.failover.pingInterval must be from 50ms to 5s, written as a number
+                        followed by ms, s, m (minutes), h, d or w
+                      rule: >-
+                        self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('50ms') && duration(self) <= duration('5s')
                   preferred:
                     description: |-
                       Preferred location of masters. An election favors a preferred node among those with equally recent
@@ -841,11 +869,14 @@ spec:
                           How stale a replica's data may be before it stops receiving reads, from 100ms
                           to 1h.
                         maxLength: 16
-                        pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                        pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                         type: string
                         x-kubernetes-validations:
-                        - message: spec.proxy.reads.maxStaleness must be from 100ms to 1h
-                          rule: duration(self) >= duration('100ms') && duration(self) <= duration('1h')
+                        - message: >-
+                            spec.proxy.reads.maxStaleness must be from 100ms to 1h, written as a number
+                            followed by ms, s, m (minutes), h, d or w
+                          rule: >-
+                            self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('100ms') && duration(self) <= duration('1h')
                       ownWrites:
                         default: true
                         description: |-
@@ -989,11 +1020,13 @@ spec:
                       flapping autoscaler from moving data. Scale-out is immediate, and migrations in progress continue. The
                       timer resets when the operator restarts.
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.rebalance.stabilizationWindow must be at most 24h
-                      rule: duration(self) <= duration('24h')
+                    - message: >-
+                        spec.rebalance.stabilizationWindow must be from 0s to 24h, written as a number
+                        followed by ms, s, m (minutes), h, d or w
+                      rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 0.0 && s <= 86400.0) : duration(self) >= duration('0s') && duration(self) <= duration('24h'))"
                   strategy:
                     default: Slots
                     description: |-
@@ -1069,11 +1102,14 @@ spec:
                         default: 1s
                         description: How long a reply may wait for replicas, from 10ms to 60s. Async ignores it.
                         maxLength: 16
-                        pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m))+$
+                        pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                         type: string
                         x-kubernetes-validations:
-                        - message: spec.replication.acknowledge.timeout must be from 10ms to 60s
-                          rule: duration(self) >= duration('10ms') && duration(self) <= duration('60s')
+                        - message: >-
+                            spec.replication.acknowledge.timeout must be from 10ms to 60s, written as a
+                            number followed by ms, s, m (minutes), h, d or w
+                          rule: >-
+                            self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('10ms') && duration(self) <= duration('60s')
                     type: object
                     x-kubernetes-validations:
                     - message: spec.replication.acknowledge.replicas is only valid with mode SemiSync
@@ -1387,7 +1423,6 @@ spec:
                       endpoint:
                         description: "URL of the storage service, such as `https://s3.example.com`. Default: the cloud provider's endpoint. Azure with workloadIdentity requires `https://ACCOUNT.blob.core.windows.net`."
                         maxLength: 1024
-                        pattern: ^https?://[^/?#@ ]+(/[^?# ]*)?$
                         type: string
                       kmsKeyId:
                         description: "ID, ARN or alias of the KMS key. Requires serverSideEncryption `aws:kms` or `aws:kms:dsse`. Default: the AWS managed key."
@@ -1409,7 +1444,6 @@ spec:
                       url:
                         description: "`s3://BUCKET/PREFIX`, `gs://BUCKET/PREFIX`, `az://CONTAINER/PREFIX` or `file:///PATH`. Several clusters can share one URL."
                         maxLength: 1024
-                        pattern: ^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$
                         type: string
                       virtualHostedStyle:
                         description: >-
@@ -1420,6 +1454,15 @@ spec:
                     - url
                     type: object
                     x-kubernetes-validations:
+                    - message: >-
+                        spec.restore.store.url must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX,
+                        az://CONTAINER/PREFIX or file:///PATH
+                      rule: >-
+                        self.url.matches('^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$')
+                    - message: >-
+                        spec.restore.store.endpoint must be a URL such as https://s3.example.com:9000,
+                        without credentials
+                      rule: "!has(self.endpoint) || self.endpoint.matches('^https?://[^/?#@ ]+(/[^?# ]*)?$')"
                     - message: "spec.restore.store.credentials is required, because credentials are not discovered automatically: set secretRef, or workloadIdentity: {}"
                       rule: self.url.startsWith('file:') || has(self.credentials)
                     - message: >-
@@ -1708,11 +1751,14 @@ spec:
                       settleTime:
                         description: "Time that load balancers and DNS need to start routing to a node, up to 1h. It is measured from when the node's Service got its address or the node started, whichever is later. During this time the node receives no slots, and is not promoted for an update or a drain. Failovers do not wait. Default: 3m for load balancers, otherwise 0s."
                         maxLength: 16
-                        pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                        pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                         type: string
                         x-kubernetes-validations:
-                        - message: spec.service.external.settleTime must be at most 1h
-                          rule: duration(self) <= duration('1h')
+                        - message: >-
+                            spec.service.external.settleTime must be from 0s to 1h, written as a number
+                            followed by ms, s, m (minutes), h, d or w
+                          rule: >-
+                            self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('0s') && duration(self) <= duration('1h')
                       type:
                         description: |-
                           How nodes are exposed. LoadBalancer and NodePort create a Service of that type for each node. HostPort
@@ -1888,7 +1934,6 @@ spec:
                             not use a proxy address. The peer's masters must be reachable at the addresses that
                             this endpoint advertises to clients.
                           maxLength: 260
-                          pattern: ^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$
                           type: string
                         caSecretRef:
                           description: >-
@@ -1925,6 +1970,9 @@ spec:
                       - name
                       - secretRef
                       type: object
+                      x-kubernetes-validations:
+                      - message: "spec.sites.peers[].address must be HOST:PORT, such as us.example:6379: put credentials in the Secret named by secretRef"
+                        rule: self.address.matches(r'^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$')
                     maxItems: 4
                     type: array
                     x-kubernetes-list-map-keys:
@@ -2282,22 +2330,26 @@ spec:
                       Delay before nodes switch to a certificate from a new CA, up to 720h. During this time the `NAME-ca`
                       Secret contains both CAs, so that clients can load the new one first.
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.tls.caGracePeriod must be at most 720h
-                      rule: duration(self) <= duration('720h')
+                    - message: >-
+                        spec.tls.caGracePeriod must be from 0s to 720h, written as a number followed by
+                        ms, s, m (minutes), h, d or w
+                      rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 0.0 && s <= 2592000.0) : duration(self) >= duration('0s') && duration(self) <= duration('720h'))"
                   certificateLifetime:
                     default: 2160h
                     description: |-
                       How long a certificate is valid, from 1h to 26280h. It is renewed after two thirds of this time.
                       Ignored with `secretRef`.
                     maxLength: 16
-                    pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                    pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                     type: string
                     x-kubernetes-validations:
-                    - message: spec.tls.certificateLifetime must be from 1h to 26280h
-                      rule: duration(self) >= duration('1h') && duration(self) <= duration('26280h')
+                    - message: >-
+                        spec.tls.certificateLifetime must be from 1h to 26280h, written as a number
+                        followed by ms, s, m (minutes), h, d or w
+                      rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 3600.0 && s <= 94608000.0) : duration(self) >= duration('1h') && duration(self) <= duration('26280h'))"
                   clientCertificates:
                     description: >-
                       Client certificate verification (mTLS). If unset, clients are not asked for a
@@ -2437,11 +2489,13 @@ spec:
                         duration:
                           description: How long the window stays open, from 1m to 168h.
                           maxLength: 16
-                          pattern: ^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$
+                          pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                           type: string
                           x-kubernetes-validations:
-                          - message: the duration of a window must be from 1m to 168h
-                            rule: duration(self) >= duration('1m') && duration(self) <= duration('168h')
+                          - message: >-
+                              spec.updates.windows[].duration must be from 1m to 168h, written as a number
+                              followed by ms, s, m (minutes), h, d or w
+                            rule: "self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && (self.matches('[dw]') ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? 604800.0 : 86400.0) + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= 60.0 && s <= 604800.0) : duration(self) >= duration('1m') && duration(self) <= duration('168h'))"
                         start:
                           description: >-
                             When the window opens, as a five-field cron expression. For example, `0 3 * *
@@ -2514,9 +2568,6 @@ spec:
                         unless the rules include `off`. Passwords are not allowed here.
                       maxLength: 4096
                       type: string
-                      x-kubernetes-validations:
-                      - message: "spec.users[].rules must not contain passwords: put them in a Secret and reference it in passwordsFrom"
-                        rule: "!self.matches('(^|\\\\s)[<>#!]')"
                   required:
                   - name
                   type: object
@@ -2533,6 +2584,8 @@ spec:
                     rule: >-
                       self.name == 'default' || size(self.passwordsFrom) > 0 ||
                       self.rules.matches('(^|\\s)(off|nopass|resetpass)(\\s|$)')
+                  - message: "spec.users[].rules must not contain passwords: put them in a Secret and reference it in passwordsFrom"
+                    rule: "!self.rules.matches('(^|\\\\s)[<>#!]')"
                 maxItems: 128
                 type: array
                 x-kubernetes-list-map-keys:

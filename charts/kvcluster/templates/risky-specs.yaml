@@ -40,6 +40,14 @@ spec:
       variables.spec.?resources.?limits.?memory.hasValue() || has(variables.bounds.memory)
       || string(variables.spec.?config.?maxmemory.orValue('0')) != '0'
     message: "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory"
+  - expression: "!variables.spec.?backup.?retention.orValue('').matches('^(1?[0-9]|2[0-4])m$')"
+    message: "spec.backup.retention is in minutes: if you mean months, write days, such as 180d"
+  {{- range list "storage.?volume" "backup.?scratch" "restore.?scratch" }}
+  - expression: "!quantity(variables.spec.?{{ . }}.?size.orValue('1Mi')).isLessThan(quantity('1Mi'))"
+    message: "spec.{{ replace "?" "" . }}.size is less than 1Mi: use a unit such as Mi or Gi"
+  {{- end }}
+  - expression: "!has(variables.spec.keyGroups) || !variables.spec.keyGroups.exists(group, group.prefix.contains('*'))"
+    message: "a prefix in spec.keyGroups is not a pattern, and matches only a literal '*': remove the '*'"
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

@@ -112,11 +112,8 @@ impl Autoscaling {
                 "scaleInAfter": {
                     "description": "How long a smaller size must have been sufficient before the cluster shrinks, from \
                          10s to 168h. Default: 1h.",
-                    "type": "string", "maxLength": MAX_DURATION, "pattern": r"^([0-9]+(\.[0-9]+)?(s|m|h))+$",
-                    "x-kubernetes-validations": [{
-                        "rule": "duration(self) >= duration('10s') && duration(self) <= duration('168h')",
-                        "message": "spec.autoscaling.scaleInAfter must be from 10s to 168h",
-                    }],
+                    "type": "string", "maxLength": MAX_DURATION, "pattern": super::duration::PATTERN,
+                    "x-kubernetes-validations": super::duration::rules("spec.autoscaling.scaleInAfter", "10s", "168h"),
                 },
             },
             "x-kubernetes-validations": [{
@@ -165,8 +162,9 @@ impl Findings {
                 "spec.storage.volume.maxSize",
                 || {
                     format!(
-                        "must be a quantity of at least spec.storage.volume.size ({}), not {most:?}",
-                        volume.size
+                        "must be a quantity of at least spec.storage.volume.size ({}), not {most:?}{}",
+                        volume.size,
+                        super::quantity::suggestion(most)
                     )
                 },
             );

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use schemars::{Schema, SchemaGenerator, json_schema};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::{Value, json};
 
 use super::env::EnvVar;
@@ -27,7 +27,7 @@ const LONGEST: Duration = Duration::from_secs(87_600 * 3600);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Backup {
     pub store: Store,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "stream")]
     pub stream: Stream,
     #[serde(default = "daily")]
     pub schedule: Times,
@@ -124,6 +124,14 @@ pub(crate) enum Stream {
     Off,
 }
 
+/// Also accepts `false`, which is how YAML reads an unquoted `Off`.
+fn stream<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Stream, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::Bool(false) => Ok(Stream::Off),
+        value => Stream::deserialize(value).map_err(de::Error::custom),
+    }
+}
+
 /// A schedule for backups or restore tests (drills).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -197,16 +205,14 @@ impl Backup {
                 },
                 "schedule": schedule,
                 "retention": {
-                    "description": "Length of the recovery window, from 1m to 87600h. Data that is not needed for \
+                    "description": "Length of the recovery window, such as `14d`, from one minute to ten years. \
+                         Data that is not needed for \
                          recovery within the window is deleted. The latest backup is always kept.",
                     "type": "string",
                     "maxLength": super::schema::MAX_DURATION,
-                    "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
+                    "pattern": super::duration::PATTERN,
                     "default": RETENTION,
-                    "x-kubernetes-validations": [{
-                        "rule": "duration(self) >= duration('1m') && duration(self) <= duration('87600h')",
-                        "message": "spec.backup.retention must be from 1m to 87600h",
-                    }],
+                    "x-kubernetes-validations": super::duration::rules("spec.backup.retention", "1m", "87600h"),
                 },
                 "drill": Times::schema("Schedule for drills (restore tests). A drill restores the latest recovery point, \
                      verifies it and discards the result. If unset, no drills run."),
@@ -226,7 +232,12 @@ impl Findings {
         self.scratch(Backup::FIELD, backup.scratch.as_ref());
         self.env(Backup::FIELD, &backup.env);
         self.times("spec.backup.schedule", &backup.schedule);
-        self.duration("spec.backup.retention", &backup.retention, SHORTEST..=LONGEST, "from 1m to 87600h");
+        self.duration(
+            "spec.backup.retention",
+            &backup.retention,
+            SHORTEST..=LONGEST,
+            "from 1m to 87600h, such as 14d",
+        );
         if let Some(drill) = &backup.drill {
             self.times("spec.backup.drill", drill);
         }
@@ -243,7 +254,7 @@ impl Findings {
         if let Some(Scratch { size, .. }) = scratch {
             let is_valid = quantity(size).is_some_and(|bytes| bytes > 0.0);
             self.require(is_valid, &format!("{parent}.scratch.size"), || {
-                format!("{POSITIVE_SIZE}, not {size:?}")
+                format!("{POSITIVE_SIZE}, not {size:?}{}", quantity::suggestion(size))
             });
         }
     }
@@ -300,7 +311,7 @@ mod tests {
     #[test]
     fn other_wrong_fields_are_named() {
         for (fields, expected) in [
-            ("retention: 14d", "spec.backup.retention"),
+            ("retention: 14 days", "spec.backup.retention"),
             ("resources: {limits: {memory: 1GB}}", "spec.backup.resources.limits.memory"),
             ("scratch: {size: 0Gi}", "spec.backup.scratch.size"),
             ("retention: 59s", "spec.backup.retention"),

@@ -18,11 +18,8 @@ impl BusyAfter {
                  replaced once `downAfter` has passed. Default: 15s.",
             "type": "string",
             "maxLength": super::schema::MAX_DURATION,
-            "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
-            "x-kubernetes-validations": [{
-                "rule": "duration(self) >= duration('1s') && duration(self) <= duration('1h')",
-                "message": "spec.failover.busyAfter must be from 1s to 1h",
-            }],
+            "pattern": super::duration::PATTERN,
+            "x-kubernetes-validations": super::duration::rules("spec.failover.busyAfter", "1s", "1h"),
         })
     }
 }

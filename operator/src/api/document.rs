@@ -61,6 +61,11 @@ pub(crate) fn read(text: &str) -> Result<KvCluster, ReadError> {
             return Err(ReadError::Several(names.collect()));
         }
         (None, None) => return Err(ReadError::Empty),
+        (None, Some(other)) if others.len() == 1 && other.get("kind").is_none() => {
+            let reason = "is missing: apply a complete KvCluster, or add these lines to the existing one with \
+                          `kv-operator local edit` or `kubectl edit`";
+            return Err(ReadError::Field { field: "kind".to_owned(), reason: reason.to_owned() });
+        }
         (None, Some(other)) if others.len() == 1 => {
             return Err(ReadError::OtherKind {
                 api_version: word(other, "apiVersion"),
@@ -72,7 +77,7 @@ pub(crate) fn read(text: &str) -> Result<KvCluster, ReadError> {
     let mut unknown = Vec::new();
     let cluster: KvCluster = super::fields::read(value, &mut unknown).map_err(|error| ReadError::Field {
         field: error.path().to_string(),
-        reason: in_words(&error.inner().to_string()),
+        reason: super::expected::of_cluster(&error),
     })?;
     // `apiVersion` and `kind` were already checked, although the typed object does not store them.
     unknown.retain(|path| !["apiVersion", "kind"].contains(&path.as_str()));
@@ -97,9 +102,11 @@ pub fn secrets(text: &str) -> Result<BTreeMap<String, BTreeMap<String, Vec<u8>>>
     secrets
         .map(|object| {
             let name = name_of(&object);
-            let field = |error: serde_json::Error| ReadError::Field {
+            let field = |_| ReadError::Field {
                 field: format!("Secret {name}"),
-                reason: error.to_string(),
+                reason: "data must map keys to base64 text, and stringData must map keys to strings (put numbers and \
+                         words such as yes and no in quotes)"
+                    .to_owned(),
             };
             // Secret names and keys are used as file names.
             let sound = |name: &str| {
@@ -155,6 +162,10 @@ pub(crate) fn keys_without_value(text: &str) -> Vec<String> {
     let specs = objects.iter().filter(|object| is_cluster(object)).filter_map(|cluster| cluster.get("spec"));
     specs.for_each(|spec| collect("spec", spec, &mut found));
     let warning = |path: &String| {
+        // YAML reads `{password:secret}` as a single key.
+        if let Some((path, _)) = path.split_once(':') {
+            return format!("{path} is ignored: add a space after the colon");
+        }
         let remedy = match path.strip_prefix("spec.").unwrap_or(path) {
             key @ ("tls" | "source.tls" | "proxy" | "networkPolicy") => {
                 format!("write `{}: {{}}` to enable it", key.trim_start_matches("source."))
@@ -168,7 +179,9 @@ pub(crate) fn keys_without_value(text: &str) -> Vec<String> {
 
 fn as_written(text: &str) -> Result<Vec<Value>, ReadError> {
     let mut objects = Vec::new();
-    for mut document in serde_saphyr::from_multiple::<Value>(text)? {
+    // A snippet would quote the lines around a syntax error, which may belong to a Secret.
+    let options = serde_saphyr::options! { with_snippet: false };
+    for mut document in serde_saphyr::from_multiple_with_options::<Value>(text, options)? {
         let is_list = word(&document, "kind").ends_with("List");
         match document.get_mut("items").filter(|_| is_list).map(Value::take) {
             Some(Value::Array(items)) => objects.extend(items),
@@ -209,13 +222,6 @@ fn name_of(object: &Value) -> String {
 
 fn word(object: &Value, field: &str) -> String {
     object.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
-}
-
-/// Rewrites a field error so that it does not mention Rust types.
-fn in_words(reason: &str) -> String {
-    let types = ["u8", "u16", "u32", "u64", "i32", "i64"];
-    let whole = types.iter().find_map(|name| reason.strip_suffix(&format!("expected {name}")));
-    whole.map_or_else(|| reason.to_owned(), |reason| format!("{reason}expected a whole number"))
 }
 
 #[cfg(test)]
@@ -263,14 +269,9 @@ mod tests {
 
     #[test]
     fn numbers_are_spoken_of_as_people_do() {
-        assert_eq!(
-            error("{shards: '3'}"),
-            "spec.shards: invalid type: string \"3\", expected a whole number"
-        );
-        assert_eq!(
-            error("{shards: 1.5}"),
-            "spec.shards: invalid type: floating point `1.5`, expected a whole number"
-        );
+        for spec in ["{shards: '3'}", "{shards: 1.5}", "{shards: -1}"] {
+            assert_eq!(error(spec), "spec.shards: must be a whole number from 1 to 1024, without quotes");
+        }
     }
 
     #[test]

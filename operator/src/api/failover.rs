@@ -30,11 +30,8 @@ pub(crate) struct Failover {
     /// replaced immediately if its process is known to have exited or its pod is being deleted.
     #[schemars(
         length(max = super::schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) >= duration('500ms') && duration(self) <= duration('60s')",
-            "message": "spec.failover.downAfter must be from 500ms to 60s",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.failover.downAfter", "500ms", "60s"))
     )]
     pub down_after: String,
 
@@ -44,11 +41,8 @@ pub(crate) struct Failover {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = super::schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) >= duration('200ms') && duration(self) <= duration('60s')",
-            "message": "spec.failover.lease must be from 200ms to 60s",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.failover.lease", "200ms", "60s"))
     )]
     pub lease: Option<String>,
 
@@ -62,11 +56,8 @@ pub(crate) struct Failover {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(
         length(max = super::schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) >= duration('50ms') && duration(self) <= duration('5s')",
-            "message": "spec.failover.pingInterval must be from 50ms to 5s",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.failover.pingInterval", "50ms", "5s"))
     )]
     pub ping_interval: Option<String>,
 
@@ -90,11 +81,8 @@ pub(crate) struct Failover {
     /// failing back to a flapping node.
     #[schemars(
         length(max = super::schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) >= duration('1s') && duration(self) <= duration('24h')",
-            "message": "spec.failover.failbackAfter must be from 1s to 24h",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.failover.failbackAfter", "1s", "24h"))
     )]
     pub failback_after: String,
 

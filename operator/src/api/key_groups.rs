@@ -25,6 +25,10 @@ impl Groups {
         self.0.is_empty()
     }
 
+    pub(super) fn prefixes(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(|group| group.prefix.as_str())
+    }
+
     pub(super) fn schema(_: &mut SchemaGenerator) -> Schema {
         let text = |least: u8, description: &str| json!({"description": description, "type": "string", "minLength": least, "maxLength": LONGEST});
         json_schema!({

@@ -22,6 +22,7 @@ mod document;
 mod duration;
 mod encoding;
 mod env;
+mod expected;
 mod external;
 #[cfg(feature = "kubernetes")]
 mod external_ips;
@@ -32,6 +33,7 @@ mod key_groups;
 pub(crate) mod kv_backup;
 pub(crate) mod memory;
 mod metadata;
+mod mistakes;
 mod moves;
 mod network;
 mod pod;
@@ -40,6 +42,7 @@ mod proxy;
 mod quantity;
 mod rebalance;
 mod receipt;
+mod redact;
 #[cfg(feature = "kubernetes")]
 mod reference;
 mod replication;

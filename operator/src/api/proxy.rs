@@ -84,11 +84,8 @@ pub struct Reads {
     /// How stale a replica's data may be before it stops receiving reads, from 100ms to 1h.
     #[schemars(
         length(max = schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) >= duration('100ms') && duration(self) <= duration('1h')",
-            "message": "spec.proxy.reads.maxStaleness must be from 100ms to 1h",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.proxy.reads.maxStaleness", "100ms", "1h"))
     )]
     pub max_staleness: String,
 

@@ -35,15 +35,21 @@ pub(crate) fn bytes(text: &str) -> Option<u64> {
     quantity(text).map(|number| number as u64)
 }
 
+/// The end of an error message that suggests the intended quantity. Empty if there is no suggestion.
+pub(super) fn suggestion(text: &str) -> String {
+    let valid = meant(text).filter(|meant| meant != text && quantity(meant).is_some());
+    valid.map_or_else(String::new, |meant| format!("; did you mean {meant}?"))
+}
+
 /// Converts a Redis-style size, such as `1gb`, to a Kubernetes quantity.
-pub(super) fn meant(text: &str) -> Option<String> {
+fn meant(text: &str) -> Option<String> {
     let unit_at = text.find(|c: char| c.is_ascii_alphabetic())?;
     let (number, unit) = text.split_at(unit_at);
     let unit = match unit.to_ascii_lowercase().as_str() {
-        "kb" | "kib" => "Ki",
-        "m" | "mb" | "mib" => "Mi",
-        "gb" | "gib" | "g" => "Gi",
-        "tb" | "tib" | "t" => "Ti",
+        "kb" | "ki" | "kib" => "Ki",
+        "m" | "mb" | "mi" | "mib" => "Mi",
+        "gb" | "gi" | "gib" | "g" => "Gi",
+        "tb" | "ti" | "tib" | "t" => "Ti",
         _ => return None,
     };
     Some(format!("{}{unit}", number.trim()))

@@ -51,11 +51,8 @@ pub struct Rebalance {
     /// timer resets when the operator restarts.
     #[schemars(
         length(max = super::schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) <= duration('24h')",
-            "message": "spec.rebalance.stabilizationWindow must be at most 24h",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.rebalance.stabilizationWindow", "0s", "24h"))
     )]
     pub stabilization_window: String,
 

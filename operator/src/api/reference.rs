@@ -10,6 +10,9 @@ const TITLE: &str = "\
 This page lists all `spec` fields. It is generated from the CRD (`make crd`); `kubectl explain kvc.spec --recursive` shows the same
 fields. The [manual](../README.md) explains how to use them.
 
+A duration is a number followed by `ms`, `s`, `m` (minutes), `h`, `d` (24 hours) or `w`, such as `14d` or `1h30m`. Only its first unit can
+be `d` or `w`. A size is a Kubernetes quantity, such as `500Mi` or `10Gi`.
+
 ";
 
 const HEAD: &str = "| field | values | default | meaning |\n|---|---|---|---|\n";

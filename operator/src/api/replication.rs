@@ -56,11 +56,8 @@ pub struct Acknowledge {
     /// How long a reply may wait for replicas, from 10ms to 60s. Async ignores it.
     #[schemars(
         length(max = schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) >= duration('10ms') && duration(self) <= duration('60s')",
-            "message": "spec.replication.acknowledge.timeout must be from 10ms to 60s",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.replication.acknowledge.timeout", "10ms", "60s"))
     )]
     pub timeout: String,
 }

@@ -77,7 +77,7 @@ pub(crate) struct RestoreSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     resources: Option<BackupResources>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    scratch: Option<Scratch>,
+    pub(super) scratch: Option<Scratch>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     env: Vec<EnvVar>,
 }

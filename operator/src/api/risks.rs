@@ -35,7 +35,8 @@ impl KvCluster {
             let message = "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory";
             ("NoMemoryLimit", message.to_owned())
         });
-        let risks = [without_volumes, quorum, no_limit].into_iter().flatten();
+        let mistakes = self.likely_mistakes().into_iter().map(|message| ("LikelyMistake", message));
+        let risks = [without_volumes, quorum, no_limit].into_iter().flatten().chain(mistakes);
         risks.map(|(reason, message)| Problem { reason: reason.to_owned(), message }).collect()
     }
 }

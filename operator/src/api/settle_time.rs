@@ -23,11 +23,8 @@ impl SettleTime {
                  a drain. Failovers do not wait. Default: 3m for load balancers, otherwise 0s.",
             "type": "string",
             "maxLength": super::schema::MAX_DURATION,
-            "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
-            "x-kubernetes-validations": [{
-                "rule": "duration(self) <= duration('1h')",
-                "message": "spec.service.external.settleTime must be at most 1h",
-            }],
+            "pattern": super::duration::PATTERN,
+            "x-kubernetes-validations": super::duration::rules("spec.service.external.settleTime", "0s", "1h"),
         })
     }
 }

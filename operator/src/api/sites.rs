@@ -104,7 +104,6 @@ impl Sites {
                          this endpoint advertises to clients.",
                     "type": "string",
                     "maxLength": 260,
-                    "pattern": r"^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$",
                 },
                 "secretRef": secret("A Secret in the same namespace with credentials for the peer: `password`, and \
                      `username` unless it is the default user. The user must be allowed to run SITESYNC. `tls.crt` and \
@@ -112,6 +111,12 @@ impl Sites {
                 "caSecretRef": secret("A Secret whose `ca.crt` contains the CAs for verifying the peer's certificate. The \
                      certificate must be valid for the host in `address`. If unset, TLS is not used."),
             },
+            // The API server quotes the value of a field that fails its pattern, including any password.
+            "x-kubernetes-validations": [{
+                "rule": r"self.address.matches(r'^([-._A-Za-z0-9]+|\[[0-9A-Fa-f:.]+\]):[1-9][0-9]{0,4}$')",
+                "message": "spec.sites.peers[].address must be HOST:PORT, such as us.example:6379: put credentials in \
+                     the Secret named by secretRef",
+            }],
         });
         json_schema!({
             "description": "Cross-site replication. Set this field at every site. In Standby mode, adding it does \

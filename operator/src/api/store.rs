@@ -107,7 +107,6 @@ impl Store {
                          `file:///PATH`. Several clusters can share one URL.",
                     "type": "string",
                     "maxLength": LONGEST_URL,
-                    "pattern": r"^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$",
                 },
                 "endpoint": {
                     "description": "URL of the storage service, such as `https://s3.example.com`. Default: the cloud \
@@ -115,7 +114,6 @@ impl Store {
                          `https://ACCOUNT.blob.core.windows.net`.",
                     "type": "string",
                     "maxLength": LONGEST_URL,
-                    "pattern": r"^https?://[^/?#@ ]+(/[^?# ]*)?$",
                 },
                 "region": {
                     "description": "The region of an S3 bucket. Default: the `AWS_REGION` environment variable, or `us-east-1`.",
@@ -159,6 +157,15 @@ impl Store {
                 },
             },
             "x-kubernetes-validations": [
+                // The API server quotes the value of a field that fails its pattern, including any password.
+                rule(
+                    "self.url.matches('^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$')",
+                    &format!(".url {URL_FORMS}"),
+                ),
+                rule(
+                    "!has(self.endpoint) || self.endpoint.matches('^https?://[^/?#@ ]+(/[^?# ]*)?$')",
+                    &format!(".endpoint {ENDPOINT_FORM}"),
+                ),
                 rule("self.url.startsWith('file:') || has(self.credentials)", &format!(".credentials {NO_LOGIN}")),
                 rule(
                     "self.url.startsWith('file:') == has(self.claimName)",
@@ -190,6 +197,9 @@ impl Store {
 }
 
 const ONE_LOGIN: &str = "must have exactly one of secretRef and workloadIdentity";
+const URL_FORMS: &str =
+    "must be s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH";
+const ENDPOINT_FORM: &str = "must be a URL such as https://s3.example.com:9000, without credentials";
 const NO_LOGIN: &str = "is required, because credentials are not discovered automatically: set secretRef, or \
      workloadIdentity: {}";
 const ONLY_A_FOLDER: &str = "must not set credentials, endpoint, region or caSecretRef with a file:// URL";
@@ -274,8 +284,7 @@ impl Findings {
     pub(super) fn store(&mut self, parent: &str, store: &Store, encryption: Option<&Encryption>) {
         let field = |name: &str| format!("{parent}.store{name}");
         if !is_store_url(&store.url) {
-            let forms = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///PATH";
-            self.add(&field(".url"), format!("must be {forms}"));
+            self.add(&field(".url"), URL_FORMS);
         } else if store.url.split('/').any(|part| part == "..") {
             self.add(&field(".url"), NO_PARENT);
         } else if store.folder().is_some() {
@@ -288,7 +297,7 @@ impl Findings {
             });
         }
         self.require(store.endpoint.as_deref().is_none_or(is_endpoint), &field(".endpoint"), || {
-            "must be a URL such as https://s3.example.com:9000, without credentials".to_owned()
+            ENDPOINT_FORM.to_owned()
         });
         let is_region = |region: &String| (1..=64).contains(&region.len());
         self.require(store.region.as_ref().is_none_or(is_region), &field(".region"), || {

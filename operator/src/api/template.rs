@@ -55,8 +55,9 @@ pub const GRACE: &str = "KV_STOP_GRACE_SECONDS";
 pub fn typed<K: DeserializeOwned + Serialize>(field: &str, value: &Value) -> Result<K, Vec<InvalidField>> {
     let invalid = |path: &str, reason: String| InvalidField { field: format!("{field}{path}"), reason };
     let mut unknown = Vec::new();
-    let read: K = super::fields::read(value.clone(), &mut unknown)
-        .map_err(|error| vec![invalid(&format!(".{}", error.path()), error.inner().to_string())])?;
+    let read: K = super::fields::read(value.clone(), &mut unknown).map_err(|error| {
+        vec![invalid(&format!(".{}", error.path()), super::expected::of_any(error.inner()))]
+    })?;
     if !unknown.is_empty() {
         let unknown =
             unknown.iter().map(|path| invalid(&indexed(path), "Kubernetes has no such field".into()));
@@ -255,7 +256,7 @@ mod tests {
             ),
             (
                 "podTemplate: {spec: {containers: [{name: agent, ports: [{containerPort: many}]}]}}",
-                &["spec.podTemplate.spec.containers[0].ports[0].containerPort: invalid type"],
+                &["spec.podTemplate.spec.containers[0].ports[0].containerPort: must be a whole number"],
             ),
             (
                 "podTemplate: {spec: {topologySpreadConstraints: [{topologyKey: zone, whenUnsatisfiable: DoNotSchedule}]}}",

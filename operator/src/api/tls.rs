@@ -55,11 +55,8 @@ pub(crate) struct Tls {
     #[serde(default = "default_lifetime")]
     #[schemars(
         length(max = schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) >= duration('1h') && duration(self) <= duration('26280h')",
-            "message": "spec.tls.certificateLifetime must be from 1h to 26280h",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.tls.certificateLifetime", "1h", "26280h"))
     )]
     pub certificate_lifetime: String,
 
@@ -68,11 +65,8 @@ pub(crate) struct Tls {
     #[serde(default = "default_ca_grace_period")]
     #[schemars(
         length(max = schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) <= duration('720h')",
-            "message": "spec.tls.caGracePeriod must be at most 720h",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.tls.caGracePeriod", "0s", "720h"))
     )]
     pub ca_grace_period: String,
 

@@ -100,11 +100,8 @@ impl Updates {
             "description": "How long the window stays open, from 1m to 168h.",
             "type": "string",
             "maxLength": super::schema::MAX_DURATION,
-            "pattern": r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$",
-            "x-kubernetes-validations": [{
-                "rule": "duration(self) >= duration('1m') && duration(self) <= duration('168h')",
-                "message": "the duration of a window must be from 1m to 168h",
-            }],
+            "pattern": super::duration::PATTERN,
+            "x-kubernetes-validations": super::duration::rules("spec.updates.windows[].duration", "1m", "168h"),
         });
         let zone = schedule::zone_schema("start");
         json_schema!({

@@ -36,11 +36,8 @@ pub(crate) struct Auth {
     /// passwords immediately.
     #[schemars(
         length(max = schema::MAX_DURATION),
-        regex(pattern = r"^([0-9]+(\.[0-9]+)?(ms|s|m|h))+$"),
-        extend("x-kubernetes-validations" = [{
-            "rule": "duration(self) <= duration('720h')",
-            "message": "spec.auth.gracePeriod must be at most 720h",
-        }])
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.auth.gracePeriod", "0s", "720h"))
     )]
     pub grace_period: String,
 }
@@ -96,6 +93,11 @@ fn is_secret_key(key: &str) -> bool {
         "message": "spec.users[].passwordsFrom must name a Secret, unless the rules include nopass, off, or \
              resetpass (for client certificate authentication)",
     },
+    // This rule is on the object, because an error for the field itself could quote the password.
+    {
+        "rule": "!self.rules.matches('(^|\\\\s)[<>#!]')",
+        "message": "spec.users[].rules must not contain passwords: put them in a Secret and reference it in passwordsFrom",
+    },
 ]))]
 pub struct User {
     /// Name of the user. An entry named `default` replaces the default user's rules, which otherwise allow
@@ -106,13 +108,7 @@ pub struct User {
     /// The user's permissions in ACL SETUSER syntax, such as `~app:* +@all -@dangerous`. The user is enabled
     /// unless the rules include `off`. Passwords are not allowed here.
     #[serde(default)]
-    #[schemars(
-        length(max = 4096),
-        extend("x-kubernetes-validations" = [{
-            "rule": "!self.matches('(^|\\\\s)[<>#!]')",
-            "message": "spec.users[].rules must not contain passwords: put them in a Secret and reference it in passwordsFrom",
-        }])
-    )]
+    #[schemars(length(max = 4096))]
     pub rules: String,
 
     /// Secrets that hold the user's passwords. Up to two passwords can be valid at the same time, for example

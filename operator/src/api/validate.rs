@@ -13,8 +13,9 @@ use kv_core::directive;
 use kv_core::heartbeat::BUSY_AFTER;
 use kv_core::spec::PlannerSpec;
 
-use super::duration::duration;
-use super::quantity::{meant, quantity};
+use super::duration::{FORMAT, duration};
+use super::quantity::{quantity, suggestion};
+use super::redact::without_credentials;
 use super::schema::MAX_NAME;
 use super::{GameDays, KvCluster, TIERING, memory};
 
@@ -62,7 +63,13 @@ impl KvCluster {
             found.require(
                 quantity(&volume.size).is_some_and(|size| size > 0.0),
                 "spec.storage.volume.size",
-                || format!("must be a quantity above 0, such as 10Gi, not {:?}", volume.size),
+                || {
+                    format!(
+                        "must be a quantity above 0, such as 10Gi, not {:?}{}",
+                        volume.size,
+                        suggestion(&volume.size)
+                    )
+                },
             );
             found.metadata("spec.storage.volume.metadata", &volume.metadata);
         }
@@ -151,7 +158,7 @@ fn wrong_directives(config: &BTreeMap<String, String>) -> Vec<InvalidField> {
         .into_iter()
         .map(|error| InvalidField {
             field: format!("spec.config.{}", error.name),
-            reason: error.problem.to_string(),
+            reason: without_credentials(&error.problem.to_string()),
         })
         .collect()
 }
@@ -170,7 +177,7 @@ impl Findings {
     }
 
     pub(super) fn add(&mut self, field: &str, reason: impl Into<String>) {
-        self.0.push(InvalidField { field: field.into(), reason: reason.into() });
+        self.0.push(InvalidField { field: field.into(), reason: without_credentials(&reason.into()) });
     }
 
     pub(super) fn require(&mut self, holds: bool, field: &str, reason: impl FnOnce() -> String) {
@@ -193,9 +200,10 @@ impl Findings {
                 let least = if name == "memory" { 1024.0 * 1024.0 } else { 0.0 };
                 let holds = quantity(text).is_some_and(|number| number == 0.0 || number >= least);
                 self.require(holds, &format!("{field}.{part}.{name}"), || {
-                    let meant =
-                        meant(text).map_or_else(String::new, |meant| format!("; did you mean {meant}?"));
-                    format!("must be a quantity such as 500m or 1Gi, not {text:?}{meant}")
+                    if name == "cpu" {
+                        return format!("must be a number of cores such as 2 or 500m, not {text:?}");
+                    }
+                    format!("must be a quantity such as 512Mi or 1Gi, not {text:?}{}", suggestion(text))
                 });
             }
         }
@@ -213,7 +221,8 @@ impl Findings {
         match duration(text).filter(|duration| bounds.contains(duration)) {
             Some(duration) => u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             None => {
-                self.add(field, format!("must be a duration {told}, not {text:?}"));
+                let hint = duration(text).map_or(format!(": write {FORMAT}"), |_| String::new());
+                self.add(field, format!("must be a duration {told}, not {text:?}{hint}"));
                 0
             }
         }
@@ -387,7 +396,7 @@ mod tests {
     #[test]
     fn a_unit_of_others_is_told_with_the_field_and_what_is_meant() {
         let found = cluster("resources: {limits: {memory: 1GB}}").validate().unwrap_err();
-        let expected = "spec.resources.limits.memory: must be a quantity such as 500m or 1Gi, not \"1GB\"; did you mean 1Gi?";
+        let expected = "spec.resources.limits.memory: must be a quantity such as 512Mi or 1Gi, not \"1GB\"; did you mean 1Gi?";
         assert_eq!(super::describe(&found), expected);
     }
 

@@ -40,10 +40,12 @@ mod down;
 mod follow;
 mod gameday;
 mod list;
+mod manifest;
 mod output;
 mod processes;
 mod reach;
 mod restart;
+mod scale;
 mod status;
 mod switchover;
 mod up;
@@ -80,8 +82,23 @@ enum Command {
         #[arg(short, long)]
         file: PathBuf,
     },
+    /// Print the cluster's manifest, in a form that `apply` accepts.
+    Get {
+        /// Output format.
+        #[arg(short, long, value_enum, default_value = "yaml")]
+        output: manifest::Syntax,
+    },
+    /// Open the cluster's manifest in an editor, and apply the result. Uses KUBE_EDITOR, VISUAL or EDITOR if set, and
+    /// vi otherwise.
+    Edit,
     /// Change the number of shards or replicas per shard. Slots are migrated while the cluster stays online.
-    Scale(Fields),
+    Scale {
+        #[command(flatten)]
+        fields: Fields,
+        /// Show the progress and wait until the cluster is ready. Fails if the cluster stays degraded for 60 s.
+        #[arg(long)]
+        wait: bool,
+    },
     /// Restart all nodes and the proxy, or a single node. Each shard restarts one node at a time, and a
     /// master is switched over first, so no writes are lost. Ignores update windows.
     Restart {
@@ -244,6 +261,13 @@ impl UpArgs {
         }
         asked::admit_asked(layout, self.file.as_deref(), &self.fields, self.password.as_deref())
     }
+
+    /// Like [`Self::admit`], for a cluster that is about to start.
+    fn admit_at_start(&self, layout: &Layout) -> Result<KvCluster, Failure> {
+        let (cluster, _) = self.admit(layout).inspect_err(|_| layout.leave_unused())?;
+        cluster.likely_mistakes().iter().for_each(|mistake| super::note(&format!("Warning: {mistake}")));
+        Ok(cluster)
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -270,16 +294,10 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         }
         Command::Up(up) if up.detach => detach::detach(&layout, &up).await,
         Command::Up(up) => up::up(layout, &up).await,
-        Command::Apply { file } => change(&layout, false, || asked::admit_file(&layout, &file)),
-        Command::Scale(fields) => {
-            if admit::load_cluster(&layout)?.is_none() {
-                return Err(LayoutError::NoCluster(layout.dir().to_owned()).into());
-            }
-            if fields.shards.or(fields.replicas).is_none() {
-                return Err("nothing to change: specify --shards N or --replicas N".into());
-            }
-            change(&layout, false, || asked::admit_asked(&layout, None, &fields, None))
-        }
+        Command::Apply { file } => change(&layout, false, || asked::admit_file(&layout, &file, None)),
+        Command::Get { output } => manifest::get(&layout, output),
+        Command::Edit => manifest::edit(&layout),
+        Command::Scale { fields, wait } => scale::scale(&layout, &fields, wait).await,
         Command::Restart { restart, wait } => restart.run(&layout, wait).await,
         Command::Backup(backup) => backup.run(&LocalArchive::of(&layout)?).await,
         Command::Backups(backups) => backups.run(&LocalArchive::of(&layout)?).await,
@@ -328,10 +346,13 @@ fn needs_up(layout: &Layout) -> Result<(), Failure> {
     }
 }
 
+/// The stored KvCluster. Fails if the directory has none.
+fn stored_cluster(layout: &Layout) -> Result<KvCluster, Failure> {
+    Ok(admit::load_cluster(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?.0)
+}
+
 fn receipts(layout: &Layout, form: Form) -> Result<ExitCode, Failure> {
-    if admit::load_cluster(layout)?.is_none() {
-        return Err(LayoutError::NoCluster(layout.dir().to_owned()).into());
-    }
+    stored_cluster(layout)?;
     super::receipts::print(&layout.load_failovers()?, form)
 }
 

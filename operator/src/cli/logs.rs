@@ -44,8 +44,8 @@ pub(super) struct Logs {
 }
 
 fn age(text: &str) -> Result<SignedDuration, &'static str> {
-    let age = text.parse::<SignedDuration>().ok().filter(|age| age.is_positive());
-    age.ok_or("expected a duration such as 30s, 10m or 2h")
+    let age = text.parse::<SignedDuration>().ok().or_else(|| crate::api::duration(text)?.try_into().ok());
+    age.filter(|age| age.is_positive()).ok_or("expected a duration such as 30s, 10m or 2h")
 }
 
 /// Which logs are shown if no node is specified.

@@ -23,7 +23,19 @@ use crate::api::{
 /// Fails if the output cannot be written.
 pub(crate) fn print_slots(cluster: &KvCluster) -> Result<ExitCode, Failure> {
     super::print(&columns(&slots(cluster)).join("\n"))?;
+    progress(cluster).iter().for_each(|line| super::note(line));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Describes the change that is in progress or blocked, if any.
+pub(super) fn progress(cluster: &KvCluster) -> Option<String> {
+    let status = cluster.status.as_ref()?;
+    if status.observed_generation != cluster.metadata.generation {
+        return Some("Progressing: waiting for the operator to apply the latest spec".to_owned());
+    }
+    let find = |kind| status.conditions.iter().find(|one| one.type_ == kind && one.status == "True");
+    let condition = ["Degraded", "Rebalancing", "Progressing"].into_iter().find_map(find)?;
+    Some(format!("{}: {}", condition.type_, condition.message))
 }
 
 /// Prints the slot migrations needed to reach `shards` shards, without changing anything. Fails if the count

@@ -94,6 +94,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("ImportWithoutVolumes", "`spec.source` or `spec.restore` fills a cluster that has no volumes."),
             ("QuorumNeedsAllNodes", "`Quorum` cannot acknowledge writes while one node restarts."),
             ("NoMemoryLimit", "Neither a memory limit nor `maxmemory` is set."),
+            (
+                "LikelyMistake",
+                "A volume size is below 1Mi, a key group prefix contains `*`, or a backup retention in minutes looks like months.",
+            ),
         ],
     },
     Section {

@@ -16,7 +16,10 @@ mod data_loss;
 mod faults;
 mod groups;
 mod harness;
+mod input;
 mod lifecycle;
+#[cfg(feature = "kubernetes")]
+mod messages;
 mod policy;
 mod proxy;
 mod restore;

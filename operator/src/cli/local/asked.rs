@@ -74,9 +74,13 @@ pub(crate) fn admit_asked(
 }
 
 /// Validates and stores the KvCluster and any Secrets in `file`. Fails if the KvCluster is invalid or the
-/// directory is not writable.
-pub(crate) fn admit_file(layout: &Layout, file: &Path) -> Result<(KvCluster, PlannerSpec), Failure> {
-    take(layout, &keep_login(layout, read(file)?)?)
+/// directory is not writable, or if `generation` is set and the stored KvCluster has changed since then.
+pub(crate) fn admit_file(
+    layout: &Layout,
+    file: &Path,
+    generation: Option<i64>,
+) -> Result<(KvCluster, PlannerSpec), Failure> {
+    take(layout, &keep_login(layout, Asked { generation, ..read(file)? })?)
 }
 
 /// Validates and stores a modified copy of the KvCluster. Fails in the same cases as [`admit_file`].

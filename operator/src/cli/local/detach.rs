@@ -38,7 +38,7 @@ pub(crate) async fn detach(layout: &Layout, args: &UpArgs) -> Result<ExitCode, F
     }
     create_dir(layout.dir())?;
     // Validate here so that manifest errors are reported immediately, not just in the log.
-    args.admit(layout).inspect_err(|_| layout.leave_unused())?;
+    args.admit_at_start(layout)?;
     layout.forget_status();
     let mut child = spawn(layout, args)?;
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
@@ -179,7 +179,7 @@ fn spawn(layout: &Layout, args: &UpArgs) -> Result<Child, Failure> {
 }
 
 /// Describes the steady state that the cluster has reached, or returns `None` while it is still converging.
-fn reached(cluster: &KvCluster, status: &KvClusterStatus) -> Option<&'static str> {
+pub(super) fn reached(cluster: &KvCluster, status: &KvClusterStatus) -> Option<&'static str> {
     if status.observed_generation != cluster.metadata.generation {
         return None;
     }
@@ -202,7 +202,7 @@ fn reached(cluster: &KvCluster, status: &KvClusterStatus) -> Option<&'static str
 }
 
 /// Explains why the cluster will not become ready, if it is hibernated or a pause is blocking changes.
-fn at_rest(cluster: &KvCluster, status: &KvClusterStatus) -> Option<String> {
+pub(super) fn at_rest(cluster: &KvCluster, status: &KvClusterStatus) -> Option<String> {
     let phase = status.phase().filter(|_| status.observed_generation == cluster.metadata.generation)?;
     let find = |kind: &str| status.conditions.iter().find(|one| one.type_ == kind);
     // A pause does not stop existing nodes from becoming ready, but a cluster that was created paused has no
@@ -220,7 +220,7 @@ fn how_to_stop(layout: &Layout) -> String {
     format!("{} local down --dir {}", quoted(&program), quoted_path(layout.dir()))
 }
 
-fn why_not_ready(status: &KvClusterStatus) -> String {
+pub(super) fn why_not_ready(status: &KvClusterStatus) -> String {
     let tells =
         |kind: &str, status: &str| matches!((kind, status), ("Ready", "False") | ("Degraded", "True"));
     let conditions = status.conditions.iter().filter(|one| tells(&one.type_, &one.status));

@@ -153,8 +153,10 @@ pub(crate) fn how_to_connect(
         });
     let fleeting = loses_data(cluster).map_or_else(String::new, |text| format!("\n{text}"));
     format!(
-        "{name} {is}. Connect with: redis-cli -c -p {port}{tls}{login}{proxy}\nNodes: {}{elsewhere}{plain}{fleeting}",
-        nodes.join(" ")
+        "{name} {is}. Connect with: redis-cli -c -p {port}{tls}{login}{proxy}\nNodes: {}{elsewhere}{plain}{fleeting}\n\
+         Dashboard: kv-operator local dashboard --dir {}",
+        nodes.join(" "),
+        quoted_path(layout.dir())
     )
 }
 

@@ -31,7 +31,7 @@ pub(crate) async fn up(layout: Layout, args: &UpArgs) -> Result<ExitCode, Failur
     let mut stop = Stop::new()?;
     let _lock = layout.lock()?;
     let program = find_program(args.node_binary.as_deref())?;
-    let (cluster, _) = args.admit(&layout).inspect_err(|_| layout.leave_unused())?;
+    let cluster = args.admit_at_start(&layout)?;
     let (kept, spec) = in_force(&layout, &cluster, &cluster.spec)?;
     check_original(&layout, cluster.metadata.uid.as_deref().unwrap_or_default())?;
     let settings = settings(&layout, args, &kept)?;

@@ -18,7 +18,7 @@ use crate::restore::{Record, Stage, under_way};
 use crate::wish::annotation;
 
 /// Prefix of the annotations that the operator and its commands set.
-const OURS: &str = "kvcluster.io/";
+pub(crate) const OURS: &str = "kvcluster.io/";
 
 /// Maximum number of nodes in a local cluster. A higher number must be a mistake, because no single host
 /// could run that many.
