@@ -304,7 +304,7 @@ mod tests {
             ("auth: {}", ""),
             ("auth: {secretRef: {name: a, key: redis-password}}", ""),
             ("auth: {secretRef: {name: a, key: ../b}}", "spec.auth.secretRef.key"),
-            ("auth: {gracePeriod: 30d}", "spec.auth.gracePeriod"),
+            ("auth: {gracePeriod: 31d}", "spec.auth.gracePeriod"),
             ("auth: {gracePeriod: 721h}", "spec.auth.gracePeriod"),
             ("users: [{name: app, rules: '~app:* +@all', passwordsFrom: [{secretRef: {name: a}}]}]", ""),
             ("users: [{name: default, rules: 'off'}]", ""),
