@@ -104,6 +104,28 @@ fn a_large_slot_is_merged_in_small_chunks_despite_writes_and_a_failover() {
 }
 
 #[test]
+fn removing_the_fields_that_have_arrived_keeps_the_rest_of_a_hash_and_its_ttl() {
+    let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+    fill(a.0, 500, "'HSET', '{t}', i, v");
+    run(a.0, "EXPIREAT {t} 4102444800");
+    let mut removed = Vec::<String>::new();
+    merge(b, a, |_| {
+        if removed.is_empty() {
+            removed = b.0.run(&["HKEYS", "{t}"]).unwrap();
+            removed.iter().for_each(|field| _ = run(b.0, &format!("HDEL {{t}} {field}")));
+        }
+        true
+    })
+    .unwrap();
+    merge(a, b, |_| true).unwrap();
+    assert!((1..500).contains(&removed.len()));
+    assert_eq!(a.0.run::<usize>(&["HLEN", "{t}"]).unwrap(), 500 - removed.len());
+    assert_eq!(a.0.run::<i64>(&["EXPIRETIME", "{t}"]).unwrap(), 4_102_444_800);
+    assert_same(&content(b.0), &content(a.0), "the other site");
+}
+
+#[test]
 fn a_merge_needs_little_memory_in_both_masters_and_the_replica() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 1));
     fill_slot(eu.master());

@@ -133,13 +133,25 @@ pub fn rounded(content: Content) -> Content {
     content.into_iter().map(round).collect()
 }
 
+/// Summarizes an item, with a few elements from the first position at which it differs from `other`.
+fn describe((kind, elements, expires): &Item, other: &Item) -> String {
+    let same = elements.iter().zip(&other.1).take_while(|(a, b)| a == b).count();
+    let shorten = |element: &Vec<u8>| format!("{:.40}", element.escape_ascii().to_string());
+    let shown: Vec<_> = elements.iter().skip(same).take(4).map(shorten).collect();
+    format!("a {kind} of {} elements with expiry {expires} and {shown:?} at index {same}", elements.len())
+}
+
 /// The first difference, if there is any.
 pub fn difference(found: &Content, expected: &Content) -> Option<String> {
     for (at @ (db, key), value) in expected {
         let key = String::from_utf8_lossy(key);
         match found.get(at) {
             Some(other) if other == value => {}
-            other => return Some(format!("{key} of database {db} is {other:?} instead of {value:?}")),
+            Some(other) => {
+                let (found, expected) = (describe(other, value), describe(value, other));
+                return Some(format!("{key} of database {db} is {found} instead of {expected}"));
+            }
+            None => return Some(format!("{key} of database {db} is missing")),
         }
     }
     let more = found.keys().find(|at| !expected.contains_key(*at))?;
@@ -148,7 +160,7 @@ pub fn difference(found: &Content, expected: &Content) -> Option<String> {
 
 pub fn assert_same(found: &Content, expected: &Content, what: &str) {
     if let Some(difference) = difference(found, expected) {
-        panic!("{what}: {:.2000}", difference);
+        panic!("{what}: {difference}");
     }
 }
 

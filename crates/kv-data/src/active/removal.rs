@@ -8,7 +8,7 @@ use super::eviction::evicted;
 use super::key::Key;
 use super::stored::Name;
 use super::write::{MOST_ELEMENTS, clear_evicted};
-use super::{Site, is_converting, is_upgraded};
+use super::{Site, context, is_converting, is_upgraded};
 use crate::command::{Args, Ctx, Event};
 use crate::keyspace::{At, ExpiryMode, Keyspace, Layer};
 
@@ -124,9 +124,11 @@ impl Site {
             // A site without an eviction policy still has any key that this site evicted long ago.
             None => (unsearched > 0 && has_evicted && self.has_lossless_peer).then(|| note(false)),
         };
-        if note.is_some() && is_upgraded(ctx.keyspace) {
+        // A chunked merge delivers elements in any order. The ones that have yet to arrive still need the TTL.
+        let is_arriving = !context(ctx.keyspace, key.slot).covers_all(&key.header.seen);
+        if note.is_some() && is_upgraded(ctx.keyspace) && !is_arriving {
             key.note = note;
-        } else if !may_be_incomplete(ctx.keyspace, key) {
+        } else if !is_arriving && !may_be_incomplete(ctx.keyspace, key) {
             return self.replace(ctx, key, None);
         }
         let mut places = key.name.places(ctx.keyspace, Layer::Elements, |_, _| true);
@@ -136,7 +138,7 @@ impl Site {
                 for place in batch {
                     delta.changes.extend(dots.write(&key.name.element(keyspace, &place), place, None));
                 }
-                if places.is_empty() {
+                if places.is_empty() && !is_arriving {
                     let mut records = key.header.expiry.clone();
                     records.retain(
                         |atom| !matches!(Record::of(atom), Some(Record::Ttl { since: then }) if then < since),
