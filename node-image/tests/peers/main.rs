@@ -9,6 +9,7 @@ mod adopt;
 mod chain;
 mod fields;
 mod functions;
+mod idempotence;
 mod load;
 mod login;
 mod moves;

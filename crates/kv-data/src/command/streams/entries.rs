@@ -283,7 +283,9 @@ pub(super) fn xtrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 /// `XDEL key id ...`
 pub(super) fn xdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let at = ctx.at();
-    if ctx.keyspace.read_value::<Stream>(at, args.at(1))?.is_none() {
+    if ctx.keyspace.read_value::<Stream>(at, args.at(1))?.is_none()
+        || idempotence::count_replicated_duplicate(ctx, args)?
+    {
         ctx.reply.integer(0);
         return Ok(());
     }

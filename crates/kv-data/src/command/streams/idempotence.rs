@@ -17,6 +17,10 @@ const MAX_ID_BYTES: usize = 4096;
 /// Maximum number of unexpired idempotent IDs that clients can add to a stream.
 const MAX_IDS: usize = 1_000_000;
 
+/// A duplicate is replicated as an XDEL of this ID, which no entry can have. Redis applies that command without an
+/// error or any effect, even if it no longer has the original entry or its idempotent ID.
+const DUPLICATE: &[u8] = b"0-0";
+
 /// `IDMP producer id` or `IDMPAUTO producer`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IdmpOption<'a> {
@@ -117,9 +121,19 @@ pub(super) fn reply_if_duplicate(
     change(ctx, key, Idempotence::count_duplicate)?;
     // Because the retry counts as a write, its reply waits until the original entry is durable.
     ctx.effects.changed(1);
-    ctx.effects.replicate(&[b"XIDMPRECORD", key, message.producer, message.id, &entry.text()]);
+    ctx.effects.replicate(&[b"XDEL", key, DUPLICATE]);
     reply_id(&mut ctx.reply, entry);
     Ok(true)
+}
+
+/// Counts a duplicate and returns true if an XDEL stands for one. See [`DUPLICATE`].
+pub(super) fn count_replicated_duplicate(ctx: &mut Ctx<'_>, args: Args<'_>) -> Result<bool, CommandError> {
+    let is_duplicate = ctx.settings.obeys && args.from(2) == [DUPLICATE] && state(ctx, args.at(1))?.is_some();
+    if is_duplicate {
+        change(ctx, args.at(1), Idempotence::count_duplicate)?;
+        ctx.effects.changed(1);
+    }
+    Ok(is_duplicate)
 }
 
 /// Frees expired IDs and remembers the message of a new entry. This is separate from adding the entry, which is
@@ -140,8 +154,7 @@ pub(super) fn note_entry(
 
 /// `XIDMPRECORD key producer idempotent-id entry-id`
 ///
-/// In a replication stream or a transfer, the entry may have been deleted, and a repeated record stands for a
-/// duplicate.
+/// In a replication stream or a transfer, the entry may have been deleted.
 pub(super) fn xidmprecord(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (key, entry, obeys) = (args.at(1), id(args.at(4), 0)?, ctx.settings.obeys);
     let message = Message { producer: args.at(2), id: args.at(3) };
@@ -165,10 +178,8 @@ pub(super) fn xidmprecord(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         // This command frees nothing, so expired IDs count towards the limit.
         check_limits(ctx, key, message, 0)?;
         change(ctx, key, |state| state.record(message, entry))?;
-    } else if obeys {
-        change(ctx, key, Idempotence::count_duplicate)?;
     }
-    ctx.effects.changed(usize::from(obeys || !is_repeated));
+    ctx.effects.changed(usize::from(!is_repeated));
     ctx.reply.ok();
     Ok(())
 }
