@@ -5,25 +5,14 @@ use std::collections::BTreeMap;
 
 use kv_data::command::Args;
 use kv_data::rdb::Text;
-use kv_data::rdb::payload::restore_libraries;
+use kv_data::rdb::payload::{library_name, restore_libraries};
 
 #[derive(Clone, Default)]
 pub(crate) struct Libraries(BTreeMap<Vec<u8>, Text>);
 
-/// The name in the first line of a library, such as `#!lua name=cart`.
-fn name(text: &[u8]) -> Vec<u8> {
-    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    let words = line
-        .split(u8::is_ascii_whitespace)
-        .map(|word| word.iter().copied().filter(|byte| !b"\"'".contains(byte)));
-    let mut words = words.map(|word| word.collect::<Vec<_>>());
-    let named = words.find(|word| word.get(..5).is_some_and(|head| head.eq_ignore_ascii_case(b"name=")));
-    named.map(|mut word| word.split_off(5)).unwrap_or_default()
-}
-
 impl Libraries {
     pub(super) fn of(texts: Vec<Text>) -> Self {
-        Self(texts.into_iter().map(|text| (name(&text), text)).collect())
+        Self(texts.into_iter().map(|text| (library_name(&text), text)).collect())
     }
 
     /// Applies a `FUNCTION` command that succeeded on a master. Returns `None` if the command cannot be

@@ -37,7 +37,8 @@ impl Kind {
 
 /// Formats a key for a message.
 pub fn quoted(key: &[u8]) -> String {
-    let (shown, rest) = key.get(..100).map_or((key, ""), |start| (start, "..."));
+    let (shown, rest) =
+        key.get(..100).filter(|start| start.len() < key.len()).map_or((key, ""), |start| (start, "..."));
     match str::from_utf8(shown) {
         Ok(text) => format!("{text:?}{rest}"),
         Err(_) => format!("\"{}\"{rest}", shown.escape_ascii()),

@@ -331,3 +331,25 @@ fn there_is_no_cut_over_while_keys_are_outside_the_slots() {
     accept(master, &next).unwrap();
     assert_eq!(get(master, "b").as_deref(), Some("1"));
 }
+
+#[test]
+fn a_library_that_does_not_load_prevents_the_cutover_until_it_is_deleted() {
+    let source = source(&servers::all()[0]);
+    let shard = shard(&source, Writers::Pause, 0);
+    let master = shard.master();
+    until("the master is in sync", || follows(master));
+    let library = format!(
+        "#!lua name=picky\nif redis.REDIS_VERSION == '{}' then redis.register_function('f', function() end) end",
+        source.info("redis_version")
+    );
+    let () = source.run(&["FUNCTION", "LOAD", &library]).unwrap();
+    until("first the stream and then a snapshot are rejected", || {
+        problem(master).starts_with("The function library picky does not load")
+    });
+    assert!(problem(master).contains("spec.source.exclude.functions"));
+    assert!(!follows(master));
+    let () = source.run(&["FUNCTION", "DELETE", "picky"]).unwrap();
+    until("the master is in sync again", || follows(master));
+    cut_over(master);
+    until("the copy is complete", || is_complete(master));
+}

@@ -10,6 +10,7 @@ use kv_core::users::Table;
 use kv_data::command::glob::glob_match;
 use kv_data::rdb::{AuxFields, RdbError, RdbErrorKind, module_name};
 use kv_data::transfer::{RawChunk, read_raw_as_redis};
+use kv_source::quoted;
 
 use super::Import;
 use super::duplicates::{Duplicate, KeyNames};
@@ -20,11 +21,11 @@ use crate::restore::find::some;
 use crate::restore::libraries::Libraries;
 use crate::restore::scratch::Scratch;
 
-/// Names in messages are truncated to this many bytes.
-const LONGEST_NAME: usize = 100;
-
 /// The number of modules that are reported. No real server has that many.
 const MAX_MODULES: usize = 32;
+
+/// The number of unreadable keys that are reported.
+const MAX_UNREADABLE: usize = 5;
 
 /// The length of the hexadecimal delimiter of a diskless sync, which `redis-cli --rdb -` leaves in its output.
 const DELIMITER: usize = 40;
@@ -46,6 +47,8 @@ pub(super) struct Pass {
     skipped: KeyCounts,
     /// Unsupported data that the user has not excluded, by module.
     modules: BTreeMap<String, ModuleData>,
+    /// Describes the first keys whose values cannot be decoded.
+    unreadable_keys: Vec<String>,
     /// The function libraries whose code differs between the files.
     conflicting_libraries: BTreeSet<String>,
 }
@@ -61,6 +64,7 @@ impl Pass {
             is_copying: false,
             skipped: KeyCounts::default(),
             modules: BTreeMap::new(),
+            unreadable_keys: Vec::new(),
             conflicting_libraries: BTreeSet::new(),
         })
     }
@@ -100,9 +104,16 @@ impl Pass {
         let memory = match chunk.plain_string() {
             Some(bytes) => bytes.len(),
             // Decoding validates the value, and gives its exact size in memory.
-            None if chunk.is_first && chunk.is_last => {
-                chunk.decode().map_err(|error| self.invalid(file, error.kind))?.memory()
-            }
+            None if chunk.is_first && chunk.is_last => match chunk.decode() {
+                Ok(value) => value.memory(),
+                // The file's checksum will show whether the file is damaged, which calls for different advice.
+                Err(error) => {
+                    let describe =
+                        || format!("{} in {} ({})", quoted(chunk.key), self.import.name(file), error.kind);
+                    self.unreadable_keys.extend((self.unreadable_keys.len() < MAX_UNREADABLE).then(describe));
+                    return Ok(());
+                }
+            },
             None => chunk.memory(),
         };
         self.files.add_raw(chunk, memory)
@@ -159,6 +170,13 @@ impl Pass {
         let mut obstacles = Vec::new();
         if !self.modules.is_empty() {
             obstacles.push(describe_modules(&self.modules));
+        }
+        if !self.unreadable_keys.is_empty() {
+            obstacles.push(format!(
+                "values that cannot be read, such as {}; delete the keys and export again, or add them to \
+                 spec.restore.exclude.keys",
+                self.unreadable_keys.join(", ")
+            ));
         }
         if duplicates.count > 0 {
             let describe = |Duplicate { db, key, files }: &Duplicate| {
@@ -218,9 +236,4 @@ fn describe_modules(modules: &BTreeMap<String, ModuleData>) -> String {
         Vec::from_iter(modules.iter().map(describe)).join(", "),
         Vec::from_iter(modules.keys().cloned()).join(", ")
     )
-}
-
-fn quoted(name: &[u8]) -> String {
-    let (shown, rest) = name.split_at(name.len().min(LONGEST_NAME));
-    format!("\"{}\"{}", shown.escape_ascii(), if rest.is_empty() { "" } else { "..." })
 }

@@ -175,6 +175,23 @@ async fn module_metadata_of_a_key_is_not_dropped_silently() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_unreadable_value_in_a_complete_file_can_be_excluded() {
+    let file = rdb(Dialect::Redis, |writer| {
+        string(writer, 0, "key", 0);
+        // A hash whose listpack is too short.
+        writer.text(b"\x10\x03bad\x01x");
+    });
+    let mut fixture = Fixture::new(&[file]);
+    assert_fails(
+        fixture.import().await,
+        "RdbFilesRejected",
+        &["\"bad\" in 0.rdb", "spec.restore.exclude.keys"],
+    );
+    fixture.settings.exclude = Some(Exclude { keys: vec!["bad".to_owned()], ..Exclude::default() });
+    assert_eq!(fixture.import().await.unwrap().0.keys(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn missing_and_invalid_files_are_named() {
     let (mut fixture, file, name) = (Fixture::new(&[with_key("a")]), with_key("b"), "é [1] 5%.rdb");
     fixture.settings.rdb_files.push(name.to_owned());

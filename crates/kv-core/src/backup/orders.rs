@@ -19,6 +19,17 @@ pub fn is_restore(source: &Source) -> bool {
     source.secret.as_ref().is_some_and(|name| name.starts_with(RESTORE_SECRET))
 }
 
+/// Secret name prefix that marks a source as an import of RDB files.
+#[doc(hidden)]
+pub const RDB_IMPORT_SECRET: &str = "restore:rdb:";
+
+/// Whether `source` serves the contents of `spec.restore.rdbFiles`.
+#[doc(hidden)]
+#[must_use]
+pub fn is_rdb_import(source: &Source) -> bool {
+    source.secret.as_ref().is_some_and(|name| name.starts_with(RDB_IMPORT_SECRET))
+}
+
 /// Secret name prefix that marks a source as the restore of one shard of a running cluster.
 #[doc(hidden)]
 pub const SHARD_RESTORE_SECRET: &str = "restore:shard:";

@@ -138,6 +138,19 @@ fn unseal(payload: &[u8]) -> Result<(&[u8], u16), PayloadError> {
     Ok((value, version))
 }
 
+/// The name in the first line of a library, such as `#!lua name=cart`.
+#[doc(hidden)]
+#[must_use]
+pub fn library_name(text: &[u8]) -> Vec<u8> {
+    let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    let words = line
+        .split(u8::is_ascii_whitespace)
+        .map(|word| word.iter().copied().filter(|byte| !b"\"'".contains(byte)));
+    let mut words = words.map(|word| word.collect::<Vec<_>>());
+    let named = words.find(|word| word.get(..5).is_some_and(|head| head.eq_ignore_ascii_case(b"name=")));
+    named.map(|mut word| word.split_off(5)).unwrap_or_default()
+}
+
 /// Returns the source code of the libraries in a payload.
 ///
 /// # Errors

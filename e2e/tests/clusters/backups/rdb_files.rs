@@ -130,3 +130,23 @@ async fn three_rdb_files_are_imported_into_five_shards() -> Result<()> {
     assert!(message.contains(&format!("{} keys restored, 3 filtered out", expected.len())), "{message}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_library_that_does_not_load_stops_the_import_until_it_is_excluded() -> Result<()> {
+    let store = Store::folder()?;
+    for index in 0..2 {
+        let server = source("redis-server".into(), &store, index)?;
+        let library = format!("#!lua name=clash{index}\nredis.register_function('same', function() end)");
+        cmd("FUNCTION").arg("LOAD").arg(library).exec(&mut server.connect()?)?;
+        cmd("SAVE").exec(&mut server.connect()?)?;
+    }
+    let manifest = |functions: &[&str]| {
+        let restore = json!({"rdbFiles": FILES[..2], "exclude": {"keys": ["lock"], "functions": functions}});
+        patient_manifest("imported", 1, 0, &json!({"restore": store.spec(restore)}))
+    };
+    let mut local = Local::up(&manifest(&[])).await?;
+    let message = fails(&local, "Restored", "LoadFails").await?;
+    assert!(message.contains("clash1") && message.contains("spec.restore.exclude.functions"), "{message}");
+    local.apply(&manifest(&["clash1"])).await?;
+    local.wait("Restored", SETTLE_WITHIN, |view| view.holds("Restored")).await.map(drop)
+}

@@ -102,3 +102,16 @@ async fn a_source_that_becomes_a_replica_is_released() -> Result<()> {
     });
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_library_that_does_not_load_is_left_out_only_on_request() -> Result<()> {
+    let old = Server::redis_8("");
+    old.run("SET key 1");
+    let library = "#!lua name=picky\nif redis.REDIS_VERSION >= '8' then redis.register_function('f', function() end) end";
+    command("FUNCTION LOAD").arg(library).exec(&mut connect(old.port)?)?;
+    let mut new = Target::start(1, 0, json!({"source": old.address()})).await?;
+    new.says("SourceFails", &["picky does not load", "spec.source.exclude.functions"]).await?;
+    new.set("source", with(old.address(), json!({"exclude": {"functions": ["picky"]}}))).await?;
+    new.says("FollowingSource", &[]).await?;
+    new.cut_over(&[old.port]).await.map(drop)
+}

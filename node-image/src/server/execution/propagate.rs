@@ -12,6 +12,7 @@ use crate::keyspace::{ExpiryMode, Lapse};
 use crate::memory::budget::{self, LARGE_REQUEST};
 use crate::names;
 use crate::resp::{Protocol, Reply, encode};
+use crate::server::replication::unsupported::{apply_function, requires_all_libraries};
 use crate::server::write_log::Log;
 use crate::server::{Cause, ClientKey, Routing, Scope, Server, WARM};
 
@@ -223,7 +224,12 @@ impl Server {
             }
             Beside::Message => self.deliver(Scope::Channel, args.at(1), args.at(2)),
             Beside::ShardMessage => self.deliver(Scope::Shard, args.at(1), args.at(2)),
-            Beside::Function => self.functions.apply_replicated(&mut self.stats, args),
+            Beside::Function => match self.replication.source(&self.routing) {
+                Some(source) if requires_all_libraries(source) => {
+                    apply_function(source, &mut self.functions, args)?
+                }
+                _ => self.functions.apply_replicated(&mut self.stats, args),
+            },
             Beside::LeftOut => {
                 self.stats.note_left_out(&name_of(args), "the upstream's script cache is not replicated")
             }

@@ -16,7 +16,6 @@ use super::Replication;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
-use crate::replication::{Attach, Outcome};
 use crate::server::write_log::Log;
 use crate::server::{Clock, Event, Mailbox, Refusal, Routing, Server};
 use crate::source::{HELD, News, Seen, Watch, Watched};
@@ -210,18 +209,6 @@ impl Replication {
         }
         let stale = |since: Instant| now.saturating_duration_since(since) > 2 * HELD;
         adoption.failed.take_if(|(_, since)| stale(*since));
-    }
-}
-
-/// Rejects a source's snapshot if module data, such as search indexes, would be lost without the user's consent.
-pub(super) fn reject_skipped_modules(attach: &Attach, outcome: Outcome) -> Outcome {
-    match (outcome, attach.skipped_modules()) {
-        (Outcome::Loaded { .. }, names @ [_, ..]) => Outcome::Unfit(format!(
-            "The source has module data that cannot be copied, such as search indexes: to leave it out, add {} to \
-             spec.source.exclude.modules",
-            names.join(", ")
-        )),
-        (outcome, _) => outcome,
     }
 }
 

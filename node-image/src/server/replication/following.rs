@@ -8,7 +8,7 @@ use kv_core::control::{DataState, Discarded};
 use kv_core::id::{Epoch, NodeId};
 
 use super::Replication;
-use super::adoption::reject_skipped_modules;
+use super::unsupported::check_snapshot;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
@@ -259,8 +259,8 @@ impl Server {
             link.heard = self.clock.instant;
         }
         let outcome = match &link.stage {
-            Stage::Syncing(attach) if self.replication.adoption.is_some() => {
-                reject_skipped_modules(attach, outcome)
+            Stage::Syncing(attach) if let Some(adoption) = &self.replication.adoption => {
+                check_snapshot(adoption.source(), attach, outcome)
             }
             _ => outcome,
         };

@@ -20,6 +20,7 @@ mod requests;
 pub(crate) mod site_batches;
 pub(super) mod sites;
 mod staleness;
+pub(super) mod unsupported;
 mod uses;
 
 use std::time::Instant;

@@ -8,6 +8,7 @@
 //! that it has, or starts empty because there is no archive.
 
 use kv_archive::{Owner, RDB_FILE_CHANGED, RESTORE_SECRET, Report, RestoreOrder, RestoreReport, is_restore};
+use kv_core::backup::orders::RDB_IMPORT_SECRET;
 use kv_core::control::{DataState, LinkState, NodeReport, digest};
 use kv_core::id::Epoch;
 use kv_core::key_groups::KeyGroups;
@@ -155,9 +156,9 @@ impl Restoring {
 
     /// Sets the address at which nodes reach `kv-backup`, and whether they use TLS.
     pub fn served_at(&mut self, (host, port): (String, u16), has_tls: bool) {
-        if self.record.is_some() {
-            let (secret, tls) =
-                (Some(format!("{RESTORE_SECRET}{}", self.version())), has_tls.then(Tls::default));
+        if let Some(record) = &self.record {
+            let prefix = if record.restore.rdb_files.is_empty() { RESTORE_SECRET } else { RDB_IMPORT_SECRET };
+            let (secret, tls) = (Some(format!("{prefix}{}", self.version())), has_tls.then(Tls::default));
             self.source = Some(Source { host, port, secret, tls, writers: Writers::Pause });
         }
     }
