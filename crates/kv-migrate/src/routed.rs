@@ -9,7 +9,7 @@ use kv_source::{ChangeSource, Extras, Obstacle, Survey, Topology};
 
 use crate::cutover::{Cutover, Sample};
 use crate::error::{Error, Result};
-use crate::session::{Session, Status};
+use crate::session::{Placement, Session, Status};
 use crate::worker::Workers;
 use crate::{Context, libraries, lock, monitor, progress, target};
 
@@ -131,6 +131,19 @@ struct CutoverRequest {
     failure: Option<String>,
 }
 
+impl CutoverRequest {
+    /// The delay after a failed attempt. Attempts that pause the source must leave it available for most of the time.
+    /// Once a shard has cut over, however, the source stays paused, and waiting would only extend the outage.
+    fn next_delay(&mut self, attempt: Duration, pauses_writers: bool, placement: &Placement) -> Duration {
+        if pauses_writers && placement.has_all_slots() {
+            self.backoff = BACKOFF.1.min(4 * self.backoff);
+            self.backoff.max(5 * attempt)
+        } else {
+            attempt.clamp(BACKOFF.0, BACKOFF.1)
+        }
+    }
+}
+
 impl<'a> Supervisor<'a> {
     fn run(session: &'a Arc<Session>, restart_reason: Option<String>) -> Result<()> {
         let (phase, (libraries, extras)) = ((MigrationPhase::Connecting, Instant::now()), Default::default());
@@ -229,13 +242,8 @@ impl<'a> Supervisor<'a> {
             self.obstacles().first().map_or(Ok(()), |obstacle| Err(Error::NotReady(obstacle.to_string())))
         });
         if let (Err(error), Some(request)) = (&outcome, &mut self.request) {
-            // Attempts that keep failing must leave the source available for most of the time.
-            let rest = if order.pauses_writers { 5 * now.elapsed() } else { now.elapsed().min(BACKOFF.1) };
-            if order.pauses_writers {
-                request.backoff = BACKOFF.1.min(4 * request.backoff);
-            }
-            (request.retry_at, request.failure) =
-                (Instant::now() + request.backoff.max(rest), Some(error.to_string()));
+            let delay = request.next_delay(now.elapsed(), order.pauses_writers, &session.placement);
+            (request.retry_at, request.failure) = (Instant::now() + delay, Some(error.to_string()));
         }
         outcome.ok()
     }
@@ -322,6 +330,25 @@ impl<'a> Supervisor<'a> {
         {
             Some(progress) => format!("{method}, {progress}"),
             None => method.to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_archive::Location;
+    use kv_core::slot::even_share;
+
+    use super::*;
+
+    #[test]
+    fn a_cutover_is_retried_sooner_if_the_source_stays_paused() {
+        for (shards, seconds) in [(1, 500), (2, 60)] {
+            let (location, (exclude, groups)) = (Location::Host(Address::default()), Default::default());
+            let settings = CopySettings { location, method: None, exclude, groups, is_routed: true };
+            let (placement, now) = (Placement::new(settings, &[(0, even_share(0, shards))]), Instant::now());
+            let mut request = CutoverRequest { since: now, retry_at: now, backoff: BACKOFF.0, failure: None };
+            assert_eq!(request.next_delay(Duration::from_secs(100), true, &placement).as_secs(), seconds);
         }
     }
 }

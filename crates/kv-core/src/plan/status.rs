@@ -229,7 +229,8 @@ impl Facts<'_> {
         let (down, up): (Vec<_>, Vec<_>) = self.plan.shards.iter().partition(|shard| !shard.takes_writes());
         let describe = |shard| Some((shard, self.diagnostics.describe_step(shard)?));
         let mut steps: Vec<_> = down.into_iter().chain(up).filter_map(describe).collect();
-        steps.dedup_by(|(_, step), (_, previous)| step == previous);
+        let mut seen = BTreeSet::new();
+        steps.retain(|(_, step)| seen.insert(step.clone()));
         let &(_, (code, _)) = steps.first()?;
         if let Some(advice) = &self.diagnostics.unattended {
             return Some((code, vec![advice.clone()]));
