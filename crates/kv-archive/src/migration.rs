@@ -188,4 +188,6 @@ pub struct MigrationReport {
     pub counters: Vec<WriteCounters>,
     /// A server that has accepted writes since the cutover.
     pub written: Option<Address>,
+    /// The address of a master that is not paused after the cutover.
+    pub unpaused: Option<String>,
 }

@@ -96,15 +96,15 @@ impl Cutover<'_> {
             Err(error @ Error::KeyCount { .. }) => session.fail(error),
             outcome => outcome?,
         }
-        if let Some(obstacle) = session.findings.obstacles(session).first() {
-            return Err(Error::NotReady(obstacle.to_string()));
-        }
+        self.check_findings()?;
         self.await_confirmation(&sample)?;
         if pause.is_some() {
             writers::pause_all(session, INDEFINITELY)?;
         }
         session.rediscover()?;
-        Sample::take(session)?.is_unchanged_since(&before, session)?;
+        if !Sample::take(session)?.is_unchanged_since(&before, session)? {
+            self.check_copied_keys()?;
+        }
         pause.iter_mut().for_each(|pause| pause.is_final = true);
         session.feeds.iter().for_each(|feed| feed.seal());
         Ok(sample)
@@ -119,6 +119,21 @@ impl Cutover<'_> {
         self.session.problem().map_or(Ok(()), |problem| Err(Error::NotReady(problem)))?;
         let is_wanted = context.wants(&placement.settings) && context.order().goal >= Goal::Verify;
         if is_wanted { self.session.check() } else { Err(Error::Stopped) }
+    }
+
+    fn check_findings(&self) -> Result<()> {
+        let obstacles = self.session.findings.obstacles(self.session);
+        obstacles.first().map_or(Ok(()), |obstacle| Err(Error::NotReady(obstacle.to_string())))
+    }
+
+    /// Fails if a copied key has been written since [`Self::drain`]. Unlike the source's statistics, the workers can
+    /// tell copied keys from excluded ones.
+    fn check_copied_keys(&self) -> Result<()> {
+        let changes = || (self.session.writes.load(Ordering::Relaxed), self.session.findings.repairs());
+        let before = changes();
+        self.workers.finish(|| self.check())?;
+        self.check_findings()?;
+        if changes() == before { self.await_nodes() } else { Err(Error::StillWritten) }
     }
 
     fn await_nodes(&self) -> Result<()> {

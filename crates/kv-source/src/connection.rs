@@ -38,7 +38,8 @@ pub enum Header {
 pub struct Connection {
     pub address: Address,
     socket: BufReader<Box<dyn Socket>>,
-    tcp: TcpStream,
+    /// `None` for a replay.
+    tcp: Option<TcpStream>,
     requests: Vec<u8>,
     line: Vec<u8>,
     received: u64,
@@ -46,6 +47,16 @@ pub struct Connection {
 }
 
 impl Connection {
+    fn new(address: Address, socket: Box<dyn Socket>, tcp: Option<TcpStream>) -> Self {
+        let socket = BufReader::with_capacity(64 << 10, socket);
+        Self { address, socket, tcp, requests: Vec::new(), line: Vec::new(), received: 0, db: 0 }
+    }
+
+    /// Returns a connection for tests and fuzzers, which receives `replies` and discards its requests.
+    pub fn replay(replies: &[u8]) -> Self {
+        Self::new(Address::default(), Box::new(io::Cursor::new(replies.to_vec())), None)
+    }
+
     /// Connects and authenticates.
     pub fn open(address: &Address, access: &Access) -> Result<Self> {
         let failed = |cause| Error::Io { server: address.clone(), cause };
@@ -62,9 +73,7 @@ impl Connection {
                 Box::new(StreamOwned::new(session, plain))
             }
         };
-        let (address, socket) = (address.clone(), BufReader::with_capacity(64 << 10, socket));
-        let mut connection =
-            Self { address, socket, tcp, requests: Vec::new(), line: Vec::new(), received: 0, db: 0 };
+        let mut connection = Self::new(address.clone(), socket, Some(tcp));
         if let Some(password) = &access.password {
             let user = access.username.iter().map(String::as_bytes);
             let words: Vec<_> = [&b"AUTH"[..]].into_iter().chain(user).chain([&password[..]]).collect();
@@ -286,20 +295,29 @@ impl Connection {
 
     /// Sends the queued requests, and returns whether a read would make progress within `limit`.
     pub fn poll(&mut self, limit: Duration) -> Result<bool> {
-        self.send().and(self.tcp.set_read_timeout(Some(limit))).map_err(|error| self.failed(error))?;
+        self.send().and(self.set_timeout(limit)).map_err(|error| self.failed(error))?;
         let outcome = match self.fill_buf() {
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => Ok(false),
             outcome => outcome.map(|_| true),
         };
-        self.tcp.set_read_timeout(Some(TIMEOUT)).and(outcome).map_err(|error| self.failed(error))
+        self.set_timeout(TIMEOUT).and(outcome).map_err(|error| self.failed(error))
+    }
+
+    /// Sends the queued requests.
+    pub fn flush(&mut self) -> Result<()> {
+        self.send().map_err(|error| self.failed(error))
+    }
+
+    fn set_timeout(&self, limit: Duration) -> io::Result<()> {
+        self.tcp.as_ref().map_or(Ok(()), |tcp| tcp.set_read_timeout(Some(limit)))
     }
 
     fn send(&mut self) -> io::Result<()> {
-        if !self.requests.is_empty() {
+        if !self.requests.is_empty() && self.tcp.is_some() {
             self.socket.get_mut().write_all(&self.requests)?;
             self.socket.get_mut().flush()?;
-            self.requests.clear();
         }
+        self.requests.clear();
         Ok(())
     }
 }

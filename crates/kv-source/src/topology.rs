@@ -30,7 +30,10 @@ pub struct Topology {
 
 /// Returns a server's `INFO`, and its view of the cluster if it is in one.
 fn describe(address: &Address, access: &Access) -> Result<(Info, Option<Topology>)> {
-    let mut connection = Connection::open(address, access)?;
+    describe_on(&mut Connection::open(address, access)?, access)
+}
+
+fn describe_on(connection: &mut Connection, access: &Access) -> Result<(Info, Option<Topology>)> {
     let info = connection.info("").map_err(|error| match error {
         Error::Io { server, cause }
             if matches!(cause.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) =>
@@ -40,19 +43,33 @@ fn describe(address: &Address, access: &Access) -> Result<(Info, Option<Topology
         error => error,
     })?;
     if info.text("redis_mode").or(info.text("server_mode")) == Some("sentinel") {
-        return Err(Error::Sentinel(address.clone()));
+        return Err(Error::Sentinel(connection.address.clone()));
     }
     if info.text("cluster_enabled") != Some("1") {
         return Ok((info, None));
     }
     let nodes = connection.call(&[b"CLUSTER", b"NODES"])?;
-    let cluster = Topology::parse(nodes.value().text(), address, access.tls.is_some());
+    let cluster = Topology::parse(nodes.value().text(), &connection.address, access.tls.is_some());
     Ok((info, Some(cluster.ok_or_else(|| connection.unexpected())?)))
 }
 
 impl Topology {
+    /// Returns a server's view of its cluster, or `None` if the server is standalone.
+    pub fn seen_by(connection: &mut Connection, access: &Access) -> Result<Option<Self>> {
+        Ok(describe_on(connection, access)?.1)
+    }
+
     /// Lists the masters without contacting each. The `known` nodes are asked if the specified one fails.
     pub fn locate(location: &Location, known: &[Address], access: &Access) -> Result<Self> {
+        Self::locate_with(location, known, |address| Ok(describe(address, access)?.1))
+    }
+
+    /// Like [`Self::locate`], for a caller that has its own connections. `ask` returns [`Self::seen_by`] for an address.
+    pub fn locate_with(
+        location: &Location,
+        known: &[Address],
+        mut ask: impl FnMut(&Address) -> Result<Option<Self>>,
+    ) -> Result<Self> {
         let listed = |all: &[Address]| {
             let masters = all.iter().map(|address| Master {
                 address: address.clone(),
@@ -63,9 +80,9 @@ impl Topology {
         };
         match location {
             Location::Servers(all) => Ok(listed(all)),
-            Location::Host(seed) => match describe(seed, access) {
-                Ok((_, cluster)) => Ok(cluster.unwrap_or_else(|| listed(std::slice::from_ref(seed)))),
-                Err(error) => known.iter().find_map(|node| describe(node, access).ok()?.1).ok_or(error),
+            Location::Host(seed) => match ask(seed) {
+                Ok(cluster) => Ok(cluster.unwrap_or_else(|| listed(std::slice::from_ref(seed)))),
+                Err(error) => known.iter().find_map(|node| ask(node).ok()?).ok_or(error),
             },
         }
     }

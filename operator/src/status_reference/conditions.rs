@@ -172,6 +172,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("WritesPaused", "Writes to the source are paused."),
             ("FencingSource", "The pause of the cutover is being extended."),
             ("WatchingSource", "With `writers: Stopped`, the source accepts writes but has received none."),
+            ("SourceUnpaused", "The pause was lifted, for example with `CLIENT UNPAUSE`."),
             ("SourceWritten", "The source has accepted writes that the cluster does not have."),
             (
                 "SourceUnreachable",

@@ -2,6 +2,7 @@
 
 mod data;
 mod faults;
+mod fence;
 mod obstacles;
 mod servers;
 mod sources;

@@ -4,7 +4,7 @@ use kv_e2e::cluster::Result;
 use serde_json::{Value, json};
 
 use super::data::{REDIS_ONLY, SINGLE_KEY, STREAMS, Writer, fill};
-use super::servers::{Server, until};
+use super::servers::{Server, command, connect, until};
 use super::{Target, check, with};
 
 /// Fills the servers, and keeps writing to them.
@@ -56,6 +56,32 @@ async fn a_redis_cluster_is_replicated_through_a_failover() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redis_cluster_is_scanned_through_a_failover() -> Result<()> {
     cluster_with_failover("Scan", ("CopyingSource", "%")).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_redis_cluster_fails_over_in_the_middle_of_its_snapshot() -> Result<()> {
+    let mut old = Server::cluster();
+    let ports: Vec<_> = old.iter().map(|server| server.port).collect();
+    let _writer = load(&ports);
+    // These keys are in slot 3300, which belongs to the first master.
+    let each = |call: &str| format!("EVAL for\ti=1,2000\tdo\tredis.call({call})end 1 {{b}}");
+    old[0].run(&each("'SETRANGE','{b}'..i,8000,'x'"));
+    old[0].run("CONFIG SET rdbcompression no rdb-key-save-delay 30000");
+    let source = with(old[0].address(), json!({"method": "Replicate"}));
+    let mut new = Target::start(5, 0, json!({"source": source})).await?;
+    let masters = new.masters(&new.says("CopyingSource", &["%"]).await?).await?;
+    until("a part of the snapshot has arrived", || {
+        let count = |port| command("CLUSTER COUNTKEYSINSLOT 3300").query::<u64>(&mut connect(port)?);
+        masters.iter().any(|port| count(*port).unwrap() > 5)
+    });
+    assert!(old[0].ask::<String>("INFO").contains("rdb_bgsave_in_progress:1"));
+    // The next snapshot lacks these keys, so the ones that have arrived must be discarded.
+    old[0].run(&each("'DEL','{b}'..i"));
+    until("the replica has deleted the keys", || old[3].ask::<Vec<String>>("KEYS {b}*").is_empty());
+    drop(old.remove(0));
+    new.says("FollowingSource", &["replication"]).await?;
+    assert!(new.log().contains("the snapshot of"), "{}", new.log());
+    new.cut_over(&ports[1..]).await.map(drop)
 }
 
 async fn restricted(old: Server, denied: &str, changes: &str) -> Result<()> {

@@ -120,7 +120,8 @@ fn describe_direct(reason: &mut Reason, report: &MigrationReport, goal: Goal) {
     *reason = match (reason.clone(), obstacles) {
         (Reason::CopiesSource { of }, _) => Reason::CopiesSource { of: with_detail(&of, report) },
         (Reason::SourceFails { of, problem }, _)
-            if problem.contains("not supported") || problem.contains("cannot be applied") =>
+            if (problem.contains("not supported") || problem.contains("cannot be applied"))
+                && !problem.contains("spec.source.exclude") =>
         {
             Reason::SourceFails { of, problem: format!("{problem}; {UNSUPPORTED_ADVICE}") }
         }
@@ -150,6 +151,9 @@ fn fenced(record: &Record, report: &MigrationReport, fault: Option<String>) -> C
         (.., Some(why)) => ("SourceUnreachable", format!("{name} cannot be fenced or watched: {why}")),
         _ if record.source.writers == Writers::Stopped => {
             ("WatchingSource", format!("{name} still accepts writes, but has received none"))
+        }
+        _ if let Some(server) = &report.unpaused => {
+            ("SourceUnpaused", format!("{server} is not paused, and any writes to it will not be copied"))
         }
         _ if !record.counters.iter().any(|server| server.is_final) => {
             ("FencingSource", format!("pausing writes to {name}"))
