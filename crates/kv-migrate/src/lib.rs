@@ -23,6 +23,9 @@ mod error;
 mod feed;
 mod fence;
 mod findings;
+#[cfg(any(test, fuzzing))]
+#[allow(clippy::unwrap_used, clippy::indexing_slicing)] // a fuzzer reports by panicking
+pub mod fuzz;
 mod libraries;
 mod monitor;
 mod output;
@@ -35,6 +38,10 @@ mod session;
 mod target;
 mod worker;
 mod writers;
+
+#[cfg(test)]
+#[path = "../../../fuzz/mutate.rs"]
+mod mutate;
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -62,8 +62,10 @@ impl StreamReader<'_> {
                     error => error.into(),
                 })?;
                 let item = reply.value();
-                let id =
-                    parse(item.at(0)).filter(|id| *id >= from).ok_or_else(|| self.connection.unexpected())?;
+                let has_fields =
+                    group.is_some() || matches!(item.at(1).items().as_chunks::<2>(), ([_, ..], []));
+                let is_valid = |id: &Id| has_fields && next.is_some_and(|next| *id >= next);
+                let id = parse(item.at(0)).filter(is_valid).ok_or_else(|| self.connection.unexpected())?;
                 visit(id, &item)?;
                 next = id.checked_add(1);
             }

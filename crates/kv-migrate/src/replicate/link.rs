@@ -16,7 +16,7 @@ const MARKER: usize = 40;
 
 /// A position in a replication stream.
 #[derive(Clone)]
-pub(super) struct Position {
+pub(crate) struct Position {
     pub id: String,
     pub offset: u64,
 }
@@ -31,7 +31,7 @@ fn next_line(connection: &mut Connection) -> kv_source::Result<String> {
 }
 
 /// Resumes the stream at `from`, or requests a snapshot. Returns where the stream starts.
-pub(super) fn psync(connection: &mut Connection, from: Option<&Position>) -> Result<Position> {
+pub(crate) fn psync(connection: &mut Connection, from: Option<&Position>) -> Result<Position> {
     // Valkey sends hash field TTLs only to replicas of version 9. Other servers reject that option.
     for option in ["REPLCONF capa eof capa psync2", "REPLCONF version 9.0.0"] {
         if connection.attempt(option)?.is_err_and(|message| message.starts_with("NOPERM")) {
@@ -52,26 +52,26 @@ pub(super) fn psync(connection: &mut Connection, from: Option<&Position>) -> Res
         (["+CONTINUE"], Some(from)) => Ok(from.clone()),
         (["+CONTINUE", id], Some(from)) => Ok(Position { id: (*id).to_owned(), offset: from.offset }),
         (["+FULLRESYNC", ..], Some(_)) => Err(Error::NoResume(connection.address.clone())),
-        (["+FULLRESYNC", id, offset], None) if let Ok(offset) = offset.parse() => {
-            Ok(Position { id: (*id).to_owned(), offset })
+        (["+FULLRESYNC", id, offset], None) if let Ok(offset @ 0..) = offset.parse::<i64>() => {
+            Ok(Position { id: (*id).to_owned(), offset: offset.unsigned_abs() })
         }
         _ => Err(connection.unexpected().into()),
     }
 }
 
 /// Waits for a snapshot to begin. Returns whether [`skip_marker`] must be called after it.
-pub(super) fn await_snapshot(connection: &mut Connection) -> Result<bool> {
+pub(crate) fn await_snapshot(connection: &mut Connection) -> Result<bool> {
     let line = next_line(connection)?;
     if line.starts_with('$') { Ok(line.starts_with("$EOF:")) } else { Err(connection.unexpected().into()) }
 }
 
-pub(super) fn skip_marker(connection: &mut Connection) -> Result<()> {
+pub(crate) fn skip_marker(connection: &mut Connection) -> Result<()> {
     Ok(connection.read_exact(&mut [0; MARKER]).map_err(|error| connection.failed(error))?)
 }
 
 /// A command of the stream.
 #[derive(Default)]
-pub(super) struct Command {
+pub(crate) struct Command {
     bytes: Vec<u8>,
     ranges: Vec<Range<usize>>,
     /// Whether arguments other than keys are missing.

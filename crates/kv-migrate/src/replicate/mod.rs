@@ -1,6 +1,6 @@
 //! Copies a server as its replica: routes its snapshot, and then its replication stream.
 
-mod link;
+pub(crate) mod link;
 mod route;
 
 use std::sync::atomic::Ordering;
