@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 
+use kv_core::capacity::SlotBytes;
 use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::protocol::{Count, GroupSize};
 
 use super::Failure;
-use super::client::count_groups;
+use super::client::{SlotSizes, Who, count_groups};
 use super::reach::Reach;
 use super::show::{columns, size, words};
 use super::slots::{evicts_any_key, served, shards_of, usage};
@@ -30,7 +31,8 @@ pub(super) async fn print(
         count_groups(reach, cluster, groups).await.map_err(|why| format!("cannot count the keys: {why}"))?;
     let sizes = GroupSize::totals(counts.iter().map(|(_, count)| count));
     let mut lines = group_table(cluster, groups, &sizes);
-    lines.extend(migration(cluster, &counts));
+    let present = SlotSizes::measure(reach, &Who::default(), cluster).await?.data;
+    lines.extend(migration(cluster, &counts, &present));
     lines.extend(sizes.iter().filter(|(_, size)| size.foreign_tags > 0).map(|(prefix, size)| {
         format!(
             "Warning: {} keys with the prefix {prefix:?} would leave the slot of their hash tag. Requests that \
@@ -57,7 +59,7 @@ fn group_table(cluster: &KvCluster, groups: &KeyGroups, sizes: &BTreeMap<String,
     [columns(&rows), vec![String::new()]].concat()
 }
 
-fn migration(cluster: &KvCluster, counts: &[(String, Count)]) -> Vec<String> {
+fn migration(cluster: &KvCluster, counts: &[(String, Count)], present: &SlotBytes) -> Vec<String> {
     let all = || counts.iter().map(|(_, count)| count);
     let keys: u64 = all().flat_map(|count| count.keys.values()).sum();
     if keys == 0 {
@@ -72,7 +74,9 @@ fn migration(cluster: &KvCluster, counts: &[(String, Count)]) -> Vec<String> {
         let (sent, received) =
             (own.map_or(0, |(_, count)| count.leaving.total()), arriving.sum(&served(shard)));
         let (index, usage) = (shard.index, usage(shard));
-        let peak = usage.used_bytes.saturating_add(received);
+        // The measurement is more recent than the status.
+        let overhead = usage.used_bytes.saturating_sub(usage.data_bytes);
+        let peak = overhead.saturating_add(present.sum(&served(shard))).saturating_add(received);
         let limit = usage.max_bytes.map_or_else(|| "-".to_owned(), size);
         if received > 0 && usage.max_bytes.is_some_and(|limit| peak > limit) {
             let outcome =
