@@ -96,6 +96,7 @@ impl Cutover<'_> {
             Err(error @ Error::KeyCount { .. }) => session.fail(error),
             outcome => outcome?,
         }
+        let drained = self.changes();
         self.check_findings()?;
         self.await_confirmation(&sample)?;
         if pause.is_some() {
@@ -103,7 +104,7 @@ impl Cutover<'_> {
         }
         session.rediscover()?;
         if !Sample::take(session)?.is_unchanged_since(&before, session)? {
-            self.check_copied_keys()?;
+            self.check_copied_keys(drained)?;
         }
         pause.iter_mut().for_each(|pause| pause.is_final = true);
         session.feeds.iter().for_each(|feed| feed.seal());
@@ -126,14 +127,17 @@ impl Cutover<'_> {
         obstacles.first().map_or(Ok(()), |obstacle| Err(Error::NotReady(obstacle.to_string())))
     }
 
+    /// The numbers of writes and repairs that the workers have seen.
+    fn changes(&self) -> (u64, u64) {
+        (self.session.writes.load(Ordering::Relaxed), self.session.findings.repairs())
+    }
+
     /// Fails if a copied key has been written since [`Self::drain`]. Unlike the source's statistics, the workers can
     /// tell copied keys from excluded ones.
-    fn check_copied_keys(&self) -> Result<()> {
-        let changes = || (self.session.writes.load(Ordering::Relaxed), self.session.findings.repairs());
-        let before = changes();
+    fn check_copied_keys(&self, drained: (u64, u64)) -> Result<()> {
         self.workers.finish(|| self.check())?;
         self.check_findings()?;
-        if changes() == before { self.await_nodes() } else { Err(Error::StillWritten) }
+        if self.changes() == drained { self.await_nodes() } else { Err(Error::StillWritten) }
     }
 
     fn await_nodes(&self) -> Result<()> {

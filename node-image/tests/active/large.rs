@@ -113,6 +113,9 @@ fn removing_the_fields_that_have_arrived_keeps_the_rest_of_a_hash_and_its_ttl() 
     merge(b, a, |_| {
         if removed.is_empty() {
             removed = b.0.run(&["HKEYS", "{t}"]).unwrap();
+            if !removed.is_empty() {
+                assert_eq!(b.0.run::<()>(&["RENAME", "{t}", "{t}2"]).unwrap_err().code(), Some("TRYAGAIN"));
+            }
             removed.iter().for_each(|field| _ = run(b.0, &format!("HDEL {{t}} {field}")));
         }
         true

@@ -51,7 +51,7 @@ pub(super) fn of_cluster(error: &Error<serde_json::Error>) -> String {
 }
 
 /// Explains an error in a value that has no schema.
-pub(super) fn of_any(error: &serde_json::Error) -> String {
+pub(crate) fn of_any(error: &serde_json::Error) -> String {
     let message = error.to_string();
     if message.starts_with("missing field") {
         return message;

@@ -22,7 +22,7 @@ mod document;
 mod duration;
 mod encoding;
 mod env;
-mod expected;
+pub(crate) mod expected;
 mod external;
 #[cfg(feature = "kubernetes")]
 mod external_ips;

@@ -56,7 +56,10 @@ pub(super) fn read(mut object: DynamicObject) -> Option<KvCluster> {
     let spec = match spec {
         Ok(spec) => spec,
         Err(error) => {
-            annotations.insert(VALUE.to_owned(), format!("spec.{}\n{}", error.path(), error.inner()));
+            // An unknown enum value has passed a newer CRD. Other messages may quote a password.
+            let reason = Some(error.inner().to_string()).filter(|text| text.starts_with("unknown variant"));
+            let reason = reason.unwrap_or_else(|| crate::api::expected::of_any(error.inner()));
+            annotations.insert(VALUE.to_owned(), format!("spec.{}\n{reason}", error.path()));
             serde_json::from_value(json!({ "shards": 1 })).ok()?
         }
     };

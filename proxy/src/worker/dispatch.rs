@@ -183,8 +183,9 @@ impl Hub {
             }
             // A master that is running a long command cannot complete the setup of a new link.
             Err(Unready::Soon | Unready::Failed(_))
-                if (self.max_wait..node.busy_timeout.load(Relaxed))
-                    .contains(&self.now.saturating_sub(next.job.since)) =>
+                if !node.answers.load(Relaxed)
+                    && (self.max_wait..node.busy_timeout.load(Relaxed))
+                        .contains(&self.now.saturating_sub(next.job.since)) =>
             {
                 Step::Waits
             }
@@ -213,7 +214,7 @@ impl Hub {
             more if more.awaits_earlier && !is_alone => return Some(Step::Waits),
             _ => {}
         }
-        let is_over = self.now.saturating_sub(job.since) >= self.max_wait;
+        let is_over = self.now.saturating_sub(job.since) >= self.max_wait.max(job.more().busy_timeout);
         let more = job.more.as_deref_mut().filter(|more| more.returns > 0)?;
         if more.watched_on.is_some() {
             return Some(Step::Ends(aborted(client)));
@@ -278,7 +279,8 @@ impl Hub {
         let mut rewritten = None;
         if let Some(more) = &job.more {
             rewritten = job.shortened(now);
-            if more.scripts.iter().any(|sha| !link.scripts.contains(sha)) {
+            // A node may evict a script that `EVAL` has loaded, which a transaction could not recover from.
+            if more.scripts.iter().any(|sha| job.is_transaction() || !link.scripts.contains(sha)) {
                 let rights = client.profile.rights.borrow();
                 rewritten = script_loading::load(link, job, &self.shared.scripts, &rights, now);
             }

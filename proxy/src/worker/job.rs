@@ -137,6 +137,8 @@ pub(super) struct More {
     pub watched_on: Option<u64>,
     /// Retry state for a blocking command.
     pub blocking: Option<Blocking>,
+    /// Extends the time limit of a job that a busy master has kept waiting, so that its successor can be tried.
+    pub busy_timeout: Micros,
     /// The SHAs of the scripts that the job calls.
     pub scripts: Vec<Sha>,
     /// A request to send first. Its reply is ignored.

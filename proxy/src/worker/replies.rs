@@ -290,6 +290,7 @@ impl Serve<'_> {
         if must_split {
             self.hub.splits_until = self.hub.now + SPLITTING;
         }
+        self.hub.allow_for_busy(job, node);
         self.hub.prepare_retry(job, cause, redirect);
         job.more().must_split = must_split;
         self.busy.pipeline.returned(ticket);
@@ -314,6 +315,7 @@ impl Serve<'_> {
         if has_left && access.writes {
             job.more().cause = cause.into();
         } else {
+            self.hub.allow_for_busy(job, node);
             self.hub.prepare_retry(job, cause.into(), None);
         }
         if has_left { self.busy.pipeline.lost(ticket) } else { self.busy.pipeline.returned(ticket) }
@@ -362,6 +364,16 @@ fn is_lost_twice(job: &mut Job, node: &Node) -> bool {
 }
 
 impl super::hub::Hub {
+    /// Extends the time limit of a job whose first attempt has used it up.
+    fn allow_for_busy(&self, job: &mut Job, node: &Node) {
+        if !job.traits.blocks
+            && job.more().returns == 0
+            && self.now.saturating_sub(job.since) >= self.max_wait
+        {
+            job.more().busy_timeout = node.busy_timeout.load(Relaxed);
+        }
+    }
+
     /// Schedules when and where to retry a job that did not run.
     pub fn prepare_retry(&mut self, job: &mut Job, cause: String, redirect: Option<(Arc<Node>, bool)>) {
         if job.traits.blocks && self.now.saturating_sub(job.since.max(job.more().resent)) > SERVED {

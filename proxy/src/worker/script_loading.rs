@@ -26,7 +26,7 @@ const LOAD: &str = "SCRIPT LOAD";
 const EQUIVALENTS: [[&str; 2]; 2] = [["EVALSHA", "EVAL"], ["EVALSHA_RO", "EVAL_RO"]];
 
 /// How long an expired permission check is still used. A check stalls the client's pipeline, and the node enforces
-/// the current permissions in any case.
+/// the current permission for `EVAL`, which can run any script, in any case.
 const GRACE: Micros = 60_000_000;
 
 fn equivalents(name: &[u8]) -> Option<[&'static str; 2]> {

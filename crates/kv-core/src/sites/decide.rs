@@ -100,7 +100,8 @@ pub enum Hindrance {
 fn groups_differ(own: &KeyGroups, peer: &KeyGroups) -> String {
     let [own, peer] = [own, peer].map(|groups| groups.after_migration().list());
     if own == peer {
-        return "replication resumes once both sites have applied spec.keyGroups; see their Progressing conditions".to_owned();
+        return "replication resumes once both sites have applied spec.keyGroups; see their Progressing conditions, \
+                and upgrade any site that runs release 0.2.0".to_owned();
     }
     format!("this site has the key groups {own}, and the other has {peer}; give both the same spec.keyGroups")
 }
@@ -225,7 +226,12 @@ pub fn is_peer_away(own: &[Status], peer: &[Status], name: &str) -> bool {
     let Some(stage) = stage_of(own).filter(|stage| stage.role != Primary) else { return false };
     let leads =
         |master: &Status| master.is(Primary, stage) || (master.is(Demoted, stage) && master.has_replicas);
-    !(stage.role == Standby && all(peer, leads) && check_peer(own, peer, name).is_ok())
+    let fits = match check_peer(own, peer, name) {
+        // Replication resumes automatically after a key migration.
+        Err(Hindrance::KeyGroupsDiffer(own, peer)) => own.after_migration() == peer.after_migration(),
+        outcome => outcome.is_ok(),
+    };
+    !(stage.role == Standby && all(peer, leads) && fits)
 }
 
 /// The stage of a site whose peer has begun a later epoch.

@@ -9,7 +9,7 @@ use super::key::Key;
 use super::stored::Name;
 use super::write::{MOST_ELEMENTS, clear_evicted};
 use super::{Site, context, is_converting, is_upgraded};
-use crate::command::{Args, Ctx, Event};
+use crate::command::{Args, CommandError, CommandResult, Ctx, Event, KeySpec};
 use crate::keyspace::{At, ExpiryMode, Keyspace, Layer};
 
 /// Whether a request deletes a key that has expired here. Another site may have extended the key's TTL.
@@ -35,6 +35,30 @@ fn creation_time(keyspace: &Keyspace, key: &Key<'_>) -> u64 {
     let places = key.name.places(keyspace, Layer::Elements, |_, _| true);
     let atoms = places.iter().flat_map(|place| key.name.element(keyspace, place).into_atoms());
     atoms.map(|atom| rank(&atom).time).min().unwrap_or(0)
+}
+
+/// Rejects a command that would read a collection and replace it while a chunked merge is still delivering it. The
+/// command would delete elements that it has not seen. `written` are the keys that the command replaces.
+pub(super) fn check_arrived(
+    keyspace: &Keyspace,
+    (keys, args): (KeySpec, Args<'_>),
+    written: &[Name<'_>],
+) -> CommandResult {
+    let is = |names: &[&str]| names.iter().any(|name| args.is(0, name));
+    if is(&["del", "unlink", "mset"]) {
+        return Ok(());
+    }
+    let is_arriving = |name: &&Name<'_>| {
+        !context(keyspace, keyspace.groups().slot(name.key)).covers_all(&name.header(keyspace).0.seen)
+    };
+    let is_read = |name: &Name<'_>| {
+        (is(&["rename", "renamenx", "move"]) && args.at(1) == name.key)
+            || keys.indices(args).filter(|index| args.at(*index) == name.key).count() > 1
+    };
+    match written.iter().filter(is_arriving).any(is_read) {
+        true => Err(CommandError::text("TRYAGAIN This key is still being copied from another site")),
+        false => Ok(()),
+    }
 }
 
 impl Site {

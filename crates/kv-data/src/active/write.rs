@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 use super::copy::removal;
 use super::eviction::evicted;
 use super::key::Key;
+use super::removal::check_arrived;
 use super::removal::deletes_expired;
 use super::removed::MOST_COUNTERS;
 use super::stored::{Name, fill, is_dump, is_primary_only, kind_of, shared, shown};
@@ -275,6 +276,9 @@ impl Site {
         let mut names = written(ctx.db, (keys, details), args);
         names.retain(|name| name.db < ctx.keyspace.databases());
         self.check_types(ctx, merge, (keys, args), &names)?;
+        if matches!(merge, Merge::Whole) {
+            check_arrived(ctx.keyspace, (keys, args), &names)?;
+        }
         let named = if let Merge::Elements(find) = merge { Some(find(args)) } else { None };
         let elements =
             || named.into_iter().flat_map(|named| args.from(named.first).iter().step_by(named.step));
