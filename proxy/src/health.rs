@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use crate::freshness::FULL;
 use crate::shared::{NodeStatus, Shared, lock};
 use crate::stats::{BOUNDS, Failure, Stats, bound};
+use crate::traffic::WATCHED_CODES;
 use crate::worker::Crew;
 
 /// A worker that does not answer for this long counts as stuck.
@@ -141,6 +142,7 @@ pub fn info(shared: &Shared, stats: &Stats) -> String {
     line("total_requests", stats.requests.iter().sum());
     line("total_errors", stats.errors.iter().sum());
     Failure::NAMES.iter().zip(stats.errors).for_each(|(name, count)| line(&format!("errors_{name}"), count));
+    text += &traffic(stats);
     text += "\r\n# Nodes\r\n";
     for (index, status) in lock(&shared.status).nodes.iter().enumerate() {
         let NodeStatus { node, shard, reason } = status;
@@ -159,6 +161,23 @@ pub fn info(shared: &Shared, stats: &Stats) -> String {
         text += "\r\n";
     }
     text
+}
+
+/// The `Traffic` section of `PROXY INFO`.
+fn traffic(stats: &Stats) -> String {
+    let mut text = "\r\n# Traffic\r\n".to_owned();
+    for (prefix, traffic) in [("", &stats.traffic), ("recent_", &stats.recent)] {
+        let _ = write!(
+            text,
+            "{prefix}application_requests:{}\r\n{prefix}latency_percentiles_usec:{}\r\n{}",
+            traffic.requests,
+            traffic.percentiles(),
+            traffic.errorstats(prefix)
+        );
+    }
+    let buckets = stats.traffic.latencies.iter().enumerate();
+    let buckets: Vec<_> = buckets.map(|(place, count)| format!("{}={count}", bound(place))).collect();
+    format!("{text}latency_buckets_usec:{}\r\n", buckets.join(","))
 }
 
 /// A snapshot of the metrics.
@@ -215,15 +234,22 @@ impl Collector for Page {
             .zip(stats.errors)
             .map(|(name, count)| (vec![("cause", (*name).into())], count as f64));
         family(page, "errors_total", "Errors returned to clients.", errors)?;
+        // Prometheus misses the first errors of a series that does not start at zero.
+        let mut codes = stats.traffic.codes.clone();
+        for code in WATCHED_CODES {
+            codes.entry(code.to_owned()).or_default();
+        }
+        let codes = codes.into_iter().map(|(code, count)| (vec![("code", code)], count as f64));
+        family(page, "error_replies_total", "Errors returned to clients, by error code.", codes)?;
 
         let upper = |place| if place < BOUNDS { bound(place) as f64 / 1e6 } else { f64::MAX };
         let buckets: Vec<_> =
-            stats.latencies.iter().enumerate().map(|(place, count)| (upper(place), *count)).collect();
+            stats.traffic.latencies.iter().enumerate().map(|(place, count)| (upper(place), *count)).collect();
         let help = "Request latency, excluding blocking commands and commands that the proxy answers itself.";
         page.encode_descriptor("kv_proxy_request_duration_seconds", help, None, MetricType::Histogram)?
             .encode_histogram::<NoLabelSet>(
             stats.latency_sum as f64 / 1e6,
-            stats.latencies.iter().sum(),
+            stats.traffic.latencies.iter().sum(),
             &buckets,
             None,
         )?;

@@ -18,6 +18,7 @@ mod shared;
 mod stats;
 mod table;
 mod tls;
+mod traffic;
 mod view;
 mod watch;
 mod wire;

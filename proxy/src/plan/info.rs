@@ -4,8 +4,10 @@ use std::borrow::Cow;
 
 use foldhash::HashMap;
 
+use crate::traffic::Traffic;
+
 /// Fields that the proxy supplies itself, because nodes see its backend connections rather than its clients.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Front {
     /// The port that the client connected to.
     pub port: u16,
@@ -14,6 +16,8 @@ pub struct Front {
     pub rejected_connections: u64,
     /// Number of slots in shards that were skipped because they have no master.
     pub slots_left_out: usize,
+    /// What the proxy's clients experienced since the last `CONFIG RESETSTAT`.
+    pub traffic: Box<Traffic>,
 }
 
 /// The sections whose fields are aggregated. Other sections are taken from the first master.
@@ -100,7 +104,7 @@ impl<'a> Fields<'a> {
 }
 
 /// Merges the `INFO` output of all masters.
-pub(super) fn merge(texts: &[Cow<'_, str>], front: Front) -> String {
+pub(super) fn merge(texts: &[Cow<'_, str>], front: &Front) -> String {
     let all: Vec<_> = texts.iter().map(|text| sections(text)).collect();
     let mut merged = Vec::new();
     for (title, own) in all.first().into_iter().flatten() {
@@ -117,12 +121,24 @@ pub(super) fn merge(texts: &[Cow<'_, str>], front: Front) -> String {
             lines.extend(own.iter().map(|(name, value)| (*name, Cow::from(*value))));
         }
         let line = |(name, value)| Some(format!("{name}:{}\r\n", shown(title, name, value, front)?));
-        merged.push(format!("# {title}\r\n{}", lines.into_iter().filter_map(line).collect::<String>()));
+        let of_nodes: String = lines.into_iter().filter_map(line).collect();
+        merged.push(format!("# {title}\r\n{of_nodes}{}", added(title, &front.traffic)));
     }
     if front.slots_left_out > 0 {
         merged.push(format!("# Outage\r\nkv_slots_left_out:{}\r\n", front.slots_left_out));
     }
     merged.join("\r\n")
+}
+
+/// The lines that the proxy adds to a section.
+fn added(title: &str, traffic: &Traffic) -> String {
+    match title {
+        "Errorstats" => traffic.errorstats(""),
+        "Latencystats" if traffic.latencies.iter().any(|count| *count > 0) => {
+            format!("latency_percentiles_usec_kv_proxy:{}\r\n", traffic.percentiles())
+        }
+        _ => String::new(),
+    }
 }
 
 /// Parses `INFO` output into section titles and their name/value pairs.
@@ -140,7 +156,7 @@ fn sections(text: &str) -> Vec<(&str, Vec<(&str, &str)>)> {
 
 /// The value to show to proxy clients, or `None` if a standalone server without replicas would not have the
 /// field.
-fn shown<'a>(title: &str, name: &str, value: Cow<'a, str>, front: Front) -> Option<Cow<'a, str>> {
+fn shown<'a>(title: &str, name: &str, value: Cow<'a, str>, front: &Front) -> Option<Cow<'a, str>> {
     Some(match (title, name) {
         (_, "redis_mode" | "server_mode") => "standalone".into(),
         (_, "cluster_enabled" | "cluster_connections" | "connected_slaves" | "min_slaves_good_slaves") => {
@@ -152,11 +168,10 @@ fn shown<'a>(title: &str, name: &str, value: Cow<'a, str>, front: Front) -> Opti
         (_, "connected_clients") => front.clients.to_string().into(),
         (_, "total_connections_received") => front.connections.to_string().into(),
         (_, "rejected_connections") => front.rejected_connections.to_string().into(),
+        (_, "total_error_replies") => front.traffic.codes.values().sum::<u64>().to_string().into(),
         ("Replication", _) if name.starts_with("master_repl") || name.contains("repl_backlog") => value,
         (_, "second_repl_offset" | "kv_cluster_uid" | "kv_key_groups") => value,
-        ("Replication" | "Cluster" | "Cluster Info", _) | (_, "errorstat_MOVED" | "errorstat_ASK") => {
-            return None;
-        }
+        ("Replication" | "Cluster" | "Cluster Info" | "Errorstats", _) => return None,
         ("Server", _) if name.starts_with("listener") => return None,
         _ => value,
     })
@@ -247,7 +262,7 @@ mod tests {
 
     fn merged(texts: &[&str]) -> String {
         let texts: Vec<_> = texts.iter().map(|text| Cow::from(text.replace('|', "\r\n"))).collect();
-        merge(&texts, Front { port: 6380, clients: 7, ..Front::default() }).replace("\r\n", "|")
+        merge(&texts, &Front { port: 6380, clients: 7, ..Front::default() }).replace("\r\n", "|")
     }
 
     #[test]
@@ -279,7 +294,7 @@ mod tests {
             ("used_cpu_sys:0.250", "used_cpu_sys:1.500", "used_cpu_sys:1.750"),
             ("expired_stale_perc:1.00%", "expired_stale_perc:2.00%", "expired_stale_perc:1.50%"),
             ("connected_clients:1", "connected_clients:2", "connected_clients:7"),
-            ("errorstat_MOVED:count=1", "errorstat_OOM:count=2", "errorstat_OOM:count=2"),
+            ("total_error_replies:1", "total_error_replies:2", "total_error_replies:0"),
             (
                 "cmdstat_get:calls=1,usec=10,usec_per_call=10.00",
                 "cmdstat_get:calls=3,usec=12,usec_per_call=4.00",

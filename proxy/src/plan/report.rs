@@ -85,7 +85,7 @@ impl Report {
             Self::Info(front) => {
                 let texts: Vec<_> =
                     values().iter().map(|value| String::from_utf8_lossy(value.bytes())).collect();
-                write(&|reply| reply.verbatim(info::merge(&texts, *front)))
+                write(&|reply| reply.verbatim(info::merge(&texts, front)))
             }
             Self::Role => write(&|reply| role(&values(), reply)),
             Self::Directives { patterns, port } => {

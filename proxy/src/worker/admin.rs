@@ -26,15 +26,16 @@ use crate::wire;
 /// A client ID that never exists on a node.
 const NOBODY: &[u8] = b"9000000000000000000";
 
+const READ_SLOW_LOG: &[&[u8]] = &[b"SLOWLOG", b"GET", b"0"];
 const RESET_SLOW_LOG: &[&[u8]] = &[b"SLOWLOG", b"RESET"];
 
 const HELP: [&str; 9] = [
     "PROXY <subcommand> [<arg> ...]. Subcommands are:",
     "INFO",
     "    Return the proxy's state, statistics and replica weights.",
-    "SLOWLOG [<count> | RESET]",
+    "SLOWLOG [<count> [WITHCLIENTS] | RESET]",
     "    Return the latest slow requests (default: 10): time, microseconds, command, first key and client \
-     id.",
+     id. WITHCLIENTS adds the client's address and name.",
     "HOTKEYS [<count>]",
     "    Return the hottest keys (default: 10), with estimated requests per second.",
     "MAP <map> [<zones>]",
@@ -142,7 +143,10 @@ impl Serve<'_> {
             }),
             (b"info", 2) => self.permit(args, &[b"INFO", b"cluster"])?,
             (b"slowlog", 3) if args.is(2, "reset") => self.permit(args, RESET_SLOW_LOG)?,
-            (b"slowlog" | b"hotkeys", 2 | 3) => self.permit(args, &[b"SLOWLOG", b"GET", b"0"])?,
+            (b"slowlog" | b"hotkeys", 2 | 3) => self.permit(args, READ_SLOW_LOG)?,
+            (b"slowlog", 4) if args.is(3, "withclients") && !args.is(2, "reset") => {
+                self.permit(args, READ_SLOW_LOG)?
+            }
             (b"map", 3 | 4) if self.client.login == Login::Own => self.take_map(args),
             (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own user may send a cluster map"),
             (word, _) => self.refuse(format!(
@@ -207,9 +211,10 @@ impl Serve<'_> {
             _ => match args.get(2).map(|_| args.integer(2)).transpose() {
                 Ok(count) => {
                     let count = count.map_or(10, |count| usize::try_from(count).unwrap_or(usize::MAX));
+                    let with_clients = args.len() == 4;
                     self.ask_workers(
                         |worker| worker.stats(),
-                        move |serve, all| serve.report(&subcommand, Stats::total(all), count),
+                        move |serve, all| serve.report(&subcommand, Stats::total(all), count, with_clients),
                     );
                 }
                 Err(error) => self.refuse(error.to_string()),
@@ -269,14 +274,14 @@ impl Serve<'_> {
         });
     }
 
-    fn report(&mut self, subcommand: &[u8], stats: Stats, count: usize) {
+    fn report(&mut self, subcommand: &[u8], stats: Stats, count: usize, with_clients: bool) {
         let (view, now) = (Rc::clone(&self.hub.view), self.hub.now);
         match subcommand {
             b"slowlog" => self.answer(|reply| {
                 let unix = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
                 reply.array(stats.slow.len().min(count));
                 for slow in stats.slow.iter().take(count) {
-                    reply.array(5);
+                    reply.array(if with_clients { 7 } else { 5 });
                     reply.integer(
                         unix.saturating_sub(now.saturating_sub(slow.ended) / 1_000_000).cast_signed(),
                     );
@@ -284,11 +289,14 @@ impl Serve<'_> {
                     reply.bulk(view.table.get(slow.command).map_or("", |command| &command.name).as_bytes());
                     reply.bulk_or_nil(slow.key.as_deref());
                     reply.integer(slow.client.cast_signed());
+                    if with_clients {
+                        reply.bulk(slow.address.as_bytes());
+                        reply.bulk(&slow.name);
+                    }
                 }
             }),
             b"hotkeys" => self.answer(|reply| {
-                let mut keys: Vec<_> = stats.keys.into_iter().collect();
-                keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+                let keys = stats.hot_keys();
                 reply.map(keys.len().min(count));
                 for (key, requests) in keys.into_iter().take(count) {
                     reply.bulk(&key);

@@ -68,6 +68,8 @@ pub(super) struct Client {
     pub is_queued: bool,
     pub is_parked: bool,
     pub last_command: Option<u16>,
+    /// Number of errors that the client has received.
+    pub errors: u64,
     pub connected: Micros,
     /// When the client last sent or received data.
     pub active: Micros,
@@ -162,6 +164,7 @@ impl Client {
             is_queued: false,
             is_parked: false,
             last_command: None,
+            errors: 0,
             connected: now,
             active: now,
             ran_script: 0,

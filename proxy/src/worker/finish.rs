@@ -8,6 +8,7 @@ use super::serve::Serve;
 use crate::pipeline::Outcome;
 use crate::plan::{Combine, Merge};
 use crate::stats::{Failure, Slow};
+use crate::traffic::{DISCONNECTED, code};
 use crate::wire;
 
 impl Serve<'_> {
@@ -40,7 +41,7 @@ impl Serve<'_> {
         // Close the connection, as a failed standalone server would. Job queue workers recover from a
         // disconnect, but exit on an error reply.
         if job.traits.blocks || job.is_transaction() {
-            self.hub.stats.count_error(Failure::Uncertain);
+            self.count_error(Failure::Uncertain, DISCONNECTED);
             self.client.reach(Phase::Broken);
             return Vec::new();
         }
@@ -90,6 +91,7 @@ impl Serve<'_> {
                 let command = self.hub.view.table.get(job.command).filter(|_| reply.starts_with(b"+"));
                 match command.map(|command| command.name.as_str()) {
                     Some("script|flush") => self.forget_scripts(),
+                    Some("config|resetstat") => self.reset_traffic(),
                     Some("config|set") => self.note_directives(job),
                     _ => {}
                 }
@@ -175,8 +177,9 @@ impl Serve<'_> {
             self.busy.output.extend_from_slice(reply);
         }
         if reply.first() == Some(&b'-') {
-            let failure = if reply.starts_with(b"-UNCERTAIN ") { Failure::Uncertain } else { job.failure };
-            self.hub.stats.count_error(failure);
+            self.count_error(job.failure, code(reply));
+        } else if job.is_transaction() {
+            self.count_errors_in_transaction(reply);
         }
         if !job.traits.blocks {
             let took = self.hub.now.saturating_sub(job.since);
@@ -203,6 +206,14 @@ impl Serve<'_> {
             command: job.command,
             key,
             client: self.client.me.id,
+            address: self
+                .client
+                .socket
+                .tcp
+                .peer_addr()
+                .map(|address| address.to_string())
+                .unwrap_or_default(),
+            name: self.client.names.as_ref().map(|names| names.name.as_bytes().to_vec()).unwrap_or_default(),
         });
     }
 }

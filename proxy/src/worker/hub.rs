@@ -16,6 +16,7 @@ use super::sharing::Leases;
 use crate::freshness::Micros;
 use crate::shared::{Shared, lock, micros};
 use crate::stats::Stats;
+use crate::traffic::History;
 use crate::view::View;
 
 /// Maximum bytes per socket read.
@@ -45,6 +46,7 @@ pub(super) struct Hub {
     pub profiles: Profiles,
     pub publishing: Publishing,
     pub stats: Stats,
+    pub history: History,
     pub random: fastrand::Rng,
     /// The clients that are ready to be served.
     pub queue: Vec<ClientRef>,
@@ -96,6 +98,7 @@ impl Hub {
             profiles: Profiles::default(),
             publishing: Publishing::default(),
             stats: Stats::default(),
+            history: History::default(),
             random: fastrand::Rng::new(),
             queue: Vec::new(),
             parked: Vec::new(),

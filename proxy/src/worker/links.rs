@@ -289,6 +289,10 @@ impl Hub {
         if let Some((user, password)) = &identity.login {
             hello.extend([b"AUTH", user.as_slice(), password]);
         }
+        if kind.is_kv {
+            // The name distinguishes links from applications in the node's client list and slow log.
+            hello.extend([b"SETNAME".as_slice(), b"kv-proxy"]);
+        }
         let db = identity.db.to_string();
         let required = Expect::Setup { is_optional: false };
         let greeting = Expect::Greeting { is_cluster: kind.is_cluster };

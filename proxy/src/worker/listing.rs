@@ -131,7 +131,8 @@ pub(super) fn describe(client: &Client, is_blocked: bool, hub: &super::hub::Hub)
     let omem = client.busy.as_ref().map_or(0, |busy| busy.output.len());
     format!(
         "id={} addr={} laddr={} fd={} name={name} age={} idle={} flags={} db={} sub={} psub={} ssub={} multi={} qbuf=0 qbuf-free=0 argv-mem=0 \
-         multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={omem} tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={library} lib-ver={version}\n",
+         multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={omem} tot-mem={} events=r cmd={} user={} redir={} resp={} lib-name={library} lib-ver={version} \
+         tot-errors={}\n",
         client.me.id,
         address(client.socket.tcp.peer_addr()),
         address(client.socket.tcp.local_addr()),
@@ -149,5 +150,6 @@ pub(super) fn describe(client: &Client, is_blocked: bool, hub: &super::hub::Hub)
         identity.user().escape_ascii().to_string().replace(' ', "\\x20"),
         Serve::redirection(client),
         if identity.resp3 { 3 } else { 2 },
+        client.errors,
     )
 }

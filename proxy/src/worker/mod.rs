@@ -9,6 +9,7 @@ mod admin;
 mod blocking;
 mod client;
 mod copies;
+mod counting;
 mod crew;
 mod cross_slot;
 mod dispatch;
@@ -220,7 +221,15 @@ impl Worker {
     /// This worker's statistics.
     pub fn stats(&self) -> Stats {
         let Hub { stats, memory, links, parked, .. } = &self.hub;
-        Stats { memory: *memory, links: links.len(), waiting_clients: parked.len(), ..stats.clone() }
+        let traffic = self.hub.traffic();
+        Stats {
+            recent: self.hub.history.recent(traffic.clone()),
+            traffic,
+            memory: *memory,
+            links: links.len(),
+            waiting_clients: parked.len(),
+            ..stats.clone()
+        }
     }
 }
 

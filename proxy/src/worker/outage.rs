@@ -83,8 +83,7 @@ impl Serve<'_> {
             Some(lost) => wire::error(self.hub.outage(lost)),
             None => self.hub.gave_up(&format!("no master is serving slot {slot}")),
         };
-        self.hub.stats.count_error(Failure::Unavailable);
-        self.answer(|reply| reply.raw(&error));
+        self.answer_with(&error);
         Ok(true)
     }
 }

@@ -1,6 +1,7 @@
 //! Commands that report server state, and commands whose effect the proxy must track. `plan/report.rs` merges
 //! the replies.
 
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -21,10 +22,28 @@ impl Serve<'_> {
     pub fn ask_for_report(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
         self.alone()?;
         let report = Report::of(&command.name, asked.args, self.front());
-        let needs_all = !matches!(report, Report::Role | Report::Info(_) | Report::Directives { .. });
-        if needs_all && self.refuses_partial_answer()? {
-            return Ok(());
+        match report {
+            Report::Info(front) => self.ask_for_info(front, asked.bytes.to_vec()),
+            Report::Role | Report::Directives { .. } => self.submit_report(view, report, asked.bytes),
+            _ if self.refuses_partial_answer()? => {}
+            _ => self.submit_report(view, report, asked.bytes),
         }
+        Ok(())
+    }
+
+    /// Collects the traffic statistics of all workers, and then sends `INFO` to the masters.
+    fn ask_for_info(&mut self, mut front: Front, request: Vec<u8>) {
+        self.ask_workers(
+            |worker| worker.hub.traffic().since(&worker.hub.history.at_reset),
+            move |serve, all| {
+                all.into_iter().for_each(|traffic| front.traffic.add(traffic));
+                serve.busy.awaits_empty = true;
+                serve.submit_report(&Rc::clone(&serve.hub.view), Report::Info(front), &request);
+            },
+        );
+    }
+
+    fn submit_report(&mut self, view: &View, report: Report, request: &[u8]) {
         let mut routes: Vec<_> = view.shards.iter().map(|shard| Route::Slot(shard.slot())).collect();
         match report {
             // Applications send these commands at startup, so they must work while a shard has no master.
@@ -44,17 +63,15 @@ impl Serve<'_> {
             _ => {}
         }
         // A running function blocks the shared link.
-        let on_own_link =
-            matches!(report, Report::FunctionStats) || asked.bytes.len() > super::requests::LARGE;
+        let on_own_link = matches!(report, Report::FunctionStats) || request.len() > super::requests::LARGE;
         let last = routes.pop().unwrap_or(Route::Slot(0));
         let finish = Finish::Merge { merge: Merge::Report(report), writes: false };
         let gathered = routes.into_iter().map(|route| (route, Then::Gather));
         for (route, then) in gathered.chain([(last, Then::Finish(Box::new(finish)))]) {
-            let mut job = Job { then, ..self.job(asked.bytes, route) };
+            let mut job = Job { then, ..self.job(request, route) };
             job.traits.on_own_link = on_own_link;
             self.submit(job, Access::default());
         }
-        Ok(())
     }
 
     fn front(&self) -> Front {
@@ -65,6 +82,7 @@ impl Serve<'_> {
             connections: shared.connections.load(Relaxed),
             rejected_connections: shared.rejected_connections.load(Relaxed),
             slots_left_out: self.hub.given_up.clone().union(&self.hub.view.unowned).len(),
+            traffic: Box::default(),
         }
     }
 

@@ -180,7 +180,7 @@ impl Serve<'_> {
             are_together &= *slot.get_or_insert(this) == this;
             access.keys.push(self.hub.shared.hash(key));
             if self.hub.random.u32(..).is_multiple_of(SAMPLED) {
-                self.hub.stats.count_key(key);
+                self.hub.stats.count_key(self.hub.shared.hash(key), key);
             }
         }
         if command.handling == Handling::Publish && places.is_empty() {

@@ -13,7 +13,7 @@ use crate::freshness::Micros;
 use crate::net::Got;
 use crate::pipeline::Access;
 use crate::stats::Failure;
-use crate::wire;
+use crate::{traffic, wire};
 
 /// Maximum argument size, as in Redis.
 const LONGEST_ARGUMENT: usize = 512 << 20;
@@ -337,7 +337,7 @@ impl Serve<'_> {
 
     pub fn answer_with(&mut self, bytes: &[u8]) {
         if wire::error_text(bytes).is_some() {
-            self.hub.stats.count_error(Failure::Refused);
+            self.count_error(Failure::Refused, traffic::code(bytes));
         }
         self.answer(|reply| reply.raw(bytes));
     }

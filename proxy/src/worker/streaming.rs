@@ -12,6 +12,7 @@ use super::serve::Serve;
 use crate::freshness::Micros;
 use crate::pipeline::Ticket;
 use crate::stats::Failure;
+use crate::traffic::DISCONNECTED;
 use crate::wire;
 
 /// How long a slow reader may delay other clients' requests that cannot be moved to another link.
@@ -231,7 +232,7 @@ impl Serve<'_> {
     pub fn abort_reply(&mut self, cause: &str) {
         if self.client.phase != Phase::Broken {
             tracing::warn!("Closing client {} in the middle of a reply: {cause}", self.client.me.id);
-            self.hub.stats.count_error(Failure::Unavailable);
+            self.count_error(Failure::Unavailable, DISCONNECTED);
             self.client.reach(Phase::Broken);
         }
     }

@@ -88,6 +88,7 @@ impl Worker {
             self.recount_subscribers();
             self.hub.spare.truncate(SPARE);
             self.hub.found.clear();
+            self.hub.history.record(now, self.hub.traffic());
             self.hub.stats.reduce_keys(|count| count - count.div_ceil(KEYS_REMEMBERED_SECONDS));
         }
     }

@@ -91,3 +91,34 @@ fn a_reset_of_the_proxys_slow_log_leaves_the_nodes_log_and_the_clients_watch() {
     server.client().expect("SET a 1", "OK");
     client.expect("MULTI\nSET a 2\nEXEC\nGET a", "OK, QUEUED, nil, 1");
 }
+
+#[test]
+fn info_counts_exactly_the_errors_that_clients_received() {
+    let cluster = Server::cluster(2);
+    let proxy = Proxy::start(&cluster[0], "slowLogOver: 0s");
+    let (mut client, mut monitor) = (proxy.client(), proxy.client());
+    cluster[0].client().expect_part("NOSUCHCOMMAND", "-ERR");
+    client.expect("CLIENT SETNAME web", "OK");
+    client.expect_part(&format!("RENAME {} {}\n", key_of(0, 2), key_of(1, 2)).repeat(3), "-CROSSSLOT");
+    client.expect_part("SET a -1\nLPOP a\nMULTI\nGET a\nLPOP a\nEXEC", "-WRONGTYPE");
+    let codes = "errorstat_CROSSSLOT:count=3\r\nerrorstat_WRONGTYPE:count=2\r\n";
+    monitor.expect("INFO errorstats\nPING", &format!("# Errorstats\r\n{codes}, PONG"));
+    monitor.expect_part("INFO stats", "total_error_replies:5\r");
+    monitor.expect_part("INFO latencystats", "latency_percentiles_usec_kv_proxy:p50=");
+    monitor.expect_part("CLIENT LIST NAME web", "tot-errors=5");
+    monitor.expect_part("PROXY SLOWLOG -1 WITHCLIENTS", " web]");
+    monitor.expect_part("PROXY INFO", "recent_application_requests:9\r");
+
+    monitor.expect_part("CONFIG RESETSTAT\nGET\nINFO stats", "total_error_replies:1\r");
+    monitor.expect_part("PROXY INFO", "recent_errorstat_CROSSSLOT:count=3\r");
+    assert_eq!(proxy.metric("error_replies_total", &["CROSSSLOT"]), Some(3.0));
+}
+
+#[test]
+fn keys_that_were_read_once_are_not_hot() {
+    let server = Server::start("");
+    let proxy = Proxy::start(&server, "");
+    let (mut client, prefix) = (proxy.client(), "x".repeat(200));
+    client.ask(&(0..2000).map(|n| format!("GET {prefix}{n}")).collect::<Vec<_>>().join("\n"));
+    client.expect("PROXY HOTKEYS", "[]");
+}
