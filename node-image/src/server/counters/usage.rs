@@ -55,6 +55,9 @@ impl Rate {
 pub struct Rates {
     /// Commands.
     pub commands: Rate,
+    /// The part of `commands` that is connection setup, monitoring and cluster control, and its running total.
+    overhead: Rate,
+    overhead_total: u64,
     /// Received bytes.
     pub input: Rate,
     /// Sent bytes.
@@ -74,6 +77,8 @@ impl Rates {
         let none = Rate::new(now);
         Self {
             commands: none,
+            overhead: none,
+            overhead_total: 0,
             input: none,
             output: none,
             replication_input: none,
@@ -85,6 +90,7 @@ impl Rates {
 
     fn count(&mut self, stats: &Stats, now: Instant) {
         self.commands.count(stats.commands, now);
+        self.overhead.count(self.overhead_total, now);
         self.input.count(stats.input_bytes, now);
         self.output.count(stats.output_bytes + stats.replication_bytes, now);
         self.replication_input.count(stats.replication_input_bytes, now);
@@ -108,6 +114,15 @@ pub(in crate::server) struct Loads {
 }
 
 impl Counters {
+    /// Excludes a command from the reported load if an idle cluster also receives it.
+    pub(in crate::server) fn count_overhead(&mut self, full_name: &str) {
+        let name = full_name.as_bytes().split(|byte| *byte == b'|').next().unwrap_or_default();
+        let is_control = matches!(name, b"kv" | b"replconf" | b"cluster" | b"config" | b"role");
+        let is_setup = matches!(name, b"auth" | b"hello" | b"client" | b"command" | b"select" | b"ping");
+        let is_monitoring = matches!(name, b"info" | b"latency" | b"slowlog" | b"memory" | b"clusterscan");
+        self.rates.overhead_total += u64::from(is_control || is_setup || is_monitoring);
+    }
+
     /// The average number of commands per minute for a slot.
     pub(crate) fn commands_per_minute(&self, slot: Slot) -> u64 {
         self.demand.of(slot)
@@ -188,13 +203,14 @@ impl Server {
 
     /// Dataset size and load, for the node report.
     pub(in crate::server) fn usage(&self) -> Usage {
+        let Rates { commands, overhead, .. } = &self.counters.rates;
         Usage {
             data_bytes: self.keyspace.data_bytes() as u64,
             foreign_bytes: foreign_bytes(&self.keyspace, &self.routing),
             used_bytes: self.footprint().counted() + self.keyspace.cold().bytes as u64,
             max_bytes: self.storage.capacity(&self.tunables),
             evicts: self.tunables.eviction_policy.is_some_and(|policy| !policy.volatile),
-            commands_per_second: self.counters.rates.commands.per_second,
+            commands_per_second: commands.per_second.saturating_sub(overhead.per_second),
         }
     }
 }

@@ -172,6 +172,10 @@ impl Server {
         }
         let start = self.clients.begin_reply(key, spec.name);
         match verdict {
+            // A search for large keys must not make their slots look busy.
+            Verdict::Run if matches!(spec.full_name, "memory|usage" | "clusterscan") => {
+                _ = self.run_command(key, spec, args)
+            }
             Verdict::Run => match self.counters.demand().note() {
                 None => _ = self.run_command(key, spec, args),
                 Some(slot) => self.run_measured(slot, key, spec, args),
@@ -307,6 +311,7 @@ impl Server {
                 })
             }
             Handler::Server(place) => {
+                self.counters.count_overhead(spec.full_name);
                 if !spec.flags.contains(Flags::PLAIN) {
                     self.clients.note_read(&self.log, &self.tunables, key);
                 }
