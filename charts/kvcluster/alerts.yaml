@@ -66,6 +66,46 @@ KvNodeDown:
   expr: up{SCOPE, job="kvcluster-node"} == 0
   summary: Prometheus cannot scrape a node.
   description: "{{ $labels.namespace }}/{{ $labels.pod }} cannot be scraped. Check the pod and any NetworkPolicies."
+KvProxyDown:
+  severity: warning
+  for: 5m
+  expr: up{SCOPE, job="kvcluster-proxy"} == 0
+  summary: Prometheus cannot scrape a proxy.
+  description: "{{ $labels.namespace }}/{{ $labels.pod }} cannot be scraped. Check the pod and any NetworkPolicies."
+KvProxyCrossSlot:
+  severity: warning
+  for: 5m
+  threshold: 0
+  # Even rare refusals can break an application, for example its lock renewal. A single probe at startup does not outlast `for`.
+  expr: sum by (namespace, kvcluster) (rate(kv_proxy_error_replies_total{SCOPE, code="CROSSSLOT"}[2m])) > THRESHOLD
+  summary: The proxies keep refusing requests whose keys are in different slots.
+  description: "Clients of {{ $labels.namespace }}/{{ $labels.kvcluster }} receive CROSSSLOT. Add the key group or setting that the error message names."
+KvProxyTimeouts:
+  severity: critical
+  for: 3m
+  threshold: 0
+  expr: sum by (namespace, kvcluster) (rate(kv_proxy_errors_total{SCOPE, cause=~"unavailable|uncertain"}[2m])) > THRESHOLD
+  summary: Requests keep timing out at the proxies.
+  description: "The proxies of {{ $labels.namespace }}/{{ $labels.kvcluster }} get no reply from a shard. Run `kubectl kv status`, and check the network between proxies and nodes."
+KvProxyErrors:
+  severity: warning
+  for: 5m
+  threshold: 0.01
+  # Libraries expect NOSCRIPT and BUSYGROUP. The other excluded codes have their own alerts.
+  expr: >-
+    sum by (namespace, kvcluster, code)
+    (rate(kv_proxy_error_replies_total{SCOPE, code!~"NOSCRIPT|BUSYGROUP|CROSSSLOT|CLUSTERDOWN|UNCERTAIN|DISCONNECTED"}[2m]))
+    / ignoring (code) group_left sum by (namespace, kvcluster) (rate(kv_proxy_requests_total{SCOPE}[2m])) > THRESHOLD
+  summary: Many requests through the proxies return an error.
+  description: "{{ $value | humanizePercentage }} of the requests to {{ $labels.namespace }}/{{ $labels.kvcluster }} return {{ $labels.code }}. Run `kubectl kv status` for the remedy."
+KvProxySlow:
+  severity: warning
+  for: 10m
+  threshold: 0.25
+  expr: >-
+    histogram_quantile(0.99, sum by (namespace, kvcluster, le) (rate(kv_proxy_request_duration_seconds_bucket{SCOPE}[2m]))) > THRESHOLD
+  summary: Requests through the proxies are slow.
+  description: "The p99 latency of {{ $labels.namespace }}/{{ $labels.kvcluster }} is {{ $value | humanizeDuration }}. Check `PROXY SLOWLOG`, and the CPU limits of nodes and proxies."
 KvReplicaLagging:
   severity: warning
   for: 5m

@@ -239,6 +239,31 @@ impl Watched {
         self.kind.ask(view.master(0).unwrap(), &["FLUSHALL"]).await.map(drop)
     }
 
+    /// This step must be last, because its alerts resolve only after their two-minute window.
+    async fn clients_of_a_proxy_get_errors(&mut self, panels: &[&String]) -> Result<()> {
+        let volume = json!({"size": "512Mi", "retention": "Delete"});
+        self.apply(json!({"storage": {"volume": volume, "tiering": {}}, "proxy": {"replicas": 1}})).await?;
+        let view =
+            self.kind.wait("the proxy is ready", SETTLE_WITHIN, |view| view.proxy(1).is_some()).await?;
+        let proxy = view.status.proxy.unwrap().instances.remove(0).name;
+        self.has_values("kv_proxy_ready == 1").await?;
+        self.firing(&[]).await?;
+        for error in ["CROSSSLOT test", "UNCERTAIN test", "OOM test"] {
+            let script = ["EVAL", "return redis.error_reply(ARGV[1])", "1", "key", error];
+            assert!(self.kind.ask(&proxy, &script).await.is_err());
+        }
+        self.firing(&["KvProxyCrossSlot", "KvProxyTimeouts", "KvProxyErrors", "KvProxySlow"]).await?;
+        for expression in panels {
+            self.has_values(expression).await?;
+        }
+        let process = Process::of(&self.kind.pod(&proxy).await?).await?;
+        process.signal("STOP").await?;
+        self.has_values("ALERTS{alertname=\"KvProxyDown\"}").await?;
+        self.fired.insert("KvProxyDown");
+        process.signal("CONT").await?;
+        Ok(())
+    }
+
     /// Waits until an expression returns a number. Dashboard variables are set to this cluster.
     async fn has_values(&self, expression: &str) -> Result<()> {
         let variables = [
@@ -264,6 +289,8 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
         "KvMasterLost": {"threshold": 15},
         "KvDataLost": {"threshold": 15},
         "KvReplicaLagging": {"threshold": 3},
+        "KvProxyErrors": {"threshold": 0.0001},
+        "KvProxySlow": {"threshold": 0.00001},
         "KvBackupLagging": {"threshold": 15},
         "KvBackupOverdue": {"threshold": 15},
         "KvDrillFailing": {"threshold": 15},
@@ -292,6 +319,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
     assert!(!expressions.is_empty());
     let (of_tiering, others): (Vec<_>, Vec<_>) =
         expressions.iter().partition(|one| one.contains("kv_tiering"));
+    let (of_proxies, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|one| one.contains("kv_proxy"));
     for expression in others {
         watched.has_values(expression).await?;
     }
@@ -309,6 +337,7 @@ async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Res
     watched.the_volume_is_measured().await?;
     watched.the_volume_fills_up_and_is_damaged().await?;
     watched.healthy().await?;
+    watched.clients_of_a_proxy_get_errors(&of_proxies).await?;
 
     let all: BTreeSet<_> = chart::rules(&objects).map(|rule| rule["alert"].as_str().unwrap()).collect();
     assert_eq!(watched.fired, all, "every alert needs a fault in this test");
