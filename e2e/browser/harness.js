@@ -2,6 +2,7 @@
 
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
+import { connect } from "node:net";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
 import { promisify } from "node:util";
@@ -24,7 +25,7 @@ export const local = (dir, ...args) => run(program("kv-operator"), "local", "--d
 /**
  * The status of a local cluster, and its processes.
  * @param {string} dir
- * @returns {Promise<{cluster: {spec: {shards: number}, status: {shards: Shard[], failovers?: Receipt[]}}, processes: {node: string, pid: number, port: number}[]}>}
+ * @returns {Promise<{cluster: {spec: {shards: number}, status: {shards: Shard[], proxy: {address: string}, failovers?: Receipt[]}}, processes: {node: string, pid: number, port: number}[]}>}
  */
 export const status = async (dir) => JSON.parse(await local(dir, "status", "-o", "json"));
 
@@ -36,6 +37,19 @@ export async function signalMaster(dir, shard, signal) {
   if (!master) throw new Error(`shard ${shard} has no running master`);
   process.kill(master.pid, signal);
   return master;
+}
+
+/** Connects a named application to the proxy. `send` pipelines inline commands whose replies have one line each.
+ * @param {string} dir @param {string} name */
+export async function application(dir, name) {
+  const socket = connect(Number((await status(dir)).cluster.status.proxy.address.split(":")[1]), "127.0.0.1");
+  const lines = createInterface({ input: socket, crlfDelay: Number.POSITIVE_INFINITY })[Symbol.asyncIterator]();
+  const send = async (/** @type {string[]} */ ...commands) => {
+    socket.write(`${commands.join("\r\n")}\r\n`);
+    return Promise.all(commands.map(async () => String((await lines.next()).value)));
+  };
+  await send(`CLIENT SETNAME ${name}`);
+  return { send, close: () => socket.destroy() };
 }
 
 /** Starts a dashboard, which is stopped when this process exits.

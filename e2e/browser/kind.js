@@ -64,7 +64,9 @@ test("a user with more permissions sees node data, and patches the KvCluster", l
   await kubectl("create", "rolebinding", "patch", "--role=patch", `--serviceaccount=${namespace}:edit`);
   await openAs(context, "edit");
   await openView(page, "Clients");
-  await page.getByRole("cell", { name: "kv-dashboard" }).waitFor();
+  await page.getByRole("button", { name: /Show \d+ internal/ }).click();
+  await page.getByRole("cell", { name: "kv-dashboard" }).first().waitFor();
+  await openView(page, "Slots");
   await page.getByRole("button", { name: "Pause migration" }).click();
   await page.getByText(`--type merge -p '{"spec":{"rebalance":{"paused":true}}}'`).waitFor();
   assert.notEqual(await field(".spec.rebalance.paused"), "true");

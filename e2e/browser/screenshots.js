@@ -72,7 +72,7 @@ try {
 
   const frozen = await signalMaster(cache, 0, "SIGSTOP");
   await page.getByRole("link", { name: "All clusters" }).click();
-  await page.getByText("not accepting writes").first().waitFor();
+  await page.getByText("no master to serve").first().waitFor();
   await take("Clusters");
   await page.getByRole("link", { name: "cache" }).click();
   await take("Broken");

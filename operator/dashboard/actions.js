@@ -1,16 +1,13 @@
 // The dialog in which a change is previewed and confirmed.
 
-import { apply, preview } from "./api.js";
+import { apply, preview, textOf } from "./api.js";
 import { entered, h } from "./dom.js";
 import { state, update } from "./store.js";
 import { consequences } from "./views/plan.js";
-import { banner, button, note } from "./widgets.js";
+import { banner, button, copyable, note } from "./widgets.js";
 
-/** @type {{change: Change, preview?: Preview, error?: string, isApplying?: boolean, isCopied?: boolean} | undefined} */
+/** @type {{change: Change, preview?: Preview, error?: string, isApplying?: boolean} | undefined} */
 let open;
-
-/** @param {unknown} error */
-const textOf = (error) => (error instanceof Error ? error.message : String(error));
 
 /** @param {Cluster} cluster @param {Change} change */
 function isUnchanged(cluster, change) {
@@ -69,6 +66,12 @@ export function action(cluster, label, change, attributes) {
   return button(label, () => propose(cluster, change), { disabled, title: denial, "data-action": true, ...attributes });
 }
 
+/** The button that pauses or resumes slot migration. @param {Cluster} cluster */
+export function pauseAction(cluster) {
+  const paused = !cluster.areMovesPaused;
+  return action(cluster, `${paused ? "Pause" : "Resume"} migration`, { kind: "pauseMoves", paused });
+}
+
 /** @param {Cluster} cluster @param {Change} change @returns {[title: string, verb: string, text?: string]} */
 function words(cluster, change) {
   switch (change.kind) {
@@ -124,10 +127,6 @@ export function dialog(cluster) {
   const { change, preview: previewed, isApplying } = own;
   const [title, verb, text] = words(cluster, change);
   const error = own.error ?? previewed?.refusal;
-  const copy = async () => {
-    await navigator.clipboard.writeText(previewed?.command ?? "");
-    update(() => Object.assign(own, { isCopied: true }));
-  };
   const waiting = isUnchanged(cluster, change) ? "Change a number to see what would happen." : "Previewing…";
   const form = h(
     "form",
@@ -143,7 +142,7 @@ export function dialog(cluster) {
       previewed && consequences(cluster, previewed),
       error && banner({ level: "bad", title: "Cannot apply this change", cause: error }),
     ),
-    previewed && h("div.command", {}, h("code", {}, previewed.command), button(own.isCopied ? "Copied" : "Copy", copy)),
+    previewed && copyable(previewed.command),
     h(
       "footer",
       {},

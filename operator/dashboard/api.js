@@ -36,3 +36,9 @@ export const preview = (cluster, change) => post("preview", { cluster, change })
 
 /** @param {string} cluster @param {Preview} previewed @returns {Promise<unknown>} */
 export const apply = (cluster, { change, version }) => post("apply", { cluster, change, version });
+
+/** @param {string} cluster @param {string} key @returns {Promise<KeyDetails>} */
+export const lookUp = (cluster, key) => post("key", { cluster, key });
+
+/** The message of a failed request. @param {unknown} error */
+export const textOf = (error) => (error instanceof Error ? error.message : String(error));

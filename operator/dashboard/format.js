@@ -46,8 +46,11 @@ export function span(ms) {
 /** @param {string | number} time */
 export const age = (time) => span(Date.now() - new Date(time).getTime());
 
-/** Adds a space before the unit of a status duration, such as `12ms`. @param {string} text */
-export const spaced = (text) => text.replace(/\d(?=[a-z])/, "$& ");
+/** Formats a duration from the status, such as `37449ms`, like all other durations. @param {string} text */
+export function statusDuration(text) {
+  const [, amount, unit] = /^([\d.]+)(ms|s)$/.exec(text) ?? [];
+  return amount ? duration(Number(amount) * (unit === "s" ? 1000 : 1)) : text;
+}
 
 /** The time of day. @param {string | number} time */
 export const clock = (time) => new Date(time).toLocaleTimeString("en-GB");

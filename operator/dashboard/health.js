@@ -1,5 +1,7 @@
 // Assesses the health of clusters, shards and nodes: severity, cause and remedy.
 
+import { count } from "./format.js";
+
 /** Remedies for Degraded reasons whose message may not include one (docs/operating/troubleshooting.md).
  * @type {[reasons: string, remedy: string][]} */
 const REMEDIES = [
@@ -12,7 +14,7 @@ const REMEDIES = [
   ["NodesApart", "Check the network between these nodes."],
   [
     "NoQuorum NoCandidate",
-    "Bring the listed nodes back. If they are permanently lost, force a recovery (docs/operating/recovery.md).",
+    "Bring the listed nodes back. If they are permanently lost, make sure that they are stopped, and set `spec.failover.onQuorumLoss` to `ForceWithPossibleDataLoss`. Writes that only those nodes had will be lost.",
   ],
   ["VolumesLost", "Reattach a volume, run `restore --shard`, or let the shard start empty with `start-empty`."],
   ["NotDurable NoSuccessor", "Check the state and the lag of the replicas."],
@@ -75,12 +77,16 @@ export function findings(cluster) {
   };
   const [serving = 0, all = 0] = cluster.masters.split("/").map(Number);
   const down = all - serving;
-  const outage = down === 1 ? "1 shard is not accepting writes" : `${down} shards are not accepting writes`;
+  const outage =
+    cluster.mastersDown >= down
+      ? `${count(down, "shard")} ${down === 1 ? "has" : "have"} no master to serve reads or writes`
+      : `${count(down, "shard")} ${down === 1 ? "is" : "are"} not accepting writes`;
   add(condition(cluster, "Stalled", "True"), "bad", "The latest spec has not been applied");
   add(condition(cluster, "Degraded", "True"), "bad", "Degraded", down > 0 && outage);
   if (cluster.state === "Progressing" && !condition(cluster, "Progressing", "True")) {
     add(condition(cluster, "Ready", "False"), "warn", "Not ready");
   }
+  add(condition(cluster, "ClientErrors", "True"), "warn", "Applications are receiving errors");
   add(condition(cluster, "Durable", "False"), "warn", "Write durability is reduced");
   add(condition(cluster, "Restorable", "False"), "warn", "Backups are not up to date");
   add(condition(cluster, "SitesInSync", "False"), "warn", "The sites are not in sync");
@@ -109,6 +115,10 @@ export function nodeLevel(node) {
   return node.state === "Ready" ? "good" : "busy";
 }
 
+/** Whether the shard's master is down, so that its last reported rates no longer apply. @param {Shard} shard */
+export const isDown = (shard) =>
+  (shard.nodes ?? []).some((node) => node.name === shard.master && node.state === "Down");
+
 /** @param {Shard} shard @returns {{word: string, level: Level}} */
 export function shardState(shard) {
   const nodes = shard.nodes ?? [];
@@ -123,3 +133,7 @@ export function shardState(shard) {
   const isReady = nodes.every((node) => node.state === "Ready");
   return isReady ? { word: "Ready", level: "good" } : { word: "Changing", level: "busy" };
 }
+
+/** Whether slot migration is waiting for a problem to be fixed. @param {Cluster} cluster */
+export const isMigrationBlocked = (cluster) =>
+  cluster.mastersDown > 0 || condition(cluster, "Degraded", "True")?.reason === "NoRoomForSlots";

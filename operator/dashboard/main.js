@@ -5,7 +5,7 @@ import { subscribe } from "./api.js";
 import { h, render } from "./dom.js";
 import { clock } from "./format.js";
 import { stateOf } from "./health.js";
-import { PERIOD_MS } from "./samples.js";
+import { CHARTED, PERIOD_MS } from "./samples.js";
 import { changes, forgetCluster, receive, state, update } from "./store.js";
 import { clusterPage, topicsOf } from "./views/cluster.js";
 import { clustersPage } from "./views/clusters.js";
@@ -85,7 +85,7 @@ function listen() {
   const wanted = cluster ? topicsOf(cluster, route.view) : [];
   // Cancel a full scan, which would otherwise restart from the beginning.
   if (document.hidden && wanted.includes("allKeys")) state.shown.scansAll = false;
-  const topics = wanted.filter((topic) => !document.hidden || topic === "load");
+  const topics = wanted.filter((topic) => !document.hidden || CHARTED.includes(topic));
   const query = `cluster=${encodeURIComponent(route.id)}&topics=${topics.join(",")}&shard=${shard ?? ""}`;
   subscribe(document.hidden && !topics.includes("load") ? undefined : query, receive);
 }

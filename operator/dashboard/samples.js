@@ -4,6 +4,9 @@ import { sum } from "./format.js";
 
 export const PERIOD_MS = 2000;
 
+/** The topics that the charts are drawn from. */
+export const CHARTED = ["load", "proxies"];
+
 /** How much history to keep. */
 const KEPT_MS = 15 * 60_000;
 
@@ -11,7 +14,8 @@ const KEPT_MS = 15 * 60_000;
 const FRESH_MS = 3 * PERIOD_MS;
 
 /** Commands sent by the operator, other nodes and the dashboard. These are not counted as client load. */
-const OWN = /^(kv|info|latency|slowlog|client|cluster|command|memory|replconf|ping|auth|hello)(\||$)/;
+const OWN =
+  /^(kv|info|latency|slowlog|client|cluster|clusterscan|command|config|role|select|memory|replconf|ping|auth|hello)(\||$)/;
 
 /**
  * @typedef {object} CommandRates all values are per second
@@ -26,6 +30,14 @@ const OWN = /^(kv|info|latency|slowlog|client|cluster|command|memory|replconf|pi
  * @property {Record<string, number>} levels the fields of INFO
  * @property {Record<string, number>} rates their growth per second
  * @property {CommandRates[]} commands
+ *
+ * @typedef {object} ProxyRates all values are per second
+ * @property {number} at when they arrived
+ * @property {number} requests
+ * @property {number} refused
+ * @property {number} timedOut requests that no node ran in time, or whose reply was lost
+ * @property {number} failed errors that the nodes returned
+ * @property {[micros: number, calls: number][]} buckets
  *
  * @typedef {{time: number} & Record<string, number | undefined>} Point
  */
@@ -57,9 +69,23 @@ function ratesBetween(before, now) {
   return { at: Date.now(), levels: now.fields, rates: Object.fromEntries(fields), commands };
 }
 
+/** @param {Answers["proxies"]} before @param {Answers["proxies"]} now @returns {ProxyRates} */
+function proxyRatesBetween({ time: since, traffic: old }, { time, traffic }) {
+  const rate = (to = 0, from = 0) => (Math.max(0, to - from) * 1000) / (time - since);
+  const of = (/** @type {keyof Traffic["counts"]} */ name) => rate(traffic.counts[name], old.counts[name]);
+  return {
+    at: Date.now(),
+    requests: of("requests"),
+    refused: of("refused"),
+    timedOut: of("unavailable") + of("uncertain"),
+    failed: of("node"),
+    buckets: traffic.buckets.map(([micros, calls], index) => [micros, rate(calls, old.buckets[index]?.[1])]),
+  };
+}
+
 /**
  * The latency in milliseconds at quantile `share`, or `undefined` if there were no calls.
- * @param {CommandRates[]} commands
+ * @param {Pick<CommandRates, "buckets">[]} commands
  * @param {number} share
  */
 export function percentile(commands, share) {
@@ -76,41 +102,78 @@ export function percentile(commands, share) {
 /** @param {number} part @param {number} rest */
 const shareOf = (part, rest) => (part + rest > 0 ? part / (part + rest) : undefined);
 
-export class Samples {
-  /** @type {Map<string, Load>} */
+/** The latest rates of each node or proxy. @template {{time: number}} Counters @template {{at: number}} Rates */
+class Meter {
+  /** @type {Map<string, Counters>} */
   #last = new Map();
-  /** @type {Map<string, NodeRates>} */
+  /** @type {Map<string, Rates>} */
   #rates = new Map();
+  #between;
+
+  /** @param {(before: Counters, now: Counters) => Rates} between */
+  constructor(between) {
+    this.#between = between;
+  }
+
+  /** @param {string} name @param {Counters} counters */
+  add(name, counters) {
+    const before = this.#last.get(name);
+    const elapsed = Math.abs(counters.time - (before?.time ?? 0));
+    // A new subscription samples immediately, and such a short interval gives an unreliable rate.
+    if (elapsed < PERIOD_MS / 2) return;
+    this.#last.set(name, counters);
+    // An average over a long gap is not the current rate.
+    if (before && elapsed < 2 * FRESH_MS) this.#rates.set(name, this.#between(before, counters));
+  }
+
+  /** The instances that have responded recently. */
+  fresh() {
+    return [...this.#rates].map(([name, rates]) => ({ name, ...rates })).filter(({ at }) => Date.now() - at < FRESH_MS);
+  }
+}
+
+export class Samples {
+  load = new Meter(ratesBetween);
+  proxies = new Meter(proxyRatesBetween);
   /** @type {Point[]} */
   points = [];
-
-  /** @param {string} node @param {Load} load */
-  add(node, load) {
-    const before = this.#last.get(node);
-    // A new subscription samples immediately, and such a short interval gives an unreliable rate.
-    if (before && Math.abs(load.time - before.time) < PERIOD_MS / 2) return;
-    this.#last.set(node, load);
-    if (before) this.#rates.set(node, ratesBetween(before, load));
-  }
 
   /** The nodes that have responded recently. @param {Cluster} cluster */
   nodes(cluster) {
     const masters = new Set(cluster.shards.map((shard) => shard.master));
-    const fresh = [...this.#rates].filter(([, rates]) => Date.now() - rates.at < FRESH_MS);
-    return fresh.map(([name, rates]) => ({ name, isMaster: masters.has(name), ...rates }));
+    return this.load.fresh().map((node) => ({ ...node, isMaster: masters.has(node.name) }));
   }
 
   /** Adds a point to the history. @param {Cluster} cluster @param {string[]} asked */
   record(cluster, asked) {
+    const [time, ofNodes, ofProxies] = [Date.now(), this.#nodeTotals(cluster, asked), this.#proxyTotals()];
+    this.points = this.points.filter((point) => time - point.time < KEPT_MS);
+    // A point without values keeps the charts from presenting the last known values as current.
+    if (ofNodes || ofProxies || this.points.length > 0) this.points.push({ time, ...ofNodes, ...ofProxies });
+  }
+
+  #proxyTotals() {
+    const all = this.proxies.fresh();
+    if (all.length === 0) return undefined;
+    return {
+      proxyRequests: sum(all, (proxy) => proxy.requests),
+      proxyRefused: sum(all, (proxy) => proxy.refused),
+      proxyTimedOut: sum(all, (proxy) => proxy.timedOut),
+      proxyFailed: sum(all, (proxy) => proxy.failed),
+      proxyP50: percentile(all, 0.5),
+      proxyP99: percentile(all, 0.99),
+    };
+  }
+
+  /** @param {Cluster} cluster @param {string[]} asked */
+  #nodeTotals(cluster, asked) {
     const nodes = this.nodes(cluster);
-    if (nodes.length === 0) return;
+    if (nodes.length === 0) return undefined;
     const masters = nodes.filter((node) => node.isMaster);
     const replicas = nodes.filter((node) => !node.isMaster);
     const commands = masters.flatMap((node) => node.commands);
     const level = (/** @type {string} */ name, of = masters) => sum(of, (node) => node.levels[name]);
     const rate = (/** @type {string} */ name, of = nodes) => sum(of, (node) => node.rates[name]);
-    const time = Date.now();
-    this.points = this.points.filter((point) => time - point.time < KEPT_MS);
     // Skip the totals if a master is missing, since the dip would look like data loss.
     const isWhole = masters.length >= cluster.shards.filter((shard) => asked.includes(shard.master ?? "")).length;
     const size = (/** @type {string} */ name) => (isWhole ? level(name) : undefined);
@@ -120,8 +183,7 @@ export class Samples {
       // One sampled miss stands for many, so a short period can have more estimated hits than lookups.
       return lookups > 0 ? Math.min(1, rate(name, caches) / lookups) : undefined;
     };
-    this.points.push({
-      time,
+    return {
       requests: sum(commands, (command) => command.calls),
       replicaReads: rate("keyspace_hits", replicas) + rate("keyspace_misses", replicas),
       errors: sum(commands, (command) => command.errors),
@@ -141,6 +203,6 @@ export class Samples {
       memoryHitRate: shareOf(rate("tiering_hits"), rate("tiering_reads")),
       diskReads: rate("tiering_reads"),
       waiting: level("tiering_waiting_clients", nodes),
-    });
+    };
   }
 }

@@ -1,5 +1,6 @@
 // The page state, and the event handling that updates it.
 
+import { isMigrationBlocked } from "./health.js";
 import { Samples } from "./samples.js";
 
 /** State for the displayed cluster. It is discarded when the user switches clusters. */
@@ -23,6 +24,12 @@ class Shown {
   /** The expanded shard in a large cluster's topology. @type {number | undefined} */
   opened;
   scansAll = false;
+  /** Whether the cluster's internal connections and commands are listed. */
+  showsInternal = false;
+  /** The latest key lookup. @type {{details?: KeyDetails, error?: string} | undefined} */
+  lookup;
+  /** The recovery point for `spec.restore`, in local time. Empty for the latest. */
+  restoreTime = "";
 }
 
 export const state = {
@@ -80,7 +87,8 @@ export function receive(event) {
       break;
     default:
       shown.replies[event.topic] = (shown.replies[event.topic] ?? new Map()).set(event.node, event);
-      if (event.topic === "load" && event.answer) shown.samples.add(event.node, event.answer);
+      if (event.topic === "load" && event.answer) shown.samples.load.add(event.node, event.answer);
+      if (event.topic === "proxies" && event.answer) shown.samples.proxies.add(event.node, event.answer);
   }
   update();
 }
@@ -89,7 +97,7 @@ export function receive(event) {
 function noteMoves(cluster) {
   const [done = 0, all = 0] = cluster.moved?.split("/").map(Number) ?? [];
   const { shown } = state;
-  if (all === 0 || cluster.areMovesPaused) shown.movesBegan = undefined;
+  if (all === 0 || cluster.areMovesPaused || isMigrationBlocked(cluster)) shown.movesBegan = undefined;
   else if (shown.movesBegan?.all !== all) shown.movesBegan = { time: Date.now(), done, all };
 }
 

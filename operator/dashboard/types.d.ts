@@ -22,6 +22,7 @@ interface Summary {
   hasTiering: boolean;
   ready: string;
   masters: string;
+  mastersDown: number;
   conditions: Condition[];
   caveats: string[];
   keys: number;
@@ -132,8 +133,36 @@ interface Load {
   histograms: Record<string, [micros: number, callsWithin: number][]>;
 }
 
+interface Usage {
+  keys: number;
+  bytes: number;
+}
+
+/** A proxy's counters since it started. */
+interface Traffic {
+  counts: Record<"requests" | "node" | "refused" | "unavailable" | "uncertain", number>;
+  waiting: number;
+  rejectedConnections: number;
+  evictedClients: number;
+  codes: { code: string; total: number; recent: number; remedy: string }[];
+  buckets: [micros: number, calls: number][];
+}
+
+interface KeyDetails {
+  key: string;
+  slot: number;
+  shard: number;
+  master: string;
+  found: { db: number; type: string; ttlMs: number | null; bytes: number }[];
+}
+
 interface Scan {
   largest: { key: string; db: number; bytes: number; type: string }[];
+  prefixes: [prefix: string, usage: Usage][];
+  /** The estimate for all keys, including those whose prefix is not listed. */
+  usage: Usage;
+  /** The size of the largest slot that the scan does not cover completely. */
+  largestSkippedSlot: number | null;
   scanned: number;
   total: number;
   isDone: boolean;
@@ -149,6 +178,8 @@ interface SlowCommand {
   hasMoreKeys: boolean;
   address: string;
   client: string;
+  /** `proxy` entries come from a proxy's log. The others come from a node's log, and say who sent the command. */
+  origin: "proxy" | "forwarded" | "direct" | "internal";
 }
 
 interface ClientGroup {
@@ -159,6 +190,9 @@ interface ClientGroup {
   connections: number;
   blocked: number;
   bytes: number;
+  errors: number | null;
+  isInternal: boolean;
+  isAtProxy: boolean;
   idle: number;
   command: string;
 }
@@ -167,12 +201,17 @@ interface ClientGroup {
 interface Answers {
   load: Load;
   slow: { entries: SlowCommand[] };
-  clients: { groups: ClientGroup[]; connections: number };
+  clients: { groups: ClientGroup[]; connections: number; internal: number };
   slots: { slots: [slot: number, keys: number, bytes: number | null, commandsPerMinute: number][] };
-  busySlots: { slots: { slot: number; commandsPerMinute: number; keyCount: number; keys: string[] }[] };
+  busySlots: {
+    slots: { slot: number; commandsPerMinute: number; keyCount: number; keys: { key: string; db: number }[] }[];
+  };
+  keyGroups: { groups: { prefix: string; slot: number; size: { keys: number; bytes: number | null } | null }[] };
   someKeys: Scan;
   allKeys: Scan;
   proxies: {
+    time: number;
+    traffic: Traffic;
     weights: Record<string, { percent: number; reason: string }>;
     hotKeys: { key: string; perSecond: number }[];
   };
@@ -191,6 +230,8 @@ interface Archive {
   running: [name: string, progress: { doneBytes: number; totalBytes: number }] | null;
   drill: { timeMs: number; problem: { message: string } | null; keys: number } | null;
   problems: string[];
+  /** The fields of `spec.restore` that select this archive. */
+  restore: object | null;
 }
 
 type NodeEvent = { [T in Topic]: { topic: T; node: string; answer?: Answers[T]; error?: string } }[Topic];

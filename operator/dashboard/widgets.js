@@ -50,17 +50,28 @@ export const message = (text) =>
     .map((part, index) => (index % 2 ? h("code", {}, part) : unbroken(part)));
 
 /** Renders a client-supplied name. @param {string} text */
-export const name = (text) => h("bdi.name", {}, text);
+export const name = (text) => (text ? h("bdi.name", {}, text) : h("em.note", {}, "(empty name)"));
+
+/** Splits a message at the semicolons that are outside parentheses. @param {string} text */
+const clauses = (text) => text.split(/; (?![^()]*\))/);
 
 /** @param {import("./health.js").Finding} finding */
 export function banner({ level, title, cause, remedy, since, effect }) {
-  const lasts = since && h("span.note", {}, ` for ${age(since)}`);
+  const lasts = since && [" ", h("span.note.nowrap", {}, `for ${age(since)}`)];
   const advice = remedy && h("p", {}, h("strong", {}, "What to do: "), message(remedy));
+  const [first = "", ...details] = clauses(cause);
+  const list = h(
+    "ul",
+    {},
+    details.map((detail) => h("li", {}, message(detail))),
+  );
+  const isCollapsed = details.length > 1 && innerWidth < 700;
   const text = h(
     "div",
     {},
     h("p", {}, h("strong", {}, title), lasts, effect && h("strong", {}, ` · ${effect}`)),
-    h("p", {}, message(cause)),
+    h("p", {}, message(first)),
+    isCollapsed ? h("details", {}, h("summary", {}, "Details"), list) : details.length > 0 && list,
     advice,
   );
   return h("div.banner", { class: level }, symbol(level), text);
@@ -80,7 +91,8 @@ export function meter(share, level) {
 }
 
 /**
- * A table. A heading that begins with `>` marks a numeric column.
+ * A table. A heading that begins with `>` marks a numeric column. On a narrow screen, each row of a table with
+ * more than three columns becomes a block of labelled values.
  * @param {string[]} headings
  * @param {Content[][]} rows
  */
@@ -91,14 +103,46 @@ export function table(headings, rows) {
     h(
       "tr",
       {},
-      cells.map((cell, column) => h("td", { class: align(column) }, cell)),
+      cells.map((cell, column) =>
+        h("td", { class: align(column), "data-label": headings[column]?.replace(">", "") }, cell),
+      ),
     );
-  return h("div.scroll", {}, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, rows.map(row))));
+  return h(
+    "div.scroll",
+    {},
+    h(
+      "table",
+      { class: headings.length > 3 && "wide" },
+      h("thead", {}, h("tr", {}, head)),
+      h("tbody", {}, rows.map(row)),
+    ),
+  );
 }
 
 /** @param {string} label @param {() => void} click @param {Attributes} [attributes] */
 export const button = (label, click, attributes) =>
   h("button", { type: "button", on: { click }, ...attributes }, label);
+
+/** The text that was last copied to the clipboard. */
+let copied = "";
+
+/** Code with a button that copies it. @param {string} text */
+export function copyable(text) {
+  const copy = async () => {
+    await navigator.clipboard.writeText(text);
+    copied = text;
+    update();
+  };
+  return h("div.command", {}, h("code", {}, text), button(copied === text ? "Copied" : "Copy", copy));
+}
+
+/** A button that shows or hides the cluster's own traffic. @param {number} amount @param {string} noun */
+export function internalToggle(amount, noun) {
+  const { shown } = state;
+  const toggle = () => update(() => Object.assign(shown, { showsInternal: !shown.showsInternal }));
+  const label = `${shown.showsInternal ? "Hide" : "Show"} ${count(amount, `internal ${noun}`)}`;
+  return amount > 0 && button(label, toggle, { class: "quiet" });
+}
 
 /**
  * A field for the index of a shard.

@@ -34,6 +34,7 @@ mod status_reference;
 #[cfg(test)]
 mod testing;
 pub mod tls;
+mod traffic;
 pub mod wish;
 
 #[allow(deprecated)]

@@ -10,8 +10,14 @@ const SIZE: Size = Size { shards: 3, nodes: 2 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_shows_a_failover_adds_shards_and_takes_no_text_for_markup() -> Result<()> {
-    let rest = json!({"rebalance": {"batchSlots": 4096, "maxConcurrentMoves": 2}});
+    let store = tempfile::tempdir().unwrap();
+    let rest = json!({
+        "rebalance": {"batchSlots": 4096, "maxConcurrentMoves": 2},
+        "keyGroups": [{"prefix": "jobs:"}],
+        "backup": {"store": {"url": format!("file://{}", store.path().display())}},
+    });
     let local = Local::up(&patient_manifest("shop", SIZE.shards, SIZE.nodes - 1, &rest)).await?;
     scenario::settled(&local, SIZE).await?;
+    local.proxy().await?;
     browser::test("local.js", local.dir()).await
 }

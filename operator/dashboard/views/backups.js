@@ -1,10 +1,10 @@
 // The backup list and the recovery window.
 
-import { h } from "../dom.js";
+import { entered, h } from "../dom.js";
 import { age, bytes, duration, moment, number, percent } from "../format.js";
-import { condition } from "../health.js";
-import { state } from "../store.js";
-import { banner, empty, figures, message, meter, note, panel, table } from "../widgets.js";
+import { condition, findings } from "../health.js";
+import { state, update } from "../store.js";
+import { banner, copyable, empty, figures, message, meter, note, panel, table } from "../widgets.js";
 
 /** Maximum number of backups listed. */
 const ROWS = 100;
@@ -26,8 +26,49 @@ function restorable({ restorableFrom: from, restorableUntil: until, gaps, backup
   ];
 }
 
-/** @param {Archive} archive */
-function details({ contents, lagMs, running, drill, problems }) {
+/** Formats nested objects as YAML, omitting null fields. @param {object} fields @returns {string[]} */
+function yaml(fields) {
+  return Object.entries(fields).flatMap(([field, value]) => {
+    if (value === null) return [];
+    const nested = typeof value === "object" ? yaml(value) : [];
+    return nested.length > 0
+      ? [`${field}:`, ...nested.map((line) => `  ${line}`)]
+      : `${field}: ${JSON.stringify(value)}`;
+  });
+}
+
+/** A `spec.restore` to copy, for a recovery point that the user enters in local time.
+ * @param {object} source @param {NonNullable<Archive["contents"]>} contents */
+function restoreSpec(source, { restorableFrom: from, restorableUntil: until, gaps }) {
+  if (!from || !until) return undefined;
+  const { shown } = state;
+  const ms = Date.parse(shown.restoreTime);
+  const isInGap = gaps.some((gap) => Date.parse(gap.from) < ms && ms < Date.parse(gap.until));
+  const time = Number.isNaN(ms) ? null : new Date(ms).toISOString().replace(".000", "");
+  const input = (/** @type {Event} */ event) => update(() => Object.assign(shown, { restoreTime: entered(event) }));
+  const after = (/** @type {Element} */ field) => {
+    if (field instanceof HTMLInputElement && field.value !== shown.restoreTime) field.value = shown.restoreTime;
+  };
+  return panel(
+    "Restore",
+    h(
+      "label.toolbar",
+      {},
+      "Recovery point (local time)",
+      h("input", { type: "datetime-local", step: 1, on: { input }, after }),
+    ),
+    note("Add this to the manifest of a new KvCluster. Without a time, the latest recovery point is restored."),
+    isInGap || ms < Date.parse(from) || ms > Date.parse(until)
+      ? h("p.problem", {}, "Choose a time within the recovery window and outside its gaps.")
+      : copyable(yaml({ spec: { restore: { ...source, time } } }).join("\n")),
+  );
+}
+
+/** Whether a banner at the top of the page already has this text. @param {Cluster} cluster @param {string} text */
+const isInBanner = (cluster, text) => findings(cluster).some(({ cause }) => cause.includes(text));
+
+/** @param {Cluster} cluster @param {Archive} archive */
+function details(cluster, { contents, lagMs, running, drill, problems, restore }) {
   const all = [...(contents?.backups ?? [])].reverse();
   const rows = all
     .slice(0, ROWS)
@@ -45,10 +86,16 @@ function details({ contents, lagMs, running, drill, problems }) {
     drill ? ["Last drill", drill.problem ? "failed" : "passed", `${age(drill.timeMs)} ago`] : ["Last drill", "none"],
   ]);
   return [
-    [...problems, drill?.problem?.message].map(
-      (cause) => cause && banner({ level: "warn", title: "kv-backup has a problem", cause }),
+    h(
+      "div.stack",
+      {},
+      [...new Set([...problems, drill?.problem?.message])].map(
+        (cause) =>
+          cause && !isInBanner(cluster, cause) && banner({ level: "warn", title: "kv-backup has a problem", cause }),
+      ),
     ),
     contents && panel("Recovery window", note("◆ marks a backup"), restorable(contents), numbers),
+    contents && restore && restoreSpec(restore, contents),
     panel(
       "Backups",
       all.length > ROWS && note(`the latest ${ROWS} of ${number(all.length)}`),
@@ -69,10 +116,12 @@ export const backups = {
     if (!cluster.hasBackups)
       return empty(message("backups are not configured. Set `spec.backup.store` to enable them."));
     const { answer, error } = state.shown.backups;
-    if (answer) return details(answer);
+    if (answer) return details(cluster, answer);
     const [denial, told] = [state.shown.denials?.nodes, condition(cluster, "Restorable")];
     return [
-      told && panel("Backup status", undefined, h("p", {}, message(told.message))),
+      told &&
+        !isInBanner(cluster, told.message) &&
+        panel("Backup status", undefined, h("p", {}, message(told.message))),
       denial && banner({ level: "idle", title: "You do not have permission to list backups", cause: denial }),
       error && banner({ level: "warn", title: "The backups cannot be listed", cause: error }),
       !denial && !error && empty("Loading…"),

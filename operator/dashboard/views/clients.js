@@ -1,8 +1,8 @@
-// Client connections across all nodes, grouped by application.
+// Client connections across all proxies and nodes, grouped by application.
 
 import { bytes, count, number, span, sum } from "../format.js";
-import { answers } from "../store.js";
-import { fromNodes, name, note, nothing, panel, table } from "../widgets.js";
+import { answers, state } from "../store.js";
+import { fromNodes, internalToggle, name, note, nothing, panel, table } from "../widgets.js";
 
 /** Maximum number of rows. */
 const ROWS = 100;
@@ -12,7 +12,7 @@ function groups() {
   /** @type {Map<string, ClientGroup[]>} */
   const same = new Map();
   for (const group of answers("clients").flatMap(({ answer }) => answer.groups)) {
-    const key = [group.host, group.name, group.user, group.library].join(" ");
+    const key = [group.host, group.name, group.user, group.library, group.isAtProxy, group.isInternal].join(" ");
     same.set(key, [...(same.get(key) ?? []), group]);
   }
   const joined = [...same.values()].map((all) => ({
@@ -20,32 +20,53 @@ function groups() {
     connections: sum(all, (group) => group.connections),
     blocked: sum(all, (group) => group.blocked),
     bytes: sum(all, (group) => group.bytes),
+    errors: all.some((group) => group.errors !== null) ? sum(all, (group) => group.errors ?? 0) : null,
   }));
-  return joined.sort((a, b) => b.connections - a.connections);
+  return joined.sort(
+    (a, b) =>
+      Number(a.isInternal) - Number(b.isInternal) || (b.errors ?? 0) - (a.errors ?? 0) || b.connections - a.connections,
+  );
 }
 
 /** @param {Cluster} cluster */
 function list(cluster) {
-  const shown = groups().slice(0, ROWS);
+  const { showsInternal, shard } = state.shown;
+  const shown = groups()
+    .filter((group) => showsInternal || !group.isInternal)
+    .slice(0, ROWS);
   const rows = shown.map((group) => [
-    group.name ? name(group.name) : "–",
+    group.name ? name(group.name) : "(unnamed)",
+    (group.isAtProxy ? "Proxies" : "Nodes") + (group.isInternal ? " (internal)" : ""),
     group.host,
     name(group.user),
     group.library ? name(group.library) : "–",
     number(group.connections),
+    group.errors === null ? "–" : number(group.errors),
     number(group.blocked),
     bytes(group.bytes),
     `${group.command.replace("|", " ").toUpperCase()}, ${span(group.idle * 1000)} ago`,
   ]);
   const all = sum(answers("clients"), ({ answer }) => answer.connections);
-  const left = all - sum(shown, (group) => group.connections);
-  const headings = ["Name", "Host", "User", "Library", ">Connections", ">Blocked", ">Buffers", "Last command"];
+  const internal = sum(answers("clients"), ({ answer }) => answer.internal);
+  const left = all - (showsInternal ? 0 : internal) - sum(shown, (group) => group.connections);
+  const headings = [
+    "Name",
+    "Connected to",
+    "Host",
+    "User",
+    "Library",
+    ">Connections",
+    ">Errors",
+    ">Blocked",
+    ">Buffers",
+    "Last command",
+  ];
   return panel(
-    "Node connections",
-    note(count(all, "connection")),
-    rows.length > 0 ? table(headings, rows) : nothing("clients", "No node has responded."),
+    "Connections",
+    [note(count(all - internal, "application connection")), internalToggle(internal, "connection")],
+    rows.length > 0 ? table(headings, rows) : nothing("clients", "No application is connected."),
     left > 0 && note(`${count(left, "connection")} in smaller groups not shown.`),
-    cluster.proxy && note("Proxy clients share the proxy's connections. See the overview for their count."),
+    cluster.proxy && shard !== undefined && note("Clear the shard number to include the clients of the proxies."),
   );
 }
 

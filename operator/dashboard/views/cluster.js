@@ -1,6 +1,6 @@
 // The cluster page: its state, problems and actions, and a tab for each view.
 
-import { action, dialog } from "../actions.js";
+import { action, dialog, pauseAction } from "../actions.js";
 import { h } from "../dom.js";
 import { count } from "../format.js";
 import { findings, stateOf } from "../health.js";
@@ -24,7 +24,7 @@ export function topicsOf(cluster, name) {
   const { denials, asked } = state.shown;
   if (!denials || denials.nodes) return [];
   const topics = (VIEWS.get(name) ?? overview).topics(cluster);
-  return [...new Set(asked.load ? ["load", ...topics] : topics)];
+  return [...new Set(asked.load ? [...load.topics(cluster), ...topics] : topics)];
 }
 
 /** @param {Cluster} cluster */
@@ -47,10 +47,7 @@ export function clusterPage(cluster, name) {
   const actions = h(
     "div.toolbar",
     {},
-    action(cluster, `${areMovesPaused ? "Resume" : "Pause"} migration`, {
-      kind: "pauseMoves",
-      paused: !areMovesPaused,
-    }),
+    (areMovesPaused || Boolean(cluster.moved)) && pauseAction(cluster),
     cluster.hasBackups && action(cluster, "Back up", { kind: "backup" }),
     action(cluster, "Scale", { kind: "scale", shards: null, replicas: null }, { class: "primary" }),
   );

@@ -1,7 +1,7 @@
 // Failovers and switchovers, each drawn as a timeline from its receipt.
 
 import { h } from "../dom.js";
-import { age, bytes, duration, moment, number, spaced } from "../format.js";
+import { age, bytes, duration, moment, number, statusDuration } from "../format.js";
 import { badge, empty, note, panel, symbol, table } from "../widgets.js";
 
 /** @param {Receipt} receipt */
@@ -41,7 +41,7 @@ export function loss({ lost, discardedBytes = 0, interruption }) {
     All: ["bad", "All data was lost."],
   };
   const [level, text] = texts[lost] ?? ["warn", "It is not known whether writes were lost."];
-  const held = interruption && ` Writes were paused or rejected for at most ${spaced(interruption)}.`;
+  const held = interruption && ` Writes were paused or rejected for at most ${statusDuration(interruption)}.`;
   return h("ul.steps", {}, h("li", {}, symbol(level), h("div", {}, h("strong", {}, text), held)));
 }
 

@@ -1,9 +1,10 @@
-// Hot keys, busy slots and large keys. The page receives only key names, never values.
+// Hot keys, busy slots, large keys, prefixes and key groups. The page receives only key names, never values.
 
 import { h } from "../dom.js";
-import { bytes, compact, count, number, sum } from "../format.js";
+import { bytes, compact, count, number, percent, ranges, sum } from "../format.js";
 import { answers, state, update } from "../store.js";
 import { button, empty, fromNodes, gaps, isAwaited, isWhole, name, note, nothing, panel, table } from "../widgets.js";
+import { lookupPanel } from "./lookup.js";
 
 /** Maximum number of rows per table. */
 const ROWS = 20;
@@ -23,7 +24,7 @@ function hot(cluster) {
   }
   const rows = [...rates].sort(([, a], [, b]) => b - a).map(([key, rate]) => [name(key), compact(rate)]);
   const none = cluster.proxy
-    ? nothing("proxies", "The proxies have not detected any hot keys.")
+    ? nothing("proxies", "No key receives more than about 25 requests per second at any proxy.")
     : empty("Hot key tracking requires a proxy. The busiest slots show where the load is.");
   const content = rows.length > 0 ? table(["Key", ">Requests/s"], rows.slice(0, ROWS / 2)) : none;
   return panel("Hot keys", note("sampled by the proxies across all shards"), gaps("proxies"), content);
@@ -38,13 +39,17 @@ function busy() {
       String(slot),
       compact(commandsPerMinute / 60),
       [
-        some.map((key, index) => [index > 0 && ", ", name(key)]),
+        some.map(({ key, db }, index) => [
+          index > 0 && ", ",
+          name(key),
+          db > 0 && h("span.note", {}, ` (database ${db})`),
+        ]),
         keyCount > some.length && ` and ${number(keyCount - some.length)} more`,
       ],
     ]);
   const content =
     rows.length > 0
-      ? table(["Slot", ">Commands/s", "Keys"], rows)
+      ? table(["Slot", ">Commands/s", "Keys in the slot"], rows)
       : nothing("busySlots", "No slot is receiving more than a few commands a minute.");
   return panel("Busiest slots", note("five-minute average"), content);
 }
@@ -75,7 +80,70 @@ function large() {
     rows.length > 0
       ? table(["Key", "Type", ">Memory", ">Database", "Master"], rows)
       : nothing(topic, "There are no keys.");
-  return panel("Largest keys", [note(extent), control], content);
+  const skipped = Math.max(0, ...scans.map(({ answer }) => answer.largestSkippedSlot ?? 0));
+  const limit = `The largest slots were scanned first. A key that was not scanned has at most about ${bytes(skipped)}.`;
+  return panel(
+    "Largest keys",
+    [note(extent), control],
+    isDone && isWhole(topic) && skipped > 0 && note(limit),
+    content,
+  );
+}
+
+function prefixes() {
+  const topic = scanTopic();
+  const scans = answers(topic).map(({ answer }) => answer);
+  /** @type {Map<string, Usage>} */
+  const merged = new Map();
+  for (const [prefix, usage] of scans.flatMap((scan) => scan.prefixes)) {
+    const known = merged.get(prefix) ?? { keys: 0, bytes: 0 };
+    merged.set(prefix, { keys: known.keys + usage.keys, bytes: known.bytes + usage.bytes });
+  }
+  const largest = [...merged].sort(([, a], [, b]) => b.bytes - a.bytes).slice(0, ROWS);
+  const total = (/** @type {keyof Usage} */ field) => sum(scans, (scan) => scan.usage[field]);
+  const rest = (/** @type {keyof Usage} */ field) => total(field) - sum(largest, ([, usage]) => usage[field]);
+  /** @param {Content} label @param {Usage} usage */
+  const row = (label, usage) => [
+    label,
+    compact(Math.round(usage.keys)),
+    bytes(usage.bytes),
+    percent(usage.bytes / total("bytes")),
+  ];
+  const rows = largest.map(([prefix, usage]) => row(name(prefix), usage));
+  if (rest("keys") >= 0.5) rows.push(row("Other or no prefix", { keys: rest("keys"), bytes: rest("bytes") }));
+  const method = scans.every((scan) => scan.isComplete) ? "all keys measured" : "estimated from a sample";
+  return panel(
+    "Memory by prefix",
+    note(isWhole(topic) && scans.every((scan) => scan.isDone) ? method : "incomplete"),
+    rows.length > 0 ? table(["Prefix", ">Keys", ">Memory", ">Share"], rows) : nothing(topic, "There are no keys."),
+  );
+}
+
+/** The key groups in effect. Groups that share a slot share a row. @param {Cluster} cluster */
+function groups(cluster) {
+  const all = answers("keyGroups").flatMap(({ answer }) => answer.groups);
+  all.sort((a, b) => (b.size?.bytes ?? -1) - (a.size?.bytes ?? -1));
+  const rows = [...new Set(all.map(({ slot }) => slot))].map((slot) => {
+    const same = all.filter((group) => group.slot === slot);
+    const size = same.find((group) => group.size)?.size;
+    const owner = cluster.shards.find((shard) =>
+      ranges(shard.slots).some(([first, last]) => first <= slot && slot <= last),
+    );
+    return [
+      [...new Set(same.map(({ prefix }) => prefix))].sort().map((prefix, index) => [index > 0 && ", ", name(prefix)]),
+      String(slot),
+      String(owner?.index ?? "–"),
+      size ? number(size.keys) : "–",
+      size && size.bytes !== null ? bytes(size.bytes) : "–",
+    ];
+  });
+  return panel(
+    "Key groups",
+    rows.length > 0 && note("sizes include all keys in the slot"),
+    rows.length > 0
+      ? table(["Prefixes", ">Slot", ">Shard", ">Keys", ">Memory"], rows)
+      : nothing("keyGroups", "No key groups are in effect."),
+  );
 }
 
 /** @type {View} */
@@ -84,7 +152,14 @@ export const keys = {
   topics: (cluster) => [
     ...(isScanOver() ? [] : /** @type {const} */ ([scanTopic()])),
     "busySlots",
+    "keyGroups",
     ...(cluster.proxy ? /** @type {const} */ (["proxies"]) : []),
   ],
-  render: (cluster) => fromNodes(cluster, scanTopic(), () => [h("div.halves", {}, hot(cluster), busy()), large()]),
+  render: (cluster) =>
+    fromNodes(cluster, scanTopic(), () => [
+      lookupPanel(cluster),
+      h("div.halves", {}, hot(cluster), busy()),
+      h("div.halves", {}, prefixes(), groups(cluster)),
+      large(),
+    ]),
 };

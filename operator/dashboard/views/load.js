@@ -6,6 +6,7 @@ import { bytes, compact, duration, number, percent, sum } from "../format.js";
 import { percentile } from "../samples.js";
 import { state } from "../store.js";
 import { empty, fromNodes, note, panel, table } from "../widgets.js";
+import { proxyLoad } from "./proxies.js";
 
 /** @typedef {ReturnType<import("../samples.js").Samples["nodes"]>} Nodes */
 /** @typedef {Parameters<typeof chart>[1]} Chart */
@@ -20,7 +21,7 @@ const CHARTS = [
     series: [
       ["requests", "Masters"],
       ["replicaReads", "Replica reads"],
-      ["errors", "Errors, redirects"],
+      ["errors", "Node errors, redirects"],
     ],
     format: compact,
   },
@@ -156,7 +157,7 @@ function onDisk(nodes) {
 /** @type {View} */
 export const load = {
   title: "Load",
-  topics: () => ["load"],
+  topics: (cluster) => (cluster.proxy ? ["load", "proxies"] : ["load"]),
   render: (cluster) =>
     fromNodes(cluster, "load", () => {
       const { samples } = state.shown;
@@ -165,6 +166,7 @@ export const load = {
       const isCache = nodes.some((node) => "kv_estimated_hits_2x" in node.levels);
       const charts = [...CHARTS, ...(isCache ? [ESTIMATES_CHART] : []), ...(tiered.length > 0 ? TIERING_CHARTS : [])];
       return [
+        h("div.stack", {}, cluster.proxy && [proxyLoad(), h("h2", {}, "At the nodes")]),
         h(
           "div.charts",
           {},

@@ -84,7 +84,8 @@ function lastFailover({ id, failovers: [last] }) {
 }
 
 /** @param {Cluster} cluster */
-function proxies({ proxy, readsFrom, processes }) {
+function proxies(cluster) {
+  const { proxy, readsFrom, processes } = cluster;
   if (!proxy) return undefined;
   const row = (/** @type {ProxyInstance} */ { name, ready, clients, problem }) => {
     const about = [clients !== undefined && count(clients, "client"), processes[name]?.machine, processes[name]?.zone];
@@ -99,7 +100,14 @@ function proxies({ proxy, readsFrom, processes }) {
   };
   const reads =
     readsFrom === "Master" ? "Masters serve all reads." : "Reads are distributed across replicas by weight.";
-  return panel("Proxies", h("code", {}, proxy.address), h("ul.rows", {}, proxy.instances?.map(row)), note(reads));
+  const traffic = condition(cluster, "ClientErrors", "False");
+  return panel(
+    "Proxies",
+    h("code", {}, proxy.address),
+    h("ul.rows", {}, proxy.instances?.map(row)),
+    traffic && note(message(`${traffic.message}.`)),
+    note(reads),
+  );
 }
 
 /** This site's role, replication lag and receipts. While the sites are out of sync, the banner shows these instead.

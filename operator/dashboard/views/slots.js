@@ -1,8 +1,21 @@
 // The slot map and slot migrations.
 
+import { pauseAction } from "../actions.js";
 import { h } from "../dom.js";
-import { bytes, compact, count, number, percent, ranges, SLOTS, slotCount, spaced, span, sum } from "../format.js";
-import { shardState } from "../health.js";
+import {
+  bytes,
+  compact,
+  count,
+  number,
+  percent,
+  ranges,
+  SLOTS,
+  slotCount,
+  span,
+  statusDuration,
+  sum,
+} from "../format.js";
+import { isDown, isMigrationBlocked, shardState } from "../health.js";
 import { answers, state, update } from "../store.js";
 import { badge, button, gaps, meter, note, panel, table } from "../widgets.js";
 
@@ -44,8 +57,10 @@ function survey(cluster) {
   return all;
 }
 
-/** Neighbours get hues that are far apart. @param {number} index */
-const hue = (index) => `oklch(${[0.76, 0.68, 0.83][Math.floor(index / 8) % 3]} 0.11 ${(255 + index * 137.5) % 360})`;
+/** Neighbours get hues that are far apart. Red and orange are left out, because they indicate problems.
+ * @param {number} index */
+const hue = (index) =>
+  `oklch(${[0.76, 0.62, 0.87][Math.floor(index / 3) % 3]} 0.11 ${105 + ((150 + index * 80.2) % 210)})`;
 
 /** @param {number} step from 0 to SHADES */
 function shade(step) {
@@ -172,7 +187,8 @@ export function progress(cluster) {
   const [done = 0, all = 1] = cluster.moved.split("/").map(Number);
   const began = state.shown.movesBegan;
   const left = began && done > began.done && ((Date.now() - began.time) / (done - began.done)) * (all - done);
-  const pace = cluster.areMovesPaused ? "paused" : left ? `about ${span(left)} left` : percent(done / all);
+  const stopped = cluster.areMovesPaused ? "paused" : isMigrationBlocked(cluster) && "blocked";
+  const pace = stopped || (left ? `about ${span(left)} left` : percent(done / all));
   return h(
     "div.progress",
     {},
@@ -183,19 +199,24 @@ export function progress(cluster) {
 
 /** @param {Cluster} cluster */
 function moves(cluster) {
+  const isBlocked = (/** @type {Move} */ { from, to, state: step }) =>
+    step !== "Done" && cluster.shards.some((shard) => [from, to].includes(shard.index) && isDown(shard));
   const rows = cluster.moves.map((move) => [
     `Shard ${move.from} → ${move.to}`,
     number(slotCount(move.slots)),
     badge({ word: move.state, level: move.state === "Done" ? "good" : "busy" }),
     move.state === "Done" ? bytes(move.bytes) : `${bytes(move.bytes)} of ${bytes(move.totalBytes)}`,
-    move.bytesPerSecond ? `${bytes(move.bytesPerSecond)}/s` : "–",
-    spaced(move.timeLeft ?? "–"),
-    spaced(move.pause ?? "–"),
+    move.bytesPerSecond && !isBlocked(move) ? `${bytes(move.bytesPerSecond)}/s` : "–",
+    isBlocked(move) ? "blocked" : statusDuration(move.timeLeft ?? "–"),
+    statusDuration(move.pause ?? "–"),
   ]);
   const headings = ["Migration", ">Slots", "State", ">Sent", ">Speed", ">Time left", ">Write pause"];
-  return (
-    (rows.length > 0 || Boolean(cluster.moved)) &&
-    panel("Migrations", undefined, progress(cluster), rows.length > 0 && table(headings, rows))
+  return panel(
+    "Migrations",
+    // While slots migrate or migration is paused, this button is in the page header.
+    !cluster.moved && !cluster.areMovesPaused && pauseAction(cluster),
+    progress(cluster) ?? note("No slots need to migrate."),
+    rows.length > 0 && table(headings, rows),
   );
 }
 
@@ -212,7 +233,7 @@ function owners({ shards }) {
       number(slotCount(owned)),
       number(usage?.keys ?? 0),
       bytes(usage?.dataBytes ?? 0),
-      number(usage?.commandsPerSecond ?? 0),
+      isDown(shard) ? "–" : number(usage?.commandsPerSecond ?? 0),
       owned.length > 4 ? count(owned.length, "range") : owned.join(", "),
     ];
   });

@@ -2,8 +2,8 @@
 
 import { action } from "../actions.js";
 import { h } from "../dom.js";
-import { brief, bytes, compact, count, number, percent, slotCount, spaced, sum } from "../format.js";
-import { NEARLY_FULL, nodeLevel, shardState } from "../health.js";
+import { brief, bytes, compact, count, number, percent, slotCount, statusDuration, sum } from "../format.js";
+import { isDown, NEARLY_FULL, nodeLevel, shardState } from "../health.js";
 import { answers, state, update } from "../store.js";
 import { badge, empty, facts, gaps, message, meter, note, panel, shardField, symbol, table } from "../widgets.js";
 
@@ -26,7 +26,7 @@ function weight(name) {
 /** @param {KvNode} node */
 function lag({ lagBytes, lag: time, state: health }) {
   if (lagBytes === undefined || health === "Down") return undefined;
-  return lagBytes === 0 ? "no lag" : `lag ${bytes(lagBytes)}${time ? `, ${spaced(time)}` : ""}`;
+  return lagBytes === 0 ? "no lag" : `lag ${bytes(lagBytes)}${time ? `, ${statusDuration(time)}` : ""}`;
 }
 
 /** @param {Cluster} cluster @param {Shard} shard @param {KvNode} node */
@@ -80,8 +80,8 @@ function card(cluster, shard) {
   const share = usage?.maxBytes ? usage.usedBytes / usage.maxBytes : undefined;
   const size = [
     count(slotCount(shard.slots), "slot"),
-    usage && `${compact(usage.keys)} keys`,
-    usage && `${compact(usage.commandsPerSecond)} commands/s`,
+    usage && `${compact(usage.keys)} ${usage.keys === 1 ? "key" : "keys"}`,
+    usage && !isDown(shard) && `${compact(usage.commandsPerSecond)} commands/s`,
   ];
   const memory = usage?.maxBytes
     ? `${bytes(usage.usedBytes)} of ${bytes(usage.maxBytes)}`

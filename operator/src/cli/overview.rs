@@ -13,6 +13,7 @@ use crate::api::{
     RESTORABLE, RESTORED, Receipt, SITES_IN_SYNC, ShardStatus, State, UNUSED_VOLUMES,
 };
 use crate::engine::{SHARDABLE, STALLED};
+use crate::traffic::CLIENT_ERRORS;
 
 /// In clusters with more nodes than this, healthy shards are counted instead of listed.
 const MANY_NODES: u32 = 30;
@@ -121,6 +122,7 @@ pub(crate) fn overview(
         many => lines.push(format!("{many} shards are healthy; --all shows them")),
     }
     lines.extend(status.proxy.iter().flat_map(proxies));
+    lines.extend(status.conditions.iter().filter(|one| one.type_ == CLIENT_ERRORS).flat_map(traffic));
     let told = remarks(cluster, watched, now);
     if !told.is_empty() {
         lines.push(String::new());
@@ -294,6 +296,12 @@ fn proxies(status: &ProxyStatus) -> Vec<String> {
     lines.insert(1, format!("{}: {} ready", status.address, status.ready));
     lines.insert(0, String::new());
     lines
+}
+
+/// Formats the ClientErrors condition, with each remedy on its own line.
+fn traffic(condition: &Condition) -> Vec<String> {
+    let label = if condition.status == "True" { "Client errors" } else { "Client traffic" };
+    format!("{label}: {}", condition.message).replace("; ", "\n  ").lines().map(str::to_owned).collect()
 }
 
 /// Formats a replica's lag in bytes, and the time since it was last caught up.

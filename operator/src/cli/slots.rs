@@ -67,6 +67,7 @@ fn slots(cluster: &KvCluster) -> Vec<Vec<String>> {
             None => "-".to_owned(),
         };
         let usage = usage(shard);
+        let is_down = node.is_some_and(|node| node.state == NodeHealth::Down);
         rows.push(vec![
             shard.index.to_string(),
             if master.is_empty() { "-".to_owned() } else { master },
@@ -74,7 +75,7 @@ fn slots(cluster: &KvCluster) -> Vec<Vec<String>> {
             served(shard).len().to_string(),
             usage.keys.to_string(),
             size(usage.data_bytes),
-            usage.commands_per_second.to_string(),
+            if is_down { "-".to_owned() } else { usage.commands_per_second.to_string() },
             shard.slots.join(","),
         ]);
     }

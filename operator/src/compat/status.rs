@@ -29,7 +29,7 @@ pub struct StatusUpdate {
 
 impl From<StatusReport> for StatusUpdate {
     fn from(report: StatusReport) -> Self {
-        let StatusReport { generation, conditions, overview, shards, failovers, moved, moves, proxy } =
+        let StatusReport { generation, conditions, overview, shards, failovers, moved, moves, proxy, .. } =
             report;
         let status = ClusterStatus {
             conditions: conditions.into_iter().map(Into::into).collect(),
@@ -54,7 +54,7 @@ impl From<&StatusUpdate> for StatusReport {
             shards: status.shards,
             moves: status.moves,
         };
-        Self { generation, conditions, overview, shards, failovers, moved, moves, proxy }
+        Self { generation, conditions, overview, shards, failovers, moved, moves, proxy, ..Self::default() }
     }
 }
 

@@ -21,6 +21,7 @@ pub use crate::compat::kubernetes::publish::write_status;
 use crate::engine::{Event, FAILED_OVER, HANDED_OVER, Hook, StatusReport, StatusSink, build_status};
 use crate::provider::kubernetes::external::ExternalAccess;
 use crate::provider::kubernetes::{KubernetesProvider, claims, lock, names, volumes};
+use crate::traffic::CLIENT_ERRORS;
 
 /// Minimum interval between status updates that only change messages.
 const CALM: Duration = Duration::from_millis(500);
@@ -33,7 +34,7 @@ const CALM_MOVES: Duration = Duration::from_secs(1);
 const OFFSETS_GROWTH: u64 = 1 << 20;
 
 /// A change in load is treated like offset growth if it exceeds both this many commands per second and half
-/// the new rate.
+/// the new rate, or if the shard becomes idle or active.
 const RATE: u64 = 100;
 
 /// Minimum interval between status updates that only change offsets and load.
@@ -321,7 +322,11 @@ fn words(status: &KvClusterStatus) -> KvClusterStatus {
     let mut status = status.clone();
     for condition in &mut status.conditions {
         condition.last_transition_time = Time(Timestamp::UNIX_EPOCH);
+        if condition.type_ == CLIENT_ERRORS {
+            condition.message.clear();
+        }
     }
+    status.conditions.retain(|condition| condition.type_ != CLIENT_ERRORS || condition.status == "True");
     status.shards.iter_mut().for_each(|shard| shard.usage = None);
     status.proxy.iter_mut().flat_map(|proxy| &mut proxy.instances).for_each(|proxy| proxy.clients = None);
     for node in status.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
@@ -357,8 +362,14 @@ fn moved(before: &KvClusterStatus, after: &KvClusterStatus) -> bool {
         usages.map(|usage| usage.map_or(0, |usage| usage.commands_per_second)).collect()
     };
     let grew = |(before, after): (&u64, u64)| before.abs_diff(after) > OFFSETS_GROWTH;
-    let turned = |(before, after): (&u64, u64)| before.abs_diff(after) > RATE.max(after / 2);
+    let turned = |(before, after): (&u64, u64)| {
+        before.abs_diff(after) > RATE.max(after / 2) || (*before == 0) != (after == 0)
+    };
+    let traffic = |status: &KvClusterStatus| {
+        status.conditions.iter().find(|one| one.type_ == CLIENT_ERRORS).map(|one| one.message.clone())
+    };
     before.proxy != after.proxy
+        || traffic(before) != traffic(after)
         || offsets(before).iter().zip(offsets(after)).any(grew)
         || rates(before).iter().zip(rates(after)).any(turned)
 }
@@ -422,6 +433,25 @@ mod tests {
         };
         assert_eq!(news(&with(true, 1), &with(true, 2)), StatusChange::Offsets);
         assert_eq!(news(&with(true, 1), &with(false, 1)), StatusChange::Facts);
+    }
+
+    #[test]
+    fn client_errors_are_published_immediately_but_their_counts_are_not() {
+        let idle = status("6/6", "all", 100, 1);
+        let with = |holds: &str, message: &str| {
+            let mut status = idle.clone();
+            let (type_, message) = (CLIENT_ERRORS.into(), message.into());
+            status.conditions.push(Condition {
+                type_,
+                status: holds.into(),
+                message,
+                ..idle.conditions[0].clone()
+            });
+            status
+        };
+        assert_eq!(news(&idle, &with("False", "0")), StatusChange::Offsets);
+        assert_eq!(news(&with("False", "0"), &with("True", "5")), StatusChange::Facts);
+        assert_eq!(news(&with("True", "5"), &with("True", "9")), StatusChange::Offsets);
     }
 
     #[test]

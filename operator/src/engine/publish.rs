@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument;
 
 use crate::api::{MoveStatus, ProxyStatus, Receipt};
+use crate::traffic::Traffic;
 
 /// How long to wait before another attempt to publish the status.
 const RETRY: Duration = Duration::from_secs(1);
@@ -59,6 +60,8 @@ pub(crate) struct StatusReport {
     pub moves: Vec<MoveStatus>,
     /// The proxies, if the cluster has any.
     pub proxy: Option<ProxyStatus>,
+    /// What the proxies' clients recently experienced.
+    pub traffic: Traffic,
 }
 
 /// A sink for status updates and events. The engine calls it in every pass, so publishing an unchanged status

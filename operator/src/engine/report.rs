@@ -1,6 +1,6 @@
 //! Publishes the cluster status, events and failover receipts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use kv_core::capacity::PinnedByShard;
@@ -26,6 +26,7 @@ use super::prober::Prober;
 use super::proxies::Proxies;
 use super::publish::{Event, Outbox, StatusReport, StatusSink};
 use super::receipts::{ReceiptUpdate, Receipts};
+use super::sight::SILENT_MS;
 use super::transitions::{self, Transitions};
 use super::{DesiredState, FAILED_OVER, HANDED_OVER, MASTER_RETURNED, backup, steady};
 use crate::api::{KvClusterStatus, Lost, Receipt, ReceiptKind};
@@ -287,7 +288,8 @@ impl Reporter {
         if !self.combinations.is_empty() {
             conditions.extend(super::shardable::condition(&wanted.spec.key_groups, &self.combinations));
         }
-        let overview = self.annotate(nodes.overview, losses);
+        let mut overview = self.annotate(nodes.overview, losses);
+        clear_stale_rates(&mut overview, observed);
         let serves = plan.shards.iter().all(|shard| shard.serving || shard.follows);
         let is_whole = serves && overview.ready_nodes >= overview.total_nodes;
         let is_weakened = matches!(wanted.spec.acknowledge, Acknowledge::SemiSync { .. })
@@ -306,6 +308,7 @@ impl Reporter {
             moved,
             moves: self.moves.over().to_vec(),
             proxy: proxies.status().filter(|_| !self.lifecycle.is_hibernated()),
+            traffic: proxies.traffic(),
         });
     }
 
@@ -352,6 +355,20 @@ impl Reporter {
         losses.mark_nodes(&mut overview);
         self.lifecycle.hide_stopped_nodes(&mut overview);
         overview
+    }
+}
+
+/// Sets the command rate of each unresponsive master to zero, because its last report no longer applies.
+fn clear_stale_rates(overview: &mut Overview, observed: &Observed) {
+    let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
+    let unresponsive: BTreeSet<_> =
+        nodes.filter(|node| node.silent_ms >= SILENT_MS).map(|node| &node.name).collect();
+    for shard in &mut overview.shards {
+        if let (Some(master), Some(usage)) = (&shard.master, &mut shard.usage)
+            && unresponsive.contains(master)
+        {
+            usage.commands_per_second = 0;
+        }
     }
 }
 

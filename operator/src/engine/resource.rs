@@ -6,6 +6,7 @@ use kv_core::plan::{ShardStatus, ShardUsage};
 
 use super::StatusReport;
 use crate::api::{HIBERNATED, KvCluster, KvClusterStatus, State, TopologyType};
+use crate::traffic::CLIENT_ERRORS;
 
 /// Maximum number of active slot migrations shown in the status.
 const SHOWN_MOVES: usize = 10;
@@ -32,8 +33,12 @@ pub(crate) fn build_status(
     now: Timestamp,
 ) -> KvClusterStatus {
     let status = &update.overview;
+    let planned = update.conditions.iter();
+    let planned =
+        planned.map(|new| (new.kind.as_str(), (new.status, new.reason.as_str(), new.message.clone())));
+    let all = planned.chain(update.traffic.condition().map(|new| (CLIENT_ERRORS, new)));
     let mut conditions: Vec<_> =
-        update.conditions.iter().map(|new| condition(new, before, update.generation, now)).collect();
+        all.map(|(kind, new)| condition(kind, new, before, update.generation, now)).collect();
     let stalled = stalled(cluster, &conditions, before, now);
     let observed = stalled.as_ref().and_then(|stalled| stalled.observed_generation);
     conditions.extend(stalled);
@@ -80,21 +85,22 @@ fn recall(shard: &mut ShardStatus, known: &[ShardStatus]) {
 }
 
 fn condition(
-    new: &kv_core::condition::Condition,
+    kind: &str,
+    (holds, reason, message): (bool, &str, String),
     before: Option<&KvClusterStatus>,
     generation: i64,
     now: Timestamp,
 ) -> Condition {
-    let type_ = new.kind.as_str().to_owned();
-    let status = if new.status { "True" } else { "False" }.to_owned();
+    let type_ = kind.to_owned();
+    let status = if holds { "True" } else { "False" }.to_owned();
     let old = before.and_then(|before| before.conditions.iter().find(|old| old.type_ == type_));
     let since =
         old.filter(|old| old.status == status).map_or(Time(now), |old| old.last_transition_time.clone());
     Condition {
         type_,
         status,
-        reason: new.reason.clone(),
-        message: new.message.clone(),
+        reason: reason.to_owned(),
+        message,
         last_transition_time: since,
         observed_generation: Some(generation),
     }

@@ -229,6 +229,15 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[("PausedBySpec", "Changes are deferred, but failover still works.")],
     },
     Section {
+        heading: "### ClientErrors",
+        text: "Present while applications use the proxies. The message gives the requests, errors and p99 \
+                latency of the last minute. This condition does not affect `Ready`.",
+        reasons: &[
+            ("RequestsFailing", "Applications are receiving errors. The message has a remedy for each code."),
+            ("RequestsSucceeding", "Applications are receiving few or no errors."),
+        ],
+    },
+    Section {
         heading: "### Hibernated",
         text: "True when all nodes are stopped because of `spec.state`, and false while entering or \
                 leaving hibernation.",

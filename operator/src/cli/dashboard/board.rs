@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value, json};
 
-use crate::api::{KvCluster, KvClusterStatus};
+use crate::api::{KvCluster, KvClusterStatus, NodeHealth, ShardStatus};
 use crate::cli::reach::Node;
 use crate::wish;
 
@@ -68,11 +68,23 @@ impl Seen {
         format!("{}/{}", meta.uid.as_deref().unwrap_or_default(), meta.generation.unwrap_or_default())
     }
 
+    /// The fields of `spec.restore` that select this cluster's archive. They contain only the names of Secrets.
+    pub(super) fn restore_source(&self) -> Option<Value> {
+        // Only validation ensures that the URLs contain no credentials.
+        self.cluster.validate().ok()?;
+        let backup = self.cluster.spec.backup.as_ref()?;
+        Some(json!({ "store": backup.store, "encryption": backup.encryption, "cluster": self.name() }))
+    }
+
     fn summary(&self, id: &str) -> Value {
         let (meta, spec, none) = (&self.cluster.metadata, &self.cluster.spec, KvClusterStatus::default());
         let status = self.cluster.status.as_ref().unwrap_or(&none);
         let usages = || status.shards.iter().filter_map(|shard| shard.usage.as_ref());
         let sum = |of: fn(&crate::api::ShardUsage) -> u64| usages().map(of).fold(0, u64::saturating_add);
+        let is_down = |shard: &&ShardStatus| {
+            let mut down = shard.nodes.iter().filter(|node| node.state == NodeHealth::Down);
+            down.any(|node| shard.master.as_ref() == Some(&node.name))
+        };
         json!({
             "id": id, "name": self.name(), "place": self.place,
             "shardCount": self.cluster.counts().0, "replicas": self.cluster.counts().1,
@@ -80,6 +92,7 @@ impl Seen {
             "isOutdated": status.observed_generation.zip(meta.generation).is_some_and(|(seen, asked)| seen < asked),
             "hasTiering": spec.has_tiering(), "isDeleted": meta.deletion_timestamp.is_some(),
             "ready": status.ready, "masters": status.masters, "conditions": status.conditions, "caveats": self.caveats,
+            "mastersDown": status.shards.iter().filter(is_down).count(),
             "keys": sum(|usage| usage.keys), "usedBytes": sum(|usage| usage.used_bytes),
             "commandsPerSecond": sum(|usage| usage.commands_per_second),
             "fullest": usages().filter_map(|usage| Some(usage.used_bytes as f64 / usage.max_bytes?.max(1) as f64)).reduce(f64::max),

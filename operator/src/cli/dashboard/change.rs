@@ -98,7 +98,7 @@ impl Change {
     }
 }
 
-fn find<B>(app: &App<B>, id: &str) -> Result<Arc<Seen>, Failure> {
+pub(super) fn find<B>(app: &App<B>, id: &str) -> Result<Arc<Seen>, Failure> {
     let board = app.board.borrow();
     if let Some(problem) = &board.problem {
         return Err(format!("the page is out of date: {problem}").into());

@@ -155,7 +155,7 @@ async fn backups<B: Backend>(app: &App<B>, id: &str, events: &Events) {
                 let problems: Vec<_> = report.problems.values().map(|problem| &problem.message).collect();
                 let answer = json!({
                     "contents": report.archive.as_ref().map(listed), "lagMs": report.lag_ms, "running": report.running,
-                    "drill": report.drill, "problems": problems,
+                    "drill": report.drill, "problems": problems, "restore": seen.restore_source(),
                 });
                 events.send("backups", json!({ "answer": answer })).await;
                 sleep(BACKUPS_PERIOD).await;

@@ -1,5 +1,5 @@
-//! The dashboard's HTTP server. Serves the static assets, the event stream, and the preview and apply
-//! endpoints.
+//! The dashboard's HTTP server. Serves the static assets, the event stream, and the preview, apply and
+//! key lookup endpoints.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -21,14 +21,14 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::events::{self, Subscription};
-use super::{App, Backend, change, files, guard};
+use super::{App, Backend, change, files, guard, lookup};
 use crate::cli::Failure;
 
 /// Maximum number of concurrent connections. Further connections wait to be accepted.
 const MOST_CONNECTIONS: usize = 256;
 
 /// Maximum size of a request body.
-const MOST_BYTES: usize = 4096;
+const MOST_BYTES: usize = 64 << 10;
 
 /// Timeout for reading a request's headers, and separately for its body.
 const READ_WITHIN: Duration = Duration::from_secs(10);
@@ -115,6 +115,7 @@ async fn route<B: Backend>(app: Rc<App<B>>, request: Request<Incoming>) -> Respo
             response(StatusCode::OK, "text/event-stream", StreamBody::new(frames).boxed_unsync())
         }
         "api/preview" if is_post => outcome(async { change::preview(&app, read(body).await?).await }.await),
+        "api/key" if is_post => outcome(async { lookup::look_up(&app, read(body).await?).await }.await),
         "api/apply" if is_post => outcome(async { change::apply(&app, read(body).await?).await }.await),
         _ => refusal(StatusCode::NOT_FOUND, "path not found"),
     }

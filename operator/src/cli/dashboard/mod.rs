@@ -23,13 +23,19 @@ use super::{Failure, note, print};
 
 mod board;
 mod change;
+mod clients;
 mod events;
 mod files;
 mod guard;
 mod http;
+mod keys;
+mod lookup;
 mod nodes;
+mod proxy;
 mod questions;
+mod sampling;
 mod scan;
+mod slow;
 
 pub(super) use board::{Board, Process, Seen};
 pub(super) use change::Change;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::events::{Events, joined, present};
 use super::questions::{NAME, Progress, Topic};
-use super::{App, Backend, Seen};
+use super::{App, Backend, Process, Seen};
 use crate::cli::Failure;
 use crate::cli::annotated::shards;
 use crate::cli::client::{ANSWER_WITHIN, Link, Login};
@@ -79,7 +79,7 @@ impl<B: Backend> Asker<B> {
         let now = || self.app.board.borrow().get(&self.id).ok_or("the cluster no longer exists");
         let seen = now()?;
         let process = seen.processes.iter().find(|process| process.node.name == name);
-        let node = &process.ok_or_else(|| format!("{name} is not running"))?.node;
+        let Process { node, is_proxy, .. } = process.ok_or_else(|| format!("{name} is not running"))?;
         let reach = self.app.backend.reach(&seen)?;
         let mut link = Link::open(&reach, node, &self.login(&reach, &seen).await?, &[]).await?;
         let late = |_| format!("{name} did not reply within {} s", ANSWER_WITHIN.as_secs());
@@ -89,8 +89,9 @@ impl<B: Backend> Asker<B> {
         let mut progress = Progress::default();
         loop {
             let latest = now()?;
-            let answer =
-                timeout(ANSWER_WITHIN, topic.ask(&mut link, &mut progress, &latest)).await.map_err(late)?;
+            let answer = timeout(ANSWER_WITHIN, topic.ask(&mut link, *is_proxy, &mut progress, &latest))
+                .await
+                .map_err(late)?;
             let answer = answer.map_err(|why| format!("{name}: {why}"))?;
             let when = json!({ "time": jiff::Timestamp::now().as_millisecond() });
             self.events.send(topic.name(), json!({ "node": name, "answer": joined(when, answer) })).await;
@@ -121,10 +122,12 @@ fn chosen(
     only: Option<u16>,
     is_asked: impl Fn(&str) -> bool,
 ) -> (Vec<&Node>, usize) {
+    let asks_proxies =
+        topic == Topic::Proxies || (matches!(topic, Topic::Clients | Topic::Slow) && only.is_none());
+    let proxies = seen.processes.iter().filter(|one| one.is_proxy && asks_proxies).map(|one| &one.node);
+    let proxy_count = proxies.clone().count();
     if topic == Topic::Proxies {
-        let proxies: Vec<_> = seen.processes.iter().filter(|one| one.is_proxy).map(|one| &one.node).collect();
-        let all = proxies.len();
-        return (proxies.into_iter().take(MOST_NODES).collect(), all);
+        return (proxies.take(MOST_NODES).collect(), proxy_count);
     }
     // The status of a large cluster does not list all nodes.
     let mut by_shard = BTreeMap::<u16, Vec<&Node>>::new();
@@ -141,7 +144,8 @@ fn chosen(
         groups.push((Reverse((nodes.iter().any(|node| is_asked(&node.name)), load)), nodes));
     }
     groups.sort_by_key(|(rank, _)| *rank);
-    let (all, mut nodes) = (groups.iter().map(|(_, nodes)| nodes.len()).sum(), Vec::new());
+    let all = proxy_count + groups.iter().map(|(_, nodes)| nodes.len()).sum::<usize>();
+    let mut nodes: Vec<_> = proxies.take(MOST_NODES / 2).collect();
     for (_, group) in groups {
         if nodes.len() + group.len() <= MOST_NODES {
             nodes.extend(group);

@@ -116,9 +116,8 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             overview: nodes.overview,
             shards,
             failovers,
-            moved: None,
-            moves: Vec::new(),
             proxy,
+            ..StatusReport::default()
         };
         let before = written.as_ref().map(|file| &file.status);
         let mut status = build_status(&cluster, before, &update, admit::now());

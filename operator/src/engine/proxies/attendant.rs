@@ -16,6 +16,7 @@ use crate::api::PROXY_USER;
 use crate::engine::client::{ClientError, NodeClient, Request};
 use crate::engine::dialer::Dialer;
 use crate::provider::SightedProxy;
+use crate::traffic::Traffic;
 
 /// Polling interval for a proxy that serves all slots.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -49,6 +50,7 @@ pub(super) struct Info {
     pub clients: u64,
     /// Digest of the proxy's certificate file, or `None` without TLS.
     pub tls_digest: Option<String>,
+    pub traffic: Traffic,
     /// Whether this process ever got a map from an operator.
     has_map: bool,
 }
@@ -64,6 +66,7 @@ impl Info {
             slots_down: count("slots_down"),
             clients: count("connected_clients").saturating_sub(1),
             tls_digest: field("tls_digest").map(str::to_owned),
+            traffic: Traffic::read(text),
             has_map: field("maps_pushed") != Some("0"),
         }
     }
@@ -80,7 +83,7 @@ pub(super) struct ProxyTask {
 }
 
 impl ProxyTask {
-    /// Starts the task. It notifies `wake` when the proxy's readiness, its slots or its TLS change.
+    /// Starts the task. It notifies `wake` when the proxy's readiness, slots, TLS or client error state change.
     pub fn start(
         proxy: &SightedProxy,
         client: NodeClient,
@@ -139,7 +142,9 @@ async fn attend(
         let is_well = now.as_ref().is_ok_and(|info| info.not_ready.is_none() && info.slots_down == 0);
         let pause = if is_well { PERIOD } else { SOON };
         let gist = |heard: &ProbeResult| {
-            heard.clone().map(|info| (info.not_ready, info.slots_down, info.tls_digest))
+            heard
+                .clone()
+                .map(|info| (info.not_ready, info.slots_down, info.tls_digest, info.traffic.is_failing()))
         };
         let is_news = heard.borrow().as_ref().map(gist) != Some(gist(&now));
         heard.send_replace(Some(now));

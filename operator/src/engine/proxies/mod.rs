@@ -26,6 +26,7 @@ use super::dialer::Dialer;
 use super::sight::SILENT_MS;
 use crate::api::{KvClusterStatus, ProxyInstance, ProxyStatus};
 use crate::provider::{SightedNode, SightedProxies, SightedProxy};
+use crate::traffic::Traffic;
 
 /// The cluster map as sent to proxies. It includes the key groups, so that a proxy never learns of a second
 /// shard before it knows the groups.
@@ -127,6 +128,12 @@ impl Proxies {
             shown
         };
         Some(status(seen, seen.instances.iter().map(shown).collect()))
+    }
+
+    /// The recent traffic of all proxies that respond.
+    pub fn traffic(&self) -> Traffic {
+        let infos = self.attendants.values().filter_map(|attendant| attendant.heard()?.ok());
+        infos.map(|info| info.traffic).fold(Traffic::default(), Traffic::merge)
     }
 
     /// Updates proxy health. `busy` lists, by name, the nodes that are blocked by a long-running command.
