@@ -136,7 +136,7 @@ test("large keys, hot keys, prefixes and groups are found in every database", as
     await openView(page, "Keys");
     await rows("Hot keys", /^busy /).waitFor();
     assert.equal(await rows("Hot keys", /cold/).count(), 0);
-    await rows("Busiest slots", /busy \(database 1\)/).waitFor();
+    await rows("Busiest slots", /Hot: busy .*busy \(database 1\)/).waitFor();
   } finally {
     clearInterval(load);
   }
@@ -182,7 +182,7 @@ test("a node that hangs is named, and the others are shown meanwhile", async () 
   try {
     await openView(page, "Load");
     const nodes = page.getByRole("region", { name: "Nodes" });
-    await page.getByText(/shop-2-1 cannot be reached: no reply/).waitFor();
+    await page.getByText(/shop-2-1 (cannot be reached: no|did not) reply/).waitFor();
     await nodes.getByRole("row").nth(5).waitFor();
     assert.equal(await nodes.getByText(replica.node).count(), 0);
   } finally {

@@ -204,7 +204,13 @@ interface Answers {
   clients: { groups: ClientGroup[]; connections: number; internal: number };
   slots: { slots: [slot: number, keys: number, bytes: number | null, commandsPerMinute: number][] };
   busySlots: {
-    slots: { slot: number; commandsPerMinute: number; keyCount: number; keys: { key: string; db: number }[] }[];
+    slots: {
+      slot: number;
+      commandsPerMinute: number;
+      keyCount: number;
+      keys: { key: string; db: number }[];
+      hot: string[];
+    }[];
   };
   keyGroups: { groups: { prefix: string; slot: number; size: { keys: number; bytes: number | null } | null }[] };
   someKeys: Scan;

@@ -30,23 +30,28 @@ function hot(cluster) {
   return panel("Hot keys", note("sampled by the proxies across all shards"), gaps("proxies"), content);
 }
 
+/** A slot's hot keys, followed by some of its other keys. @param {Answers["busySlots"]["slots"][number]} slot */
+function keysOf({ keyCount, keys: some, hot: candidates }) {
+  const current = answers("proxies").flatMap(({ answer }) => answer.hotKeys.map(({ key }) => key));
+  const hottest = [...new Set(current)].filter((key) => candidates.includes(key)).slice(0, 3);
+  const examples = some.map(({ key, db }, index) => [
+    index > 0 && ", ",
+    name(key),
+    db > 0 && h("span.note", {}, ` (database ${db})`),
+  ]);
+  return [
+    hottest.map((key) => h("div", {}, h("strong", {}, "Hot: "), name(key))),
+    keyCount > some.length && h("span.note", {}, `${count(keyCount, "key")}, such as `),
+    examples,
+  ];
+}
+
 function busy() {
   const all = answers("busySlots").flatMap(({ answer }) => answer.slots.filter((slot) => slot.commandsPerMinute >= 6));
   all.sort((a, b) => b.commandsPerMinute - a.commandsPerMinute);
   const rows = all
     .slice(0, ROWS / 2)
-    .map(({ slot, commandsPerMinute, keyCount, keys: some }) => [
-      String(slot),
-      compact(commandsPerMinute / 60),
-      [
-        some.map(({ key, db }, index) => [
-          index > 0 && ", ",
-          name(key),
-          db > 0 && h("span.note", {}, ` (database ${db})`),
-        ]),
-        keyCount > some.length && ` and ${number(keyCount - some.length)} more`,
-      ],
-    ]);
+    .map((one) => [String(one.slot), compact(one.commandsPerMinute / 60), keysOf(one)]);
   const content =
     rows.length > 0
       ? table(["Slot", ">Commands/s", "Keys in the slot"], rows)

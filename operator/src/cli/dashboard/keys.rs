@@ -83,8 +83,8 @@ pub(super) async fn slots(link: &mut Link) -> Result<Value, Failure> {
     Ok(json!({ "slots": SlotStats::read(link).await?.iter().map(row).collect::<Value>() }))
 }
 
-/// Returns the busiest slots, each with a few keys from every database.
-pub(super) async fn busy_slots(link: &mut Link) -> Result<Value, Failure> {
+/// Returns the busiest slots, each with its `hot` keys and a few keys from every database.
+pub(super) async fn busy_slots(link: &mut Link, hot: &[Vec<u8>]) -> Result<Value, Failure> {
     let stats =
         ask(link, &["CLUSTER", "SLOT-STATS", "ORDERBY", "commands-per-minute", "LIMIT", "10"]).await?;
     let busy: Vec<_> =
@@ -97,8 +97,13 @@ pub(super) async fn busy_slots(link: &mut Link) -> Result<Value, Failure> {
             keys.extend(found.items().iter().map(|key| json!({ "key": shown(key.bytes()), "db": db })));
         }
     }
+    let hot_slots = ask_in(link, 0, hot.iter().map(|key| command("CLUSTER KEYSLOT", key))).await?;
     let rows = busy.iter().zip(keys).map(|(stats, keys)| {
-        json!({ "slot": stats.slot, "commandsPerMinute": stats.commands_per_minute, "keyCount": stats.keys, "keys": keys })
+        let hot = hot.iter().zip(&hot_slots).filter(|(_, slot)| unsigned(slot) == Some(stats.slot));
+        json!({
+            "slot": stats.slot, "commandsPerMinute": stats.commands_per_minute, "keyCount": stats.keys, "keys": keys,
+            "hot": hot.map(|(key, _)| shown(key)).collect::<Value>(),
+        })
     });
     Ok(json!({ "slots": rows.collect::<Value>() }))
 }

@@ -13,6 +13,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::events::{Events, joined, present};
+use super::proxy::HotKeys;
 use super::questions::{NAME, Progress, Topic};
 use super::{App, Backend, Process, Seen};
 use crate::cli::Failure;
@@ -34,12 +35,19 @@ pub(super) struct Asker<B> {
     app: Rc<App<B>>,
     id: String,
     events: Events,
+    hot_keys: HotKeys,
     login: Mutex<Option<(Instant, Result<Login, String>)>>,
 }
 
 impl<B: Backend> Asker<B> {
     pub fn new(app: Rc<App<B>>, id: &str, events: Events) -> Rc<Self> {
-        Rc::new(Self { app, id: id.to_owned(), events, login: Mutex::default() })
+        Rc::new(Self {
+            app,
+            id: id.to_owned(),
+            events,
+            hot_keys: HotKeys::default(),
+            login: Mutex::default(),
+        })
     }
 
     /// Streams the results for a topic indefinitely, tracking nodes as they are added and removed.
@@ -89,9 +97,12 @@ impl<B: Backend> Asker<B> {
         let mut progress = Progress::default();
         loop {
             let latest = now()?;
-            let answer = timeout(ANSWER_WITHIN, topic.ask(&mut link, *is_proxy, &mut progress, &latest))
-                .await
-                .map_err(late)?;
+            let answer = timeout(
+                ANSWER_WITHIN,
+                topic.ask(&mut link, *is_proxy, &mut progress, &latest, &self.hot_keys),
+            )
+            .await
+            .map_err(late)?;
             let answer = answer.map_err(|why| format!("{name}: {why}"))?;
             let when = json!({ "time": jiff::Timestamp::now().as_millisecond() });
             self.events.send(topic.name(), json!({ "node": name, "answer": joined(when, answer) })).await;

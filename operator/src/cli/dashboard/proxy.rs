@@ -1,6 +1,7 @@
 //! Reads a proxy's traffic statistics, replica weights and hot keys.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
 
 use kv_wire::info_field;
 use serde_json::{Map, Value, json};
@@ -12,8 +13,32 @@ use crate::cli::client::Link;
 use crate::cli::reach::Node;
 use crate::traffic::{error_counts, remedy};
 
+/// Maximum number of hot keys that are remembered.
+const MOST_HOT_KEYS: usize = 100;
+
+/// Proxies truncate names to this length, and a truncated name has a different slot.
+const TRUNCATED: usize = 128;
+
+/// The keys that any proxy recently reported as hot. Masters are asked for their slots.
+#[derive(Default)]
+pub(super) struct HotKeys(RefCell<VecDeque<Vec<u8>>>);
+
+impl HotKeys {
+    fn add(&self, key: &[u8]) {
+        let mut keys = self.0.borrow_mut();
+        if key.len() < TRUNCATED && !keys.iter().any(|known| known == key) {
+            keys.push_front(key.to_vec());
+            keys.truncate(MOST_HOT_KEYS);
+        }
+    }
+
+    pub fn names(&self) -> Vec<Vec<u8>> {
+        self.0.borrow().clone().into()
+    }
+}
+
 /// Returns a proxy's replica weights, keyed by node name, its hot keys and its traffic.
-pub(super) async fn read(link: &mut Link, seen: &Seen) -> Result<Value, Failure> {
+pub(super) async fn read(link: &mut Link, seen: &Seen, hot_keys: &HotKeys) -> Result<Value, Failure> {
     let info = ask(link, &["PROXY", "INFO"]).await?;
     // Pods are identified by name or address, and local nodes by port.
     let (mut by_host, mut by_port) = (BTreeMap::<&str, &Node>::new(), BTreeMap::<u16, &Node>::new());
@@ -31,6 +56,7 @@ pub(super) async fn read(link: &mut Link, seen: &Seen) -> Result<Value, Failure>
     };
     let weights: Map<_, _> = info.text().lines().filter_map(weight).collect();
     let hot = ask(link, &["PROXY", "HOTKEYS", "20"]).await?;
+    pairs(&hot).for_each(|(key, _)| hot_keys.add(key.bytes()));
     let hot: Value = pairs(&hot)
         .map(|(key, rate)| json!({ "key": shown(key.bytes()), "perSecond": rate.integer() }))
         .collect();

@@ -114,6 +114,7 @@ impl Topic {
         is_proxy: bool,
         progress: &mut Progress,
         seen: &Seen,
+        hot_keys: &proxy::HotKeys,
     ) -> Result<Value, Failure> {
         match self {
             Self::Load => load(link).await,
@@ -121,14 +122,14 @@ impl Topic {
             Self::Slow => slow::of_node(link, &mut progress.slow).await,
             Self::Clients => Ok(clients::summarize(&ask(link, &["CLIENT", "LIST"]).await?.text(), is_proxy)),
             Self::Slots => keys::slots(link).await,
-            Self::BusySlots => keys::busy_slots(link).await,
+            Self::BusySlots => keys::busy_slots(link, &hot_keys.names()).await,
             Self::KeyGroups => keys::groups(link).await,
             Self::SomeKeys if seen.cluster.spec.has_tiering() => {
                 progress.scan.step(link, Some(TIERED_SCAN_BUDGET)).await
             }
             Self::SomeKeys => progress.scan.step(link, Some(SCAN_BUDGET)).await,
             Self::AllKeys => progress.scan.step(link, None).await,
-            Self::Proxies => proxy::read(link, seen).await,
+            Self::Proxies => proxy::read(link, seen, hot_keys).await,
         }
     }
 }
