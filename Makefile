@@ -103,7 +103,7 @@ test-long: export KV_TEST_LONG = 1
 test-long: ## Run every test at full size, including those on kind
 	cargo check --locked -p kv-node # with no other crate's features
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
-	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis)"
+	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq default-jdk-headless maven)"
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
 	SEEDS=1000000 cargo test --locked --release -p kv-data --test rules
 	$(MAKE) swarm SEED=1 SEEDS=100

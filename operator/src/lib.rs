@@ -8,6 +8,7 @@
 //! - `compat` keeps the released Rust API working, including the [`crd`] module.
 
 mod api;
+mod byte_size;
 pub mod cli;
 #[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
 #[allow(deprecated)]

@@ -393,6 +393,10 @@ mod tests {
             ("nodes: ['redis://:secret@a:1']", "HOST:PORT"),
             ("nodes: [a:1]\nlogin: {password: secret}\nthread: 2", "thread"),
             ("nodes: [a:1]\ntransactionsAcrossShards: Allow", "Split"),
+            (
+                "nodes: [a:1]\ntransactionsAcrossShards: Split\nsplitTransactionsFor: {users: [a]}",
+                "all clients",
+            ),
             ("nodes: [a:1]\nmaxWait: 10", "not a duration"),
             ("nodes: [a:1]\nmaxWait: -1s", "not a duration"),
             ("nodes: [a:1]\nreads: {maxStaleness: 1ms}", "reads.maxStaleness"),

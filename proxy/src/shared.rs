@@ -9,12 +9,14 @@ use std::time::{Duration, Instant};
 use foldhash::HashMap;
 use foldhash::fast::RandomState;
 use kv_core::key_groups::KeyGroups;
+use kv_core::key_groups::advice::SplitScope;
 use kv_core::shard::ClusterMap;
 use serde::Deserialize;
 use tokio::sync::Notify;
 
+use crate::advice::Advice;
 use crate::budget::{self, Budget};
-use crate::config::{Config, ReadFrom, Settings, TransactionsAcrossShards};
+use crate::config::{Config, ReadFrom, Settings};
 use crate::freshness::{Micros, Reason, Written};
 use crate::scripts::Scripts;
 use crate::table::Table;
@@ -87,8 +89,9 @@ pub struct Pushed {
 #[derive(Debug)]
 pub struct Shared {
     pub config: Config,
-    /// Whether cross-slot transactions are split across shards.
-    pub splits_transactions: bool,
+    /// The clients whose cross-slot transactions are split across shards.
+    pub split: SplitScope,
+    pub advice: Mutex<Advice>,
     pub written: Written,
     /// When each key was last read from a master that uses LRU or LFU eviction.
     pub read_at_master: Written,
@@ -116,13 +119,14 @@ pub struct Shared {
 
 impl Shared {
     pub fn new(settings: Settings, tls: Tls) -> Self {
-        let Settings { config, transactions_across_shards } = settings;
+        let (split, config) = (settings.split_scope(), settings.config);
         let needs_writes = config.reads.from != ReadFrom::Master && config.reads.own_writes;
         let read_places = if config.reads.from == ReadFrom::Master { 0 } else { WRITTEN_PLACES };
         Self {
             budget: Budget::new(budget::current(config.max_memory)),
             config,
-            splits_transactions: transactions_across_shards == TransactionsAcrossShards::Split,
+            split,
+            advice: Mutex::default(),
             read_at_master: Written::new(read_places),
             written: Written::new(if needs_writes { WRITTEN_PLACES } else { 0 }),
             scripts: Mutex::default(),

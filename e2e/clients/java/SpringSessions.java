@@ -91,7 +91,8 @@ public final class SpringSessions {
     var session = sessions.createSession();
     session.setAttribute(FindByIndexNameSessionRepository.PRINCIPAL_NAME_INDEX_NAME, user);
     sessions.save(session);
-    var id = session.getId();
+    var id = session.changeSessionId(); // as Spring Security does at each login
+    sessions.save(session);
     if (sessions.findById(id) == null || !sessions.findByPrincipalName(user).containsKey(id)) {
       throw new IllegalStateException("the session of " + user + " is not found");
     }

@@ -4,16 +4,42 @@
   <groupId>io.kvcluster</groupId>
   <artifactId>clients</artifactId>
   <version>0</version>
-  <dependencies>
-    <dependency>
-      <groupId>io.lettuce</groupId>
-      <artifactId>lettuce-core</artifactId>
-      <version>6.6.0.RELEASE</version>
-    </dependency>
-    <dependency>
-      <groupId>org.springframework.session</groupId>
-      <artifactId>spring-session-data-redis</artifactId>
-      <version>3.5.7</version>
-    </dependency>
-  </dependencies>
+  <!-- Each profile is a separate class path. -->
+  <profiles>
+    <profile>
+      <id>spring</id>
+      <dependencies>
+        <dependency>
+          <groupId>io.lettuce</groupId>
+          <artifactId>lettuce-core</artifactId>
+          <version>6.6.0.RELEASE</version>
+        </dependency>
+        <dependency>
+          <groupId>org.springframework.session</groupId>
+          <artifactId>spring-session-data-redis</artifactId>
+          <version>3.5.7</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>redisson3</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.redisson</groupId>
+          <artifactId>redisson</artifactId>
+          <version>3.45.1</version>
+        </dependency>
+      </dependencies>
+    </profile>
+    <profile>
+      <id>redisson4</id>
+      <dependencies>
+        <dependency>
+          <groupId>org.redisson</groupId>
+          <artifactId>redisson</artifactId>
+          <version>4.8.0</version>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>

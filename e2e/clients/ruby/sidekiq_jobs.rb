@@ -1,9 +1,12 @@
 # Runs jobs on a Sidekiq process until stdin is closed. See ../README.md for arguments and output.
 
 require "sidekiq"
+require "sidekiq/api"
+require "timeout"
 
 Redis.silence_deprecations = true
 
+RUN = (ENV["KV_RUN"] ||= Process.pid.to_s) # the worker inherits it
 QUEUES = %w[mail reports].freeze
 SCHEDULED_EVERY = 50
 ANSWER_WITHIN = 3
@@ -25,18 +28,18 @@ class Answer
   include Sidekiq::Worker
 
   def perform(number)
-    Sidekiq.redis { |redis| redis.set("answer:#{number}", number) }
+    Sidekiq.redis { |redis| redis.set("answer:#{RUN}:#{number}", number) }
   end
 end
 
 def answered?(number)
-  Sidekiq.redis { |redis| redis.get("answer:#{number}") } == number.to_s
+  Sidekiq.redis { |redis| redis.get("answer:#{RUN}:#{number}") } == number.to_s
 end
 
 def await_answer(number, within)
   last = Time.now + within
   until answered?(number)
-    raise "no answer" if Time.now > last
+    raise Timeout::Error, "no answer" if Time.now > last
 
     sleep 0.002
   end
@@ -49,6 +52,7 @@ def ask(number)
 
   queue.perform_async(number)
   await_answer(number, ANSWER_WITHIN)
+  raise Timeout::Error, "no heartbeat" if Sidekiq::ProcessSet.new.none?
 end
 
 def run
@@ -64,7 +68,7 @@ def run
     acknowledged << number
     puts "ok #{number}"
   rescue StandardError => e # continue, as a real application would
-    puts "error #{number} #{e.class}: #{e.message}"
+    puts "#{e.is_a?(Timeout::Error) ? "late" : "error"} #{number} #{e.class}: #{e.message}"
   ensure
     sleep 0.005
   end

@@ -1,6 +1,8 @@
 //! Runs unmodified standalone Redis applications through the proxy of a multi-shard cluster, using the spec
 //! settings listed in docs/features/key-groups.md.
 
+mod advised;
+
 use kv_e2e::clients::{self, Client, Program};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
@@ -60,12 +62,28 @@ fn errors(clients: &[Client]) -> Vec<Vec<String>> {
     clients.iter().map(of).collect()
 }
 
-/// Kills the master of each shard, and then adds shards. Only the kills may cause errors, and nothing may be lost.
+fn size(shards: usize) -> Size {
+    Size { shards, nodes: NODES }
+}
+
+fn quorum() -> Value {
+    json!({"acknowledge": {"mode": "Quorum", "copies": 2, "timeout": "10s"}})
+}
+
+/// Runs the applications with the settings from the table.
 async fn outlive_masters_and_moves(applications: &[Application]) -> Result<()> {
-    let size = |shards| Size { shards, nodes: NODES };
     let mut spec = Value::Object(lines_of(applications));
-    spec["replication"] = json!({"acknowledge": {"mode": "Quorum", "copies": 2, "timeout": "10s"}});
-    let mut local = Local::up(&patient_manifest("shop", 3, NODES - 1, &spec)).await?;
+    spec["replication"] = quorum();
+    let local = Local::up(&patient_manifest("shop", 3, NODES - 1, &spec)).await?;
+    fail_over_and_reshard(local, spec, applications).await
+}
+
+/// Kills the master of each shard, and then adds shards. Only the kills may cause errors, and nothing may be lost.
+async fn fail_over_and_reshard(
+    mut local: Local,
+    mut spec: Value,
+    applications: &[Application],
+) -> Result<()> {
     let before = settled(&local, size(3)).await?;
     let programs: Vec<_> = applications.iter().map(|(_, program)| *program).collect();
     let clients = clients::start(&programs, &local.proxy().await?, "").await?;
@@ -128,8 +146,12 @@ applications! {
     DRAMATIQ, dramatiq: "Dramatiq 2.2", "python", "dramatiq_jobs";
     LARAVEL_CACHE, laravel_cache: "Laravel 8.83, cache", "php", "laravel_cache";
     LARAVEL_QUEUE, laravel_queue: "Laravel 8.83, queue", "php", "laravel_queue";
+    REDISSON_3, redisson_3: "Redisson 3.45, locks", "java", "RedissonLocks3";
+    REDISSON_4, redisson_4: "Redisson 4.8, locks", "java", "RedissonLocks4";
     RQ, rq: "RQ 3.1", "python", "rq_jobs";
+    SIDEKIQ, sidekiq: "Sidekiq 6.4", "ruby", "sidekiq_jobs";
     SOCKET_IO, socket_io: "Socket.IO 4.8", "node", "socketio_rooms";
+    SPRING_SESSION, spring_session: "Spring Session 3.5", "java", "SpringSessions";
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

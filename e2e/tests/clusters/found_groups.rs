@@ -6,6 +6,20 @@ use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use redis::{Connection, RedisResult, cmd, pipe};
 use serde_json::{Value, json};
 
+/// Parses the YAML at the end of a plan.
+pub(crate) fn advised_spec(plan: &str) -> Value {
+    serde_saphyr::from_str(plan.split_once("\nspec:\n").expect(plan).1).expect(plan)
+}
+
+/// Waits until the advice has been checked and contains `text`.
+async fn advice_with(local: &Local, text: &str) -> Result<()> {
+    let has = |message: &str| message.contains(text) && !message.contains("not yet checked");
+    local
+        .wait(text, SETTLE_WITHIN, |view| view.condition("Shardable").is_some_and(|it| has(&it.message)))
+        .await
+        .map(drop)
+}
+
 /// Runs a script that accesses an undeclared key, as Dramatiq does.
 fn append(connection: &mut Connection, named: &str, used: &str) -> RedisResult<()> {
     cmd("EVAL").arg("return redis.call('rpush', ARGV[1], 1)").arg(1).arg(named).arg(used).exec(connection)
@@ -26,20 +40,12 @@ async fn the_groups_that_the_plan_lists_let_a_cluster_grow_and_errors_name_furth
     settled(&local, Size { shards: 1, nodes: 1 }).await?;
     let mut connection =
         redis::Client::open(format!("redis://{}", local.proxy().await?))?.get_connection()?;
-    work(&mut connection)?;
-    local.wait("the last prefix", SETTLE_WITHIN, |view| format!("{view:?}").contains("stock:")).await?;
-    let plan = local.plan(2).await?;
-    let (_, yaml) = plan.split_once("\nspec:\n").expect(&plan);
-    let expected = r#"  keyGroups:
-    - {prefix: "dramatiq"}
-    - {prefix: "order:"}
-    - {prefix: "stock:", hashTag: "order:"}
-    - {prefix: "rq:"}"#;
-    assert_eq!(yaml.trim_end(), expected);
-
+    (0..3).try_for_each(|_| work(&mut connection))?;
+    advice_with(&local, r#"{prefix: "stock:""#).await?;
     let groups: Value = json!([
         {"prefix": "dramatiq"}, {"prefix": "order:"}, {"prefix": "stock:", "hashTag": "order:"}, {"prefix": "rq:"},
     ]);
+    assert_eq!(advised_spec(&local.plan(2).await?), json!({"keyGroups": groups}));
     local.apply(&patient_manifest("found", 2, 0, &json!({"proxy": {}, "keyGroups": groups}))).await?;
     let view = settled(&local, Size { shards: 2, nodes: 1 }).await?;
     assert!(!format!("{view:?}").contains("Shardable"));
@@ -65,17 +71,56 @@ async fn transactions_that_would_be_split_are_listed_and_keys_with_hash_tags_get
     settled(&local, Size { shards: 1, nodes: 1 }).await?;
     let connection =
         &mut redis::Client::open(format!("redis://{}", local.proxy().await?))?.get_connection()?;
-    pipe().atomic().set("page:a", 1).set("page:b", 1).exec(connection)?;
-    pipe().atomic().incr("cart:{7}", 1).incr("cart:{8}", 1).exec(connection)?;
-    pipe().atomic().hset("rq:job:1", "a", 1).rpush("rq:queue:default", 1).exec(connection)?;
-    local.wait("the last prefix", SETTLE_WITHIN, |view| format!("{view:?}").contains("rq:")).await?;
+    for _ in 0..3 {
+        pipe().atomic().set("page:a", 1).set("page:b", 1).exec(connection)?;
+        pipe().atomic().incr("cart:{7}", 1).incr("cart:{8}", 1).exec(connection)?;
+        pipe().atomic().hset("rq:job:1", "a", 1).rpush("rq:queue:default", 1).exec(connection)?;
+    }
+    advice_with(&local, r#"{prefix: "rq:"}"#).await?;
     let plan = local.plan(2).await?;
-    let expected = r#"  keyGroups:
-    - {prefix: "rq:"}
-# Some keys ("cart:") have different hash tags"#;
-    assert!(plan.contains(expected) && !plan.contains("page:"), "{plan}");
+    assert_eq!(advised_spec(&plan), json!({"keyGroups": [{"prefix": "rq:"}]}));
+    assert!(plan.contains(r#"("cart:") have different hash tags"#) && !plan.contains("page:"), "{plan}");
 
     // None of the cross-slot transactions above blocks the slot migration.
     local.apply(&shop(2)).await?;
     settled(&local, Size { shards: 2, nodes: 1 }).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()> {
+    let mut local = Local::up(&patient_manifest("refused", 2, 0, &json!({}))).await?;
+    settled(&local, Size { shards: 2, nodes: 1 }).await?;
+    let address = local.proxy().await?;
+    let connect = |db: u8| redis::Client::open(format!("redis://{address}/{db}"))?.get_connection();
+    let script = |keys: [&str; 2]| cmd("EVAL").arg("return 1").arg(2).arg(&keys).exec(&mut connect(0)?);
+    let heartbeat = |db| {
+        pipe().atomic().sadd("processes", 1).hset("laptop:7:4313e25a11c3", "a", 1).exec(&mut connect(db)?)
+    };
+    let undeclared = || (0..8).try_for_each(|n| append(&mut connect(0)?, "bull:id", &format!("bull:{n}")));
+
+    // Only the proxy knows that "lock:" relies on hash tags, and only the masters know that "cart:" does.
+    script(["lock:{a}", "owner:{a}"])?;
+    pipe().set("cart:{a}", 1).set("spring:1", 1).set("spring:2", 1).exec(&mut connect(0)?)?;
+    assert!(script(["lock:1", "lock:2"]).unwrap_err().to_string().contains("would separate"));
+    script(["once:1", "once:2"]).unwrap_err();
+    for _ in 0..3 {
+        heartbeat(1).unwrap_err();
+        undeclared().unwrap_err();
+        for prefix in ["test", "lock:", "cart:", "spring:"] {
+            script([&format!("{prefix}1"), &format!("{prefix}2")]).unwrap_err();
+        }
+    }
+    advice_with(&local, r#"{prefix: "spring:"}  # 2 keys, "#).await?;
+    advice_with(&local, r#"{prefix: "bull:"}"#).await?;
+    let spec = advised_spec(&local.plan(2).await?);
+    let groups = json!([{"prefix": "bull:"}, {"prefix": "spring:"}]);
+    assert_eq!(spec, json!({"keyGroups": groups, "proxy": {"splitTransactionsFor": {"databases": [1]}}}));
+
+    local.apply(&patient_manifest("refused", 2, 0, &spec)).await?;
+    settled(&local, Size { shards: 2, nodes: 1 }).await?;
+    local.wait("the new proxy settings", SETTLE_WITHIN, |_| heartbeat(1).is_ok()).await?;
+    heartbeat(0).unwrap_err();
+    undeclared()?;
+    script(["spring:1", "spring:2"])?;
+    Ok(script(["lock:{a}", "cart:{a}"])?)
 }

@@ -73,7 +73,6 @@ async fn job_queues_and_a_cache_outlive_their_master() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Java, Maven and Debian's ruby-sidekiq"]
 async fn sidekiq_and_spring_session_outlive_their_master() -> Result<()> {
     outlive_their_master(&[Program("ruby", "sidekiq_jobs"), Program("java", "SpringSessions")]).await
 }

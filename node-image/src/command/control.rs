@@ -6,6 +6,7 @@ use std::time::Duration;
 use kv_core::control::{Consent, NodeReport, NodeState, digest};
 use kv_core::directive;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
+use kv_core::key_groups::advice::Observation;
 use kv_core::pulse;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::SlotSet;
@@ -15,7 +16,6 @@ use kv_core::users::Table;
 use super::admin::shared;
 use super::{Args, CommandError, CommandResult};
 use crate::resp::Reply;
-use crate::server::connections::combined::Combined;
 use crate::server::counters::load::sample;
 use crate::server::storage::Storage;
 use crate::server::{
@@ -62,8 +62,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"combined" if args.len() == 2 => {
             return tell_combined(
                 &mut server.clients.reply(&server.tunables, key),
-                &server.connections.combined,
-                server.clock,
+                &server.connections.combined.combinations(&server.routing, server.clock.instant),
             );
         }
         b"damage" if args.len() == 2 => {
@@ -360,9 +359,8 @@ fn groups(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
 }
 
 /// `KV COMBINED`: replies with the key prefixes that clients have used together.
-fn tell_combined(reply: &mut Reply<'_>, combined: &Combined, clock: Clock) -> CommandResult {
-    let text = serde_json::to_vec(&combined.combinations(clock.instant))
-        .map_err(|error| CommandError::text(format!("ERR {error}")))?;
+fn tell_combined(reply: &mut Reply<'_>, list: &[Observation]) -> CommandResult {
+    let text = serde_json::to_vec(list).map_err(|error| CommandError::text(format!("ERR {error}")))?;
     reply.bulk(&text);
     Ok(())
 }

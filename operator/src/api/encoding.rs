@@ -26,6 +26,7 @@ pub(crate) const NEWER_FIELDS: &[&str] = &[
     "spec.state",
     "spec.storage.tiering",
     "spec.storage.volume.maxSize",
+    "spec.proxy.splitTransactionsFor",
     "spec.proxy.transactionsAcrossShards",
     "spec.updates",
 ];

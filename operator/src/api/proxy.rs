@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::fields::null_as_default;
-use super::transactions::AcrossShards;
+use super::transactions::{AcrossShards, SplitClients};
 use super::validate::Findings;
 use super::{Access, AccessUser, KvClusterSpec, PasswordPlace, ServiceTemplate, schema};
 use crate::object::Quantity;
@@ -31,6 +31,10 @@ const MOST_REPLICAS: u16 = 64;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default, rename_all = "camelCase")]
 #[serde(expecting = "an object")]
+#[schemars(extend("x-kubernetes-validations" = [{
+    "rule": "!has(self.splitTransactionsFor) || !has(self.transactionsAcrossShards) || self.transactionsAcrossShards != 'Split'",
+    "message": "spec.proxy.transactionsAcrossShards: Split applies to all clients; remove it to use splitTransactionsFor",
+}]))]
 pub(crate) struct Proxy {
     /// Number of proxies. A local cluster has one, or none if this is 0.
     #[schemars(range(min = 0, max = 64))]
@@ -58,6 +62,11 @@ pub(crate) struct Proxy {
     #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "AcrossShards::is_default")]
     #[schemars(schema_with = "AcrossShards::schema")]
     pub transactions_across_shards: AcrossShards,
+
+    /// Applies `transactionsAcrossShards: Split` only to clients that match any of these users or databases. Set
+    /// this field instead of `Split`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub split_transactions_for: Option<SplitClients>,
 }
 
 impl Default for Proxy {
@@ -69,6 +78,7 @@ impl Default for Proxy {
             resources: None,
             service: None,
             transactions_across_shards: AcrossShards::default(),
+            split_transactions_for: None,
         }
     }
 }
@@ -222,6 +232,7 @@ impl Findings {
         self.require(proxy.replicas <= MOST_REPLICAS, "spec.proxy.replicas", || {
             format!("must be from 0 to {MOST_REPLICAS}, not {}", proxy.replicas)
         });
+        self.split_clients(proxy);
         let bounds = Duration::from_millis(100)..=Duration::from_hours(1);
         self.duration(
             "spec.proxy.reads.maxStaleness",
@@ -252,6 +263,12 @@ mod tests {
             ("proxy: {replicas: 65}", "spec.proxy.replicas"),
             ("proxy: {reads: {maxStaleness: 99ms}}", "spec.proxy.reads.maxStaleness"),
             ("proxy: {resources: {limits: {memory: 1GB}}}", "spec.proxy.resources.limits.memory"),
+            ("proxy: {splitTransactionsFor: {users: [jobs], databases: [1]}}", ""),
+            ("proxy: {splitTransactionsFor: {users: ['']}}", "spec.proxy.splitTransactionsFor.users"),
+            (
+                "proxy: {splitTransactionsFor: {}, transactionsAcrossShards: Split}",
+                "spec.proxy.transactionsAcrossShards",
+            ),
             (TAKEN, ""),
             (&format!("proxy: {{}}, {TAKEN}"), "spec.proxy"),
             #[cfg(feature = "kubernetes")]

@@ -43,8 +43,8 @@ pub struct KvClusterStatus {
     /// - SourceFenced: after the cutover, the source accepts no writes.
     /// - Rebalancing: slots are migrating between shards.
     /// - Secure: the nodes accept only TLS and presented a valid certificate.
-    /// - Shardable: the keys that clients use together on a single shard need no key groups. If false, the
-    ///   message lists the required groups as YAML.
+    /// - Shardable: the keys that clients use together need no further key groups. If false, the
+    ///   message lists the required settings as YAML.
     /// - Paused: changes are deferred because of spec.state.
     /// - Hibernated: all nodes are stopped because of spec.state.
     /// - Restorable: the store has every object that a restore of the latest writes needs, and no drill has failed

@@ -162,14 +162,14 @@ pub(crate) fn remarks(cluster: &KvCluster, watched: Watched, now: Timestamp) -> 
     lines.extend(problems.take(SHOWN_PROBLEMS));
     lines.extend(moving(&status));
     let advice = cluster.spec.memory_advice().into_iter().chain(cluster.spec.proxy_advice());
-    let advice = advice.chain(cluster.spec.network_advice());
+    let advice = advice.chain(cluster.spec.network_advice()).chain(redisson_warning(cluster));
     lines.extend(advice.map(|advice| format!("Note: {advice}")));
     lines.extend(status.failovers.first().map(|last| change_of_master(last, now)));
     lines.extend(
         shardable(cluster)
             .filter(|condition| condition.status == "False")
             .into_iter()
-            .flat_map(before_growth),
+            .flat_map(sharding_advice),
     );
     lines
 }
@@ -179,9 +179,20 @@ pub(super) fn shardable(cluster: &KvCluster) -> Option<&Condition> {
     cluster.status.as_ref()?.conditions.iter().find(|condition| condition.type_ == SHARDABLE)
 }
 
+/// Warns about a key group that earlier releases suggested.
+fn redisson_warning(cluster: &KvCluster) -> Option<String> {
+    kv_core::key_groups::advice::hides_cluster(&cluster.validate().ok()?.key_groups).then(|| {
+        "a key group includes the keys test1 and test2, so Redisson 4 cannot detect the cluster and its locks expire \
+         while they are held. If you use Redisson, remove the group and restart the clients"
+            .to_owned()
+    })
+}
+
 /// Formats the Shardable condition: an explanation followed by YAML to paste.
-pub(super) fn before_growth(condition: &Condition) -> Vec<String> {
-    format!("Before adding a second shard: {}", condition.message).lines().map(str::to_owned).collect()
+pub(super) fn sharding_advice(condition: &Condition) -> Vec<String> {
+    let is_sharded = condition.reason == crate::engine::REQUESTS_REFUSED;
+    let heading = if is_sharded { "Cross-slot errors" } else { "Before adding a second shard" };
+    format!("{heading}: {}", condition.message).lines().map(str::to_owned).collect()
 }
 
 fn change_of_master(receipt: &Receipt, now: Timestamp) -> String {

@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 
 use super::{Failure, print};
+pub(crate) use crate::byte_size::size;
 
 /// Output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -53,19 +54,6 @@ pub(crate) fn age(seconds: i64) -> String {
         7200..172_800 => format!("{}h", seconds / 3600),
         _ => format!("{}d", seconds / 86_400),
     }
-}
-
-/// Formats a byte count in Redis's human-readable style, such as `1.50M`.
-pub(crate) fn size(bytes: u64) -> String {
-    const UNITS: [(&str, u32); 4] = [("T", 40), ("G", 30), ("M", 20), ("K", 10)];
-    let unit = UNITS.iter().find(|(_, bits)| bytes >> bits > 0);
-    unit.map_or_else(
-        || format!("{bytes}B"),
-        |(name, bits)| {
-            let hundredths = (u128::from(bytes) * 100) >> bits;
-            format!("{}.{:02}{name}", hundredths / 100, hundredths % 100)
-        },
-    )
 }
 
 #[cfg(test)]

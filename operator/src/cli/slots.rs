@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::Failure;
 use super::client::{SlotSizes, Who};
-use super::overview::{before_growth, shardable};
+use super::overview::{shardable, sharding_advice};
 use super::reach::Reach;
 use super::show::{columns, size, words};
 use crate::api::{
@@ -198,6 +198,7 @@ pub(super) fn preview(
         notes.extend(migration_notes(cluster, owned.len()));
     }
     notes.extend(keys_in_the_way(cluster));
+    notes.extend(shardable(cluster).into_iter().flat_map(sharding_advice));
     let shards = after(shards, &owned, &usages, &moves);
     Ok(Preview { moves, shards, bytes_per_second: rate(cluster), notes })
 }
@@ -252,7 +253,6 @@ fn migration_notes(cluster: &KvCluster, shards: usize) -> Vec<String> {
     }
     if shards == 1 {
         notes.push(SECOND_SHARD.to_owned());
-        notes.extend(shardable(cluster).into_iter().flat_map(before_growth));
     }
     notes
 }

@@ -10,6 +10,7 @@ use kv_core::control::{Consent, STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
 use kv_core::directive::SharedDirectives;
 use kv_core::heartbeat::Heartbeat;
 use kv_core::id::{ClusterUid, Epoch};
+use kv_core::key_groups::advice::{Constraints, ProxyReport};
 use kv_core::key_groups::protocol::{Order, Report};
 use kv_core::opinion::Trouble;
 use kv_core::pulse::{Answer, ReportExtension};
@@ -386,6 +387,15 @@ impl NodeClient {
     pub(super) async fn try_ask<T: DeserializeOwned>(&self, command: &'static str) -> Option<T> {
         let line = self.line.lock().await.clone()?;
         let reply = line.call(&Command::new(command).finish(), HEARTBEAT_TIMEOUT).await.ok()?;
+        serde_json::from_slice(reply.value().bytes()).ok()
+    }
+
+    /// Exchanges key group advice with a proxy. Returns `None` if the proxy is not connected, or is too old.
+    pub(super) async fn proxy_advice(&self, constraints: &Constraints) -> Option<ProxyReport> {
+        let line = self.line.lock().await.clone()?;
+        let mut command = Command::new("PROXY ADVICE");
+        command.bytes(&serde_json::to_vec(constraints).ok()?);
+        let reply = line.call(&command.finish(), HEARTBEAT_TIMEOUT).await.ok()?;
         serde_json::from_slice(reply.value().bytes()).ok()
     }
 

@@ -98,7 +98,7 @@ pub(crate) use publish::{StatusReport, StatusSink};
 use report::Reporter;
 pub(crate) use resource::{FIELDS_LOST, UNKNOWN_FIELDS, build_status};
 pub use resource::{INVALID_SPEC, STALLED};
-pub(crate) use shardable::SHARDABLE;
+pub(crate) use shardable::{REQUESTS_REFUSED, SHARDABLE};
 use sight::ClusterView;
 pub(crate) use sight::{combine_reports, observe_once};
 use steady::ScaleInStabilizer;
@@ -196,6 +196,7 @@ pub(crate) struct ClusterEngine<P: Platform + 'static> {
     users: Users,
     /// The key groups of the nodes.
     groups: groups::Groups,
+    advisor: Option<shardable::Advisor>,
     /// The directives that clients have set for all nodes.
     shared_directives: shared_directives::Known,
     /// The certificates, and which of them the nodes serve.
@@ -256,6 +257,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             login: None,
             users: Users::new(),
             groups: groups::Groups::default(),
+            advisor: None,
             shared_directives: shared_directives::Known::default(),
             tls: tls::Tls::new(),
             hibernation: lifecycle::Hibernation::default(),
@@ -359,7 +361,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let generation = wanted.generation.min(self.applied).min(self.notified);
         self.reporter.secure = self.secure(wanted, &observed);
         self.reporter.groups.clone_from(&self.groups.plan);
-        self.reporter.combinations = self.sight.prober.combinations();
+        self.reporter.shardable = self.shardable(&wanted.spec.key_groups, &plan);
         self.reporter.note_busy(self.sight.prober.busy());
         let problems =
             faults.into_iter().chain(refusals).chain(refused_volumes).chain(inventory.problems).collect();

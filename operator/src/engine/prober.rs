@@ -12,7 +12,7 @@ use std::time::Duration;
 use kv_core::capacity::PinnedByShard;
 use kv_core::directive::SharedDirectives;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::key_groups::advice::Combination;
+use kv_core::key_groups::advice::Observation;
 use kv_core::key_groups::protocol::{Order, Report};
 use kv_core::plan::{NodeObserved, Presence, Site};
 use kv_core::shard::NodeAddress;
@@ -142,7 +142,7 @@ impl NodeHandle {
     async fn list_forever(&self) {
         loop {
             self.combines.notified().await;
-            if let Some(list) = Box::pin(self.client.try_ask::<Vec<Combination>>("KV COMBINED")).await
+            if let Some(list) = Box::pin(self.client.try_ask::<Vec<Observation>>("KV COMBINED")).await
                 && std::mem::replace(&mut lock(&self.seen).combinations, list.clone()) != list
             {
                 self.wake.notify_one();
@@ -459,7 +459,7 @@ impl Prober {
     }
 
     /// The key prefixes that clients use together on a master that owns all slots.
-    pub(super) fn combinations(&self) -> Vec<Combination> {
+    pub(super) fn combinations(&self) -> Vec<Observation> {
         let seen = self.all().map(|node| lock(&node.seen));
         seen.filter(|seen| seen.has_combined_keys()).flat_map(|seen| seen.combinations.clone()).collect()
     }

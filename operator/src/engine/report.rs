@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use kv_core::capacity::PinnedByShard;
 use kv_core::condition::{Condition, ConditionType};
-use kv_core::key_groups::advice::Combination;
 use kv_core::plan::{
     Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, SourceStatus, Step, assess,
 };
@@ -46,8 +45,8 @@ pub(super) struct Reporter {
     pub secure: Option<(Condition, bool)>,
     /// Progress in applying the spec's key groups.
     pub groups: GroupsPlan,
-    /// The key prefixes that clients use together while a single shard owns all slots.
-    pub combinations: Vec<Combination>,
+    /// The settings that clients need with several shards.
+    pub shardable: Option<Condition>,
     /// Explains the changes that `spec.state` and `spec.updates` defer.
     pub lifecycle: LifecycleStatus,
     /// Backup and restore status.
@@ -83,7 +82,7 @@ impl Reporter {
             health: Health::of(before),
             secure: None,
             groups: GroupsPlan::default(),
-            combinations: Vec::new(),
+            shardable: None,
             pinned: PinnedByShard::new(),
             autoscaling: None,
             update: None,
@@ -284,9 +283,7 @@ impl Reporter {
             let messages: Vec<_> = wanted.risks.iter().map(|risk| risk.message.as_str()).collect();
             Condition::new(ConditionType::RiskySpec, true, &first.reason, messages.join("; "))
         }));
-        if !self.combinations.is_empty() {
-            conditions.extend(super::shardable::condition(&wanted.spec.key_groups, &self.combinations));
-        }
+        conditions.extend(self.shardable.clone());
         let overview = self.annotate(nodes.overview, losses);
         let serves = plan.shards.iter().all(|shard| shard.serving || shard.follows);
         let is_whole = serves && overview.ready_nodes >= overview.total_nodes;

@@ -10,7 +10,7 @@ use kv_core::capacity::PinnedMemory;
 use kv_core::control::{DataState, LinkState, NodeReport, NodeState};
 use kv_core::heartbeat::Heartbeat;
 use kv_core::id::{Epoch, NodeId};
-use kv_core::key_groups::advice::Combination;
+use kv_core::key_groups::advice::Observation;
 use kv_core::load::SlotLoads;
 use kv_core::opinion::{self, Trouble};
 use kv_core::plan::NodeObserved;
@@ -87,7 +87,7 @@ pub(super) struct Seen {
     busy: Option<Box<(Heartbeat, Timestamp)>>,
     pub(super) refuses_heartbeats: bool,
     /// The last reply to `KV COMBINED`.
-    pub(super) combinations: Vec<Combination>,
+    pub(super) combinations: Vec<Observation>,
 }
 
 /// Whether a node reports that it is a replica in sync with its upstream.

@@ -1,38 +1,169 @@
-//! The `Shardable` condition. It reports which key prefixes clients use together on a single-shard cluster,
-//! and the spec that they would need with several shards.
+//! The `Shardable` condition, which lists the settings that clients need with several shards.
+//!
+//! A background task combines the records of the masters and proxies, and has the masters measure the suggested
+//! groups. A reconciliation pass only publishes the task's inputs and reads its latest result.
 
+mod scan;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
 use kv_core::condition::{Condition, ConditionType};
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Combination, Way, yaml};
+use kv_core::key_groups::advice::{Constraints, Observation, ProxyReport, Suggestion, Way};
+use kv_core::plan::Plan;
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
+
+use self::scan::Scan;
+use super::ClusterEngine;
+use super::client::NodeClient;
+use super::prober::NodeHandle;
+use crate::provider::Platform;
 
 /// The type of the condition.
 pub(crate) const SHARDABLE: &str = ConditionType::Shardable.as_str();
 
+/// The reason in a cluster that already has several shards.
+pub(crate) const REQUESTS_REFUSED: &str = "CrossSlotRequestsRefused";
+
 const KEYS_COMBINED: &str = "KeysCombined";
 const PROXY_SPLITS: &str = "ProxySplitsCommands";
 
-/// Builds the condition, or returns `None` if no client has used keys together. The message
-/// is YAML after its first line.
-pub(super) fn condition(groups: &KeyGroups, combinations: &[Combination]) -> Option<Condition> {
-    let status = combinations.iter().all(|one| one.way == Way::Split);
-    let (reason, summary) = match status {
-        true => (
+/// Polling interval for the proxies and for a running scan.
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// Maximum number of observations considered, which bounds the time for computing a suggestion.
+const MOST_OBSERVATIONS: usize = 256;
+
+#[derive(Clone)]
+struct Inputs {
+    /// The groups in the spec.
+    groups: KeyGroups,
+    is_sharded: bool,
+    of_nodes: Vec<Observation>,
+    proxies: BTreeMap<String, Arc<NodeClient>>,
+    /// `None` while a scan would be incomplete, or would interrupt the scan for a change of key groups.
+    masters: Option<Vec<NodeHandle>>,
+}
+
+/// Handle to the background task. Dropping it aborts the task.
+pub(super) struct Advisor {
+    inputs: watch::Sender<Inputs>,
+    result: watch::Receiver<Option<Condition>>,
+    task: AbortHandle,
+}
+
+impl Drop for Advisor {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+impl<P: Platform + 'static> ClusterEngine<P> {
+    /// Returns the latest condition, or `None` if clients need no advice. `groups` are the groups in the spec.
+    pub(super) fn shardable(&mut self, groups: &KeyGroups, plan: &Plan) -> Option<Condition> {
+        let (of_nodes, proxies) = (self.sight.prober.combinations(), self.proxies.clients());
+        if of_nodes.is_empty() && proxies.is_empty() {
+            self.advisor = None;
+            return None;
+        }
+        let configs =
+            || plan.shards.iter().filter_map(|shard| shard.config.as_ref()).filter(|it| !it.slots.is_empty());
+        let can_scan = self.groups.plan.delay.is_none()
+            && plan.under_way.is_empty()
+            && plan.shards.iter().all(|it| it.serving);
+        let masters = can_scan
+            .then(|| configs().map(|config| self.sight.prober.node(config.master)).collect())
+            .flatten();
+        let inputs =
+            Inputs { groups: groups.clone(), is_sharded: configs().count() > 1, of_nodes, proxies, masters };
+        // Advice for another spec or topology must not be shown, so start again.
+        self.advisor.take_if(|advisor| {
+            let before = advisor.inputs.borrow();
+            before.groups != inputs.groups || before.is_sharded != inputs.is_sharded
+        });
+        let Some(advisor) = &self.advisor else {
+            let ((inputs, latest), (publish, result)) = (watch::channel(inputs), watch::channel(None));
+            let task = tokio::spawn(advise(latest, publish, Arc::clone(&self.wake))).abort_handle();
+            self.advisor = Some(Advisor { inputs, result, task });
+            return None;
+        };
+        advisor.inputs.send_replace(inputs);
+        advisor.result.borrow().clone()
+    }
+}
+
+async fn advise(
+    latest: watch::Receiver<Inputs>,
+    result: watch::Sender<Option<Condition>>,
+    wake: Arc<Notify>,
+) {
+    let mut reports = BTreeMap::<String, ProxyReport>::new();
+    let (mut scan, mut constraints) = (None::<Scan>, Constraints::default());
+    loop {
+        let inputs = latest.borrow().clone();
+        constraints.groups = Some(inputs.groups.clone());
+        let replies = join_all(inputs.proxies.values().map(|proxy| proxy.proxy_advice(&constraints))).await;
+        reports.retain(|name, _| inputs.proxies.contains_key(name));
+        reports.extend(
+            inputs.proxies.keys().zip(replies).filter_map(|(name, reply)| Some((name.clone(), reply?))),
+        );
+
+        let observations = observations(&inputs, &reports);
+        let split = reports.values().next().map(|report| report.split.clone()).unwrap_or_default();
+        constraints.tag_dependent =
+            reports.values().flat_map(|report| report.tag_dependent.clone()).collect();
+        let mut suggestion = Suggestion::new(&observations, &constraints, &split);
+        scan = suggestion.groups().map(|groups| Scan::of(groups, scan.take()));
+        if let Some(scan) = &mut scan {
+            if let Some(masters) = &inputs.masters {
+                scan.advance(masters).await;
+            }
+            constraints.tag_dependent.extend(scan.tag_dependent());
+            suggestion = Suggestion::new(&observations, &constraints, &split);
+        }
+        let lines = suggestion.yaml(|prefix| Some(scan.as_ref()?.describe(prefix)));
+        let condition = condition(inputs.is_sharded, &observations, &lines);
+        if result.send_replace(condition.clone()) != condition {
+            wake.notify_one();
+        }
+        tokio::time::sleep(PERIOD).await;
+    }
+}
+
+/// Merges the records of all processes, with repeated traffic first.
+fn observations(inputs: &Inputs, reports: &BTreeMap<String, ProxyReport>) -> Vec<Observation> {
+    let of_proxies = reports.values().flat_map(|report| &report.refusals).filter(|_| inputs.is_sharded);
+    let all: BTreeSet<_> = inputs.of_nodes.iter().chain(of_proxies).map(|one| (one.is_rare, one)).collect();
+    // A mistyped command is no reason for a condition.
+    if inputs.is_sharded && all.iter().all(|(is_rare, _)| *is_rare) {
+        return Vec::new();
+    }
+    all.into_iter().take(MOST_OBSERVATIONS).map(|(_, one)| one.clone()).collect()
+}
+
+/// Builds the condition, whose message is YAML after its first line.
+fn condition(is_sharded: bool, observations: &[Observation], yaml: &[String]) -> Option<Condition> {
+    let status = observations.iter().all(|one| one.combination.way == Way::Split);
+    let (reason, summary) = match (status, is_sharded) {
+        (true, _) => (
             PROXY_SPLITS,
             "clients are combining keys from several slots, in ways that the proxy also supports across \
              shards",
         ),
-        false => (
+        (false, false) => (
             KEYS_COMBINED,
             "clients are combining keys from several slots; with several shards they need the proxy and \
              these settings:",
         ),
+        (false, true) => (
+            REQUESTS_REFUSED,
+            "requests with keys from several slots were refused in the last hour; they need these changes:",
+        ),
     };
-    let lines = yaml(groups, combinations);
-    let message = format!("{summary}\n{}", lines.join("\n"));
-    (!lines.is_empty()).then(|| Condition {
-        kind: ConditionType::Shardable,
-        status,
-        reason: reason.into(),
-        message,
-    })
+    let message = format!("{summary}\n{}", yaml.join("\n"));
+    (!yaml.is_empty()).then(|| Condition::new(ConditionType::Shardable, status, reason, message))
 }

@@ -20,6 +20,7 @@ pub struct ProxySettings {
     pub max_wait: Duration,
     protected_mode: bool,
     splits_transactions: bool,
+    split_clients: Option<Value>,
 }
 
 /// The part of a proxy's configuration that depends on where it runs.
@@ -49,6 +50,7 @@ impl ProxySettings {
         Self {
             reads: proxy.reads.clone(),
             splits_transactions: spec.splits_transactions(),
+            split_clients: proxy.split_transactions_for.as_ref().map(|clients| json!(clients)),
             max_wait: duration(&spec.failover.down_after).unwrap_or_default() + ELECTION,
             protected_mode: protected.is_none_or(|(_, value)| !value.to_string().eq_ignore_ascii_case("no")),
         }
@@ -76,6 +78,10 @@ impl ProxySettings {
         // Omit the setting by default, so that the file is unchanged and older proxies can still read it.
         if let (Value::Object(config), true) = (&mut config, self.splits_transactions) {
             config.insert("transactionsAcrossShards".to_owned(), "Split".into());
+        }
+        // An older proxy rejects this setting at startup.
+        if let (Value::Object(config), Some(clients)) = (&mut config, &self.split_clients) {
+            config.insert("splitTransactionsFor".to_owned(), clients.clone());
         }
         // Key order must not depend on a dependency's feature flags, because any change to the text restarts
         // all proxies.

@@ -217,10 +217,15 @@ pub(super) const SECTIONS: &[Section] = &[
     Section {
         heading: "### Shardable",
         text: "Present once clients of a single-shard cluster have used keys from several slots together. \
-                True if they would not need key groups with several shards.",
+                True if they would not need key groups with several shards. With several shards, \
+                present and false for an hour after repeated cross-slot errors.",
         reasons: &[
             ("ProxySplitsCommands", "The proxy supports these requests across shards."),
             ("KeysCombined", "The clients would need the proxy and the settings in the message."),
+            (
+                "CrossSlotRequestsRefused",
+                "Cross-slot requests are failing. The message lists the settings that they need.",
+            ),
         ],
     },
     Section {

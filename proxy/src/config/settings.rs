@@ -1,9 +1,11 @@
 //! The complete proxy settings. New settings go here, because adding a field to [`Config`] would break
 //! callers that use struct literals.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 
+use kv_core::key_groups::advice::SplitScope;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{DeserializeSeed, IntoDeserializer, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -18,6 +20,15 @@ pub struct Settings {
     pub config: Config,
     /// How to handle a transaction whose keys span slots.
     pub transactions_across_shards: TransactionsAcrossShards,
+    split_transactions_for: Option<SplitClients>,
+}
+
+/// The value of `splitTransactionsFor`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields, expecting = "an object such as {users: [jobs], databases: [1]}")]
+struct SplitClients {
+    users: BTreeSet<String>,
+    databases: BTreeSet<u64>,
 }
 
 /// How to handle a transaction whose keys span slots.
@@ -38,6 +49,15 @@ impl Settings {
     /// If the file cannot be read, or has an unknown setting.
     pub fn read(path: &Path) -> Result<Self, ConfigError> {
         read_file(path)
+    }
+
+    pub(crate) fn split_scope(&self) -> SplitScope {
+        let SplitClients { users, databases } = self.split_transactions_for.clone().unwrap_or_default();
+        SplitScope {
+            everyone: self.transactions_across_shards == TransactionsAcrossShards::Split,
+            users,
+            databases,
+        }
     }
 }
 
@@ -64,6 +84,11 @@ impl<'de> Visitor<'de> for Settings {
 
     fn visit_map<M: MapAccess<'de>>(mut self, map: M) -> Result<Self, M::Error> {
         self.config = Config::deserialize(MapAccessDeserializer::new(OfConfig { map, others: &mut self }))?;
+        if self.split_transactions_for.is_some() && self.split_scope().everyone {
+            return Err(serde::de::Error::custom(
+                "transactionsAcrossShards: Split applies to all clients; remove it to use splitTransactionsFor",
+            ));
+        }
         Ok(self)
     }
 }
@@ -83,6 +108,7 @@ impl<'de, M: MapAccess<'de>> MapAccess<'de> for OfConfig<'_, M> {
                 "transactionsAcrossShards" => {
                     self.others.transactions_across_shards = self.map.next_value()?
                 }
+                "splitTransactionsFor" => self.others.split_transactions_for = self.map.next_value()?,
                 _ => return seed.deserialize(key.into_deserializer()).map(Some),
             }
         }

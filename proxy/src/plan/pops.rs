@@ -2,6 +2,7 @@
 //!
 //! Only one pop is in flight at a time, so every popped element reaches the client.
 
+use kv_core::key_groups::advice::SplitScope;
 use kv_core::slot::Slot;
 use kv_data::command::Args;
 
@@ -35,7 +36,7 @@ pub struct Pops {
 impl Pops {
     /// Whether `command` pops from the first non-empty key, and so can be emulated this way.
     pub fn suit(command: &str) -> bool {
-        matches!(command, "blpop" | "brpop" | "bzpopmin" | "bzpopmax" | "blmpop" | "bzmpop")
+        SplitScope::POPS.contains(&command)
     }
 
     /// Splits a request, given each key's index and slot. Errors match those of a node.

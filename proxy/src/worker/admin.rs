@@ -143,6 +143,7 @@ impl Serve<'_> {
             (b"info", 2) => self.permit(args, &[b"INFO", b"cluster"])?,
             (b"slowlog", 3) if args.is(2, "reset") => self.permit(args, RESET_SLOW_LOG)?,
             (b"slowlog" | b"hotkeys", 2 | 3) => self.permit(args, &[b"SLOWLOG", b"GET", b"0"])?,
+            (b"advice", 3) if self.client.login == Login::Own => self.exchange_advice(args),
             (b"map", 3 | 4) if self.client.login == Login::Own => self.take_map(args),
             (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own user may send a cluster map"),
             (word, _) => self.refuse(format!(

@@ -4,7 +4,6 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kv_core::key_groups::advice::Way;
 use kv_data::command::Args;
 
 use super::client::Client;
@@ -88,7 +87,7 @@ impl Serve<'_> {
             (None, Some(command @ crate::table::Command { handling: Handling::Split(how), .. })) => {
                 self.parts(*how, command, Args::new(&words), traits)
             }
-            _ => Err(super::cross_slot::error(view, [], Way::Atomic)),
+            _ => Err(super::cross_slot::error("give the keys the same hash tag")),
         };
         match parts {
             Ok(mut parts) => {

@@ -297,7 +297,7 @@ impl Hub {
             (identity.db != 0 && lane != Lane::Listener, &[b"SELECT", db.as_bytes()], required),
             (lane == Lane::Replica && kind.is_cluster, &[b"READONLY"], required),
             (
-                self.shared.splits_transactions
+                self.splits_for(identity)
                     && kind.is_kv
                     && matches!(lane, Lane::Master | Lane::Publisher | Lane::Own),
                 &[b"HELLO", protocol, b"CROSSSLOT"],

@@ -14,6 +14,7 @@ mod cross_slot;
 mod dispatch;
 mod finish;
 mod flush;
+mod hash_tags;
 mod hub;
 mod job;
 mod large_requests;

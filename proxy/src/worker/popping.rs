@@ -16,7 +16,7 @@ impl Serve<'_> {
     pub fn splits_pop(&self, view: &View, command: &Command) -> bool {
         // A single shard runs the command unsplit, unless that would block slot migration.
         let is_whole = view.is_one_server() && !view.kind.is_spread;
-        self.hub.shared.splits_transactions && !is_whole && Pops::suit(&command.name)
+        self.hub.splits_for(&self.client.profile.identity) && !is_whole && Pops::suit(&command.name)
     }
 
     /// Starts a split blocking pop. The pipeline must be empty.

@@ -231,6 +231,8 @@ impl Serve<'_> {
                 self.take_caching();
                 return Ok(());
             }
+        } else if keys.access.keys.len() > 1 || command.runs_script {
+            self.hub.note_hash_tags(command, args);
         }
         let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
         job.traits = Traits {

@@ -9,7 +9,9 @@ use std::rc::Rc;
 
 use kv_core::slot::Slot;
 
+use super::hub::Hub;
 use super::job::{Finish, Job, More, Route, Then, Traits};
+use super::login::Identity;
 use super::requests::Keys;
 use super::serve::{Asked, Serve};
 use crate::pipeline::Access;
@@ -117,6 +119,13 @@ fn is_objection(reply: &[u8]) -> bool {
         let is_right = error.starts_with(b"EXECABORT Transaction discarded because of: NOPERM ");
         !(is_right && error.ends_with(b"'discard' command"))
     })
+}
+
+impl Hub {
+    /// Whether the cross-slot transactions and blocking pops of such a client are split.
+    pub(super) fn splits_for(&self, identity: &Identity) -> bool {
+        self.shared.split.includes(identity.user(), identity.db.cast_unsigned())
+    }
 }
 
 impl Serve<'_> {

@@ -5,6 +5,7 @@
 //! `split_transaction` handles cross-slot transactions, if enabled.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use kv_core::key_groups::{KeyGroups, LONGEST};
 use kv_core::slot::Slot;
@@ -53,6 +54,8 @@ pub(super) struct Transaction {
     selects: bool,
     /// Whether the transaction failed for lack of memory, so that further commands are not kept.
     is_oversized: bool,
+    /// When the first command was rejected as cross-slot.
+    pub refused_at: Option<Instant>,
 }
 
 impl Transaction {
@@ -148,7 +151,7 @@ impl Serve<'_> {
     }
 
     fn open_transaction(&mut self) {
-        let may_split = self.hub.shared.splits_transactions && self.hub.view.kind.is_cluster;
+        let may_split = self.hub.splits_for(&self.client.profile.identity) && self.hub.view.kind.is_cluster;
         let extras = self.client.extras();
         // Never split after WATCH, because the client relies on atomicity.
         let pieces = (may_split && extras.watch.is_none()).then(Pieces::default);
@@ -255,6 +258,9 @@ impl Serve<'_> {
         transaction.publishes |= publishes;
         transaction.may_be_long |= cost::may_be_long(command, asked.args);
         transaction.scripts.extend(script);
+        if fits {
+            self.hub.note_hash_tags(command, asked.args);
+        }
         self.answer(|reply| reply.simple("QUEUED"));
     }
 
@@ -348,6 +354,7 @@ impl Serve<'_> {
                 .as_ref()
                 .is_none_or(|watch| Some(watch.slot) == keys.slot || watch.is_outdated(&self.hub.view));
         if fits || self.hub.view.is_one_server() {
+            self.hub.note_hash_tags(command, asked.args);
             let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
             job.traits.on_own_link = true;
             self.submit_finishing(job, Finish::Watch);

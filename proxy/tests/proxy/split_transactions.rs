@@ -70,3 +70,19 @@ fn nothing_runs_while_a_shard_has_no_master() {
     assert!(reply.contains("CLUSTERDOWN this request made no changes"), "{reply}");
     cluster[0].client().expect("DBSIZE", "0");
 }
+
+#[test]
+fn split_can_be_limited_to_users() {
+    let cluster = Server::cluster(2);
+    for server in &cluster {
+        server.client().expect("ACL SETUSER jobs on >pw ~* +@all", "OK");
+    }
+    let proxy = Proxy::start(&cluster[0], "splitTransactionsFor: {users: [jobs]}");
+    let (mut client, low, high) = (proxy.client(), key_of(0, 2), key_of(1, 2));
+    let (both, pop) = (format!("RPUSH {low} a\nRPUSH {high} b"), format!("BLPOP {low} {high} 1"));
+    assert!(exec(&mut client, &both).starts_with("-EXECABORT "));
+    client.expect_part(&pop, r#"splitTransactionsFor: {users: ["default", "jobs"]}"#);
+    client.expect("AUTH jobs pw", "OK");
+    assert_eq!(exec(&mut client, &both), "[1 1]");
+    assert!(client.ask(&pop).starts_with('['));
+}

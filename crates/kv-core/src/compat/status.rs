@@ -90,7 +90,9 @@ impl From<Condition> for condition::Condition {
         let kind = match (kind, reason.as_str()) {
             (_, "PausedBySpec") => ConditionType::Paused,
             (_, "StoppingNodes" | "NodesStopped" | "StartingNodes") => ConditionType::Hibernated,
-            (_, "KeysCombined" | "ProxySplitsCommands") => ConditionType::Shardable,
+            (_, "KeysCombined" | "ProxySplitsCommands" | "CrossSlotRequestsRefused") => {
+                ConditionType::Shardable
+            }
             (ConditionKind::Ready, _) => ConditionType::Ready,
             (ConditionKind::Progressing, _) => ConditionType::Progressing,
             (ConditionKind::Degraded, _) => ConditionType::Degraded,

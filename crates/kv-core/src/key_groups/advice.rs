@@ -1,13 +1,29 @@
 //! Suggests key groups that would keep clients' multi-key requests working across shards.
 //!
+//! Nodes and proxies keep a `Record` of the keys that clients use together. `Suggestion` derives settings from the
+//! records, and `text` formats them for error replies and the status.
+//!
 //! Keys may contain secrets, so only their prefixes are ever shown.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod families;
+mod record;
+mod suggestion;
+#[cfg(test)]
+mod tests;
+mod text;
 
 use serde::{Deserialize, Serialize};
 
-use super::{KeyGroup, KeyGroups, MOST_GROUPS};
-use crate::slot::{Slot, hash_tag};
+#[doc(hidden)]
+pub use self::record::{Observation, Occasion, Record, Sender, tag_dependent_prefix};
+#[doc(hidden)]
+pub use self::suggestion::{Constraints, ProxyReport, SplitScope, Suggestion, hides_cluster};
+#[doc(hidden)]
+pub use self::text::error_hint;
+use super::KeyGroups;
+#[allow(deprecated)]
+pub use crate::compat::advice::{remedy, yaml};
+use crate::slot::hash_tag;
 
 /// Maximum length of a detected prefix, in bytes.
 const LONGEST_PREFIX: usize = 48;
@@ -22,6 +38,10 @@ const SHORTEST_NAME: usize = 4;
 /// Typical cache commands. A transaction with only these is usually just a pipeline.
 const OF_CACHES: [&str; 10] =
     ["get", "mget", "set", "mset", "setex", "psetex", "expire", "pexpire", "del", "unlink"];
+
+/// At startup, Redisson 4 sends a script with these keys. Unless the script fails with `CROSSSLOT`, Redisson renews
+/// all locks in one script, which a cluster rejects, and the locks expire while they are held.
+const REDISSON_PROBE: [&str; 2] = ["test1", "test2"];
 
 /// How keys are used together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -131,304 +151,4 @@ fn is_id(word: &str) -> bool {
 fn name_before_number(word: &str) -> &str {
     let name = word.trim_end_matches(|letter: char| letter.is_ascii_digit());
     if name.len() > 1 && !is_id(name) && name.chars().all(char::is_alphabetic) { name } else { "" }
-}
-
-/// Prefixes that must share a slot.
-#[derive(Default)]
-struct Family<'a> {
-    /// The cluster's existing groups in this family.
-    groups: Vec<&'a KeyGroup>,
-    prefixes: BTreeSet<&'a str>,
-}
-
-impl<'a> Family<'a> {
-    fn all(&self) -> impl Iterator<Item = &'a str> {
-        self.groups.iter().map(|group| group.prefix.as_str()).chain(self.prefixes.iter().copied())
-    }
-
-    /// Whether a key with this prefix may belong to the family.
-    fn meets(&self, prefix: &str) -> bool {
-        self.all().any(|own| own == prefix || covers(own, prefix) || covers(prefix, own))
-    }
-
-    fn into_groups(self) -> Vec<KeyGroup> {
-        if self.prefixes.is_empty() {
-            return self.groups.into_iter().cloned().collect();
-        }
-        let is_needed = |new: &&str| {
-            !new.is_empty()
-                && !self.all().any(|other| covers(other, new))
-                && self.groups.iter().all(|group| group.prefix != *new)
-        };
-        let old = self.groups.iter().map(|group| group.prefix.as_str());
-        let prefixes: Vec<_> = old.chain(self.prefixes.iter().copied().filter(is_needed)).collect();
-        let tag = match self.groups.first() {
-            _ if self.prefixes.contains("") => Some(""), // no group can hold the empty key
-            Some(group) => group.hash_tag.as_deref().or(Some(&group.prefix)),
-            None => prefixes.first().copied(),
-        };
-        prefixes.iter().map(|prefix| KeyGroup::new(prefix, tag.filter(|tag| tag != prefix))).collect()
-    }
-}
-
-/// Whether a group with the prefix `short` includes the keys with the longer prefix `long`.
-fn covers(short: &str, long: &str) -> bool {
-    !short.is_empty() && short.len() < long.len() && long.starts_with(short)
-}
-
-/// Returns the existing groups plus those needed to put each set of prefixes in a single slot.
-fn needed<'a>(groups: &'a KeyGroups, sets: impl IntoIterator<Item = Vec<&'a str>>) -> Vec<KeyGroup> {
-    let mut by_slot = BTreeMap::<Slot, Family<'_>>::new();
-    groups.iter().for_each(|group| by_slot.entry(group.slot()).or_default().groups.push(group));
-    let mut families: Vec<_> = by_slot.into_values().collect();
-    for set in sets {
-        let mut joined = Family::default();
-        for family in families.extract_if(.., |family| set.iter().any(|prefix| family.meets(prefix))) {
-            joined.groups.extend(family.groups);
-            joined.prefixes.extend(family.prefixes);
-        }
-        joined.prefixes.extend(set);
-        families.push(joined);
-    }
-    let mut families: Vec<_> = families.into_iter().map(Family::into_groups).collect();
-    families.sort_by_key(|groups| groups.first().map(|group| group.prefix.clone()));
-    families.concat()
-}
-
-/// Quotes `text` as a single-line YAML string.
-fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
-}
-
-fn as_yaml(group: &KeyGroup) -> String {
-    let tag = group.hash_tag.as_ref().map(|tag| format!(", hashTag: {}", quoted(tag)));
-    format!("{{prefix: {}{}}}", quoted(&group.prefix), tag.unwrap_or_default())
-}
-
-fn listed<'a>(prefixes: impl IntoIterator<Item = &'a str>) -> String {
-    prefixes.into_iter().collect::<BTreeSet<_>>().into_iter().map(quoted).collect::<Vec<_>>().join(", ")
-}
-
-/// Returns advice on how to use these keys together, to be appended to an error. `groups` is `None` for
-/// servers that do not support key groups.
-#[must_use]
-pub fn remedy<'a>(groups: Option<&KeyGroups>, keys: impl IntoIterator<Item = &'a [u8]>, way: Way) -> String {
-    const TAG: &str = "the same hash tag, as in {user1}:a and {user1}:b";
-    let (mut found, mut tagged, none) = (BTreeSet::new(), false, KeyGroups::default());
-    for key in keys {
-        tagged |= is_tagged(groups.unwrap_or(&none), key);
-        found.insert(prefix(key));
-        if found.len() > MOST_PREFIXES {
-            break;
-        }
-    }
-    let is_few = (1..=MOST_PREFIXES).contains(&found.len());
-    let prefixes = found.into_iter().collect::<Option<Vec<_>>>().filter(|_| is_few);
-    let remedy = match (prefixes, groups) {
-        _ if tagged => {
-            format!("the keys have different hash tags, or only some have one; give the keys {TAG}")
-        }
-        (Some(prefixes), Some(groups)) => {
-            let mut new = needed(groups, [prefixes]);
-            new.retain(|new| groups.iter().all(|old| old != new));
-            let new = new.iter().map(as_yaml).collect::<Vec<_>>().join(", ");
-            format!("add {new} to spec.keyGroups, or give the keys {TAG}")
-        }
-        (Some(prefixes), None) => format!("give the keys that begin with {} {TAG}", listed(prefixes)),
-        (None, _) => format!("give the keys {TAG}"),
-    };
-    match way {
-        Way::Pipeline => {
-            format!(
-                "if the transaction is only a pipeline, set the proxy's transactionsAcrossShards to Split; otherwise {remedy}"
-            )
-        }
-        Way::Split | Way::Atomic => remedy,
-    }
-}
-
-/// Returns the YAML lines that let proxy clients keep using these combinations with several shards. The
-/// output includes the existing `groups`.
-#[must_use]
-pub fn yaml(groups: &KeyGroups, combinations: &[Combination]) -> Vec<String> {
-    let of = |is: &dyn Fn(&Combination) -> bool| -> Vec<Vec<&str>> {
-        combinations.iter().filter(|one| is(one)).filter_map(Combination::both).collect()
-    };
-    let grouped = of(&|one| one.way != Way::Split && !one.is_whole_cache());
-    let atomic = of(&|one| one.way == Way::Atomic).concat();
-    let caches = of(&Combination::is_whole_cache).concat();
-    let mut pipelines = of(&|one| one.way == Way::Pipeline && !one.is_whole_cache()).concat();
-    pipelines.retain(|prefix| !atomic.contains(prefix));
-    let mut split = of(&|one| one.way == Way::Split).concat();
-    split.retain(|prefix| !caches.contains(prefix) && !grouped.iter().any(|set| set.contains(prefix)));
-
-    let mut lines = Vec::new();
-    if !grouped.is_empty() {
-        let all = needed(groups, grouped);
-        lines.push("  keyGroups:".into());
-        lines.extend(all.iter().take(MOST_GROUPS).map(|group| format!("    - {}", as_yaml(group))));
-        if all.len() > MOST_GROUPS {
-            lines.push(format!(
-                "    # {} more groups are needed, which exceeds the limit per cluster.",
-                all.len() - MOST_GROUPS
-            ));
-        }
-    }
-    if !caches.is_empty() {
-        lines.push("  proxy:".into());
-        lines.push(format!(
-            "    transactionsAcrossShards: Split  # for the cache with the prefix {}",
-            listed(caches)
-        ));
-    }
-    if !lines.is_empty() {
-        lines.insert(0, "spec:".into());
-    }
-    if !pipelines.is_empty() {
-        lines.push(format!(
-            "# If the transactions on {} are only pipelines, proxy.transactionsAcrossShards: Split keeps \
-             these keys spread across shards.",
-            listed(pipelines)
-        ));
-    }
-    if !split.is_empty() {
-        lines.push(format!("# No group is needed for {}: the proxy splits these commands.", listed(split)));
-    }
-    let left = || combinations.iter().filter(|one| one.way != Way::Split && one.both().is_none());
-    if left().any(|one| !one.tagged) {
-        lines.push(
-            "# Some keys begin with an id or are very short, so no group fits them. They need a hash tag."
-                .into(),
-        );
-    }
-    if left().any(|one| one.tagged) {
-        let prefixes = left().filter(|one| one.tagged).flat_map(|one| one.prefixes.iter().flatten());
-        let prefixes = listed(prefixes.map(String::as_str));
-        let which = if prefixes.is_empty() { prefixes } else { format!(" ({prefixes})") };
-        lines.push(format!(
-            "# Some keys{which} have different hash tags, or only some have one. Give them the same tag, \
-             since a group would override their tags."
-        ));
-    }
-    lines
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn groups(list: &[(&str, Option<&str>)]) -> KeyGroups {
-        list.iter().map(|(prefix, tag)| KeyGroup::new(prefix, *tag)).collect::<Vec<_>>().try_into().unwrap()
-    }
-
-    fn combined(keys: [&str; 2], way: Way) -> Combination {
-        let tagged = keys.iter().any(|key| is_tagged(&KeyGroups::default(), key.as_bytes()));
-        Combination { tagged, ..Combination::new(keys.map(|key| prefix(key.as_bytes())), way) }
-    }
-
-    #[test]
-    fn a_prefix_names_the_application_and_shows_no_id() {
-        for (key, expected) in [
-            (&b"rq:job:5f0c"[..], Some("rq:")),
-            (b"laravel_database_queues:default:reserved", Some("laravel_database_queues:")),
-            (b":1:foo", Some(":1:")),
-            (b"n8n:jobs", Some("n8n:")),
-            (b"_kombu.binding.celery", Some("_kombu.")),
-            (b"unacked_index", Some("unacked_")),
-            (b"asgi", Some("asgi")),
-            (b"sk_live_abcdefgh", Some("sk_")),
-            (b"user1", Some("user")),
-            (b"q:1", Some("q:")),
-            (b"cart{ann}:a", Some("cart")),
-            (b"celery\x06\x163", Some("celery")),
-            (b"celery-task-meta-550e8400-e29b-41d4", Some("celery-")),
-            (b"user1234:cart", Some("user")),
-            (b"token_hGfTyKdeWqPl", Some("token_")),
-            ("größe:1".as_bytes(), Some("größe:")),
-            (b"a\"b\\\nc:", Some("a\"b\\")),
-            (b"", Some("")),
-            (b"9f86d081884c7d65:a", None),
-            (b"ann@example.com:cart", None),
-            (b"\xff\xfe", None),
-            (b"ann.lee@example.com", None),
-            (b"{user1}:a", None),
-            (b"a", None),
-            (b"key1", None),
-            (b":::", None),
-            (&[b'a'; 1000], None),
-        ] {
-            assert_eq!(prefix(key), expected, "{}", key.escape_ascii());
-        }
-        assert!(prefix(("ab-".repeat(20) + ":").as_bytes()).unwrap().len() <= LONGEST_PREFIX);
-    }
-
-    #[test]
-    fn the_groups_that_are_found_give_the_keys_of_each_framework_one_slot() {
-        let frameworks: [(&[&str], usize); 7] = [
-            (&["rq:job:5f0c", "rq:queue:default", "rq:queues"], 1),
-            (&["bull:mail:wait", "bull:mail:17"], 1),
-            (&["arq:job:5f0c", "arq:queue"], 1),
-            (&["laravel_database_queues:default", "laravel_database_queues:default:reserved"], 1),
-            (&["dramatiq", "dramatiq:default.msgs"], 1),
-            (&["", "q:9f86d081884c7d65", "conj:auth_user:id=1", "schemes:auth_user"], 3),
-            (&["unacked", "unacked_index", "celery\x06\x163"], 2),
-        ];
-        let sets = frameworks.iter().flat_map(|(keys, _)| keys.windows(2));
-        let sets = sets.map(|pair| pair.iter().map(|key| prefix(key.as_bytes()).unwrap()).collect());
-        let found = KeyGroups::try_from(needed(&KeyGroups::default(), sets)).unwrap();
-        assert_eq!(found.iter().count(), frameworks.iter().map(|(_, count)| count).sum::<usize>());
-        let slots =
-            |keys: &[&str]| keys.iter().map(|key| found.slot(key.as_bytes())).collect::<BTreeSet<_>>();
-        assert!(frameworks.iter().all(|(keys, _)| slots(keys).len() == 1), "{found}");
-        assert_eq!(slots(&frameworks.map(|(keys, _)| keys[0])).len(), frameworks.len(), "each has its own");
-    }
-
-    #[test]
-    fn the_yaml_keeps_the_groups_of_the_cluster_and_spreads_a_cache() {
-        let combinations = [
-            combined(["rq:job:1", "rq:queue:default"], Way::Atomic),
-            combined(["mail:a", "out\":b"], Way::Atomic),
-            combined([":1:foo", ":1:bar"], Way::Pipeline),
-            combined([":1:foo", ":1:bar"], Way::Split),
-            combined(["page:a", "page:b"], Way::Split),
-            combined(["keyv:a", "keyv:b"], Way::Pipeline),
-            combined(["12345", "rq:a"], Way::Atomic),
-            combined(["cart:{7}", "cart:{8}"], Way::Atomic),
-            combined(["{user1}:a", "{user2}:a"], Way::Atomic),
-            combined(["", "conj:a"], Way::Atomic),
-        ];
-        let expected = r#"spec:
-  keyGroups:
-    - {prefix: "conj:", hashTag: ""}
-    - {prefix: "keyv:"}
-    - {prefix: "mail:", hashTag: "m"}
-    - {prefix: "out\":", hashTag: "m"}
-    - {prefix: "other:"}
-    - {prefix: "rq:"}
-  proxy:
-    transactionsAcrossShards: Split  # for the cache with the prefix ":1:"
-# If the transactions on "keyv:" are only pipelines, proxy.transactionsAcrossShards: Split keeps these keys spread across shards.
-# No group is needed for "page:": the proxy splits these commands.
-# Some keys begin with an id or are very short, so no group fits them. They need a hash tag.
-# Some keys ("cart:") have different hash tags, or only some have one. Give them the same tag, since a group would override their tags."#;
-        assert_eq!(
-            yaml(&groups(&[("mail:", Some("m")), ("other:", None)]), &combinations).join("\n"),
-            expected
-        );
-    }
-
-    #[test]
-    fn a_remedy_names_only_what_is_missing() {
-        let groups = groups(&[("rq:", None), ("other:", None)]);
-        let of = |groups, keys: [&str; 2]| remedy(groups, keys.map(str::as_bytes), Way::Atomic);
-        let added = of(Some(&groups), ["rq:job:secret", "log:secret"]);
-        assert!(added.starts_with(r#"add {prefix: "log:", hashTag: "rq:"} to spec.keyGroups"#), "{added}");
-        assert!(
-            of(None, ["rq:a", "rq:b"])
-                .starts_with(r#"give the keys that begin with "rq:" the same hash tag"#)
-        );
-        assert!(of(Some(&groups), ["1234", "rq:b"]).starts_with("give the keys the same hash tag"));
-        assert!(of(Some(&groups), ["cart:{7}", "cart:{8}"]).starts_with("the keys have different hash tags"));
-        assert_eq!(of(Some(&groups), ["rq:job:{a}", "log:a"]), added, "in a group, a tag does not count");
-    }
 }

@@ -132,7 +132,8 @@ impl Combined {
         // Report this usage during a switchover too, because the next master inherits the information.
         let leads = routing.config().is_some_and(|config| config.master == id);
         if !leads || !routing.has_all_slots() {
-            return None;
+            // An empty value only prompts the operator to send `KV COMBINED`.
+            return (leads && self.has_failed_scripts(clock.instant)).then(SingleServerUse::default);
         }
         let across_slots_ms = self.last().map(|last| clock.millis_since(last));
         (across_slots_ms.is_some() || self.has_list())

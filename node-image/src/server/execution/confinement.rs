@@ -5,8 +5,10 @@
 //! learns the slot from the blob error `MOVED slot`. Scripts cannot return that reply type, so the proxy
 //! knows that the script changed nothing.
 
+use std::time::Instant;
+
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Way, remedy};
+use kv_core::key_groups::advice::{Constraints, Occasion, SplitScope, Way, error_hint};
 use kv_core::slot::{SLOT_COUNT, Slot};
 
 use crate::command::{Args, CommandError, CommandResult, CommandSpec};
@@ -120,7 +122,9 @@ impl Confinement {
                  name with their hash tag{or}"
             )
         } else if is_across {
-            format!("{NOT_HERE}: {}", remedy(groups, all(), Way::Atomic))
+            let (keys, occasion) = (all().collect::<Vec<_>>(), Occasion::new(Way::Atomic, Instant::now()));
+            let hint = error_hint(groups, &Constraints::default(), &SplitScope::default(), &keys, occasion);
+            format!("{NOT_HERE}: {hint}")
         } else {
             format!("{NOT_HERE}: the key's slot is being migrated, or the script has not declared the key")
         };

@@ -459,6 +459,14 @@ impl Run<'_> {
         let route = server.check_route(client, spec.flags, std::iter::once((spec, args)));
         let is_held = matches!(route, Verdict::Hold) || server.shard.migrations.hold(spec, args);
         if is_held || !matches!(route, Verdict::Run) {
+            if client.is_proxy && !is_held {
+                let keys = self
+                    .first_key
+                    .as_deref()
+                    .into_iter()
+                    .chain(keys_of(client, std::iter::once((spec, args))));
+                server.connections.combined.note_failed_script(keys, &server.keyspace, server.clock.instant);
+            }
             return Err(server.execution.confinement.miss_keys(
                 &server.keyspace,
                 &server.routing,

@@ -75,6 +75,7 @@ pub(super) type ProbeResult = Result<Info, ClientError>;
 /// Handle to one proxy's task. Dropping it aborts the task.
 pub(super) struct ProxyTask {
     proxy: SightedProxy,
+    pub client: Arc<NodeClient>,
     heard: watch::Receiver<Option<ProbeResult>>,
     task: AbortHandle,
 }
@@ -88,8 +89,10 @@ impl ProxyTask {
         wake: Arc<Notify>,
     ) -> Self {
         let (tell, heard) = watch::channel(None);
-        let task = tokio::spawn(attend(client, proxy.zone.clone(), news, tell, wake)).abort_handle();
-        Self { proxy: proxy.clone(), heard, task }
+        let client = Arc::new(client);
+        let task =
+            tokio::spawn(attend(Arc::clone(&client), proxy.zone.clone(), news, tell, wake)).abort_handle();
+        Self { proxy: proxy.clone(), client, heard, task }
     }
 
     /// Whether `proxy` is still the same process, with the same address and zone.
@@ -124,7 +127,7 @@ pub(super) async fn ask(client: &NodeClient) -> ProbeResult {
 }
 
 async fn attend(
-    client: NodeClient,
+    client: Arc<NodeClient>,
     zone: Option<String>,
     mut news: watch::Receiver<Option<Arc<RoutingUpdate>>>,
     heard: watch::Sender<Option<ProbeResult>>,

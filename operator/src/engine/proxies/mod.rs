@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use self::attendant::{ProbeResult, ProxyTask, RoutingUpdate};
 use self::health::{Health, Masters};
 pub(super) use self::health::{NO_PROXY, ProxyHealth};
+use super::client::NodeClient;
 use super::dialer::Dialer;
 use super::sight::SILENT_MS;
 use crate::api::{KvClusterStatus, ProxyInstance, ProxyStatus};
@@ -101,6 +102,11 @@ impl Proxies {
             let news = RoutingUpdate { digest, map: map.into(), zones };
             self.news.send_replace(Some(Arc::new(news)));
         }
+    }
+
+    /// The connection to each running proxy, by name.
+    pub fn clients(&self) -> BTreeMap<String, Arc<NodeClient>> {
+        self.attendants.iter().map(|(name, task)| (name.clone(), Arc::clone(&task.client))).collect()
     }
 
     fn heard(&self, proxy: &SightedProxy) -> Option<ProbeResult> {

@@ -1,0 +1,212 @@
+//! Formats a suggestion as YAML for the status, or as a hint in an error reply.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::suggestion::Exclusion;
+use super::{Constraints, MOST_PREFIXES, Observation, Occasion, Record, Sender, SplitScope, Suggestion, Way};
+use crate::key_groups::{KeyGroup, KeyGroups};
+
+const SAME_TAG: &str = "the same hash tag, as in {user1}:a and {user1}:b";
+const SPLIT_PRICE: &str = "atomic only within each shard";
+const NO_TAG_MATCHING: &str = "the key groups were applied by an earlier release, so they exclude keys that have a \
+    group's prefix in their hash tag. Any change to the list in spec.keyGroups includes such keys";
+
+/// Quotes `text` as a single-line YAML string.
+fn quoted(text: &str) -> String {
+    serde_json::Value::from(text).to_string()
+}
+
+fn as_yaml(group: &KeyGroup) -> String {
+    let tag = group.hash_tag.as_ref().map(|tag| format!(", hashTag: {}", quoted(tag)));
+    format!("{{prefix: {}{}}}", quoted(&group.prefix), tag.unwrap_or_default())
+}
+
+fn joined(items: impl Iterator<Item = String>) -> String {
+    items.collect::<Vec<_>>().join(", ")
+}
+
+fn listed(prefixes: &BTreeSet<String>) -> String {
+    let more =
+        (prefixes.len() > MOST_PREFIXES).then(|| format!("and {} more", prefixes.len() - MOST_PREFIXES));
+    joined(prefixes.iter().take(MOST_PREFIXES).map(|it| quoted(it)).chain(more))
+}
+
+/// The line in `spec.proxy` that selects `scope`.
+fn split_setting(scope: &SplitScope) -> String {
+    if scope.everyone {
+        return "transactionsAcrossShards: Split".into();
+    }
+    let lists = [
+        ("users", joined(scope.users.iter().map(|it| quoted(it)))),
+        ("databases", joined(scope.databases.iter().map(u64::to_string))),
+    ];
+    let lists =
+        lists.iter().filter(|(_, list)| !list.is_empty()).map(|(name, list)| format!("{name}: [{list}]"));
+    format!("splitTransactionsFor: {{{}}}", joined(lists))
+}
+
+fn explain(why: Exclusion, prefixes: &BTreeSet<String>) -> String {
+    let names = listed(prefixes);
+    let which = if names.is_empty() { String::new() } else { format!(" ({names})") };
+    match why {
+        Exclusion::Probe => {
+            "Redisson 4 detects a cluster only at startup. Before scaling out, put all of its locks in one \
+            key group, or stop its clients. Otherwise, locks expire while they are held."
+                .into()
+        }
+        Exclusion::NoTagMatching => format!("For {names}, {NO_TAG_MATCHING}."),
+        Exclusion::Tagged => format!(
+            "Some keys{which} have different hash tags, or only some have one. A group would override their tags, so \
+             atomic requests need the same tag."
+        ),
+        Exclusion::NoPrefix => {
+            "Some keys begin with an ID or a host name, or are very short, so no group fits them. \
+            Atomic requests need a hash tag, but Split is enough for other transactions without WATCH."
+                .into()
+        }
+        Exclusion::Separates => format!(
+            "A group for {names} would separate keys that share a hash tag today. Use a longer prefix that excludes \
+             those keys, or a hash tag."
+        ),
+        Exclusion::HidesCluster => format!(
+            "A group for {names} would hide the cluster from Redisson 4 and break its locks. Use a hash tag."
+        ),
+        Exclusion::TooMany => {
+            format!("Groups for {names} would exceed the limit per cluster. Use hash tags.")
+        }
+        Exclusion::WholeCache => {
+            format!("A group for {names} would put a whole cache on one shard. Split avoids this.")
+        }
+        Exclusion::Rare => format!(
+            "Some keys{which} were used together too rarely for a suggestion. If the application has just started, \
+             check again in a minute. An infrequent job needs a group or, for transactions without WATCH, Split."
+        ),
+        Exclusion::ProxySplits => format!("No group is needed for {names}: the proxy splits these commands."),
+    }
+}
+
+impl Suggestion {
+    /// Returns YAML lines to merge into a manifest, followed by comments. The list of groups includes the existing
+    /// ones. `size` describes the data of a new or changed group, given its prefix.
+    #[must_use]
+    pub fn yaml(&self, size: impl Fn(&str) -> Option<String>) -> Vec<String> {
+        let (mut lines, mut notes) = (Vec::new(), Vec::new());
+        if !self.changed.is_empty() {
+            lines.push("  keyGroups:".into());
+            lines.extend(self.groups.iter().map(|group| {
+                let size = size(&group.prefix).filter(|_| self.changed.contains(group));
+                format!("    - {}{}", as_yaml(group), size.map(|it| format!("  # {it}")).unwrap_or_default())
+            }));
+            notes.push(
+                "Groups with the same hash tag share one shard, and all their clients must use the proxy."
+                    .into(),
+            );
+        }
+        if let Some(scope) = &self.split {
+            lines.extend(["  proxy:".into(), format!("    {}", split_setting(scope))]);
+            notes.push(match scope.everyone {
+                true => format!(
+                    "With Split, every client's transactions without WATCH are {SPLIT_PRICE}. To limit Split to some \
+                     users or databases, set proxy.splitTransactionsFor instead."
+                ),
+                false => format!("With Split, these clients' transactions without WATCH are {SPLIT_PRICE}."),
+            });
+        }
+        if !lines.is_empty() {
+            lines.insert(0, "spec:".into());
+        }
+        if !self.splittable.is_empty() {
+            notes.push(format!(
+                "With proxy.transactionsAcrossShards: Split, you can omit the groups for {}. Their keys then stay \
+                 spread across shards, but their transactions are {SPLIT_PRICE}.",
+                listed(&self.splittable)
+            ));
+        }
+        notes.extend(self.excluded.iter().map(|(why, prefixes)| explain(*why, prefixes)));
+        lines.extend(notes.iter().map(|note| format!("# {note}")));
+        lines
+    }
+}
+
+/// Returns advice on how to use `keys` together, to be appended to an error. `groups` are the groups in effect, or
+/// `None` if groups do not apply to these keys.
+#[doc(hidden)]
+#[must_use]
+pub fn error_hint(
+    groups: Option<&KeyGroups>,
+    constraints: &Constraints,
+    split: &SplitScope,
+    keys: &[&[u8]],
+    occasion: Occasion<'_>,
+) -> String {
+    let mut record = Record::default();
+    record.note(keys.iter().copied(), groups.unwrap_or(&KeyGroups::default()), occasion);
+    let mut observations = record.list(occasion.now, Duration::MAX);
+    observations.iter_mut().for_each(|one| one.is_rare = false);
+    let atomic = atomic_hint(groups, constraints, keys, &observations);
+    let Some((user, database)) = occasion.splittable_for else { return atomic };
+    let scope = split.with([&Sender { user: user.into(), database }]);
+    let split = format!(
+        "set {{{}}} in {}. With Split, {} transactions without WATCH are {SPLIT_PRICE}",
+        split_setting(&scope),
+        if groups.is_some() { "spec.proxy" } else { "the proxy's configuration" },
+        if scope.everyone { "every client's" } else { "these clients'" },
+    );
+    match occasion.way {
+        Way::Pipeline => format!("if the transaction is only a pipeline, {split}. Otherwise, {atomic}"),
+        _ => format!("{atomic}. If the request need not be atomic, {split}"),
+    }
+}
+
+/// Returns advice on how to give `keys` one slot.
+fn atomic_hint(
+    groups: Option<&KeyGroups>,
+    constraints: &Constraints,
+    keys: &[&[u8]],
+    observations: &[Observation],
+) -> String {
+    let coming = groups.map(|groups| constraints.groups.as_ref().or(groups.migrating_to()).unwrap_or(groups));
+    let prefixes: BTreeSet<_> =
+        observations.iter().flat_map(|one| one.combination.prefixes.clone()).flatten().collect();
+    // Copy only the entries that can matter, since this runs for every rejected request.
+    let relevant = prefixes.iter().filter_map(|it| constraints.tag_dependent.range(it.clone()..).next());
+    let constraints = Constraints { groups: coming.cloned(), tag_dependent: relevant.cloned().collect() };
+    let suggestion = Suggestion::new(observations, &constraints, &SplitScope::default());
+    let joins =
+        |groups: &KeyGroups| keys.iter().map(|key| groups.slot(key)).collect::<BTreeSet<_>>().len() == 1;
+    let (why, changed) = (suggestion.excluded.keys().next(), suggestion.changed.as_slice());
+    match why {
+        Some(Exclusion::NoTagMatching) => NO_TAG_MATCHING.into(),
+        _ if !observations.is_empty() && coming.is_some_and(joins) => {
+            "spec.keyGroups already has a group for these keys, but it is not in effect yet. The cluster's status \
+             shows the progress, or what the change is waiting for"
+                .into()
+        }
+        Some(Exclusion::Probe) => {
+            format!("Redisson expects this error when it detects a cluster. In other clients, give the keys {SAME_TAG}")
+        }
+        Some(Exclusion::Tagged) => {
+            format!("the keys have different hash tags, or only some have one; give the keys {SAME_TAG}")
+        }
+        Some(Exclusion::Separates) if groups.is_some() => {
+            format!("a key group would separate other keys that share a hash tag today; give the keys {SAME_TAG}")
+        }
+        None if groups.is_none() && !prefixes.is_empty() => {
+            format!("give the keys that begin with {} {SAME_TAG}", listed(&prefixes))
+        }
+        None if suggestion.groups().as_ref().is_some_and(joins) => {
+            let list = joined(changed.iter().map(as_yaml));
+            let list = if changed.len() == 1 { list } else { format!("the entries of [{list}]") };
+            let mut old = coming.into_iter().flat_map(KeyGroups::iter);
+            let replaces = old.any(|old| changed.iter().any(|new| new.prefix == old.prefix));
+            format!(
+                "add {list} to spec.keyGroups{}, or give the keys {SAME_TAG}. A group puts all its keys on one \
+                 shard, so first check the cluster's status, which lists the safe groups for repeated errors, with \
+                 their sizes",
+                if replaces { ", replacing entries with the same prefix" } else { "" }
+            )
+        }
+        _ => format!("give the keys {SAME_TAG}"),
+    }
+}

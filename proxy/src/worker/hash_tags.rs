@@ -1,0 +1,64 @@
+//! Notices the key prefixes whose requests rely on hash tags, so that no key group is suggested for them.
+
+use std::time::Instant;
+
+use kv_core::key_groups::advice::{MOST_PREFIXES, prefix, tag_dependent_prefix};
+use kv_core::slot::hash_tag;
+use kv_data::command::Args;
+
+use super::hub::Hub;
+use crate::freshness::Micros;
+use crate::plan::Handling;
+use crate::shared::lock;
+use crate::table::Command;
+
+/// How often a worker reports a prefix that is in constant use.
+const REFRESH: Micros = 600_000_000;
+
+/// Hashes of the prefixes that a worker has examined recently. They spare most requests the shared lock.
+pub(super) struct Seen([u64; 256]);
+
+impl Default for Seen {
+    fn default() -> Self {
+        Self([0; 256])
+    }
+}
+
+impl Seen {
+    /// Returns whether the hash is new.
+    fn insert(&mut self, hash: u64) -> bool {
+        let [index, ..] = hash.to_le_bytes();
+        self.0.get_mut(usize::from(index)).is_some_and(|entry| std::mem::replace(entry, hash) != hash)
+    }
+}
+
+impl Hub {
+    /// Examines a command whose keys must share a slot with each other, or with the rest of a transaction or script.
+    #[inline(never)]
+    pub(super) fn note_hash_tags(&mut self, command: &Command, args: Args<'_>) {
+        if command.reads_only && matches!(command.handling, Handling::Split(_)) {
+            return;
+        }
+        for key in command.keys(args).iter().take(MOST_PREFIXES).map(|at| args.at(*at)) {
+            let tag = hash_tag(key);
+            let dependent = if !command.has_keys() {
+                // A shard channel would not follow the keys with its tag into a group.
+                prefix(tag)
+            } else if tag.len() < key.len() && self.is_unseen(key, tag) {
+                tag_dependent_prefix(key)
+            } else {
+                None
+            };
+            if let Some(prefix) = dependent {
+                lock(&self.shared.advice).note_tag_dependent(prefix, Instant::now());
+            }
+        }
+    }
+
+    fn is_unseen(&mut self, key: &[u8], tag: &[u8]) -> bool {
+        let name =
+            key.split(|byte| matches!(byte, b':' | b'{')).find(|it| !it.is_empty()).unwrap_or_default();
+        let variant = self.now / REFRESH * 2 + u64::from(tag.starts_with(name));
+        !key.starts_with(b"{") && self.seen_tags.insert(self.shared.hash(name) ^ variant)
+    }
+}
