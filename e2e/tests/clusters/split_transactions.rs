@@ -1,4 +1,4 @@
-//! `spec.proxy.transactionsAcrossShards: Split` while shards and masters change.
+//! Split transactions while shards and masters change.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,8 @@ use kv_e2e::scenario::{Size, settled};
 use serde_json::{Value, json};
 
 fn shop(shards: usize) -> Value {
-    let spec = json!({"rebalance": {"batchSlots": 4096}, "proxy": {"transactionsAcrossShards": "Split"}});
+    let spec =
+        json!({"rebalance": {"batchSlots": 4096}, "proxy": {"splitTransactionsFor": {"databases": [1]}}});
     patient_manifest("shop", shards, 1, &spec)
 }
 

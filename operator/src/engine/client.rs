@@ -10,8 +10,9 @@ use kv_core::control::{Consent, STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
 use kv_core::directive::SharedDirectives;
 use kv_core::heartbeat::Heartbeat;
 use kv_core::id::{ClusterUid, Epoch};
+use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::advice::{Constraints, ProxyReport};
-use kv_core::key_groups::protocol::{Order, Report};
+use kv_core::key_groups::protocol::{Count, Order, Report};
 use kv_core::opinion::Trouble;
 use kv_core::pulse::{Answer, ReportExtension};
 use kv_core::shard::{NodeAddress, ShardConfig};
@@ -452,6 +453,16 @@ impl NodeClient {
             Err(ClientError::Protocol { why, .. }) if why.starts_with("ERR unknown") => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Has a master measure proposed groups. Returns `None` while the master is still scanning its keys.
+    pub(super) async fn count_groups(&self, groups: &KeyGroups) -> Result<Option<Count>, ClientError> {
+        const NAME: &str = "CLUSTER KV-COUNTGROUPS";
+        let mut command = Command::new(NAME);
+        command.bytes(groups.to_string().as_bytes());
+        let text = self.exchange(NAME, command, CHANGE_TIMEOUT).await?;
+        let count = (!text.is_empty()).then(|| serde_json::from_slice(&text));
+        count.transpose().map_err(|error| self.protocol(NAME, error.to_string()))
     }
 
     /// Sends a user's request to `kv-backup`.

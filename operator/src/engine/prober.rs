@@ -12,8 +12,9 @@ use std::time::Duration;
 use kv_core::capacity::PinnedByShard;
 use kv_core::directive::SharedDirectives;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
+use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::advice::Observation;
-use kv_core::key_groups::protocol::{Order, Report};
+use kv_core::key_groups::protocol::{Count, Order, Report};
 use kv_core::plan::{NodeObserved, Presence, Site};
 use kv_core::shard::NodeAddress;
 use kv_core::shard::ShardConfig;
@@ -88,6 +89,11 @@ impl NodeHandle {
     /// See [`NodeClient::order_groups`].
     pub(super) async fn order_groups(&self, order: &Order) -> Result<Option<Report>, ClientError> {
         self.client.order_groups(order).await
+    }
+
+    /// See [`NodeClient::count_groups`].
+    pub(super) async fn count_groups(&self, groups: &KeyGroups) -> Result<Option<Count>, ClientError> {
+        self.client.count_groups(groups).await
     }
 
     /// See [`NodeClient::persist`].

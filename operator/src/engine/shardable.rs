@@ -45,8 +45,8 @@ struct Inputs {
     is_sharded: bool,
     of_nodes: Vec<Observation>,
     proxies: BTreeMap<String, Arc<NodeClient>>,
-    /// `None` while a scan would be incomplete, or would interrupt the scan for a change of key groups.
-    masters: Option<Vec<NodeHandle>>,
+    /// `None` while a master is missing or slots are migrating.
+    masters: Option<BTreeMap<u16, NodeHandle>>,
 }
 
 /// Handle to the background task. Dropping it aborts the task.
@@ -70,16 +70,13 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.advisor = None;
             return None;
         }
-        let configs =
-            || plan.shards.iter().filter_map(|shard| shard.config.as_ref()).filter(|it| !it.slots.is_empty());
-        let can_scan = self.groups.plan.delay.is_none()
-            && plan.under_way.is_empty()
-            && plan.shards.iter().all(|it| it.serving);
-        let masters = can_scan
-            .then(|| configs().map(|config| self.sight.prober.node(config.master)).collect())
-            .flatten();
-        let inputs =
-            Inputs { groups: groups.clone(), is_sharded: configs().count() > 1, of_nodes, proxies, masters };
+        let configs = plan.shards.iter().filter_map(|shard| Some((shard.index, shard.config.as_ref()?)));
+        let owners = configs.filter(|(_, config)| !config.slots.is_empty());
+        let is_sharded = owners.clone().count() > 1;
+        let can_scan = plan.under_way.is_empty() && plan.shards.iter().all(|it| it.config.is_some());
+        let masters = owners.map(|(shard, config)| Some((shard, self.sight.prober.node(config.master)?)));
+        let masters = if can_scan { masters.collect() } else { None };
+        let inputs = Inputs { groups: groups.with_tag_matching(), is_sharded, of_nodes, proxies, masters };
         // Advice for another spec or topology must not be shown, so start again.
         self.advisor.take_if(|advisor| {
             let before = advisor.inputs.borrow();

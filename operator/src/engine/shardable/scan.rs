@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::{GroupSize, Order};
+use kv_core::key_groups::protocol::{Count, GroupSize};
 use tokio::time::Instant;
 
 use crate::byte_size::size;
@@ -16,15 +16,17 @@ use crate::engine::prober::NodeHandle;
 const SHORTEST_INTERVAL: Duration = Duration::from_secs(10);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Small clusters finish a scan within this time, so that their first advice already includes the result.
-const QUICK: Duration = Duration::from_millis(300);
+/// Small clusters finish a scan within these polls, so that their first advice already includes the result.
+const POLLS: u32 = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The repeated measurement of one list of groups.
 pub(super) struct Scan {
     groups: KeyGroups,
     /// The latest sums over all shards, by prefix. Prefixes that have not been measured are absent.
     sizes: BTreeMap<String, GroupSize>,
-    is_pending: bool,
+    /// The results of the running scan so far, by shard.
+    counts: BTreeMap<u16, Count>,
     due: Instant,
     interval: Duration,
 }
@@ -36,41 +38,33 @@ impl Scan {
             Some(scan) if scan.groups == groups => scan,
             _ => {
                 let sizes = before.map(|scan| scan.sizes).unwrap_or_default();
-                Self { groups, sizes, is_pending: false, due: Instant::now(), interval: SHORTEST_INTERVAL }
+                Self {
+                    groups,
+                    sizes,
+                    counts: BTreeMap::new(),
+                    due: Instant::now(),
+                    interval: SHORTEST_INTERVAL,
+                }
             }
         }
     }
 
     /// Starts a scan if one is due, and collects the results once every master has them.
-    pub async fn advance(&mut self, masters: &[NodeHandle]) {
-        if self.due <= Instant::now() {
-            let order = Order::new(None, Some(self.groups.clone()));
-            join_all(masters.iter().map(|master| master.order_groups(&order))).await;
-            (self.is_pending, self.due) = (true, Instant::now() + self.interval);
+    pub async fn advance(&mut self, masters: &BTreeMap<u16, NodeHandle>) {
+        if Instant::now() < self.due {
+            return;
+        }
+        let groups = &self.groups;
+        let missing = masters.iter().filter(|(shard, _)| !self.counts.contains_key(shard));
+        let polls: Vec<_> = missing.map(|(shard, master)| poll(*shard, master, groups)).collect();
+        self.counts.extend(join_all(polls).await.into_iter().flatten());
+        if let Some(counts) = masters.keys().map(|shard| self.counts.get(shard)).collect::<Option<Vec<_>>>() {
+            self.sizes = groups.iter().map(|group| (group.prefix.clone(), GroupSize::default())).collect();
+            self.sizes.extend(GroupSize::totals(counts));
+            self.counts.clear();
+            self.due = Instant::now() + self.interval;
             self.interval = LONGEST_INTERVAL.min(self.interval * 2);
-            tokio::time::sleep(QUICK).await;
         }
-        if self.is_pending
-            && let Some(sizes) = self.collect(masters).await
-        {
-            (self.sizes, self.is_pending) = (sizes, false);
-        }
-    }
-
-    async fn collect(&self, masters: &[NodeHandle]) -> Option<BTreeMap<String, GroupSize>> {
-        let mut sizes: BTreeMap<_, _> =
-            self.groups.iter().map(|it| (it.prefix.clone(), GroupSize::default())).collect();
-        let order = Order::default();
-        for report in join_all(masters.iter().map(|master| master.order_groups(&order))).await {
-            let count = report.ok()??.count.filter(|count| count.groups == self.groups)?;
-            for (prefix, part) in count.sizes {
-                let sum = sizes.entry(prefix).or_default();
-                sum.keys = sum.keys.saturating_add(part.keys);
-                sum.bytes = sum.bytes.saturating_add(part.bytes);
-                sum.foreign_tags = sum.foreign_tags.saturating_add(part.foreign_tags);
-            }
-        }
-        Some(sizes)
     }
 
     /// The prefixes whose groups would separate stored keys from their hash tags.
@@ -86,4 +80,15 @@ impl Scan {
             None => "wait before adding: not yet checked for size and hash tags".into(),
         }
     }
+}
+
+/// Returns `None` if the master cannot scan, or needs more time.
+async fn poll(shard: u16, master: &NodeHandle, groups: &KeyGroups) -> Option<(u16, Count)> {
+    for _ in 0..POLLS {
+        if let Some(count) = master.count_groups(groups).await.ok()? {
+            return Some((shard, count));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    None
 }
