@@ -21,6 +21,7 @@ Sidekiq.configure_client { |config| config.redis = where }
 Sidekiq.configure_server do |config|
   config.redis = where
   config.options[:average_scheduled_poll_interval] = 1
+  config.logger.level = Logger::WARN
 end
 
 # Stores its argument.

@@ -97,6 +97,8 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
         pipe().atomic().sadd("processes", 1).hset("laptop:7:4313e25a11c3", "a", 1).exec(&mut connect(db)?)
     };
     let undeclared = || (0..8).try_for_each(|n| append(&mut connect(0)?, "bull:id", &format!("bull:{n}")));
+    let reset =
+        || cmd("EVAL").arg("return redis.call('keys', KEYS[1])").arg(1).arg("LIMITS*").exec(&mut connect(0)?);
 
     // Only the proxy knows that "lock:" relies on hash tags, and only the masters know that "cart:" does.
     script(["lock:{a}", "owner:{a}"])?;
@@ -105,6 +107,7 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
     script(["once:1", "once:2"]).unwrap_err();
     for _ in 0..3 {
         heartbeat(1).unwrap_err();
+        assert!(reset().unwrap_err().to_string().contains(r#"add {prefix: "LIMITS"}"#));
         undeclared().unwrap_err();
         for prefix in ["test", "lock:", "cart:", "spring:"] {
             script([&format!("{prefix}1"), &format!("{prefix}2")]).unwrap_err();
@@ -112,8 +115,9 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
     }
     advice_with(&local, r#"{prefix: "spring:"}  # 2 keys, "#).await?;
     advice_with(&local, r#"{prefix: "bull:"}"#).await?;
+    advice_with(&local, r#"{prefix: "LIMITS"}"#).await?;
     let spec = advised_spec(&local.plan(2).await?);
-    let groups = json!([{"prefix": "bull:"}, {"prefix": "spring:"}]);
+    let groups = json!([{"prefix": "LIMITS"}, {"prefix": "bull:"}, {"prefix": "spring:"}]);
     assert_eq!(spec, json!({"keyGroups": groups, "proxy": {"splitTransactionsFor": {"databases": [1]}}}));
 
     local.apply(&patient_manifest("refused", 2, 0, &spec)).await?;
@@ -121,6 +125,7 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
     local.wait("the new proxy settings", SETTLE_WITHIN, |_| heartbeat(1).is_ok()).await?;
     heartbeat(0).unwrap_err();
     undeclared()?;
+    reset()?;
     script(["spring:1", "spring:2"])?;
     Ok(script(["lock:{a}", "cart:{a}"])?)
 }

@@ -19,7 +19,7 @@ use crate::resp::Reply;
 use crate::server::counters::load::sample;
 use crate::server::storage::Storage;
 use crate::server::{
-    Accounts, ClientKey, Clock, Ending, KeyRestore, PauseReason, PauseScope, Refusal, Server, ServerHandler,
+    Accounts, ClientKey, Ending, KeyRestore, PauseReason, PauseScope, Refusal, Server, ServerHandler,
 };
 
 kv_data::commands! { ServerHandler, Cluster;
@@ -59,6 +59,9 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"config" if args.len() == 3 => config(server, args),
         b"config" if args.len() == 4 && args.is(2, "shared") => return share_directives(server, key, args),
         b"groups" if args.len() == 4 => return groups(server, key, args),
+        b"countgroups" if args.len() == 3 => {
+            return server.preview_groups(args.at(2)).map(|count| server.reply(key).bulk(&count));
+        }
         b"combined" if args.len() == 2 => {
             return tell_combined(
                 &mut server.clients.reply(&server.tunables, key),
@@ -92,7 +95,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
                  config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
-                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED | DAMAGE | LOAD | RELEASE | TIERING | USERS [[CHECK] table]",
+                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED | COUNTGROUPS groups | DAMAGE | LOAD | RELEASE | TIERING | USERS [[CHECK] table]",
             ));
         }
     };

@@ -457,7 +457,7 @@ impl NodeClient {
 
     /// Has a master measure proposed groups. Returns `None` while the master is still scanning its keys.
     pub(super) async fn count_groups(&self, groups: &KeyGroups) -> Result<Option<Count>, ClientError> {
-        const NAME: &str = "CLUSTER KV-COUNTGROUPS";
+        const NAME: &str = "KV COUNTGROUPS";
         let mut command = Command::new(NAME);
         command.bytes(groups.to_string().as_bytes());
         let text = self.exchange(NAME, command, CHANGE_TIMEOUT).await?;

@@ -8,7 +8,7 @@
 use std::time::Instant;
 
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, Occasion, SplitScope, Way, error_hint};
+use kv_core::key_groups::advice::{Constraints, Occasion, SplitScope, Way, error_hint, prefix};
 use kv_core::slot::{SLOT_COUNT, Slot};
 
 use crate::command::{Args, CommandError, CommandResult, CommandSpec};
@@ -122,9 +122,7 @@ impl Confinement {
                  name with their hash tag{or}"
             )
         } else if is_across {
-            let (keys, occasion) = (all().collect::<Vec<_>>(), Occasion::new(Way::Atomic, Instant::now()));
-            let hint = error_hint(groups, &Constraints::default(), &SplitScope::default(), &keys, occasion);
-            format!("{NOT_HERE}: {hint}")
+            format!("{NOT_HERE}: {}", hint(groups, &all().collect::<Vec<_>>()))
         } else {
             format!("{NOT_HERE}: the key's slot is being migrated, or the script has not declared the key")
         };
@@ -156,26 +154,18 @@ impl Confinement {
             self.uses += 1;
             return Ok(());
         }
-        let (pattern, remedy) = match spec.full_name {
-            "keys" => (args.get(1), PATTERN),
-            "scan" => {
-                let options = args.from(2).chunks_exact(2);
-                (
-                    options
-                        .rev()
-                        .find_map(|option| Args::new(option).is(0, "match").then(|| Args::new(option).at(1))),
-                    PATTERN,
-                )
-            }
+        let remedy = match spec.full_name {
+            "keys" | "scan" => PATTERN,
             "info" if args.len() == 2 && args.is(1, "server") => return Ok(()),
-            "info" => (None, ", or request only the server section"),
-            "dbsize" | "randomkey" | "flushdb" | "flushall" | "swapdb" => (None, ""),
+            "info" => ", or request only the server section",
+            "dbsize" | "randomkey" | "flushdb" | "flushall" | "swapdb" => "",
             "cluster|keyslot" | "cluster|help" => return Ok(()),
-            "memory|stats" | "memory|doctor" | "memory|malloc-stats" => (None, ""),
-            name if name.starts_with("cluster|") => (None, ", directly to a node"),
+            "memory|stats" | "memory|doctor" | "memory|malloc-stats" => "",
+            name if name.starts_with("cluster|") => ", directly to a node",
             _ => return Ok(()),
         };
         self.uses += 1;
+        let pattern = pattern_of(spec, args);
         let slot = pattern.and_then(|pattern| slot_of_pattern(pattern, keyspace.groups()));
         let is_here = match (slot, clients.get(key)) {
             (Some(slot), Some(client)) => routing.route(slot, false, false, client.side) == Route::Here,
@@ -184,10 +174,15 @@ impl Confinement {
         if is_here {
             return Ok(());
         }
-        let why = format!(
+        let mut why = format!(
             "ERR {} in a script would see only one of several shards. Send it outside the script{remedy}",
             spec.full_name.replace('|', " ").to_ascii_uppercase()
         );
+        if let Some([one, other]) =
+            example_keys(spec, args).filter(|_| slot.is_none() && routing.is_managed())
+        {
+            why = format!("{why}. For this pattern, {}", hint(Some(keyspace.groups()), &[&one, &other]));
+        }
         Err(self.stop(slot, wrote, &why))
     }
 }
@@ -207,6 +202,30 @@ impl Server {
 }
 
 const PATTERN: &str = ", or begin its pattern with the hash tag or key group of the script's keys";
+
+fn hint(groups: Option<&KeyGroups>, keys: &[&[u8]]) -> String {
+    let occasion = Occasion::new(Way::Atomic, Instant::now());
+    error_hint(groups, &Constraints::default(), &SplitScope::default(), keys, occasion)
+}
+
+/// The pattern of `KEYS` or `SCAN`.
+fn pattern_of<'a>(spec: &CommandSpec, args: Args<'a>) -> Option<&'a [u8]> {
+    match spec.full_name {
+        "keys" => args.get(1),
+        "scan" => {
+            args.from(2).chunks_exact(2).rev().map(Args::new).find(|it| it.is(0, "match")).map(|it| it.at(1))
+        }
+        _ => None,
+    }
+}
+
+/// Two keys that represent the matches of a `KEYS` or `SCAN` pattern in key group advice. Returns `None` unless the
+/// pattern has a wildcard after a usable prefix.
+pub(super) fn example_keys(spec: &CommandSpec, args: Args<'_>) -> Option<[Vec<u8>; 2]> {
+    let pattern = pattern_of(spec, args)?;
+    let start = pattern.get(..pattern.iter().position(|byte| b"*?[\\".contains(byte))?)?;
+    prefix(start).filter(|it| !it.is_empty()).map(|_| [0, 1].map(|end| [start, &[end]].concat()))
+}
 
 /// The slot shared by all keys that can match `pattern`, if any.
 fn slot_of_pattern(pattern: &[u8], groups: &KeyGroups) -> Option<Slot> {

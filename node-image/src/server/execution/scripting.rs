@@ -23,6 +23,7 @@ use crate::script::{
     heed_signals,
 };
 use crate::server::connections::combined::keys_of;
+use crate::server::execution::confinement::example_keys;
 use crate::server::gate::rights::{Moment, objection};
 use crate::server::gate::verdict::Verdict;
 use crate::server::shard::groups::slot_of;
@@ -410,6 +411,12 @@ impl Run<'_> {
     fn note_keys(&mut self, spec: &CommandSpec, args: Args<'_>) {
         let Some(client) = self.server.clients.get(self.key) else { return };
         let keys = || keys_of(client, std::iter::once((spec, args)));
+        if let Some(examples) = example_keys(spec, args)
+            && self.server.routing.is_one_server_for(&self.server.shard.moves, client)
+        {
+            let keys = self.first_key.as_deref().into_iter().chain(examples.iter().map(Vec::as_slice));
+            self.server.note_keys(keys, Way::Atomic);
+        }
         if self.first_key.is_none() {
             self.first_key = keys().next().map(|key| key.to_vec().into());
         }
@@ -444,14 +451,23 @@ impl Run<'_> {
         if writes && self.rules.reads_only {
             return refuse("ERR Write commands are not allowed from read-only scripts.");
         }
-        server.execution.confinement.check_confined(
-            &server.clients,
-            &server.keyspace,
-            &server.routing,
-            self.key,
-            (asked, args),
-            self.wrote,
-        )?;
+        server
+            .execution
+            .confinement
+            .check_confined(
+                &server.clients,
+                &server.keyspace,
+                &server.routing,
+                self.key,
+                (asked, args),
+                self.wrote,
+            )
+            .inspect_err(|_| {
+                let examples = example_keys(asked, args);
+                let keys =
+                    self.first_key.as_deref().into_iter().chain(examples.iter().flatten().map(Vec::as_slice));
+                server.connections.combined.note_failed_script(keys, &server.keyspace, server.clock.instant);
+            })?;
         let Some(client) = server.clients.get(self.key) else {
             return refuse("ERR the client has disconnected");
         };

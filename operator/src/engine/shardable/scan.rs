@@ -75,6 +75,7 @@ impl Scan {
     /// Says how much data a group would put on one shard.
     pub fn describe(&self, prefix: &str) -> String {
         match self.sizes.get(prefix) {
+            Some(GroupSize { keys: 0, .. }) => "no keys yet".into(),
             Some(GroupSize { keys: 1, bytes, .. }) => format!("1 key, {} on one shard", size(*bytes)),
             Some(GroupSize { keys, bytes, .. }) => format!("{keys} keys, {} on one shard", size(*bytes)),
             None => "wait before adding: not yet checked for size and hash tags".into(),
