@@ -73,7 +73,7 @@ impl Filled {
         settled(&self.local, Size { shards, nodes: 1 }).await?;
         self.check_values().await?;
         let slot = key_slot(if is_grouped { b"job:" } else { b"job:1" });
-        let node = &self.local.processes().await?[0].name;
+        let node = &self.local.processes().await?[0].node;
         assert_eq!(
             self.local.run(node, &["CLUSTER", "KEYSLOT", "lock:{job:1}"]).await?,
             redis::Value::Int(slot.into())

@@ -33,8 +33,8 @@ impl Groups {
         let text = |least: u8, description: &str| json!({"description": description, "type": "string", "minLength": least, "maxLength": LONGEST});
         json_schema!({
             "description": "Assigns all keys with a given prefix to the same slot, so that transactions and scripts \
-                 can use them together. Keys are not renamed. Changes take effect without a restart, but \
-                 are rejected while any existing key would change shard.",
+                 can use them together. Keys are not renamed. Changes take effect without a restart, and \
+                 migrate the affected keys between shards.",
             "type": "array",
             "maxItems": MOST_GROUPS,
             "x-kubernetes-list-type": "map",
@@ -44,7 +44,7 @@ impl Groups {
                 "required": ["prefix"],
                 "properties": {
                     "prefix": text(1, "Key prefix. The longest matching prefix applies, and takes precedence over a \
-                         hash tag in the key."),
+                         hash tag in the key. Other keys belong to the group if their hash tag has the prefix."),
                     "hashTag": text(0, "Hash tag that determines the group's slot. Groups with the same hash tag share a \
                          slot. An empty string selects the slot of the empty key. Default: the prefix."),
                 },
