@@ -35,6 +35,7 @@ mod requests;
 mod resending;
 mod rights;
 mod script_errors;
+mod script_loading;
 mod scripting;
 mod serve;
 mod sharing;

@@ -8,7 +8,7 @@ use kv_data::command::Args;
 
 use super::Worker;
 use super::client::{Phase, consume};
-use super::job::Job;
+use super::job::{Job, Route};
 use super::link::{Heard, Lane, LinkKey};
 use super::links::Unready;
 use super::long_replies::REVIEW_BYTES;
@@ -19,7 +19,7 @@ use super::streaming::Sink;
 use crate::freshness::Micros;
 use crate::net::Got;
 use crate::pipeline::Ticket;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, moved_slot};
 use crate::shared::lock;
 use crate::stats::Failure;
 use crate::view::{Node, View};
@@ -202,6 +202,7 @@ impl Serve<'_> {
         let Some(error) = wire::error_text(reply) else {
             return self.pass_on(ticket, marked(reply).unwrap_or(reply));
         };
+        self.note_script_error(ticket, link);
         match self.author(ticket, error, link) {
             Author::Unknown => {}
             Author::Node if self.is_refused(ticket, error, node, link) => {}
@@ -280,6 +281,10 @@ impl Serve<'_> {
             self.end_lost_twice(ticket, &cause);
             return true;
         }
+        // The key's slot may have changed with the key groups. `WAIT` must count the replicas of its new shard.
+        if let (Route::Slot(slot), Some(moved)) = (&mut job.route, redirect.and(moved_slot(error))) {
+            *slot = moved;
+        }
         let redirect = redirect.and_then(|(host, port, asks)| self.hub.follow((host, port), asks, node));
         self.hub.note_refusal(link);
         if must_split {
@@ -326,10 +331,13 @@ impl Serve<'_> {
     }
 
     pub fn on_link_lost(&mut self, key: LinkKey, was_ready: bool) {
+        if key.lane == Lane::Listener && self.client.extras().listening.depends_on(key.node) {
+            self.client.reach(Phase::Closing);
+        }
         let extras = self.client.extras();
         extras.links.retain(|own| *own != key);
         if key.lane == Lane::Listener {
-            extras.listening.forget(key.node, &self.hub.view);
+            extras.listening.forget(key.node);
         }
         if was_ready {
             extras.needs_restoring = true;
