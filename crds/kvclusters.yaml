@@ -692,7 +692,7 @@ spec:
                 description: >-
                   Assigns all keys with a given prefix to the same slot, so that transactions and
                   scripts can use them together. Keys are not renamed. Changes take effect without
-                  a restart, but are rejected while any existing key would change shard.
+                  a restart, and migrate the affected keys between shards.
                 items:
                   properties:
                     hashTag:
@@ -703,7 +703,8 @@ spec:
                     prefix:
                       description: >-
                         Key prefix. The longest matching prefix applies, and takes precedence over a
-                        hash tag in the key.
+                        hash tag in the key. Other keys belong to the group if their hash tag has the
+                        prefix.
                       maxLength: 128
                       minLength: 1
                       type: string
@@ -948,6 +949,29 @@ spec:
                         type: object
                         x-kubernetes-preserve-unknown-fields: true
                     type: object
+                  splitTransactionsFor:
+                    description: |-
+                      Applies `transactionsAcrossShards: Split` only to clients that match any of these users or databases. Set
+                      this field instead of `Split`.
+                    nullable: true
+                    properties:
+                      databases:
+                        description: Database numbers, as in `SELECT`.
+                        items:
+                          maximum: 65535
+                          minimum: 0
+                          type: integer
+                        maxItems: 256
+                        type: array
+                      users:
+                        description: User names. Clients that do not authenticate with a name are the user `default`.
+                        items:
+                          maxLength: 256
+                          minLength: 1
+                          type: string
+                        maxItems: 256
+                        type: array
+                    type: object
                   transactionsAcrossShards:
                     default: Refuse
                     description: "How to handle a transaction whose keys span several slots. Refuse: fail with CROSSSLOT. Split: run a separate transaction on each shard, so the transaction as a whole is not atomic. Split is intended for libraries that wrap pipelines in transactions."
@@ -956,6 +980,9 @@ spec:
                     - Split
                     type: string
                 type: object
+                x-kubernetes-validations:
+                - message: "spec.proxy.transactionsAcrossShards: Split applies to all clients; remove it to use splitTransactionsFor"
+                  rule: "!has(self.splitTransactionsFor) || !has(self.transactionsAcrossShards) || self.transactionsAcrossShards != 'Split'"
               rebalance:
                 default:
                   batchSlots: 1024
@@ -2658,8 +2685,8 @@ spec:
                   - SourceFenced: after the cutover, the source accepts no writes.
                   - Rebalancing: slots are migrating between shards.
                   - Secure: the nodes accept only TLS and presented a valid certificate.
-                  - Shardable: the keys that clients use together on a single shard need no key groups. If false, the
-                    message lists the required groups as YAML.
+                  - Shardable: the keys that clients use together need no further key groups. If false, the
+                    message lists the required settings as YAML.
                   - Paused: changes are deferred because of spec.state.
                   - Hibernated: all nodes are stopped because of spec.state.
                   - Restorable: the store has every object that a restore of the latest writes needs, and no drill has failed

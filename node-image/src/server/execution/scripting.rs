@@ -436,7 +436,7 @@ impl Run<'_> {
         if spec.check(args).is_err() {
             return refuse("ERR Wrong number of args calling command from script");
         }
-        if self.server.tunables.cluster_enabled && spec.has_keys() {
+        if self.server.tunables.cluster_enabled && (spec.has_keys() || matches!(spec.name, "keys" | "scan")) {
             self.note_keys(spec, args);
         }
         let (server, asked) = (&mut *self.server, as_asked(spec, args));
