@@ -12,8 +12,9 @@ use std::time::Duration;
 use kv_core::capacity::PinnedByShard;
 use kv_core::directive::SharedDirectives;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::key_groups::advice::Combination;
-use kv_core::key_groups::protocol::{Order, Report};
+use kv_core::key_groups::KeyGroups;
+use kv_core::key_groups::advice::Observation;
+use kv_core::key_groups::protocol::{Count, Order, Report};
 use kv_core::plan::{NodeObserved, Presence, Site};
 use kv_core::shard::NodeAddress;
 use kv_core::shard::ShardConfig;
@@ -90,6 +91,11 @@ impl NodeHandle {
         self.client.order_groups(order).await
     }
 
+    /// See [`NodeClient::count_groups`].
+    pub(super) async fn count_groups(&self, groups: &KeyGroups) -> Result<Option<Count>, ClientError> {
+        self.client.count_groups(groups).await
+    }
+
     /// See [`NodeClient::persist`].
     pub(super) async fn persist(&self) -> super::lifecycle::Save {
         self.client.persist().await
@@ -142,7 +148,7 @@ impl NodeHandle {
     async fn list_forever(&self) {
         loop {
             self.combines.notified().await;
-            if let Some(list) = Box::pin(self.client.try_ask::<Vec<Combination>>("KV COMBINED")).await
+            if let Some(list) = Box::pin(self.client.try_ask::<Vec<Observation>>("KV COMBINED")).await
                 && std::mem::replace(&mut lock(&self.seen).combinations, list.clone()) != list
             {
                 self.wake.notify_one();
@@ -459,7 +465,7 @@ impl Prober {
     }
 
     /// The key prefixes that clients use together on a master that owns all slots.
-    pub(super) fn combinations(&self) -> Vec<Combination> {
+    pub(super) fn combinations(&self) -> Vec<Observation> {
         let seen = self.all().map(|node| lock(&node.seen));
         seen.filter(|seen| seen.has_combined_keys()).flat_map(|seen| seen.combinations.clone()).collect()
     }

@@ -147,6 +147,7 @@ impl Serve<'_> {
             (b"slowlog", 4) if args.is(3, "withclients") && !args.is(2, "reset") => {
                 self.permit(args, READ_SLOW_LOG)?
             }
+            (b"advice", 3) if self.client.login == Login::Own => self.exchange_advice(args),
             (b"map", 3 | 4) if self.client.login == Login::Own => self.take_map(args),
             (b"map", 3 | 4) => self.refuse("NOPERM only the proxy's own user may send a cluster map"),
             (word, _) => self.refuse(format!(
