@@ -189,7 +189,8 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
             server.reply(key).count(count);
         }
         (b"kv-countgroups", 3) if server.routing.is_managed() => {
-            let count = server.preview_groups(args.at(2))?;
+            let count =
+                server.shard.preview_groups(&server.keyspace, &server.routing, args.at(2), server.clock)?;
             server.reply(key).bulk(&count);
         }
         (b"getkeysinslot", 4) => keys_in_slot(server, key, args)?,

@@ -60,7 +60,10 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"config" if args.len() == 4 && args.is(2, "shared") => return share_directives(server, key, args),
         b"groups" if args.len() == 4 => return groups(server, key, args),
         b"countgroups" if args.len() == 3 => {
-            return server.preview_groups(args.at(2)).map(|count| server.reply(key).bulk(&count));
+            return server
+                .shard
+                .preview_groups(&server.keyspace, &server.routing, args.at(2), server.clock)
+                .map(|count| server.reply(key).bulk(&count));
         }
         b"combined" if args.len() == 2 => {
             return tell_combined(

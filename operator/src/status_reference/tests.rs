@@ -35,7 +35,7 @@ const SKIPPED: &[&str] = &[
 const OTHER_WORDS: &str = "
     ActiveActive Age Always Approved Async Auto BlobArchived Bound Bytes Certificate CertificateRequest Cluster ClusterIP
     Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Credentials Deferred Delete
-    DeletionByPodGC Deployment Do Empty ErrImageNeverPull ErrImagePull Error Evicted ExternalIP ExternalName
+    DeletionByPodGC Deployment Do Empty Encoded ErrImageNeverPull ErrImagePull Error Evicted ExternalIP ExternalName
     Failed FailedBinding FailedScheduling False FileSystemResizePending Gi Give IfArchiveExists Image
     ImageInspectError
     ImagePullBackOff Infeasible Insufficient InternalIP InvalidImageName Issued Issuing Keys KvBackupStatus

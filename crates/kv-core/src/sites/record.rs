@@ -150,6 +150,21 @@ impl Places {
         partial.fold(SlotSet::default(), |all, place| all.union(&place.slots))
     }
 
+    /// If any slot is partially copied, marks all slots with a position and all of `slots` as needing a new copy.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn widen_partial(&self, slots: &SlotSet) -> Self {
+        let Some(partial) = self.iter().find(|place| place.position.parts > 0) else { return self.clone() };
+        let places =
+            std::iter::once(Place { slots: slots.clone(), ..partial.clone() }).chain(self.iter().cloned());
+        places
+            .map(|Place { slots, position }| Place {
+                slots,
+                position: Position { parts: u32::MAX, ..position },
+            })
+            .collect()
+    }
+
     /// The positions of these slots only.
     #[must_use]
     pub fn of(&self, slots: &SlotSet) -> Self {

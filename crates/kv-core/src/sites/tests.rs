@@ -524,3 +524,14 @@ fn a_shard_with_keys_of_its_own_becomes_no_standby() {
     let local = Local { slots: SlotSet::all(), keys: 1, ..Local::default() };
     assert_eq!(Record::enter(None, Order::default(), &local), Err(Refused::NotEmpty));
 }
+
+#[test]
+fn a_partial_copy_is_widened_to_all_slots_and_keeps_their_sources() {
+    let (mut places, all, one) = (Places::default(), SlotSet::all(), SlotSet::from_iter([7]));
+    places.set(&one, Position { shard: 1, ..Position::default() });
+    assert_eq!(places.widen_partial(&all), places);
+    places.set(&SlotSet::from_iter([8]), Position { parts: 2, ..Position::default() });
+    let widened = places.widen_partial(&all);
+    assert_eq!((widened.partial(), widened.widen_partial(&all)), (all, widened.clone()));
+    assert_eq!(widened.of(&one).iter().next().unwrap().position.shard, 1);
+}

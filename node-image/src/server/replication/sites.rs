@@ -210,6 +210,16 @@ impl Site {
         self.set(record);
     }
 
+    /// Marks all slots as partially copied if any is, because a change of key groups may assign the incomplete keys to
+    /// any of them. The change requires a new copy in any case.
+    pub(in crate::server) fn widen_partial(&mut self, log: &mut Log, routing: &Routing) {
+        let Some((before, config)) = self.record().zip(routing.config()) else { return };
+        let record = Record { places: before.places.widen_partial(&config.slots), ..before.clone() };
+        if record != *before {
+            self.write_record(log, routing, Some(record));
+        }
+    }
+
     /// Called when this node is the master in a new configuration. Drops the positions of slots that have
     /// migrated away, because their keys would be newer than those positions if they came back. Slots in
     /// transit stay marked if they are partially copied.

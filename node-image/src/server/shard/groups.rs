@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kv_core::control::NodeState;
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::{Count, Order, Report};
+use kv_core::key_groups::protocol::{Count, Order, Report, Stage};
 use kv_core::shard::ShardConfig;
 use kv_core::slot::{Slot, SlotSet, key_slot};
 
@@ -95,6 +95,33 @@ impl Shard {
         }
     }
 
+    /// `CLUSTER KV-COUNTGROUPS`: returns the [`Count`] for the given groups as JSON, or nothing while the keys are
+    /// still being scanned.
+    pub(crate) fn preview_groups(
+        &mut self,
+        keyspace: &Keyspace,
+        routing: &Routing,
+        groups: &[u8],
+        clock: Clock,
+    ) -> Result<Vec<u8>, CommandError> {
+        /// Enough for the longest valid list, even if every character is escaped.
+        const MAX_BYTES: usize = 256 * 1024;
+        let groups = Some(groups)
+            .filter(|text| text.len() <= MAX_BYTES)
+            .and_then(|text| serde_json::from_slice(text).ok());
+        let groups = groups
+            .filter(|groups: &KeyGroups| groups.migrating_to().is_none())
+            .ok_or(CommandError::Syntax)?;
+        let config = self.config_for_count(keyspace, routing).ok_or_else(|| {
+            CommandError::text(
+                "ERR only a master can count keys, and only while no keys or slots are migrating",
+            )
+        })?;
+        let count = Count::new(groups, routing.groups().version, config.epoch);
+        let count = self.counts.for_preview.request(count, clock.instant);
+        Ok(count.and_then(|count| serde_json::to_vec(count).ok()).unwrap_or_default())
+    }
+
     /// Whether keys are being counted or moved to their new slots.
     pub(in crate::server) fn has_group_work(&self, keyspace: &Keyspace) -> bool {
         keyspace.is_regrouping()
@@ -140,6 +167,10 @@ impl Server {
         {
             self.apply_groups();
         }
+        let is_checking = matches!(self.routing.groups().stage, Stage::Checking(_));
+        if is_checking && self.may_originate() {
+            self.replication.site.widen_partial(&mut self.log, &self.routing);
+        }
         if let Some(groups) = order.count {
             self.shard.begin_count(&self.keyspace, &self.routing, groups, self.clock);
         }
@@ -148,27 +179,6 @@ impl Server {
         report.count = self.shard.counts.for_operator.last().cloned();
         report.migrates_keys = true;
         Ok(report)
-    }
-
-    /// `CLUSTER KV-COUNTGROUPS`: returns the [`Count`] for the given groups as JSON, or nothing while the keys are
-    /// still being scanned.
-    pub(crate) fn preview_groups(&mut self, groups: &[u8]) -> Result<Vec<u8>, CommandError> {
-        /// Enough for the longest valid list, even if every character is escaped.
-        const MAX_BYTES: usize = 256 * 1024;
-        let groups = Some(groups)
-            .filter(|text| text.len() <= MAX_BYTES)
-            .and_then(|text| serde_json::from_slice(text).ok());
-        let groups = groups
-            .filter(|groups: &KeyGroups| groups.migrating_to().is_none())
-            .ok_or(CommandError::Syntax)?;
-        let config = self.shard.config_for_count(&self.keyspace, &self.routing).ok_or_else(|| {
-            CommandError::text(
-                "ERR only a master can count keys, and only while no keys or slots are migrating",
-            )
-        })?;
-        let count = Count::new(groups, self.routing.groups().version, config.epoch);
-        let count = self.shard.counts.for_preview.request(count, self.clock.instant);
-        Ok(count.and_then(|count| serde_json::to_vec(count).ok()).unwrap_or_default())
     }
 
     fn apply_groups(&mut self) {
