@@ -30,6 +30,7 @@
 //! | `KV DAMAGE` | None. Replies with a description of the files that the node set aside at startup, or an empty string |
 //! | `KV PUBLISH channel message [LAST]` | The node delivers a message that was published on another node. There is no reply |
 //! | `KV COUNTGROUPS` | Key groups as JSON. Replies with their sizes on this master, or with nothing while it scans its keys |
+//! | `KV COMBINED constraints` | Restricts the key groups that script errors recommend. Replies with the key prefixes that working scripts use together |
 //! | `KV COMBINED` | None. Replies with the key prefixes that clients have used together ([`Combination`](crate::key_groups::advice::Combination)) |
 //! | `KV USERS` | None. Replies with the node's user table ([`Table`](crate::users::Table)) |
 //! | `KV USERS table` | The node merges newer entries from the table and applies them |

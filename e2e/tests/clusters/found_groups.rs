@@ -102,6 +102,13 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
 
     // Only the proxy knows that "lock:" relies on hash tags, and only the masters know that "cart:" does.
     script(["lock:{a}", "owner:{a}"])?;
+    // Only the masters see undeclared keys. "counter" and "tally:a" are in different slots of one shard.
+    let working = || {
+        append(&mut connect(0)?, "acct:{a}", "temp:{a}")?;
+        cmd("DEL").arg("temp:{a}").exec(&mut connect(0)?)?;
+        append(&mut connect(0)?, "counter", "tally:a")
+    };
+    working()?;
     pipe().set("cart:{a}", 1).set("spring:1", 1).set("spring:2", 1).exec(&mut connect(0)?)?;
     assert!(script(["lock:1", "lock:2"]).unwrap_err().to_string().contains("would separate"));
     script(["once:1", "once:2"]).unwrap_err();
@@ -109,7 +116,7 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
         heartbeat(1).unwrap_err();
         assert!(reset().unwrap_err().to_string().contains(r#"add {prefix: "LIMITS"}"#));
         undeclared().unwrap_err();
-        for prefix in ["test", "lock:", "cart:", "spring:"] {
+        for prefix in ["test", "lock:", "cart:", "temp:", "tally:", "spring:"] {
             script([&format!("{prefix}1"), &format!("{prefix}2")]).unwrap_err();
         }
     }
@@ -117,8 +124,14 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
     advice_with(&local, r#"{prefix: "bull:"}"#).await?;
     advice_with(&local, r#"{prefix: "LIMITS"}"#).await?;
     let spec = advised_spec(&local.plan(2).await?);
-    let groups = json!([{"prefix": "LIMITS"}, {"prefix": "bull:"}, {"prefix": "spring:"}]);
+    let groups = json!([
+        {"prefix": "LIMITS"},
+        {"prefix": "bull:"}, {"prefix": "counter"}, {"prefix": "tally:", "hashTag": "counter"}, {"prefix": "spring:"},
+    ]);
     assert_eq!(spec, json!({"keyGroups": groups, "proxy": {"splitTransactionsFor": {"databases": [1]}}}));
+    let carts = || (0..8).try_for_each(|n| append(&mut connect(0)?, "cart:x", &format!("cart:{n}")));
+    let warns = || carts().is_err_and(|error| error.to_string().contains("would separate"));
+    local.wait("the constraints on the masters", SETTLE_WITHIN, |_| warns()).await?;
 
     local.apply(&patient_manifest("refused", 2, 0, &spec)).await?;
     settled(&local, Size { shards: 2, nodes: 1 }).await?;
@@ -126,6 +139,7 @@ async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()
     heartbeat(0).unwrap_err();
     undeclared()?;
     reset()?;
+    working()?;
     script(["spring:1", "spring:2"])?;
     Ok(script(["lock:{a}", "cart:{a}"])?)
 }

@@ -68,6 +68,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
                 &server.connections.combined.combinations(&server.routing, server.clock.instant),
             );
         }
+        b"combined" if args.len() == 3 => return exchange_advice(server, key, args),
         b"damage" if args.len() == 2 => {
             return tell_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
         }
@@ -95,7 +96,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
                  config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
-                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED | COUNTGROUPS groups | DAMAGE | LOAD | RELEASE | TIERING | USERS [[CHECK] table]",
+                 milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED [constraints] | COUNTGROUPS groups | DAMAGE | LOAD | RELEASE | TIERING | USERS [[CHECK] table]",
             ));
         }
     };
@@ -365,6 +366,18 @@ fn groups(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
 fn tell_combined(reply: &mut Reply<'_>, list: &[Observation]) -> CommandResult {
     let text = serde_json::to_vec(list).map_err(|error| CommandError::text(format!("ERR {error}")))?;
     reply.bulk(&text);
+    Ok(())
+}
+
+/// `KV COMBINED constraints`: adopts the constraints for the advice in script errors, and replies with the key
+/// placement that working scripts rely on.
+fn exchange_advice(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+    let constraints = serde_json::from_slice(args.at(2))
+        .map_err(|error| CommandError::text(format!("ERR invalid constraints: {error}")))?;
+    server.constrain_advice(constraints);
+    let report = server.connections.combined.working_scripts.report(server.clock.instant);
+    let text = serde_json::to_vec(&report).map_err(|error| CommandError::text(format!("ERR {error}")))?;
+    server.reply(key).bulk(&text);
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use kv_core::directive::SharedDirectives;
 use kv_core::heartbeat::Heartbeat;
 use kv_core::id::{ClusterUid, Epoch};
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, ProxyReport};
+use kv_core::key_groups::advice::Constraints;
 use kv_core::key_groups::protocol::{Count, Order, Report};
 use kv_core::opinion::Trouble;
 use kv_core::pulse::{Answer, ReportExtension};
@@ -391,10 +391,14 @@ impl NodeClient {
         serde_json::from_slice(reply.value().bytes()).ok()
     }
 
-    /// Exchanges key group advice with a proxy. Returns `None` if the proxy is not connected, or is too old.
-    pub(super) async fn proxy_advice(&self, constraints: &Constraints) -> Option<ProxyReport> {
+    /// Exchanges key group advice with a proxy or node. Returns `None` if the peer is not connected, or is too old.
+    pub(super) async fn exchange_advice<T: DeserializeOwned>(
+        &self,
+        command: &'static str,
+        constraints: &Constraints,
+    ) -> Option<T> {
         let line = self.line.lock().await.clone()?;
-        let mut command = Command::new("PROXY ADVICE");
+        let mut command = Command::new(command);
         command.bytes(&serde_json::to_vec(constraints).ok()?);
         let reply = line.call(&command.finish(), HEARTBEAT_TIMEOUT).await.ok()?;
         serde_json::from_slice(reply.value().bytes()).ok()

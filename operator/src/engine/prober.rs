@@ -13,7 +13,7 @@ use kv_core::capacity::PinnedByShard;
 use kv_core::directive::SharedDirectives;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::Observation;
+use kv_core::key_groups::advice::{Constraints, Observation, ScriptReport};
 use kv_core::key_groups::protocol::{Count, Order, Report};
 use kv_core::plan::{NodeObserved, Presence, Site};
 use kv_core::shard::NodeAddress;
@@ -94,6 +94,11 @@ impl NodeHandle {
     /// See [`NodeClient::count_groups`].
     pub(super) async fn count_groups(&self, groups: &KeyGroups) -> Result<Option<Count>, ClientError> {
         self.client.count_groups(groups).await
+    }
+
+    /// See [`NodeClient::exchange_advice`].
+    pub(super) async fn exchange_advice(&self, constraints: &Constraints) -> Option<ScriptReport> {
+        self.client.exchange_advice("KV COMBINED", constraints).await
     }
 
     /// See [`NodeClient::persist`].

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use kv_core::condition::{Condition, ConditionType};
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, Observation, ProxyReport, Suggestion, Way};
+use kv_core::key_groups::advice::{Constraints, Observation, ProxyReport, ScriptReport, Suggestion, Way};
 use kv_core::plan::Plan;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -99,11 +99,15 @@ async fn advise(
     wake: Arc<Notify>,
 ) {
     let mut reports = BTreeMap::<String, ProxyReport>::new();
+    let mut scripts = BTreeMap::<u16, ScriptReport>::new();
     let (mut scan, mut constraints) = (None::<Scan>, Constraints::default());
     loop {
         let inputs = latest.borrow().clone();
         constraints.groups = Some(inputs.groups.clone());
-        let replies = join_all(inputs.proxies.values().map(|proxy| proxy.proxy_advice(&constraints))).await;
+        let replies = join_all(
+            inputs.proxies.values().map(|proxy| proxy.exchange_advice("PROXY ADVICE", &constraints)),
+        )
+        .await;
         reports.retain(|name, _| inputs.proxies.contains_key(name));
         reports.extend(
             inputs.proxies.keys().zip(replies).filter_map(|(name, reply)| Some((name.clone(), reply?))),
@@ -111,15 +115,26 @@ async fn advise(
 
         let observations = observations(&inputs, &reports);
         let split = reports.values().next().map(|report| report.split.clone()).unwrap_or_default();
-        constraints.tag_dependent =
-            reports.values().flat_map(|report| report.tag_dependent.clone()).collect();
+        if observations.is_empty() {
+            scripts.clear();
+        } else if let Some(masters) = &inputs.masters {
+            let replies = join_all(masters.values().map(|master| master.exchange_advice(&constraints))).await;
+            scripts.retain(|shard, _| masters.contains_key(shard));
+            scripts.extend(masters.keys().zip(replies).filter_map(|(shard, reply)| Some((*shard, reply?))));
+        }
+        let of_proxies = reports.values().flat_map(|report| &report.tag_dependent);
+        let of_scripts = scripts.values().flat_map(|report| &report.tag_dependent);
+        constraints.tag_dependent = of_proxies.chain(of_scripts).cloned().collect();
+        constraints.colocated = scripts.values().flat_map(|report| report.colocated.clone()).collect();
+        // The scan must include the groups that it has ruled out, in case their keys have been deleted.
+        constraints.stored_tags.clear();
         let mut suggestion = Suggestion::new(&observations, &constraints, &split);
         scan = suggestion.groups().map(|groups| Scan::of(groups, scan.take()));
         if let Some(scan) = &mut scan {
             if let Some(masters) = &inputs.masters {
                 scan.advance(masters).await;
             }
-            constraints.tag_dependent.extend(scan.tag_dependent());
+            constraints.stored_tags = scan.stored_tags();
             suggestion = Suggestion::new(&observations, &constraints, &split);
         }
         let lines = suggestion.yaml(|prefix| Some(scan.as_ref()?.describe(prefix)));
@@ -131,15 +146,20 @@ async fn advise(
     }
 }
 
-/// Merges the records of all processes, with repeated traffic first.
+/// Merges the records of all processes, starting with the repeated requests that cannot be split.
 fn observations(inputs: &Inputs, reports: &BTreeMap<String, ProxyReport>) -> Vec<Observation> {
     let of_proxies = reports.values().flat_map(|report| &report.refusals).filter(|_| inputs.is_sharded);
-    let all: BTreeSet<_> = inputs.of_nodes.iter().chain(of_proxies).map(|one| (one.is_rare, one)).collect();
+    let all: BTreeSet<_> = inputs
+        .of_nodes
+        .iter()
+        .chain(of_proxies)
+        .map(|one| (one.is_rare, one.splittable_for.is_some(), one))
+        .collect();
     // A mistyped command is no reason for a condition.
-    if inputs.is_sharded && all.iter().all(|(is_rare, _)| *is_rare) {
+    if inputs.is_sharded && all.iter().all(|(is_rare, ..)| *is_rare) {
         return Vec::new();
     }
-    all.into_iter().take(MOST_OBSERVATIONS).map(|(_, one)| one.clone()).collect()
+    all.into_iter().take(MOST_OBSERVATIONS).map(|(.., one)| one.clone()).collect()
 }
 
 /// Builds the condition, whose message is YAML after its first line.

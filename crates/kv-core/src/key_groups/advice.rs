@@ -7,6 +7,7 @@
 
 mod families;
 mod record;
+mod scripts;
 mod suggestion;
 #[cfg(test)]
 mod tests;
@@ -16,6 +17,8 @@ use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
 pub use self::record::{Observation, Occasion, Record, Sender, tag_dependent_prefix};
+#[doc(hidden)]
+pub use self::scripts::{ScriptRecord, ScriptReport};
 #[doc(hidden)]
 pub use self::suggestion::{Constraints, ProxyReport, SplitScope, Suggestion, hides_cluster};
 #[doc(hidden)]
@@ -134,6 +137,29 @@ pub fn prefix(key: &[u8]) -> Option<&str> {
     }
     let is_short = |name: &str| name.ends_with(char::is_alphanumeric) && name.chars().count() < SHORTEST_NAME;
     text.get(..end).filter(|name| has_word && !is_short(name))
+}
+
+/// Returns the group prefix for a `KEYS` or `SCAN` pattern that has `literal` before its first wildcard. Stops before
+/// anything that looks like an ID.
+fn pattern_prefix(literal: &[u8]) -> Option<&str> {
+    let text = literal.get(..LONGEST_PREFIX).unwrap_or(literal).utf8_chunks().next()?.valid();
+    let start = prefix(literal).map_or(0, str::len);
+    let is_separator = |letter: char| !letter.is_alphanumeric();
+    let is_name = |part: &&str| {
+        let word = part.trim_end_matches(is_separator);
+        !is_id(word) && !word.starts_with(char::is_numeric) && !part.ends_with('{') && !text.contains('@')
+    };
+    let length: usize =
+        text.get(start..)?.split_inclusive(is_separator).take_while(is_name).map(str::len).sum();
+    text.get(..start + length).filter(|it| !it.is_empty())
+}
+
+/// Returns keys that represent the matches of a pattern that has `literal` before its first wildcard.
+#[doc(hidden)]
+#[must_use]
+pub fn example_keys(literal: &[u8], groups: &KeyGroups) -> Vec<Vec<u8>> {
+    let longer = groups.iter().map(|group| group.prefix.as_bytes()).filter(|it| it.starts_with(literal));
+    [0, 1].into_iter().map(|end| [literal, &[end]].concat()).chain(longer.map(<[u8]>::to_vec)).collect()
 }
 
 /// Longer words are treated as IDs.

@@ -1,10 +1,10 @@
 //! Tracks the cross-slot key combinations that clients use while a single shard owns all slots, and the undeclared
-//! script keys that fail with several shards. The operator derives key groups from them.
+//! keys of scripts with any number of shards. The operator derives key groups from them.
 
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
-use kv_core::key_groups::advice::{Observation, Occasion, Record, SplitScope, Way};
+use kv_core::key_groups::advice::{Observation, Occasion, Record, ScriptRecord, SplitScope, Way};
 use kv_data::command::row::Handling;
 
 use crate::command::table::details;
@@ -21,6 +21,7 @@ pub(crate) struct Combined {
     single_shard: RefCell<Record>,
     /// A proxy cannot record these combinations, because it sees only the declared keys of a script.
     failed_scripts: RefCell<Record>,
+    pub working_scripts: ScriptRecord,
 }
 
 impl Combined {
@@ -51,9 +52,9 @@ impl Combined {
         &self,
         keys: impl Iterator<Item = &'a [u8]>,
         keyspace: &Keyspace,
-        now: Instant,
+        occasion: Occasion<'_>,
     ) {
-        self.failed_scripts.borrow_mut().note(keys, keyspace.groups(), Occasion::new(Way::Atomic, now));
+        self.failed_scripts.borrow_mut().note(keys, keyspace.groups(), occasion);
     }
 
     /// Drops the combinations that a change of key groups has made obsolete.
@@ -89,12 +90,16 @@ impl Server {
             && Way::of_transaction(commands.clone().map(|(spec, _)| spec.name)) == Way::Atomic
         {
             let (now, splittable_for) = (self.clock.instant, Some(sender(client)));
-            let occasion = Occasion { way: Way::Atomic, now, is_refused: false, splittable_for };
+            let occasion = Occasion { is_refused: false, splittable_for, ..Occasion::new(Way::Atomic, now) };
             self.note_combination(keys_of(client, commands), occasion);
         }
     }
 
-    fn note_combination<'a>(&self, keys: impl Iterator<Item = &'a [u8]>, occasion: Occasion<'_>) -> bool {
+    pub(in crate::server) fn note_combination<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]>,
+        occasion: Occasion<'_>,
+    ) -> bool {
         // Replicas record nothing, because their readers are unaffected by a failover or switchover.
         self.replication.link().is_none()
             && self.connections.combined.single_shard.borrow_mut().note(

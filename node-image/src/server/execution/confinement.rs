@@ -8,7 +8,7 @@
 use std::time::Instant;
 
 use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, Occasion, SplitScope, Way, error_hint, prefix};
+use kv_core::key_groups::advice::{Constraints, Occasion, SplitScope, Way, error_hint, example_keys};
 use kv_core::slot::{SLOT_COUNT, Slot};
 
 use crate::command::{Args, CommandError, CommandResult, CommandSpec};
@@ -31,6 +31,8 @@ pub(crate) struct Confinement {
     leads_transaction: bool,
     /// The last script was redirected.
     has_moved: bool,
+    /// What the advice in errors must respect. Unlike the other fields, this persists between scripts.
+    constraints: Constraints,
 }
 
 #[derive(Debug)]
@@ -122,7 +124,7 @@ impl Confinement {
                  name with their hash tag{or}"
             )
         } else if is_across {
-            format!("{NOT_HERE}: {}", hint(groups, &all().collect::<Vec<_>>()))
+            format!("{NOT_HERE}: {}", self.hint(groups, &all().collect::<Vec<_>>(), None))
         } else {
             format!("{NOT_HERE}: the key's slot is being migrated, or the script has not declared the key")
         };
@@ -178,16 +180,31 @@ impl Confinement {
             "ERR {} in a script would see only one of several shards. Send it outside the script{remedy}",
             spec.full_name.replace('|', " ").to_ascii_uppercase()
         );
-        if let Some([one, other]) =
-            example_keys(spec, args).filter(|_| slot.is_none() && routing.is_managed())
+        if let Some(literal) = wildcard_prefix(spec, args).filter(|_| slot.is_none() && routing.is_managed())
         {
-            why = format!("{why}. For this pattern, {}", hint(Some(keyspace.groups()), &[&one, &other]));
+            let examples = example_keys(&literal, keyspace.groups());
+            let keys: Vec<_> = examples.iter().map(Vec::as_slice).collect();
+            why = format!(
+                "{why}. For this pattern, {}",
+                self.hint(Some(keyspace.groups()), &keys, Some(&literal))
+            );
         }
         Err(self.stop(slot, wrote, &why))
+    }
+
+    fn hint(&self, groups: Option<&KeyGroups>, keys: &[&[u8]], pattern: Option<&[u8]>) -> String {
+        let occasion = Occasion { pattern, ..Occasion::new(Way::Atomic, Instant::now()) };
+        error_hint(groups, &self.constraints, &SplitScope::default(), keys, occasion)
     }
 }
 
 impl Server {
+    /// Keeps script errors from recommending a key group that the operator has found to be unsafe.
+    pub(crate) fn constrain_advice(&mut self, constraints: Constraints) {
+        // The operator sends constraints only while there is advice, so their groups would become outdated.
+        self.execution.confinement.constraints = Constraints { groups: None, ..constraints };
+    }
+
     /// Resets the confinement state for a script with the given declared keys.
     pub(super) fn confine(&mut self, key: ClientKey, declared: &[&[u8]]) {
         let applies = self.tunables.cluster_enabled
@@ -197,47 +214,54 @@ impl Server {
         let may_move = applies
             && declared.iter().all(|key| key.is_empty())
             && (self.execution.confinement.leads_transaction || !self.clients.is_executing(key));
-        self.execution.confinement = Confinement { applies, may_move, ..Confinement::default() };
+        let constraints = std::mem::take(&mut self.execution.confinement.constraints);
+        self.execution.confinement = Confinement { applies, may_move, constraints, ..Confinement::default() };
     }
 }
 
 const PATTERN: &str = ", or begin its pattern with the hash tag or key group of the script's keys";
 
-fn hint(groups: Option<&KeyGroups>, keys: &[&[u8]]) -> String {
-    let occasion = Occasion::new(Way::Atomic, Instant::now());
-    error_hint(groups, &Constraints::default(), &SplitScope::default(), keys, occasion)
-}
-
 /// The pattern of `KEYS` or `SCAN`.
 fn pattern_of<'a>(spec: &CommandSpec, args: Args<'a>) -> Option<&'a [u8]> {
     match spec.full_name {
         "keys" => args.get(1),
-        "scan" => {
-            args.from(2).chunks_exact(2).rev().map(Args::new).find(|it| it.is(0, "match")).map(|it| it.at(1))
-        }
+        "scan" => args
+            .from(2)
+            .chunks_exact(2)
+            .rev()
+            .map(Args::new)
+            .find(|it| it.is(0, "match"))
+            .map(|it| it.at(1))
+            .or(Some(b"*")),
         _ => None,
     }
 }
 
-/// Two keys that represent the matches of a `KEYS` or `SCAN` pattern in key group advice. Returns `None` unless the
-/// pattern has a wildcard after a usable prefix.
-pub(super) fn example_keys(spec: &CommandSpec, args: Args<'_>) -> Option<[Vec<u8>; 2]> {
-    let pattern = pattern_of(spec, args)?;
-    let start = pattern.get(..pattern.iter().position(|byte| b"*?[\\".contains(byte))?)?;
-    prefix(start).filter(|it| !it.is_empty()).map(|_| [0, 1].map(|end| [start, &[end]].concat()))
+/// The part of a `KEYS` or `SCAN` pattern before its first wildcard. Returns `None` if there is no wildcard.
+pub(super) fn wildcard_prefix(spec: &CommandSpec, args: Args<'_>) -> Option<Vec<u8>> {
+    let (literal, has_wildcard) = literal_start(pattern_of(spec, args)?);
+    has_wildcard.then_some(literal)
 }
 
-/// The slot shared by all keys that can match `pattern`, if any.
-fn slot_of_pattern(pattern: &[u8], groups: &KeyGroups) -> Option<Slot> {
+/// The unescaped text at the start of `pattern`, and whether a wildcard follows.
+fn literal_start(pattern: &[u8]) -> (Vec<u8>, bool) {
     let (mut start, mut bytes) = (Vec::new(), pattern.iter().copied());
     while let Some(byte) = bytes.next() {
         match byte {
-            b'*' | b'?' | b'[' => return groups.slot_of_all(&start),
+            b'*' | b'?' | b'[' => return (start, true),
             b'\\' => start.push(bytes.next().unwrap_or(byte)),
             _ => start.push(byte),
         }
     }
-    Some(groups.slot(&start))
+    (start, false)
+}
+
+/// The slot shared by all keys that can match `pattern`, if any.
+fn slot_of_pattern(pattern: &[u8], groups: &KeyGroups) -> Option<Slot> {
+    match literal_start(pattern) {
+        (start, true) => groups.slot_of_all(&start),
+        (key, false) => Some(groups.slot(&key)),
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use kv_core::key_groups::advice::{Way, prefix};
+use kv_core::key_groups::advice::{Occasion, Way, example_keys, prefix};
 use kv_core::slot::Slot;
 
 use super::Execution;
@@ -23,7 +23,7 @@ use crate::script::{
     heed_signals,
 };
 use crate::server::connections::combined::keys_of;
-use crate::server::execution::confinement::example_keys;
+use crate::server::execution::confinement::wildcard_prefix;
 use crate::server::gate::rights::{Moment, objection};
 use crate::server::gate::verdict::Verdict;
 use crate::server::shard::groups::slot_of;
@@ -391,6 +391,19 @@ impl Host for Run<'_> {
     }
 }
 
+fn occasion<'a>(server: &Server, pattern: Option<&'a [u8]>) -> Occasion<'a> {
+    Occasion { pattern, ..Occasion::new(Way::Atomic, server.clock.instant) }
+}
+
+/// Records a script's `KEYS` or `SCAN` that would have needed several shards. Ignores other commands.
+#[cold]
+fn note_failed_scan(server: &Server, first_key: Option<&[u8]>, spec: &CommandSpec, args: Args<'_>) {
+    let Some(literal) = wildcard_prefix(spec, args) else { return };
+    let examples = example_keys(&literal, server.keyspace.groups());
+    let keys = first_key.into_iter().chain(examples.iter().map(Vec::as_slice));
+    server.connections.combined.note_failed_script(keys, &server.keyspace, occasion(server, Some(&literal)));
+}
+
 impl Run<'_> {
     /// `redis.acl_check_cmd`: replies whether the client's user may run a command.
     fn check(
@@ -411,19 +424,25 @@ impl Run<'_> {
     fn note_keys(&mut self, spec: &CommandSpec, args: Args<'_>) {
         let Some(client) = self.server.clients.get(self.key) else { return };
         let keys = || keys_of(client, std::iter::once((spec, args)));
-        if let Some(examples) = example_keys(spec, args)
+        if let Some(literal) = wildcard_prefix(spec, args)
             && self.server.routing.is_one_server_for(&self.server.shard.moves, client)
         {
+            let examples = example_keys(&literal, self.server.keyspace.groups());
             let keys = self.first_key.as_deref().into_iter().chain(examples.iter().map(Vec::as_slice));
-            self.server.note_keys(keys, Way::Atomic);
+            self.server.note_combination(keys, occasion(self.server, Some(&literal)));
         }
         if self.first_key.is_none() {
             self.first_key = keys().next().map(|key| key.to_vec().into());
         }
         let Some(first) = self.first_key.as_deref() else { return };
         let noted = self.noted.and_then(|length| first.get(..length));
+        let groups = self.server.keyspace.groups();
         if self.server.routing.is_one_server_for(&self.server.shard.moves, client)
-            && !noted.is_some_and(|noted| keys().all(|key| key.starts_with(noted)))
+            && !noted.is_some_and(|noted| {
+                keys().all(|key| {
+                    key.starts_with(noted) && groups.group(key).is_none() && groups.group(first).is_none()
+                })
+            })
             && self.server.note_keys([first].into_iter().chain(keys()), Way::Atomic)
         {
             self.noted = prefix(first).map(str::len).filter(|length| *length > 0);
@@ -462,12 +481,7 @@ impl Run<'_> {
                 (asked, args),
                 self.wrote,
             )
-            .inspect_err(|_| {
-                let examples = example_keys(asked, args);
-                let keys =
-                    self.first_key.as_deref().into_iter().chain(examples.iter().flatten().map(Vec::as_slice));
-                server.connections.combined.note_failed_script(keys, &server.keyspace, server.clock.instant);
-            })?;
+            .inspect_err(|_| note_failed_scan(server, self.first_key.as_deref(), asked, args))?;
         let Some(client) = server.clients.get(self.key) else {
             return refuse("ERR the client has disconnected");
         };
@@ -481,7 +495,11 @@ impl Run<'_> {
                     .as_deref()
                     .into_iter()
                     .chain(keys_of(client, std::iter::once((spec, args))));
-                server.connections.combined.note_failed_script(keys, &server.keyspace, server.clock.instant);
+                server.connections.combined.note_failed_script(
+                    keys,
+                    &server.keyspace,
+                    occasion(server, None),
+                );
             }
             return Err(server.execution.confinement.miss_keys(
                 &server.keyspace,
@@ -491,6 +509,12 @@ impl Run<'_> {
                 self.wrote,
                 is_held,
             ));
+        }
+        if let Some(first) = self.first_key.as_deref().filter(|_| server.routing.is_managed()) {
+            let record = &mut server.connections.combined.working_scripts;
+            for key in keys_of(client, std::iter::once((spec, args))) {
+                record.note(first, key, server.keyspace.groups(), server.clock.instant);
+            }
         }
         if self.rules.one_slot {
             keep_to_slot(server, &mut self.slot, self.first_key.as_deref(), spec, args)?;

@@ -67,9 +67,13 @@ impl Scan {
         }
     }
 
-    /// The prefixes whose groups would separate stored keys from their hash tags.
-    pub fn tag_dependent(&self) -> impl Iterator<Item = String> {
-        self.sizes.iter().filter(|(_, size)| size.foreign_tags > 0).map(|(prefix, _)| prefix.clone())
+    /// The prefixes whose groups would separate stored keys from their hash tags, with the number of such keys.
+    pub fn stored_tags(&self) -> BTreeMap<String, u64> {
+        self.sizes
+            .iter()
+            .filter(|(_, size)| size.foreign_tags > 0)
+            .map(|(prefix, size)| (prefix.clone(), size.foreign_tags))
+            .collect()
     }
 
     /// Says how much data a group would put on one shard.

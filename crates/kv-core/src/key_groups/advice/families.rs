@@ -18,9 +18,14 @@ impl<'a> Family<'a> {
         self.groups.iter().map(|group| group.prefix.as_str()).chain(self.prefixes.iter().copied())
     }
 
-    /// Whether a key with this prefix may belong to the family.
-    fn meets(&self, prefix: &str) -> bool {
-        self.all().any(|own| own == prefix || covers(own, prefix) || covers(prefix, own))
+    /// Whether a key with this prefix may belong to the family. The longest prefix wins, so an existing group is
+    /// independent of any shorter prefix.
+    fn meets(&self, prefix: &str, existing: &KeyGroups) -> bool {
+        let group = |prefix: &str| existing.group_by_prefix(prefix.as_bytes());
+        match group(prefix) {
+            Some(group) => self.groups.contains(&group),
+            None => self.prefixes.iter().any(|own| overlap(own, prefix) && group(own).is_none()),
+        }
     }
 
     fn into_groups(self) -> Vec<KeyGroup> {
@@ -49,6 +54,11 @@ fn covers(short: &str, long: &str) -> bool {
     !short.is_empty() && short.len() < long.len() && long.starts_with(short)
 }
 
+/// Whether a key can have both prefixes.
+pub(super) fn overlap(one: &str, other: &str) -> bool {
+    one == other || covers(one, other) || covers(other, one)
+}
+
 /// Returns the existing groups plus those needed to put each set of prefixes in a single slot.
 pub(super) fn needed<'a>(
     groups: &'a KeyGroups,
@@ -59,7 +69,8 @@ pub(super) fn needed<'a>(
     let mut families: Vec<_> = by_slot.into_values().collect();
     for set in sets {
         let mut joined = Family::default();
-        for family in families.extract_if(.., |family| set.iter().any(|prefix| family.meets(prefix))) {
+        for family in families.extract_if(.., |family| set.iter().any(|prefix| family.meets(prefix, groups)))
+        {
             joined.groups.extend(family.groups);
             joined.prefixes.extend(family.prefixes);
         }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Combination, MOST_PREFIXES, REDISSON_PROBE, Way, is_tagged, prefix};
+use super::{Combination, MOST_PREFIXES, REDISSON_PROBE, Way, is_tagged, pattern_prefix, prefix};
 use crate::key_groups::{KeyGroup, KeyGroups, LONGEST};
 use crate::slot::{Slot, hash_tag};
 
@@ -46,11 +46,29 @@ pub struct Observation {
     /// Whether the keys are apart only because the groups do not match hash tags yet.
     #[serde(default)]
     pub needs_tag_matching: bool,
+    /// The prefix of the group that separates the keys although they have the same hash tag.
+    #[serde(default)]
+    pub overriding_group: Option<String>,
+    /// A prefix that is omitted from the combination because it looks like a host name.
+    #[serde(default)]
+    pub suspected_host: Option<String>,
+    /// Whether a script lists keys with a pattern that no group can cover.
+    #[serde(default)]
+    pub scans_all_keys: bool,
 }
 
 impl From<Combination> for Observation {
     fn from(combination: Combination) -> Self {
-        Self { combination, splittable_for: None, is_rare: false, is_probe: false, needs_tag_matching: false }
+        Self {
+            combination,
+            splittable_for: None,
+            is_rare: false,
+            is_probe: false,
+            needs_tag_matching: false,
+            overriding_group: None,
+            suspected_host: None,
+            scans_all_keys: false,
+        }
     }
 }
 
@@ -65,13 +83,15 @@ pub struct Occasion<'a> {
     pub is_refused: bool,
     /// The client's user and database, if `Split` would let the request run.
     pub splittable_for: Option<(&'a str, u64)>,
+    /// If a script lists keys, the part of its pattern before the first wildcard.
+    pub pattern: Option<&'a [u8]>,
 }
 
 impl Occasion<'_> {
     /// A request that a multi-shard cluster rejects even with `Split`.
     #[must_use]
     pub fn new(way: Way, now: Instant) -> Self {
-        Self { way, now, is_refused: true, splittable_for: None }
+        Self { way, now, is_refused: true, splittable_for: None, pattern: None }
     }
 }
 
@@ -117,11 +137,10 @@ impl Head {
         if self.is_whole { Some(groups.slot(&self.bytes)) } else { groups.slot_of_all(&self.bytes) }
     }
 
-    /// Whether every key continues with the same number after `prefix`.
+    /// Whether the only key consists of `prefix` and a number.
     fn has_fixed_number(&self, prefix: &str) -> bool {
         let rest = self.bytes.strip_prefix(prefix.as_bytes()).unwrap_or_default();
-        let digits = rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        digits > 0 && rest.get(digits).map_or(self.is_whole, u8::is_ascii_punctuation)
+        self.is_whole && is_number(rest)
     }
 
     /// Whether the only key is a word with a digit, such as `probe1`.
@@ -132,18 +151,21 @@ impl Head {
 }
 
 impl Entry {
-    fn report(&self) -> Observation {
+    fn is_rare(&self) -> bool {
         let are_placeholders = self.keys.iter().all(Head::is_placeholder);
-        let needed = if are_placeholders { REPEATED_PLACEHOLDERS } else { REPEATED };
-        let mut report = Observation { is_rare: self.requests < needed, ..self.observation.clone() };
+        self.requests < if are_placeholders { REPEATED_PLACEHOLDERS } else { REPEATED }
+    }
+
+    fn report(&self) -> Observation {
+        let mut report = Observation { is_rare: self.is_rare(), ..self.observation.clone() };
         // A heartbeat updates a shared key together with HOST:PID. Unlike the ID of an entity, the PID never varies.
         let ([one, other], [ones, others]) = (&mut report.combination.prefixes, &self.keys);
         if report.splittable_for.is_some() && one != other {
             let is_fixed =
                 |prefix: Option<&str>, head: &Head| prefix.is_some_and(|it| head.has_fixed_number(it));
             match (is_fixed(one.as_deref(), ones), is_fixed(other.as_deref(), others)) {
-                (true, false) => *one = None,
-                (false, true) => *other = None,
+                (true, false) => report.suspected_host = one.take(),
+                (false, true) => report.suspected_host = other.take(),
                 _ => {}
             }
         }
@@ -151,17 +173,25 @@ impl Entry {
     }
 }
 
-/// Whether a key begins with a host name: `HOST:PID:NONCE`, or, if it is used with keys of another prefix, the name
-/// of a pod, an IP address or a local domain name.
-fn begins_with_host(key: &[u8], is_mixed: bool) -> bool {
-    let is_number = |text: &[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_digit);
+fn is_number(text: &[u8]) -> bool {
+    !text.is_empty() && text.iter().all(u8::is_ascii_digit)
+}
+
+/// Whether a key begins with a host name: `HOST:PID:NONCE`, or, if it is used with keys of another prefix, an IP
+/// address or a local domain name. A name such as `worker-0` is ambiguous, so it counts only if `Split` would help.
+fn begins_with_host(key: &[u8], is_mixed: bool, is_splittable: bool) -> bool {
     let mut parts = key.get(..LONGEST).unwrap_or(key).split(|byte| *byte == b':');
     let (Some(host), Some(pid)) = (parts.next(), parts.next()) else { return false };
-    let is_nonce = |text: &[u8]| text.len() == 12 && text.iter().all(u8::is_ascii_hexdigit);
-    let suffix =
-        host.rsplit(|byte| b".-".contains(byte)).next().filter(|it| is_mixed && it.len() < host.len());
+    let is_nonce = |text: &[u8]| {
+        let is_time_or_counter = is_number(text) && (!is_splittable || matches!(text, [b'0'..=b'2', ..]));
+        text.len() == 12 && text.iter().all(u8::is_ascii_hexdigit) && !is_time_or_counter
+    };
+    let suffix = |separator: u8| {
+        host.rsplit(move |byte| *byte == separator).next().filter(|it| is_mixed && it.len() < host.len())
+    };
     (is_number(pid) && parts.next().is_some_and(is_nonce))
-        || suffix.is_some_and(|it| is_number(it) || matches!(it, b"local" | b"internal" | b"lan"))
+        || suffix(b'.').is_some_and(|it| is_number(it) || matches!(it, b"local" | b"internal" | b"lan"))
+        || (is_splittable && suffix(b'-').is_some_and(is_number))
 }
 
 /// The group of a key once the groups match hash tags.
@@ -205,12 +235,15 @@ impl Record {
     ) -> bool {
         let Some(first) = keys.next() else { return false };
         let slot = groups.slot(first);
-        let (mut noted, mut last) = (Vec::new(), None::<(&str, Option<usize>)>);
+        let (mut noted, mut last) = (Vec::new(), None::<(&str, Option<&KeyGroup>, Option<usize>)>);
         for key in keys {
             // Fast path: the keys of a long command usually share a prefix. A group for that prefix would also
             // include the keys whose hash tag begins with it.
             let name = if occasion.way == Way::Split { key } else { hash_tag(key) };
-            if let Some((_, index)) = last.filter(|(last, _)| name.starts_with(last.as_bytes())) {
+            if let Some((prefix, group, index)) = last
+                && name.starts_with(prefix.as_bytes())
+                && groups.group(key) == group
+            {
                 if let Some(Entry { keys: [_, head], .. }) =
                     index.and_then(|index| self.entries.get_mut(index))
                 {
@@ -230,27 +263,39 @@ impl Record {
             if index.is_none() || occasion.way == Way::Split || !noted.contains(&index) {
                 noted.push(index);
             }
-            last = prefix(key).filter(|it| !it.is_empty()).map(|it| (it, index));
+            last = prefix(key).filter(|it| !it.is_empty()).map(|it| (it, groups.group(key), index));
         }
         !noted.is_empty()
     }
 
     /// Returns the index of the pair's entry, or `None` if the record is full.
     fn note_pair(&mut self, keys: [&[u8]; 2], groups: &KeyGroups, occasion: Occasion<'_>) -> Option<usize> {
-        let Occasion { way, now, is_refused, splittable_for } = occasion;
+        let Occasion { way, now, is_refused, splittable_for, pattern } = occasion;
         let sides = keys.map(|key| (key, group_of(groups, key)));
         let mut prefixes =
             sides.map(|(key, group)| group.map_or_else(|| prefix(key), |it| Some(it.prefix.as_str())));
         let is_mixed = prefixes[0] != prefixes[1];
-        for (prefix, (key, group)) in prefixes.iter_mut().zip(sides) {
-            prefix.take_if(|_| way != Way::Split && group.is_none() && begins_with_host(key, is_mixed));
+        let mut suspected_host = None;
+        for (prefix, (key, _)) in prefixes.iter_mut().zip(sides).filter(|(_, (_, group))| group.is_none()) {
+            if let Some(literal) = pattern.filter(|it| key.starts_with(it)) {
+                *prefix = pattern_prefix(literal);
+            } else if way != Way::Split && begins_with_host(key, is_mixed, splittable_for.is_some()) {
+                suspected_host = prefix.take();
+            }
         }
+        let scans_all_keys =
+            pattern.is_some_and(|it| pattern_prefix(it).is_none() && groups.slot_of_all(it).is_none());
         let tagged = sides.iter().any(|(key, group)| group.is_none() && is_tagged(groups, key));
+        let overriding_group = sides
+            .iter()
+            .find_map(|(_, group)| group.map(|it| &it.prefix))
+            .filter(|_| tagged && hash_tag(keys[0]) == hash_tag(keys[1]));
         let is_probe =
             way == Way::Atomic && splittable_for.is_none() && keys == REDISSON_PROBE.map(str::as_bytes);
         let last_refusal = is_refused.then_some(now);
         let is_same = |one: &Observation| {
             (one.combination.way, one.combination.tagged, one.is_probe) == (way, tagged, is_probe)
+                && (one.overriding_group.as_ref(), one.scans_all_keys) == (overriding_group, scans_all_keys)
                 && one.combination.prefixes.iter().map(Option::as_deref).eq(prefixes)
                 && one.splittable_for.as_ref().map(|it| (it.user.as_str(), it.database)) == splittable_for
         };
@@ -262,13 +307,16 @@ impl Record {
             known.keys.iter_mut().zip(keys).for_each(|(head, key)| head.add(key));
             return Some(index);
         }
-        if self.entries.len() == MOST_ENTRIES && !self.evict(way, now) {
+        if self.entries.len() == MOST_ENTRIES && !self.evict(occasion) {
             self.note_unlisted(last_refusal);
             return None;
         }
         let observation = Observation {
             splittable_for: splittable_for.map(|(user, database)| Sender { user: user.into(), database }),
             is_probe,
+            overriding_group: overriding_group.cloned(),
+            suspected_host: suspected_host.map(str::to_owned),
+            scans_all_keys,
             needs_tag_matching: matches!(sides, [(_, Some(one)), (_, Some(other))] if one.slot() == other.slot()),
             ..Combination { tagged, ..Combination::new(prefixes, way) }.into()
         };
@@ -282,13 +330,23 @@ impl Record {
         Some(self.entries.len() - 1)
     }
 
-    /// Removes an entry that is idle, or that needs no group while the new one does. Returns whether there was one.
-    fn evict(&mut self, way: Way, now: Instant) -> bool {
-        let is_dispensable = |one: &Entry| {
-            now.saturating_duration_since(one.last) > REPLACED
-                || (one.observation.combination.way == Way::Split && way != Way::Split)
+    /// Removes an entry that is idle, is rare, or needs a group less than the new request does. Rare entries are
+    /// removed first, unless there are only a few. Returns whether an entry was removed.
+    fn evict(&mut self, new: Occasion<'_>) -> bool {
+        let new_need = (new.way != Way::Split, new.splittable_for.is_none());
+        let need = |Entry { observation, .. }: &Entry| {
+            (observation.combination.way != Way::Split, observation.splittable_for.is_none())
         };
-        let Some(index) = self.entries.iter().position(is_dispensable) else { return false };
+        let is_dispensable = |one: &Entry| {
+            new.now.saturating_duration_since(one.last) > REPLACED
+                || need(one) < new_need
+                || (new.way != Way::Split && one.last != new.now && one.is_rare())
+        };
+        let dispensable = self.entries.iter().enumerate().filter(|(_, one)| is_dispensable(one));
+        // A few rare entries must be able to stay, or two new requests could keep replacing each other.
+        let has_many_rare = self.entries.iter().filter(|one| one.is_rare()).count() > MOST_PREFIXES;
+        let rank = |one: &Entry| (one.is_rare() != has_many_rare, one.last);
+        let Some((index, _)) = dispensable.min_by_key(|(_, one)| rank(one)) else { return false };
         let removed = self.entries.swap_remove(index);
         self.note_unlisted(removed.last_refusal);
         true

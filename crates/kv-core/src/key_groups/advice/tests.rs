@@ -236,3 +236,111 @@ fn a_flood_of_prefixes_takes_bounded_memory_and_still_blocks_slot_migration() {
     record.forget_grouped(&groups(&[("x", None), ("rq:", None)]));
     assert_eq!((record.list(now, DAY), record.last_refusal()), (Vec::new(), Some(now)));
 }
+
+fn constrained_advice(keys: &[&str], constraints: &Constraints) -> String {
+    advice(&[(keys, None)], 3, constraints, &SplitScope::default())
+}
+
+#[test]
+fn no_group_separates_the_keys_of_a_working_script() {
+    let (mut record, now) = (ScriptRecord::default(), Instant::now());
+    for (first, key) in
+        [("acct:{1}", "temp:{1}"), ("counter", "stats:all"), ("counter", "log:a"), ("job:a", "12345")]
+    {
+        record.note(first.as_bytes(), key.as_bytes(), &KeyGroups::default(), now);
+    }
+    assert_eq!(record.report(now + DAY), ScriptReport::default());
+    let ScriptReport { tag_dependent, colocated } = record.report(now);
+    let constraints = Constraints { tag_dependent, colocated, ..limits(&[]) };
+    for keys in [["temp:a", "temp:b"], ["job:a", "job:b"]] {
+        let text = constrained_advice(&keys, &constraints);
+        assert!(text.contains("would separate") && !text.contains("{prefix"), "{text}");
+    }
+    let text = constrained_advice(&["stats:a", "stats:b"], &constraints);
+    assert_eq!(text.matches(r#"hashTag: "counter""#).count(), 2, "{text}");
+    assert_eq!(constrained_advice(&["rq:a", "rq:b"], &constraints).matches("{prefix").count(), 1);
+}
+
+#[test]
+fn a_group_that_overrides_equal_tags_is_named() {
+    let text = hint(&groups(&[("temp:", None)]), &Constraints::default(), (&["acct:{1}", "temp:{1}"], None));
+    assert!(text.contains(r#"the key group for "temp:" overrides"#), "{text}");
+}
+
+#[test]
+fn a_longer_group_is_merged_only_if_a_request_needs_it() {
+    let queues = groups(&[("bull:mail:", None), ("bull:sms:", None)]);
+    for (keys, expected) in [
+        (&["bull:push:a", "bull:push:b"][..], r#"add {prefix: "bull:"} to"#),
+        (&["bull:push:a", "bull:push:b", "bull:sms:a"], r#"add {prefix: "bull:", hashTag: "bull:sms:"} to"#),
+    ] {
+        let text = hint(&queues, &Constraints::default(), (keys, None));
+        assert!(text.starts_with(expected), "{text}");
+    }
+}
+
+#[test]
+fn rare_or_splittable_prefixes_do_not_displace_a_necessary_group() {
+    for (tenants, times, sender) in [(140, 1, None), (70, 3, DEFAULT), (140, 3, DEFAULT)] {
+        let (mut record, mut now) = (Record::default(), Instant::now());
+        let mut note = |name: &str, sender| {
+            now += Duration::from_millis(1);
+            let keys = [format!("{name}:a"), format!("{name}:b")];
+            record.note(
+                keys.iter().map(String::as_bytes),
+                &KeyGroups::default(),
+                Occasion { now, ..occasion(sender) },
+            );
+        };
+        for name in ('a'..='z').flat_map(|a| ('a'..='z').map(move |b| format!("acme{a}{b}"))).take(tenants) {
+            (0..times).for_each(|_| note(&name, sender));
+        }
+        ["rq", "bull"].repeat(3).into_iter().for_each(|name| note(name, None));
+        let suggestion = Suggestion::new(&record.list(now, DAY), &limits(&[]), &SplitScope::default());
+        assert_eq!(suggestion.groups, [KeyGroup::new("bull:", None), KeyGroup::new("rq:", None)]);
+        assert_eq!(suggestion.split.is_some(), sender.is_some());
+    }
+}
+
+#[test]
+fn numbers_in_ordinary_keys_are_not_mistaken_for_host_names() {
+    for (keys, sender) in [
+        (["invoice:2027:1", "unpaid:all"], DEFAULT),
+        (["shop-eu-1:wait", "jobs:active"], None),
+        (["order:5:202701010605", "order:done"], DEFAULT),
+    ] {
+        assert!(plain_advice(&[(&keys, sender)], 3).contains("{prefix"), "{keys:?}");
+    }
+    let text = plain_advice(&[(&["processes", "worker-0:beat"], DEFAULT)], 3);
+    assert!(text.contains(r#"host name: "worker-0:""#), "{text}");
+}
+
+#[test]
+fn a_pattern_gets_a_group_for_its_literal_prefix() {
+    for (literal, expected) in [
+        (":1:views.", r#"{prefix: ":1:views."}"#),
+        ("rl", r#"{prefix: "rl"}"#),
+        ("app:user:17:", r#"{prefix: "app:user:"}"#),
+        ("", "no fixed prefix"),
+    ] {
+        let (none, literal) = (KeyGroups::default(), literal.as_bytes());
+        let keys = example_keys(literal, &none);
+        let keys: Vec<_> = keys.iter().map(Vec::as_slice).collect();
+        let occasion = Occasion { pattern: Some(literal), ..occasion(None) };
+        let text = error_hint(Some(&none), &limits(&[]), &SplitScope::default(), &keys, occasion);
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
+fn stored_keys_with_hash_tags_are_counted() {
+    let constraints = Constraints { stored_tags: [("rq:".into(), 1)].into(), ..limits(&[]) };
+    let text = constrained_advice(&["rq:a", "rq:b"], &constraints);
+    assert!(text.contains(r#"1 key matching "rq:*{*}*""#) && !text.contains("{prefix"), "{text}");
+}
+
+#[test]
+fn rare_prefixes_are_only_counted() {
+    let text = plain_advice(&[(&["alice:a", "alice:b"], None), (&["alice:{a}", "alice:{b}"], None)], 1);
+    assert!(text.contains("(1 prefix)") && !text.contains("alice"), "{text}");
+}

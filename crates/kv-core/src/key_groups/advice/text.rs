@@ -1,6 +1,6 @@
 //! Formats a suggestion as YAML for the status, or as a hint in an error reply.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::suggestion::Exclusion;
@@ -46,7 +46,29 @@ fn split_setting(scope: &SplitScope) -> String {
     format!("splitTransactionsFor: {{{}}}", joined(lists))
 }
 
-fn explain(why: Exclusion, prefixes: &BTreeSet<String>) -> String {
+fn overridden(groups: &str) -> String {
+    format!(
+        "have the same hash tag, but the key group for {groups} overrides the tag. Remove that group from \
+         spec.keyGroups, or lengthen its prefix to exclude these keys"
+    )
+}
+
+fn host_alternative(names: &str) -> String {
+    format!(
+        "No group is suggested for what looks like a host name: {names}. If such a prefix never changes, you can \
+         instead add groups with the same hashTag for that prefix and for the request's other keys"
+    )
+}
+
+/// Says how many keys with `prefix` have a hash tag, and how to list them.
+fn tagged_keys((prefix, count): (&String, &u64)) -> String {
+    let escaped =
+        ['\\', '*', '?', '['].iter().fold(prefix.clone(), |text, it| text.replace(*it, &format!("\\{it}")));
+    let keys = if *count == 1 { "key" } else { "keys" };
+    format!("{count} {keys} matching {}", quoted(&format!("{escaped}*{{*}}*")))
+}
+
+fn explain(why: Exclusion, prefixes: &BTreeSet<String>, stored_tags: &BTreeMap<String, u64>) -> String {
     let names = listed(prefixes);
     let which = if names.is_empty() { String::new() } else { format!(" ({names})") };
     match why {
@@ -56,6 +78,23 @@ fn explain(why: Exclusion, prefixes: &BTreeSet<String>) -> String {
                 .into()
         }
         Exclusion::NoTagMatching => format!("For {names}, {NO_TAG_MATCHING}."),
+        Exclusion::ScansAllKeys => {
+            "A script calls KEYS or SCAN without a fixed prefix in its pattern, which fails with several shards. \
+            Send the command outside the script, or begin the pattern with a group's prefix or a hash tag."
+                .into()
+        }
+        Exclusion::Overridden => format!("Some keys {}.", overridden(&names)),
+        Exclusion::HostName => format!("{}.", host_alternative(&names)),
+        Exclusion::BreaksScript => format!(
+            "A group for {names} would separate keys that a script uses together today, and no group fits the \
+             script's other keys. Give the script's keys the same hash tag, or use a longer prefix that excludes them."
+        ),
+        Exclusion::StoredTags => format!(
+            "A group for {names} would separate stored keys from their hash tags: {}. List them with SCAN and MATCH. \
+             You can still add the group if no request combines these keys with keys outside the group, for example \
+             if the braces are only JSON. Otherwise, use a longer prefix that excludes them.",
+            joined(stored_tags.iter().take(MOST_PREFIXES).map(tagged_keys))
+        ),
         Exclusion::Tagged => format!(
             "Some keys{which} have different hash tags, or only some have one. A group would override their tags, so \
              atomic requests need the same tag."
@@ -73,15 +112,21 @@ fn explain(why: Exclusion, prefixes: &BTreeSet<String>) -> String {
             "A group for {names} would hide the cluster from Redisson 4 and break its locks. Use a hash tag."
         ),
         Exclusion::TooMany => {
-            format!("Groups for {names} would exceed the limit per cluster. Use hash tags.")
+            format!("Groups for {names} would exceed the limit per cluster. Use hash tags or, for transactions without WATCH, Split.")
         }
         Exclusion::WholeCache => {
             format!("A group for {names} would put a whole cache on one shard. Split avoids this.")
         }
         Exclusion::Rare => format!(
-            "Some keys{which} were used together too rarely for a suggestion. If the application has just started, \
-             check again in a minute. An infrequent job needs a group or, for transactions without WATCH, Split."
+            "Some keys{} were used together too rarely for a suggestion. If the application has just started, \
+             check again in a minute. An infrequent job needs a group or, for transactions without WATCH, Split.",
+            match prefixes.len() {
+                0 => String::new(),
+                1 => " (1 prefix)".into(),
+                count => format!(" ({count} prefixes)"),
+            }
         ),
+        Exclusion::ProxySplits if names.is_empty() => "No group is needed for commands that the proxy splits.".into(),
         Exclusion::ProxySplits => format!("No group is needed for {names}: the proxy splits these commands."),
     }
 }
@@ -123,7 +168,7 @@ impl Suggestion {
                 listed(&self.splittable)
             ));
         }
-        notes.extend(self.excluded.iter().map(|(why, prefixes)| explain(*why, prefixes)));
+        notes.extend(self.excluded.iter().map(|(why, prefixes)| explain(*why, prefixes, &self.stored_tags)));
         lines.extend(notes.iter().map(|note| format!("# {note}")));
         lines
     }
@@ -169,10 +214,9 @@ fn atomic_hint(
     let coming = groups.map(|groups| constraints.groups.as_ref().or(groups.migrating_to()).unwrap_or(groups));
     let prefixes: BTreeSet<_> =
         observations.iter().flat_map(|one| one.combination.prefixes.clone()).flatten().collect();
-    // Copy only the entries that can matter, since this runs for every rejected request.
-    let relevant = prefixes.iter().filter_map(|it| constraints.tag_dependent.range(it.clone()..).next());
-    let constraints = Constraints { groups: coming.cloned(), tag_dependent: relevant.cloned().collect() };
-    let suggestion = Suggestion::new(observations, &constraints, &SplitScope::default());
+    let old = coming.cloned().unwrap_or_default();
+    let suggestion = Suggestion::replacing(&old, observations, constraints, &SplitScope::default());
+    let names = suggestion.excluded.values().next().map(listed).unwrap_or_default();
     let joins =
         |groups: &KeyGroups| keys.iter().map(|key| groups.slot(key)).collect::<BTreeSet<_>>().len() == 1;
     let (why, changed) = (suggestion.excluded.keys().next(), suggestion.changed.as_slice());
@@ -186,6 +230,18 @@ fn atomic_hint(
         Some(Exclusion::Probe) => {
             format!("Redisson expects this error when it detects a cluster. In other clients, give the keys {SAME_TAG}")
         }
+        Some(Exclusion::ScansAllKeys) => "no key group can help, because it has no fixed prefix".into(),
+        Some(Exclusion::Overridden) => format!("the keys {}", overridden(&names)),
+        Some(Exclusion::HostName) if groups.is_some() => {
+            format!("give the keys {SAME_TAG}. {}", host_alternative(&names))
+        }
+        Some(Exclusion::BreaksScript) if groups.is_some() => {
+            format!("a key group would separate keys that a script uses together today; give the keys {SAME_TAG}")
+        }
+        Some(Exclusion::StoredTags) if groups.is_some() => format!(
+            "a key group would separate stored keys from their hash tags; see the cluster's status for when the \
+             group is still safe, or give the keys {SAME_TAG}"
+        ),
         Some(Exclusion::Tagged) => {
             format!("the keys have different hash tags, or only some have one; give the keys {SAME_TAG}")
         }
@@ -198,8 +254,7 @@ fn atomic_hint(
         None if suggestion.groups().as_ref().is_some_and(joins) => {
             let list = joined(changed.iter().map(as_yaml));
             let list = if changed.len() == 1 { list } else { format!("the entries of [{list}]") };
-            let mut old = coming.into_iter().flat_map(KeyGroups::iter);
-            let replaces = old.any(|old| changed.iter().any(|new| new.prefix == old.prefix));
+            let replaces = old.iter().any(|old| changed.iter().any(|new| new.prefix == old.prefix));
             format!(
                 "add {list} to spec.keyGroups{}, or give the keys {SAME_TAG}. A group puts all its keys on one \
                  shard, so first check the cluster's status, which lists the safe groups for repeated errors, with \
