@@ -30,6 +30,7 @@ fn work(connection: &mut Connection) -> RedisResult<()> {
     append(connection, "dramatiq", "dramatiq:default.msgs")?;
     cmd("EVAL").arg("return redis.call('incr', KEYS[2])").arg(2).arg("").arg("conj:a").exec(connection)?;
     pipe().atomic().incr("cart:{42}", 1).incr("bill:{42}", 1).exec(connection)?;
+    cmd("EVAL").arg("return redis.call('keys', 'rl*')").arg(0).exec(connection)?;
     cmd("WATCH").arg("stock:1").exec(connection)?;
     pipe().atomic().incr("order:1", 1).exec(connection)
 }
@@ -43,7 +44,8 @@ async fn the_groups_that_the_plan_lists_let_a_cluster_grow_and_errors_name_furth
     (0..3).try_for_each(|_| work(&mut connection))?;
     advice_with(&local, r#"{prefix: "stock:""#).await?;
     let groups: Value = json!([
-        {"prefix": "dramatiq"}, {"prefix": "order:"}, {"prefix": "stock:", "hashTag": "order:"}, {"prefix": "rq:"},
+        {"prefix": "dramatiq"}, {"prefix": "order:"}, {"prefix": "stock:", "hashTag": "order:"},
+        {"prefix": "rl"}, {"prefix": "rq:"},
     ]);
     assert_eq!(advised_spec(&local.plan(2).await?), json!({"keyGroups": groups}));
     local.apply(&patient_manifest("found", 2, 0, &json!({"proxy": {}, "keyGroups": groups}))).await?;
