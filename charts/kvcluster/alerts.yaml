@@ -87,14 +87,21 @@ KvProxyTimeouts:
   expr: sum by (namespace, kvcluster) (rate(kv_proxy_errors_total{SCOPE, cause=~"unavailable|uncertain"}[2m])) > THRESHOLD
   summary: Requests keep timing out at the proxies.
   description: "The proxies of {{ $labels.namespace }}/{{ $labels.kvcluster }} get no reply from a shard. Run `kubectl kv status`, and check the network between proxies and nodes."
+KvProxyDroppingClients:
+  severity: warning
+  for: 1m
+  threshold: 0
+  expr: sum by (namespace, kvcluster, code) (rate(kv_proxy_error_replies_total{SCOPE, code=~"MAXCLIENTS|EVICTED"}[5m])) > THRESHOLD
+  summary: The proxies reject connections at the client limit, or disconnect clients to free memory.
+  description: "The proxies of {{ $labels.namespace }}/{{ $labels.kvcluster }} dropped clients ({{ $labels.code }}). Look for connection leaks and slow readers, or add proxies or proxy memory."
 KvProxyErrors:
   severity: warning
   for: 5m
   threshold: 0.01
-  # Libraries expect NOSCRIPT and BUSYGROUP. The other excluded codes have their own alerts.
+  # Libraries expect NOSCRIPT, BUSYGROUP and PROBE. The other excluded codes have their own alerts.
   expr: >-
     sum by (namespace, kvcluster, code)
-    (rate(kv_proxy_error_replies_total{SCOPE, code!~"NOSCRIPT|BUSYGROUP|CROSSSLOT|CLUSTERDOWN|UNCERTAIN|DISCONNECTED"}[2m]))
+    (rate(kv_proxy_error_replies_total{SCOPE, code!~"NOSCRIPT|BUSYGROUP|PROBE|CROSSSLOT|CLUSTERDOWN|UNCERTAIN|DISCONNECTED|MAXCLIENTS|EVICTED"}[2m]))
     / ignoring (code) group_left sum by (namespace, kvcluster) (rate(kv_proxy_requests_total{SCOPE}[2m])) > THRESHOLD
   summary: Many requests through the proxies return an error.
   description: "{{ $value | humanizePercentage }} of the requests to {{ $labels.namespace }}/{{ $labels.kvcluster }} return {{ $labels.code }}. Run `kubectl kv status` for the remedy."

@@ -31,7 +31,7 @@ enum Severity {
 }
 
 /// Error codes, with their severity and remedy.
-const CODES: [(&[&str], Severity, &str); 10] = [
+const CODES: [(&[&str], Severity, &str); 13] = [
     (
         &["CROSSSLOT"],
         Severity::Cluster,
@@ -52,6 +52,16 @@ const CODES: [(&[&str], Severity, &str); 10] = [
         Severity::Cluster,
         "add memory to the nodes or proxies, add shards, or set an eviction policy",
     ),
+    (
+        &["MAXCLIENTS"],
+        Severity::Cluster,
+        "a proxy rejected connections at its client limit, so look for connection leaks or add proxies",
+    ),
+    (
+        &[EVICTED],
+        Severity::Cluster,
+        "a proxy disconnected clients to free memory, so look for slow readers or give the proxies more memory",
+    ),
     (&["MISCONF"], Severity::Cluster, "a master cannot write to its volume, so check its log and free space"),
     (
         &["BUSY"],
@@ -70,7 +80,15 @@ const CODES: [(&[&str], Severity, &str); 10] = [
     ),
     (&["ERR", "WRONGTYPE", "EXECABORT"], Severity::Application, FIND_CLIENT),
     (&["NOSCRIPT", "BUSYGROUP"], Severity::Expected, "client libraries normally handle this error"),
+    (
+        &["PROBE"],
+        Severity::Expected,
+        "no action is needed, because client libraries provoke these errors to detect features",
+    ),
 ];
+
+/// A single eviction needs attention, because the client loses all of its pending replies and messages.
+const EVICTED: &str = "EVICTED";
 
 const FIND_CLIENT: &str =
     "find the application by its error count in the dashboard or `CLIENT LIST`, and check its log";
@@ -136,6 +154,7 @@ impl Traffic {
     pub fn is_failing(&self) -> Option<bool> {
         let of_cluster = self.errors.iter().filter(|(code, _)| severity(code) == Severity::Cluster);
         let is_failing = of_cluster.map(|(_, count)| count).sum::<u64>() >= FEW_ERRORS
+            || self.errors.contains_key(EVICTED)
             || self.errors.values().sum::<u64>() >= FEW_ERRORS.max(self.requests / 100);
         (is_failing || self.requests > 0).then_some(is_failing)
     }
@@ -188,6 +207,9 @@ mod tests {
             (1_000_000, "WRONGTYPE", 500, Some(false)),
             (1000, "WRONGTYPE", 500, Some(true)),
             (1000, "NOSCRIPT", 500, Some(false)),
+            (1000, "PROBE", 500, Some(false)),
+            (1_000_000, "MAXCLIENTS", 6, Some(true)),
+            (1_000_000, "EVICTED", 1, Some(true)),
             (0, "WRONGPASS", 50, Some(true)),
             (0, "WRONGPASS", 1, None),
         ] {

@@ -15,9 +15,52 @@ pub const DISCONNECTED: &str = "DISCONNECTED";
 /// The code that is counted for all codes beyond the limit.
 const OTHER: &str = "OTHER";
 
-/// Codes that alerts and remedies depend on. The limit never applies to them.
-pub const WATCHED_CODES: [&str; 7] =
-    ["CROSSSLOT", "CLUSTERDOWN", "UNCERTAIN", DISCONNECTED, "OOM", "NOSCRIPT", "BUSYGROUP"];
+/// The codes that are counted for a connection rejected at `maxClients`, and for a client disconnected to free memory.
+pub const MAXCLIENTS: &str = "MAXCLIENTS";
+pub const EVICTED: &str = "EVICTED";
+
+/// The code that is counted for an error that a client library provokes to detect the server's features.
+pub const PROBE: &str = "PROBE";
+
+/// Codes that alerts depend on. The limit never applies to them.
+pub const WATCHED_CODES: [&str; 10] = [
+    "CROSSSLOT",
+    "CLUSTERDOWN",
+    "UNCERTAIN",
+    DISCONNECTED,
+    MAXCLIENTS,
+    EVICTED,
+    "OOM",
+    "NOSCRIPT",
+    "BUSYGROUP",
+    PROBE,
+];
+
+/// The other codes that nodes and proxies return. The limit does not apply to them either.
+const SERVER_CODES: &[&str] = &[
+    "BUSY",
+    "BUSYKEY",
+    "DENIED",
+    "ERR",
+    "EXECABORT",
+    "INVALIDOBJ",
+    "IOERR",
+    "LOADING",
+    "MASTERDOWN",
+    "MISCONF",
+    "NOAUTH",
+    "NOGROUP",
+    "NOPERM",
+    "NOPROTO",
+    "NOREPLICAS",
+    "NOTBUSY",
+    "READONLY",
+    "TRYAGAIN",
+    "UNBLOCKED",
+    "UNKILLABLE",
+    "WRONGPASS",
+    "WRONGTYPE",
+];
 
 /// The length of the period that `PROXY INFO` reports as recent, and the step by which it advances.
 const RECENT: Micros = 60_000_000;
@@ -29,6 +72,21 @@ pub fn code(reply: &[u8]) -> &str {
     let length = text.iter().take_while(|byte| byte.is_ascii_uppercase() || **byte == b'_').count();
     let word = text.get(..length).filter(|_| length > 0 && matches!(text.get(length), Some(b' ' | b'\r')));
     word.and_then(|word| std::str::from_utf8(word).ok()).unwrap_or("ERR")
+}
+
+/// Whether an error only tells a client library that an optional part of connection setup is unsupported or not
+/// permitted. Authentication failures and outages never qualify.
+pub fn is_probe(command: &str, code: &str) -> bool {
+    let is_optional = matches!(
+        command.split_once('|').unwrap_or((command, "")),
+        // An unknown subcommand has the name of its container.
+        ("client", "" | "setinfo" | "setname" | "id" | "capa" | "maint_notifications")
+            | ("cluster", "" | "info" | "nodes" | "slots" | "shards")
+            | ("config", "get")
+            | ("module", "list")
+            | ("command" | "info" | "readonly" | "sentinel", _)
+    );
+    (is_optional && matches!(code, "ERR" | "NOPERM")) || (command, code) == ("hello", "NOPROTO")
 }
 
 /// Counters for one worker, or the total for all.
@@ -47,7 +105,9 @@ impl Traffic {
         if let Some(count) = self.codes.get_mut(code) {
             *count += 1;
         } else {
-            let fits = self.codes.len() < MOST_CODES || WATCHED_CODES.contains(&code);
+            let fits = self.codes.len() < MOST_CODES
+                || WATCHED_CODES.contains(&code)
+                || SERVER_CODES.contains(&code);
             *self.codes.entry(if fits { code } else { OTHER }.to_owned()).or_default() += 1;
         }
     }
@@ -137,6 +197,10 @@ mod tests {
         traffic.count_code("CROSSSLOT");
         assert_eq!((traffic.codes.len(), traffic.codes["CROSSSLOT"]), (MOST_CODES + 2, 1));
         assert_eq!(traffic.codes.values().sum::<u64>(), 1001);
+        for code in ["ERR", "WRONGPASS", "MISCONF"] {
+            traffic.count_code(code);
+            assert_eq!(traffic.codes[code], 1);
+        }
     }
 
     #[test]

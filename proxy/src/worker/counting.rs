@@ -1,27 +1,73 @@
 //! Counts the errors that clients receive, and collects each worker's traffic statistics.
 
+use std::sync::atomic::Ordering::Relaxed;
+
+use kv_data::command::Args;
+use kv_data::command::overhead::is_overhead;
+use kv_data::resp::{Limits, Parsed, Request, RequestParser};
+
 use super::hub::Hub;
 use super::serve::Serve;
 use crate::stats::Failure;
-use crate::traffic::{Traffic, code};
+use crate::traffic::{DISCONNECTED, EVICTED, MAXCLIENTS, PROBE, Traffic, code, is_probe};
 use crate::wire::{self, Scanner};
-
-/// Commands for connection setup and monitoring, which an idle proxy also receives.
-const OVERHEAD: [&str; 6] = ["auth", "client", "hello", "info", "ping", "proxy"];
 
 impl Hub {
     /// This worker's traffic since the proxy started.
     pub fn traffic(&self) -> Traffic {
-        let is_counted = |id| {
-            let name = self.view.table.get(id).and_then(|command| command.name.split('|').next());
-            name.is_some_and(|name| !OVERHEAD.contains(&name))
-        };
+        let is_counted = |id| self.view.table.get(id).is_some_and(|command| !is_overhead(&command.name));
         let counted = (0..).zip(&self.stats.requests).filter(|(id, count)| **count > 0 && is_counted(*id));
-        Traffic { requests: counted.map(|(_, count)| count).sum(), ..self.stats.traffic.clone() }
+        let mut traffic =
+            Traffic { requests: counted.map(|(_, count)| count).sum(), ..self.stats.traffic.clone() };
+        // Rejected connections never reach a worker, so the first worker reports all of them.
+        let rejected = if self.index == 0 { self.shared.rejected_connections.load(Relaxed) } else { 0 };
+        for (code, count) in [(MAXCLIENTS, rejected), (EVICTED, self.stats.evicted_clients)] {
+            if count > 0 {
+                *traffic.codes.entry(code.to_owned()).or_default() += count;
+            }
+        }
+        traffic
     }
 }
 
 impl Serve<'_> {
+    /// Counts the error reply to a command, either as an error or as a feature probe.
+    #[cold]
+    pub fn count_error_reply(&mut self, failure: Failure, command: Option<u16>, reply: &[u8]) {
+        match command.and_then(|id| self.hub.view.table.get(id)) {
+            Some(command) if is_probe(&command.name, code(reply)) => self.hub.stats.traffic.count_code(PROBE),
+            _ => self.count_error(failure, code(reply)),
+        }
+    }
+
+    /// Rejects a feature probe that the command table cannot identify. Libraries send no probes in transactions.
+    #[cold]
+    pub fn refuse_probe(&mut self, error: impl AsRef<[u8]>) {
+        if self.client.is_in_transaction() {
+            return self.refuse(error);
+        }
+        self.hub.stats.traffic.count_code(PROBE);
+        self.answer(|reply| reply.raw(&wire::error(error)));
+    }
+
+    /// Counts the buffered requests of a client that is being closed because connection setup failed. The first
+    /// `answered` requests have already received an error.
+    #[cold]
+    pub fn count_abandoned_requests(&mut self, answered: usize) {
+        let (input, mut start, mut count) = (&self.busy.input, self.busy.taken, 0);
+        let (limits, mut request) = (Limits::trusted(usize::MAX), Request::default());
+        while let Ok(Parsed::Complete) = RequestParser::default().parse(input, start, &limits, &mut request) {
+            let Request { args, inline, end, .. } = std::mem::take(&mut request);
+            let words = args.into_iter().filter_map(|range| input.get(range));
+            let words: Vec<_> = words.chain(inline.iter().map(Vec::as_slice)).take(2).collect();
+            if let Some(command) = self.hub.view.table.find(Args::new(&words)) {
+                self.hub.stats.count_request(command.id);
+            }
+            (start, count) = (end, count + usize::from(!words.is_empty()));
+        }
+        (answered..count).for_each(|_| self.count_error(Failure::Unavailable, DISCONNECTED));
+    }
+
     /// Counts an error for the proxy and for this client.
     #[cold]
     pub fn count_error(&mut self, failure: Failure, code: &str) {

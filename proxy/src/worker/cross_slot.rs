@@ -16,6 +16,9 @@ use crate::view::View;
 /// Maximum number of keys examined per rejected command.
 const MOST_KEYS: usize = 1024;
 
+/// Redisson 4 detects a cluster at startup by sending a script with these keys.
+const REDISSON_PROBE: [&[u8]; 2] = [b"test1", b"test2"];
+
 /// The error with the given advice.
 pub(super) fn error(hint: &str) -> String {
     format!(
@@ -91,6 +94,9 @@ impl Serve<'_> {
         let mut error = error(&error_hint(groups, &constraints, &shared.split, &keys, occasion));
         if is_unwatched && !is_splittable {
             error.push_str(". Split does not help, because this command cannot be split");
+        }
+        if command.name.starts_with("eval") && keys == REDISSON_PROBE {
+            return self.refuse_probe(error);
         }
         self.refuse(error);
     }

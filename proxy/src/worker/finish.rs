@@ -8,7 +8,7 @@ use super::serve::Serve;
 use crate::pipeline::Outcome;
 use crate::plan::{Combine, Merge};
 use crate::stats::{Failure, Slow};
-use crate::traffic::{DISCONNECTED, code};
+use crate::traffic::DISCONNECTED;
 use crate::wire;
 
 impl Serve<'_> {
@@ -152,6 +152,7 @@ impl Serve<'_> {
                 // Close the client, so that pipelined requests do not run as the wrong user, in the wrong
                 // database or without their WATCH.
                 if job.failure == Failure::Unavailable && !matches!(finish, Finish::Permit(_)) {
+                    self.count_abandoned_requests(0);
                     self.client.reach(Phase::Closing);
                 } else if let Finish::Become { profile, .. } = finish
                     && profile.identity.db != self.client.profile.identity.db
@@ -177,7 +178,7 @@ impl Serve<'_> {
             self.busy.output.extend_from_slice(reply);
         }
         if reply.first() == Some(&b'-') {
-            self.count_error(job.failure, code(reply));
+            self.count_error_reply(job.failure, Some(job.command), reply);
         } else if job.is_transaction() {
             self.count_errors_in_transaction(reply);
         }

@@ -244,7 +244,10 @@ impl Serve<'_> {
                 self.hub.closed_until = self.hub.now + CLOSED;
             }
             // Close, because the request may be a MULTI or SELECT that later requests depend on.
-            Some(error) => self.refuse_and_close(error),
+            Some(error) => {
+                self.refuse_and_close(error);
+                self.count_abandoned_requests(1);
+            }
         }
     }
 

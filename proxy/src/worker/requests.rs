@@ -68,6 +68,9 @@ impl Serve<'_> {
         if args.is(0, "post") || args.is(0, "host:") {
             return self.client.reach(Phase::Broken);
         }
+        if args.is(0, "sentinel") {
+            return self.refuse_probe(unknown_command(args));
+        }
         self.refuse(unknown_command(args));
     }
 

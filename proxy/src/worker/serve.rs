@@ -13,7 +13,7 @@ use crate::freshness::Micros;
 use crate::net::Got;
 use crate::pipeline::Access;
 use crate::stats::Failure;
-use crate::{traffic, wire};
+use crate::wire;
 
 /// Maximum argument size, as in Redis.
 const LONGEST_ARGUMENT: usize = 512 << 20;
@@ -337,7 +337,7 @@ impl Serve<'_> {
 
     pub fn answer_with(&mut self, bytes: &[u8]) {
         if wire::error_text(bytes).is_some() {
-            self.count_error(Failure::Refused, traffic::code(bytes));
+            self.count_error_reply(Failure::Refused, self.client.last_command, bytes);
         }
         self.answer(|reply| reply.raw(bytes));
     }
@@ -349,6 +349,8 @@ impl Serve<'_> {
     }
 
     pub fn refuse_and_close(&mut self, error: impl AsRef<[u8]>) {
+        // This error concerns the connection, so it counts even if the last command was a feature probe.
+        self.client.last_command = None;
         self.refuse(error);
         self.client.reach(Phase::Closing);
     }

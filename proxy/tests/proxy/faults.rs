@@ -124,6 +124,7 @@ fn a_client_that_reads_no_replies_is_closed_at_the_limit() {
     greedy.send_bytes("GET large\r\n".repeat(3_000_000).as_bytes());
     until("the client is closed", || proxy.metric("evicted_clients_total", &[]) == Some(1.0));
     other.expect("STRLEN large", "1048576");
+    other.expect_part("PROXY INFO", "recent_errorstat_EVICTED:count=1\r");
 }
 
 #[test]
@@ -135,9 +136,15 @@ fn a_request_waits_no_longer_than_the_bound() {
     selecting.expect("PING", "PONG");
     client.expect("SET a 1", "OK");
     server.process.signal(Signal::STOP);
+    let mut unauthenticated = [proxy.client(), proxy.client()];
+    unauthenticated[0].send_bytes(b"TTL a\r\nTTL a\r\nTTL a\r\n");
+    unauthenticated[1].send_bytes(b"AUTH app pw\r\nTTL a\r\n");
     client.send("INCR a\nGET a");
     assert!(client.next().starts_with("-UNCERTAIN "));
     assert!(client.next().starts_with("-CLUSTERDOWN this request made no changes"));
+    assert!(unauthenticated.iter_mut().all(|client| client.next().starts_with("-CLUSTERDOWN ")));
+    assert_eq!(proxy.metric("requests_total", &["\"ttl\""]), Some(4.0));
+    assert_eq!(proxy.metric("error_replies_total", &["DISCONNECTED"]), Some(3.0));
     client.expect_part(
         "MULTI\nSET a 2\nEXEC",
         "OK, QUEUED, -EXECABORT Transaction discarded because of: CLUSTERDOWN",

@@ -40,6 +40,7 @@ fn clients_beyond_the_limit_are_told_so_and_hot_keys_are_shown() {
     let mut client = proxy.client();
     client.ask(&"GET hot\n".repeat(5000));
     assert_eq!(proxy.client().next(), "-ERR max number of clients reached");
+    client.expect_part("PROXY INFO", "recent_errorstat_MAXCLIENTS:count=1\r");
     client.expect_part("PROXY HOTKEYS 1", "[hot ");
     assert_eq!(proxy.metric("requests_total", &["\"get\""]), Some(5000.0));
     assert!(proxy.metric("request_duration_seconds_bucket", &["+Inf"]).unwrap() >= 5000.0);

@@ -122,3 +122,18 @@ fn keys_that_were_read_once_are_not_hot() {
     client.ask(&(0..2000).map(|n| format!("GET {prefix}{n}")).collect::<Vec<_>>().join("\n"));
     client.expect("PROXY HOTKEYS", "[]");
 }
+
+#[test]
+fn feature_probes_and_monitoring_are_not_application_traffic() {
+    let cluster = Server::cluster(2);
+    let proxy = Proxy::start(&cluster[0], "");
+    let mut client = proxy.client();
+    client.ask("CONFIG GET maxmemory\nLATENCY LATEST\nSLOWLOG LEN\nSELECT 0");
+    client.expect_part("PROXY INFO", "recent_application_requests:0\r");
+    client.ask("CLIENT MAINT_NOTIFICATIONS ON\nHELLO 4\nCLUSTER NODES\nSENTINEL MASTERS");
+    client.expect_part("EVAL return 2 test1 test2", "-CROSSSLOT");
+    client.expect_part("CLIENT INFO", "tot-errors=0");
+    client.ask("EVAL return 2 a b\nHELLO 3 AUTH nobody wrong");
+    let codes = "errorstat_CROSSSLOT:count=1\r\nerrorstat_PROBE:count=5\r\nerrorstat_WRONGPASS:count=1\r\n";
+    client.expect("INFO errorstats", &format!("# Errorstats\r\n{codes}"));
+}

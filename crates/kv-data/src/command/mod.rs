@@ -29,6 +29,8 @@ pub(crate) mod keys;
 mod lcs;
 mod lists;
 mod long_reply;
+#[doc(hidden)]
+pub mod overhead;
 mod polygon;
 mod popcount;
 #[doc(hidden)]

@@ -239,7 +239,7 @@ impl Watched {
         self.kind.ask(view.master(0).unwrap(), &["FLUSHALL"]).await.map(drop)
     }
 
-    /// This step must be last, because its alerts resolve only after their two-minute window.
+    /// This step must be last, because its alerts resolve only after several minutes.
     async fn clients_of_a_proxy_get_errors(&mut self, panels: &[&String]) -> Result<()> {
         let volume = json!({"size": "512Mi", "retention": "Delete"});
         self.apply(json!({"storage": {"volume": volume, "tiering": {}}, "proxy": {"replicas": 1}})).await?;
@@ -248,11 +248,18 @@ impl Watched {
         let proxy = view.status.proxy.unwrap().instances.remove(0).name;
         self.has_values("kv_proxy_ready == 1").await?;
         self.firing(&[]).await?;
-        for error in ["CROSSSLOT test", "UNCERTAIN test", "OOM test"] {
+        for error in ["CROSSSLOT test", "UNCERTAIN test", "EVICTED test", "OOM test"] {
             let script = ["EVAL", "return redis.error_reply(ARGV[1])", "1", "key", error];
             assert!(self.kind.ask(&proxy, &script).await.is_err());
         }
-        self.firing(&["KvProxyCrossSlot", "KvProxyTimeouts", "KvProxyErrors", "KvProxySlow"]).await?;
+        self.firing(&[
+            "KvProxyCrossSlot",
+            "KvProxyTimeouts",
+            "KvProxyDroppingClients",
+            "KvProxyErrors",
+            "KvProxySlow",
+        ])
+        .await?;
         for expression in panels {
             self.has_values(expression).await?;
         }

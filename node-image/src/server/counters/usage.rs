@@ -116,11 +116,7 @@ pub(in crate::server) struct Loads {
 impl Counters {
     /// Excludes a command from the reported load if an idle cluster also receives it.
     pub(in crate::server) fn count_overhead(&mut self, full_name: &str) {
-        let name = full_name.as_bytes().split(|byte| *byte == b'|').next().unwrap_or_default();
-        let is_control = matches!(name, b"kv" | b"replconf" | b"cluster" | b"config" | b"role");
-        let is_setup = matches!(name, b"auth" | b"hello" | b"client" | b"command" | b"select" | b"ping");
-        let is_monitoring = matches!(name, b"info" | b"latency" | b"slowlog" | b"memory" | b"clusterscan");
-        self.rates.overhead_total += u64::from(is_control || is_setup || is_monitoring);
+        self.rates.overhead_total += u64::from(kv_data::command::overhead::is_overhead(full_name));
     }
 
     /// The average number of commands per minute for a slot.
