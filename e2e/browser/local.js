@@ -4,7 +4,17 @@
 import assert from "node:assert/strict";
 import { request } from "node:http";
 import { after, afterEach, test } from "node:test";
-import { application, local, openView, shows, signalMaster, startBrowser, startDashboard, status } from "./harness.js";
+import {
+  application,
+  local,
+  openView,
+  PATIENCE_MS,
+  shows,
+  signalMaster,
+  startBrowser,
+  startDashboard,
+  status,
+} from "./harness.js";
 
 const SCRIPT = "<script>document.title='taken'</script><img/src=x>";
 const VALUE = "PLANTED-value";
@@ -211,7 +221,18 @@ test("a switchover takes a click and a confirmation", async () => {
   await shows(page, "Ready");
 });
 
-test("3 to 5 shards is previewed, applied and watched to its end", async () => {
+test("3 to 5 shards is previewed, applied and watched to its end, and a key scan follows it", async (t) => {
+  await web.send(...Array.from({ length: 300 }, (_, n) => `SETRANGE item:${n} ${n} x`));
+  // This user may not run CLUSTERSCAN, so the scan uses SCAN.
+  const restricted = await startDashboard("kv-operator", ["local", "--dir", dir, "dashboard", "--user", "viewer"]);
+  t.after(restricted.stop);
+  const keys = await browser.newPage();
+  t.after(() => keys.close());
+  keys.setDefaultTimeout(PATIENCE_MS);
+  await keys.goto(restricted.url.href);
+  await openView(keys, "Keys");
+  await keys.getByText("among 300 keys").waitFor();
+
   const dialog = page.getByRole("dialog");
   // Pause the migration, so that the page has time to show it.
   await openView(page, "Slots");
@@ -239,6 +260,11 @@ test("3 to 5 shards is previewed, applied and watched to its end", async () => {
     .nth(4)
     .waitFor();
   await shows(page, "Ready");
+  await keys
+    .getByRole("row", { name: /^item:.* shop-[34]-/ })
+    .first()
+    .waitFor();
+  await keys.getByText("among 300 keys").waitFor();
 });
 
 test("an unresponsive shard does not keep its last command rate", async () => {
@@ -246,11 +272,26 @@ test("an unresponsive shard does not keep its last command rate", async () => {
   const frozen = (await status(dir)).processes.filter(({ node }) => node.startsWith("shop-0-"));
   const rate = page.getByRole("article", { name: "Shard 0" }).getByText(/ [1-9]\S* commands\/s/);
   const load = setInterval(() => web.send(...Array.from({ length: 50 }, (_, n) => `EXISTS ${n}`)), 200);
-  await rate.waitFor().finally(() => clearInterval(load));
-  for (const { pid } of frozen) process.kill(pid, "SIGSTOP");
   try {
+    await rate.waitFor();
+    // The load continues until the shard is frozen, so that its last report has a rate.
+    for (const { pid } of frozen) process.kill(pid, "SIGSTOP");
+    clearInterval(load);
     await page.locator(".figures div", { hasText: /^Commands\/s on masters0$/ }).waitFor();
     assert.equal(await rate.count(), 0);
+  } finally {
+    clearInterval(load);
+    for (const { pid } of frozen) process.kill(pid, "SIGCONT");
+  }
+});
+
+test("the proxy's statistics show while no master responds", async () => {
+  await web.send(`EVAL "return redis.error_reply('DURING_OUTAGE test')" 1 key`);
+  const frozen = (await status(dir)).processes.filter(({ node }) => /^shop-\d/.test(node));
+  for (const { pid } of frozen) process.kill(pid, "SIGSTOP");
+  try {
+    await openView(page, "Load");
+    await rows("Errors by code", /^DURING_OUTAGE /).waitFor();
   } finally {
     for (const { pid } of frozen) process.kill(pid, "SIGCONT");
   }

@@ -163,6 +163,8 @@ interface Scan {
   usage: Usage;
   /** The size of the largest slot that the scan does not cover completely. */
   largestSkippedSlot: number | null;
+  slotCount: number | null;
+  loadsValues: boolean;
   scanned: number;
   total: number;
   isDone: boolean;

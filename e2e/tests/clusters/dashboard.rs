@@ -14,6 +14,7 @@ async fn the_page_shows_a_failover_adds_shards_and_takes_no_text_for_markup() ->
     let rest = json!({
         "rebalance": {"batchSlots": 4096, "maxConcurrentMoves": 2},
         "keyGroups": [{"prefix": "jobs:"}],
+        "users": [{"name": "viewer", "rules": "nopass ~* +@all -clusterscan"}],
         "backup": {"store": {"url": format!("file://{}", store.path().display())}},
     });
     let local = Local::up(&patient_manifest("shop", SIZE.shards, SIZE.nodes - 1, &rest)).await?;

@@ -102,7 +102,7 @@ kv_data::commands! { ServerHandler, Server;
                 summary: "Returns a breakdown of memory usage.", usage: "", since: "4.0.0",
                 complexity: "O(N), where N is the number of connections.",
                 tips: "nondeterministic_output request_policy:all_shards response_policy:special";
-            "memory|usage" -3 [READONLY], keys: SECOND [Value(RO)], acl: [], proxy: AtMaster,
+            "memory|usage" -3 [READONLY], keys: SECOND [Metadata(RO)], acl: [], proxy: AtMaster,
                 summary: "Estimates how much memory a key uses.", usage: "key [SAMPLES count]", since: "4.0.0",
                 complexity: "O(1), plus the time to inspect the samples.";
         };

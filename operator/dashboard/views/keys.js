@@ -1,7 +1,7 @@
 // Hot keys, busy slots, large keys, prefixes and key groups. The page receives only key names, never values.
 
 import { h } from "../dom.js";
-import { bytes, compact, count, number, percent, ranges, sum } from "../format.js";
+import { bytes, compact, count, number, percent, ranges, SLOTS, sum } from "../format.js";
 import { answers, state, update } from "../store.js";
 import { button, empty, fromNodes, gaps, isAwaited, isWhole, name, note, nothing, panel, table } from "../widgets.js";
 import { lookupPanel } from "./lookup.js";
@@ -11,9 +11,17 @@ const ROWS = 20;
 
 const scanTopic = () => (state.shown.scansAll ? "allKeys" : "someKeys");
 
-/** A full scan does not repeat automatically. It ends when each master has finished or failed. */
-const isScanOver = () =>
-  state.shown.scansAll && !isAwaited("allKeys") && answers("allKeys").every(({ answer }) => answer.isDone);
+/** Whether each master has finished or failed. After a migration, both masters must have scanned again. */
+function isScanDone() {
+  const topic = scanTopic();
+  const scans = answers(topic).map(({ answer }) => answer);
+  const slots = sum(scans, (scan) => scan.slotCount ?? Number.NaN);
+  const isMigrating = state.shown.shard === undefined && isWhole(topic) && slots > 0 && slots !== SLOTS;
+  return !isAwaited(topic) && !isMigrating && scans.every((scan) => scan.isDone);
+}
+
+/** A full scan does not repeat automatically. */
+const isScanOver = () => state.shown.scansAll && isScanDone();
 
 /** @param {Cluster} cluster */
 function hot(cluster) {
@@ -68,7 +76,7 @@ function large() {
     .slice(0, ROWS)
     .map(({ key, type, bytes: size, db, node }) => [name(key), type, bytes(size), String(db), node]);
   const [scanned, total] = [sum(scans, ({ answer }) => answer.scanned), sum(scans, ({ answer }) => answer.total)];
-  const isDone = !isAwaited(topic) && scans.every(({ answer }) => answer.isDone);
+  const isDone = isScanDone();
   const isComplete = isDone && isWhole(topic) && scans.every(({ answer }) => answer.isComplete);
   const extent = isComplete
     ? `among ${count(scanned, "key")}`
@@ -86,11 +94,14 @@ function large() {
       ? table(["Key", "Type", ">Memory", ">Database", "Master"], rows)
       : nothing(topic, "There are no keys.");
   const skipped = Math.max(0, ...scans.map(({ answer }) => answer.largestSkippedSlot ?? 0));
+  const isBounded = scans.every(({ answer }) => answer.isComplete || answer.largestSkippedSlot !== null);
   const limit = `The largest slots were scanned first. A key that was not scanned has at most about ${bytes(skipped)}.`;
   return panel(
     "Largest keys",
     [note(extent), control],
-    isDone && isWhole(topic) && skipped > 0 && note(limit),
+    isDone && isWhole(topic) && isBounded && skipped > 0 && note(limit),
+    scans.some(({ answer }) => answer.loadsValues && !answer.isComplete) &&
+      note("Older nodes load cold values to measure them, so their scan stops early. Upgrade them to scan all keys."),
     content,
   );
 }
@@ -119,7 +130,7 @@ function prefixes() {
   const method = scans.every((scan) => scan.isComplete) ? "all keys measured" : "estimated from a sample";
   return panel(
     "Memory by prefix",
-    note(isWhole(topic) && scans.every((scan) => scan.isDone) ? method : "incomplete"),
+    note(isWhole(topic) && isScanDone() ? method : "incomplete"),
     rows.length > 0 ? table(["Prefix", ">Keys", ">Memory", ">Share"], rows) : nothing(topic, "There are no keys."),
   );
 }

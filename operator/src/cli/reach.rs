@@ -43,6 +43,9 @@ pub(super) trait Reach {
     /// Returns the operator and proxy passwords, skipping any that cannot be read.
     async fn own_passwords(&self) -> Vec<Vec<u8>>;
 
+    /// Returns the proxy password, if it can be read.
+    async fn proxy_password(&self) -> Option<Vec<u8>>;
+
     /// Returns the running nodes, with the last known masters first.
     async fn nodes(&self) -> Result<Vec<Node>, Failure>;
 

@@ -30,6 +30,7 @@ pub(super) fn memory(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
 }
 
 /// `MEMORY USAGE key [SAMPLES count]`. The size of a value is always known exactly, so samples are not needed.
+/// Cold values report their size on disk and are not loaded, so a search for large keys keeps the working set in memory.
 fn usage(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     match args.len() {
         3 => {}
@@ -39,12 +40,7 @@ fn usage(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
     let entry = server.keyspace.peek_entry(at, args.at(2));
     let bytes = entry
-        .map(|entry| {
-            server
-                .keyspace
-                .with_resident(&entry, |entry| entry.key.len() + entry.value.memory() + KEY_OVERHEAD)
-        })
-        .transpose()?
+        .map(|entry| entry.key.len() + entry.stored_bytes() + KEY_OVERHEAD)
         .map(|bytes| bytes + kv_data::active::hidden_memory(&server.keyspace, at.db, args.at(2)));
     server.reply(key).or_nil(bytes, |reply, bytes| reply.count(bytes));
     Ok(())

@@ -39,6 +39,8 @@ fn commands_that_need_no_value_read_none() {
     write(&node, 0..8, 0);
     let () = node.run(&["RPUSH", "list", "a"]).unwrap();
     until_all_cold(&node);
+    let size: usize = node.run(&["MEMORY", "USAGE", "key:0"]).unwrap();
+    assert!(size.abs_diff(value(0, 0).len()) < 100, "{size}");
     let mut client = Wire::connect(&node);
     for (command, reply) in [
         ("EXISTS key:0 list none", ":2"),

@@ -12,7 +12,7 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
-use crate::api::KvCluster;
+use crate::api::{KvCluster, PROXY_USER};
 use crate::cli::Failure;
 use crate::cli::reach::Reach;
 use crate::engine::dialer::Dialer;
@@ -84,6 +84,16 @@ impl Who {
     ) -> Result<Login, Failure> {
         self.login_by(reach, cluster, if self.user.is_some() { Otherwise::Variable } else { Otherwise::Fail })
             .await
+    }
+
+    /// Returns `login` with the proxy's own credentials. Returns `None` if they cannot be read, or if the options
+    /// select an identity, whose permissions must then apply.
+    pub(in crate::cli) async fn as_proxy_user(&self, reach: &impl Reach, login: &Login) -> Option<Login> {
+        if self.user.is_some() || self.cert.is_some() {
+            return None;
+        }
+        let password = kv_tls::password(&reach.proxy_password().await?).ok()?;
+        Some(Login { tls: login.tls.clone(), user: Some((PROXY_USER.to_owned(), password)) })
     }
 
     async fn login_by(

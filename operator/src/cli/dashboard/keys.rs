@@ -3,7 +3,7 @@
 use kv_wire::info_field;
 use serde_json::{Value, json};
 
-use super::questions::{NAMED_KEYS, ask, get, shown};
+use super::questions::{NAMED_KEYS, ask, get, number, shown};
 use crate::cli::Failure;
 use crate::cli::client::{Link, Reply};
 
@@ -49,8 +49,13 @@ pub(super) fn command(words: &str, last: impl AsRef<[u8]>) -> Vec<Vec<u8>> {
 
 /// The databases that contain keys, in ascending order.
 pub(super) async fn databases(link: &mut Link) -> Result<Vec<u32>, Failure> {
-    let number = |line: &str| line.strip_prefix("db")?.split_once(':')?.0.parse().ok();
-    Ok(ask(link, &["INFO", "keyspace"]).await?.text().lines().filter_map(number).collect())
+    Ok(key_counts(&ask(link, &["INFO", "keyspace"]).await?.text()).into_iter().map(|(db, _)| db).collect())
+}
+
+/// The databases in `INFO keyspace`, with their key counts.
+pub(super) fn key_counts(info: &str) -> Vec<(u32, u64)> {
+    let lines = info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':'));
+    lines.filter_map(|(db, fields)| Some((db.parse().ok()?, number(fields, ',', "keys")))).collect()
 }
 
 /// Pipelines commands in a database, and then returns to database 0. A user who only has keys in database 0

@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -24,8 +25,11 @@ use crate::cli::reach::{Node, Reach};
 /// Maximum number of nodes polled per topic. On Kubernetes, every connection goes through the API server.
 const MOST_NODES: usize = 64;
 
-/// Delay before retrying a node.
+/// Delay before retrying a node, and between checks that a finished scan still applies.
 const AGAIN: Duration = Duration::from_secs(3);
+
+/// How long a late scan step may still take. A new connection would restart the scan and reach the same slow keys.
+const SLOW_STEP: Duration = Duration::from_secs(300);
 
 /// How long credentials are cached for new connections. Passwords and certificates can be rotated.
 const LOGIN_AGE: Duration = Duration::from_secs(15);
@@ -78,9 +82,13 @@ impl<B: Backend> Asker<B> {
     async fn keep_asking(self: Rc<Self>, topic: Topic, name: String) {
         loop {
             let Err(why) = self.converse(topic, &name).await;
-            self.events.send(topic.name(), json!({ "node": name, "error": why.to_string() })).await;
+            self.report(topic, &name, why.to_string()).await;
             sleep(AGAIN).await;
         }
+    }
+
+    async fn report(&self, topic: Topic, name: &str, error: String) {
+        self.events.send(topic.name(), json!({ "node": name, "error": error })).await;
     }
 
     async fn converse(&self, topic: Topic, name: &str) -> Result<Infallible, Failure> {
@@ -89,26 +97,44 @@ impl<B: Backend> Asker<B> {
         let process = seen.processes.iter().find(|process| process.node.name == name);
         let Process { node, is_proxy, .. } = process.ok_or_else(|| format!("{name} is not running"))?;
         let reach = self.app.backend.reach(&seen)?;
-        let mut link = Link::open(&reach, node, &self.login(&reach, &seen).await?, &[]).await?;
-        let late = |_| format!("{name} did not reply within {} s", ANSWER_WITHIN.as_secs());
+        let login = self.login(&reach, &seen).await?;
+        // These topics use only `PROXY` commands, which the proxy's own user can run while no master responds.
+        let own = match topic {
+            Topic::Proxies | Topic::Slow if *is_proxy => self.app.who.as_proxy_user(&reach, &login).await,
+            _ => None,
+        };
+        let needs_master = *is_proxy && own.is_none();
+        let late =
+            || timeout_message(name, needs_master && now().is_ok_and(|seen| proxy_responds(&seen, name)));
+        let began = Instant::now();
+        let mut link = match Link::open(&reach, node, own.as_ref().unwrap_or(&login), &[]).await {
+            Err(_) if began.elapsed() >= ANSWER_WITHIN => return Err(late().into()),
+            opened => opened?,
+        };
         // An error reply is harmless: without permission to name the connection, the dashboard just appears
         // as an ordinary client.
-        timeout(ANSWER_WITHIN, link.ask(&["CLIENT", "SETNAME", NAME])).await.map_err(late)??;
+        timeout(ANSWER_WITHIN, link.ask(&["CLIENT", "SETNAME", NAME])).await.map_err(|_| late())??;
         let mut progress = Progress::default();
         loop {
             let latest = now()?;
-            let answer = timeout(
-                ANSWER_WITHIN,
-                topic.ask(&mut link, *is_proxy, &mut progress, &latest, &self.hot_keys),
-            )
-            .await
-            .map_err(late)?;
+            let answer = {
+                let mut asking =
+                    pin!(topic.ask(&mut link, *is_proxy, &mut progress, &latest, &self.hot_keys));
+                let mut answer = timeout(ANSWER_WITHIN, &mut asking).await;
+                if answer.is_err() && matches!(topic, Topic::SomeKeys | Topic::AllKeys) {
+                    self.report(topic, name, late()).await;
+                    answer = timeout(SLOW_STEP, asking).await;
+                }
+                answer.map_err(|_| late())?
+            };
             let answer = answer.map_err(|why| format!("{name}: {why}"))?;
             let when = json!({ "time": jiff::Timestamp::now().as_millisecond() });
             self.events.send(topic.name(), json!({ "node": name, "answer": joined(when, answer) })).await;
-            if progress.scan.is_done() {
-                drop(link);
-                return std::future::pending().await;
+            while progress.scan.is_done() {
+                sleep(AGAIN).await;
+                let latest = now()?;
+                let checked = timeout(SLOW_STEP, progress.scan.restart_if_migrated(&mut link, &latest)).await;
+                checked.map_err(|_| late())?.map_err(|why| format!("{name}: {why}"))?;
             }
             sleep(topic.period()).await;
         }
@@ -122,6 +148,24 @@ impl<B: Backend> Asker<B> {
         let login = self.app.who.login_silently(reach, &seen.cluster).await.map_err(|why| why.to_string());
         *kept = Some((Instant::now(), login.clone()));
         login
+    }
+}
+
+/// Whether the operator gets replies from a proxy.
+fn proxy_responds(seen: &Seen, name: &str) -> bool {
+    let proxy = seen.cluster.status.as_ref().and_then(|status| status.proxy.as_ref());
+    proxy.is_some_and(|proxy| proxy.instances.iter().any(|one| one.name == name && one.clients.is_some()))
+}
+
+fn timeout_message(name: &str, waits_for_master: bool) -> String {
+    let seconds = ANSWER_WITHIN.as_secs();
+    if waits_for_master {
+        format!(
+            "{name} is running, but needs a master to check your permissions, and no reply arrived within \
+             {seconds} s; check the shards in the Overview"
+        )
+    } else {
+        format!("{name} did not reply within {seconds} s")
     }
 }
 

@@ -24,10 +24,8 @@ const MOST_BYTES: usize = 200;
 /// Maximum number of keys listed for a slow command or each database of a busy slot.
 pub(super) const NAMED_KEYS: usize = 3;
 
-/// Number of keys that a quick scan measures in a master's largest slots. With tiering, measuring a key may
-/// read its value from disk.
+/// Number of keys that a quick scan measures in a master's largest slots.
 const SCAN_BUDGET: u64 = 200_000;
-const TIERED_SCAN_BUDGET: u64 = 20_000;
 
 /// `INFO` fields that the page shows, in addition to the `INFO tiering` section.
 const FIELDS: [&str; 11] = [
@@ -124,11 +122,8 @@ impl Topic {
             Self::Slots => keys::slots(link).await,
             Self::BusySlots => keys::busy_slots(link, &hot_keys.names()).await,
             Self::KeyGroups => keys::groups(link).await,
-            Self::SomeKeys if seen.cluster.spec.has_tiering() => {
-                progress.scan.step(link, Some(TIERED_SCAN_BUDGET)).await
-            }
-            Self::SomeKeys => progress.scan.step(link, Some(SCAN_BUDGET)).await,
-            Self::AllKeys => progress.scan.step(link, None).await,
+            Self::SomeKeys => progress.scan.step(link, seen, Some(SCAN_BUDGET)).await,
+            Self::AllKeys => progress.scan.step(link, seen, None).await,
             Self::Proxies => proxy::read(link, seen, hot_keys).await,
         }
     }

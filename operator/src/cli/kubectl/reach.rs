@@ -226,6 +226,10 @@ impl Reach for InNamespace {
         secrets.into_iter().flatten().flatten().flat_map(SecretValues::into_values).collect()
     }
 
+    async fn proxy_password(&self) -> Option<Vec<u8>> {
+        self.secret(&names::proxy(&self.name)).await.ok()??.remove(crate::api::PROXY_PASSWORD_KEY)
+    }
+
     async fn nodes(&self) -> Result<Vec<Node>, Failure> {
         let mut pods = self.pods(names::CLUSTER).await?;
         pods.sort_by_key(|pod| {

@@ -128,6 +128,10 @@ impl Reach for Folder {
         passwords.into_iter().flatten().flatten().map(String::into_bytes).collect()
     }
 
+    async fn proxy_password(&self) -> Option<Vec<u8>> {
+        proxy::password(&self.layout).ok()?.map(String::into_bytes)
+    }
+
     async fn nodes(&self) -> Result<Vec<Node>, Failure> {
         let shards =
             self.layout.load_status().ok().flatten().map(|file| file.status.shards).unwrap_or_default();

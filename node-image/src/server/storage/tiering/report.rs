@@ -150,6 +150,8 @@ impl Tiering {
         for (name, .., value) in self.figures(keyspace, clients) {
             let _ = write!(text, "tiering_{name}:{value}\r\n");
         }
+        // The dashboard limits its key scan on older nodes, which lack this field.
+        text.push_str("tiering_memory_usage_loads_values:0\r\n");
         let _ = write!(text, "tiering_last_error:{}\r\n", self.counts.last_error);
     }
 
