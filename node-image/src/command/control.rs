@@ -16,10 +16,12 @@ use kv_core::users::Table;
 use super::admin::shared;
 use super::{Args, CommandError, CommandResult};
 use crate::resp::Reply;
+use crate::server::connections::combined::Combined;
 use crate::server::counters::load::sample;
+use crate::server::execution::Execution;
 use crate::server::storage::Storage;
 use crate::server::{
-    Accounts, ClientKey, Ending, KeyRestore, PauseReason, PauseScope, Refusal, Server, ServerHandler,
+    Accounts, ClientKey, Clock, Ending, KeyRestore, PauseReason, PauseScope, Refusal, Server, ServerHandler,
 };
 
 kv_data::commands! { ServerHandler, Cluster;
@@ -71,7 +73,15 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
                 &server.connections.combined.combinations(&server.routing, server.clock.instant),
             );
         }
-        b"combined" if args.len() == 3 => return exchange_advice(server, key, args),
+        b"combined" if args.len() == 3 => {
+            let report = exchange_advice(
+                &mut server.execution,
+                &server.connections.combined,
+                args.at(2),
+                server.clock,
+            );
+            return report.map(|report| server.reply(key).bulk(&report));
+        }
         b"damage" if args.len() == 2 => {
             return tell_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
         }
@@ -372,16 +382,19 @@ fn tell_combined(reply: &mut Reply<'_>, list: &[Observation]) -> CommandResult {
     Ok(())
 }
 
-/// `KV COMBINED constraints`: adopts the constraints for the advice in script errors, and replies with the key
+/// `KV COMBINED constraints`: adopts the constraints for the advice in script errors, and returns the key
 /// placement that working scripts rely on.
-fn exchange_advice(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let constraints = serde_json::from_slice(args.at(2))
+fn exchange_advice(
+    execution: &mut Execution,
+    combined: &Combined,
+    constraints: &[u8],
+    clock: Clock,
+) -> Result<Vec<u8>, CommandError> {
+    let constraints = serde_json::from_slice(constraints)
         .map_err(|error| CommandError::text(format!("ERR invalid constraints: {error}")))?;
-    server.constrain_advice(constraints);
-    let report = server.connections.combined.working_scripts.report(server.clock.instant);
-    let text = serde_json::to_vec(&report).map_err(|error| CommandError::text(format!("ERR {error}")))?;
-    server.reply(key).bulk(&text);
-    Ok(())
+    execution.constrain_advice(constraints);
+    let report = combined.working_scripts.report(clock.instant);
+    serde_json::to_vec(&report).map_err(|error| CommandError::text(format!("ERR {error}")))
 }
 
 /// `KV DAMAGE`: replies with a description of the damaged files that were set aside at startup, or an empty

@@ -7,7 +7,7 @@
 pub(crate) mod connections;
 pub(crate) mod counters;
 mod cron;
-mod execution;
+pub(crate) mod execution;
 pub(crate) mod gate;
 mod process;
 pub(crate) mod replication;

@@ -150,7 +150,7 @@ impl<'a> Entry<'a> {
     pub fn stored_bytes(&self) -> usize {
         match self.value {
             Stored::Cold(stub) => stub.locator.size(),
-            Stored::Resident(value) => value.memory() + value.chunked().map_or(0, |chunked| chunked.bytes()),
+            Stored::Resident(value) => value.memory(),
         }
     }
 

@@ -40,10 +40,7 @@ fn usage(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let at = At { db: server.clients.get(key).map_or(0, |client| client.db), now: server.clock.unix_ms };
     let entry = server.keyspace.peek_entry(at, args.at(2));
     let bytes = entry
-        .map(|entry| {
-            let value = entry.resident().map_or_else(|| entry.stored_bytes(), |entry| entry.value.memory());
-            entry.key.len() + value + KEY_OVERHEAD
-        })
+        .map(|entry| entry.key.len() + entry.stored_bytes() + KEY_OVERHEAD)
         .map(|bytes| bytes + kv_data::active::hidden_memory(&server.keyspace, at.db, args.at(2)));
     server.reply(key).or_nil(bytes, |reply, bytes| reply.count(bytes));
     Ok(())

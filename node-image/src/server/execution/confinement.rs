@@ -198,13 +198,15 @@ impl Confinement {
     }
 }
 
-impl Server {
+impl super::Execution {
     /// Keeps script errors from recommending a key group that the operator has found to be unsafe.
     pub(crate) fn constrain_advice(&mut self, constraints: Constraints) {
         // The operator sends constraints only while there is advice, so their groups would become outdated.
-        self.execution.confinement.constraints = Constraints { groups: None, ..constraints };
+        self.confinement.constraints = Constraints { groups: None, ..constraints };
     }
+}
 
+impl Server {
     /// Resets the confinement state for a script with the given declared keys.
     pub(super) fn confine(&mut self, key: ClientKey, declared: &[&[u8]]) {
         let applies = self.tunables.cluster_enabled

@@ -14,7 +14,7 @@ use kv_data::value::ValueRef;
 
 use super::run::Origin;
 use crate::command::{Args, CommandError, CommandResult, Flags, Handler, table};
-use crate::keyspace::{At, Stored};
+use crate::keyspace::At;
 use crate::memory::budget;
 use crate::server::gate::verdict::Verdict;
 use crate::server::replication::sites::{commands, has_lagging_replica};
@@ -254,10 +254,7 @@ impl<'a> KeyRestore<'a> {
         let size = |[db, key]: &[&[u8]; 2]| -> Outcome<Option<u64>> {
             self.slot(key)?;
             let entry = self.server.keyspace.peek_entry(self.at(self.database(db)?), key);
-            Ok(entry.map(|entry| match entry.value {
-                Stored::Resident(value) => (key.len() + value.memory()) as u64,
-                Stored::Cold(stub) => (key.len() + stub.locator.size()) as u64,
-            }))
+            Ok(entry.map(|entry| (key.len() + entry.stored_bytes()) as u64))
         };
         keys.iter().map(size).collect::<Outcome<_>>().map(Answer::Sizes)
     }
