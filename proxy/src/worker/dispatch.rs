@@ -181,8 +181,8 @@ impl Hub {
                 Step::Sent { to_replica: false }
             }
             // A master that is running a long command cannot complete the setup of a new link.
-            Err(Unready::Soon | Unready::Failed(_))
-                if !node.answers.load(Relaxed)
+            Err(why @ (Unready::Soon | Unready::Failed(_)))
+                if (matches!(why, Unready::Soon) || !node.answers.load(Relaxed))
                     && (self.max_wait..node.busy_timeout.load(Relaxed))
                         .contains(&self.now.saturating_sub(next.job.since)) =>
             {

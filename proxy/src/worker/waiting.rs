@@ -69,8 +69,12 @@ impl Serve<'_> {
 
     /// The error for a request that started waiting for a link at `since`, or `None` if it can keep waiting.
     pub fn hopeless(&mut self, why: Unready, since: Micros) -> Option<Vec<u8>> {
-        let unresponsive = self.hub.view.masters().filter(|node| !node.answers.load(Relaxed));
-        let busy_timeouts = unresponsive.map(|node| node.busy_timeout.load(Relaxed));
+        let may_be_busy = self
+            .hub
+            .view
+            .masters()
+            .filter(|node| matches!(why, Unready::Soon) || !node.answers.load(Relaxed));
+        let busy_timeouts = may_be_busy.map(|node| node.busy_timeout.load(Relaxed));
         let is_over = self.hub.now.saturating_sub(since) >= busy_timeouts.fold(self.hub.max_wait, u64::max);
         match why {
             Unready::Denied(error) if is_login_refused(&error) => Some(log_out(self.client)),

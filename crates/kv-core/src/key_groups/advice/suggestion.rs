@@ -185,6 +185,10 @@ fn complete<'a>(
             if !sets.contains(&set) {
                 sets.push(set);
             }
+            // This runs for each refused request, and merging the sets takes quadratic time.
+            if sets.len() - before > 2 * crate::key_groups::MOST_GROUPS {
+                return Err(Exclusion::TooMany);
+            }
         }
         if sets.len() == before {
             return Ok(sets);

@@ -219,6 +219,8 @@ fn atomic_hint(
     let names = suggestion.excluded.values().next().map(listed).unwrap_or_default();
     let joins =
         |groups: &KeyGroups| keys.iter().map(|key| groups.slot(key)).collect::<BTreeSet<_>>().len() == 1;
+    let is_known =
+        |new: &KeyGroup| prefixes.contains(&new.prefix) || old.iter().any(|old| old.prefix == new.prefix);
     let (why, changed) = (suggestion.excluded.keys().next(), suggestion.changed.as_slice());
     match why {
         Some(Exclusion::NoTagMatching) => NO_TAG_MATCHING.into(),
@@ -250,6 +252,10 @@ fn atomic_hint(
         }
         None if groups.is_none() && !prefixes.is_empty() => {
             format!("give the keys that begin with {} {SAME_TAG}", listed(&prefixes))
+        }
+        // The client may not be allowed to see the key names that other clients' scripts use.
+        None if !changed.iter().all(is_known) => {
+            format!("add the key groups that the cluster's status lists for repeated errors, or give the keys {SAME_TAG}")
         }
         None if suggestion.groups().as_ref().is_some_and(joins) => {
             let list = joined(changed.iter().map(as_yaml));
