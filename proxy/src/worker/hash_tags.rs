@@ -10,17 +10,25 @@ use super::hub::Hub;
 use crate::freshness::Micros;
 use crate::plan::Handling;
 use crate::shared::lock;
+use crate::stats::SAMPLED;
 use crate::table::Command;
 
 /// How often a worker reports a prefix that is in constant use.
 const REFRESH: Micros = 600_000_000;
 
+/// Above this rate, a worker examines only a sample of the scripts. The masters record the keys of all scripts.
+const SCRIPTS_PER_SECOND: u32 = 1000;
+
 /// Hashes of the prefixes that a worker has examined recently. They spare most requests the shared lock.
-pub(super) struct Seen([u64; 256]);
+pub(super) struct Seen {
+    hashes: [u64; 256],
+    /// The current second, and the number of scripts in it.
+    scripts: (u64, u32),
+}
 
 impl Default for Seen {
     fn default() -> Self {
-        Self([0; 256])
+        Self { hashes: [0; 256], scripts: (0, 0) }
     }
 }
 
@@ -28,14 +36,28 @@ impl Seen {
     /// Returns whether the hash is new.
     fn insert(&mut self, hash: u64) -> bool {
         let [index, ..] = hash.to_le_bytes();
-        self.0.get_mut(usize::from(index)).is_some_and(|entry| std::mem::replace(entry, hash) != hash)
+        self.hashes.get_mut(usize::from(index)).is_some_and(|entry| std::mem::replace(entry, hash) != hash)
     }
 }
 
 impl Hub {
     /// Examines a command whose keys must share a slot with each other, or with the rest of a transaction or script.
-    #[inline(never)]
+    #[inline]
     pub(super) fn note_hash_tags(&mut self, command: &Command, args: Args<'_>) {
+        if !command.runs_script || self.is_script_examined() {
+            self.examine_hash_tags(command, args);
+        }
+    }
+
+    fn is_script_examined(&mut self) -> bool {
+        let ((second, count), now) = (self.seen_tags.scripts, self.now / 1_000_000);
+        let count = if second == now { count.saturating_add(1) } else { 1 };
+        self.seen_tags.scripts = (now, count);
+        count <= SCRIPTS_PER_SECOND || self.random.u32(..).is_multiple_of(SAMPLED)
+    }
+
+    #[inline(never)]
+    fn examine_hash_tags(&mut self, command: &Command, args: Args<'_>) {
         if command.reads_only && matches!(command.handling, Handling::Split(_)) {
             return;
         }

@@ -47,6 +47,12 @@ struct Answer {
 }
 
 impl Rights {
+    /// Whether the last check of this permission succeeded, and was still valid at `time`.
+    #[inline]
+    pub fn is_granted(&self, name: &str, time: Micros) -> bool {
+        self.0.get(name).is_some_and(|answer| answer.denial.is_none() && answer.until > time)
+    }
+
     /// Whether the last check of this permission failed.
     pub fn is_denied(&self, name: &str) -> bool {
         self.0.get(name).is_some_and(|answer| answer.denial.is_some())

@@ -36,6 +36,9 @@ fn equivalents(name: &[u8]) -> Option<[&'static str; 2]> {
 impl Serve<'_> {
     /// Delays an `EVALSHA` until the proxy knows how the client's user may load the script.
     pub fn check_script_rights(&mut self, command: &Command, args: Args<'_>) -> Result<(), Later> {
+        if self.client.profile.rights.borrow().is_granted(LOAD, self.hub.now.saturating_sub(GRACE)) {
+            return Ok(());
+        }
         let Some(names) = equivalents(command.name.as_bytes()) else { return Ok(()) };
         if self.is_check_due(LOAD, GRACE)
             && let Some(text) =
