@@ -16,19 +16,19 @@ use crate::table::Command;
 /// How often a worker reports a prefix that is in constant use.
 const REFRESH: Micros = 600_000_000;
 
-/// Above this rate, a worker examines only a sample of the scripts. The masters record the keys of all scripts.
-const SCRIPTS_PER_SECOND: u32 = 1000;
+/// Above this rate, [`Hub::sample_hash_tags`] starts to skip requests.
+const EXAMINED_PER_SECOND: u32 = 1000;
 
 /// Hashes of the prefixes that a worker has examined recently. They spare most requests the shared lock.
 pub(super) struct Seen {
     hashes: [u64; 256],
-    /// The current second, and the number of scripts in it.
-    scripts: (u64, u32),
+    /// The current second, and the number of requests in it that may be skipped.
+    requests: (u64, u32),
 }
 
 impl Default for Seen {
     fn default() -> Self {
-        Self { hashes: [0; 256], scripts: (0, 0) }
+        Self { hashes: [0; 256], requests: (0, 0) }
     }
 }
 
@@ -41,23 +41,26 @@ impl Seen {
 }
 
 impl Hub {
-    /// Examines a command whose keys must share a slot with each other, or with the rest of a transaction or script.
+    /// Like [`Self::note_hash_tags`], for a command outside a transaction. A sample suffices for scripts, whose keys
+    /// the masters also record, and for commands that the proxy would split if a group separated their keys.
     #[inline]
-    pub(super) fn note_hash_tags(&mut self, command: &Command, args: Args<'_>) {
-        if !command.runs_script || self.is_script_examined() {
-            self.examine_hash_tags(command, args);
+    pub(super) fn sample_hash_tags(&mut self, command: &Command, args: Args<'_>) {
+        let may_skip = command.runs_script || matches!(command.handling, Handling::Split(_));
+        if !may_skip || self.is_sampled() {
+            self.note_hash_tags(command, args);
         }
     }
 
-    fn is_script_examined(&mut self) -> bool {
-        let ((second, count), now) = (self.seen_tags.scripts, self.now / 1_000_000);
+    fn is_sampled(&mut self) -> bool {
+        let ((second, count), now) = (self.seen_tags.requests, self.now / 1_000_000);
         let count = if second == now { count.saturating_add(1) } else { 1 };
-        self.seen_tags.scripts = (now, count);
-        count <= SCRIPTS_PER_SECOND || self.random.u32(..).is_multiple_of(SAMPLED)
+        self.seen_tags.requests = (now, count);
+        count <= EXAMINED_PER_SECOND || self.random.u32(..).is_multiple_of(SAMPLED)
     }
 
+    /// Examines a command whose keys must share a slot with each other, or with the rest of a transaction or script.
     #[inline(never)]
-    fn examine_hash_tags(&mut self, command: &Command, args: Args<'_>) {
+    pub(super) fn note_hash_tags(&mut self, command: &Command, args: Args<'_>) {
         if command.reads_only && matches!(command.handling, Handling::Split(_)) {
             return;
         }

@@ -237,7 +237,7 @@ impl Serve<'_> {
                 return Ok(());
             }
         } else if keys.access.keys.len() > 1 || command.runs_script {
-            self.hub.note_hash_tags(command, args);
+            self.hub.sample_hash_tags(command, args);
         }
         let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
         job.traits = Traits {
