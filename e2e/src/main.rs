@@ -407,7 +407,7 @@ async fn ask(address: &str, password_file: Option<PathBuf>, command: &[String]) 
         .await
         .map_err(|error| format!("{address}: {error}"))?;
     // Long enough for a reply of hundreds of megabytes.
-    connection.set_response_timeout(Duration::from_secs(30));
+    connection.set_response_timeout(Duration::from_secs(120));
     let mut request = redis::Cmd::new();
     for argument in command {
         request.arg(argument);

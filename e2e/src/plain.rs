@@ -41,6 +41,8 @@ pub struct Report {
     pub closed: u64,
     /// Number of other errors, wrong replies and failed connection attempts.
     pub failed: u64,
+    /// Number of the failures that were wrong replies, rather than errors.
+    pub wrong: u64,
     /// The messages of the first few failures counted in `failed`.
     pub failures: Vec<String>,
 }
@@ -110,6 +112,7 @@ impl Load {
             all.answered += one.answered;
             all.closed += one.closed;
             all.failed += one.failed;
+            all.wrong += one.wrong;
             all.uncertain.extend(one.uncertain);
             all.failures.extend(one.failures);
         }
@@ -292,6 +295,7 @@ impl Client {
             self.report.answered += 1;
         } else {
             let text = format!("{request:?} of {}, which was {least} to {most}: {reply:?}", counter.key);
+            self.report.wrong += u64::from(!matches!(reply, Value::ServerError(_)));
             self.fail(text);
         }
     }

@@ -213,7 +213,8 @@ impl Containers {
         Ok(Arc::new(containers))
     }
 
-    fn install(&self, real: &Programs, limits: Limits) -> Result<()> {
+    /// Selects the binaries for the processes that start from now on. No operator may be running.
+    pub(crate) fn install(&self, real: &Programs, limits: Limits) -> Result<()> {
         let cgroup = self.meter.parent.as_ref().map_or_else(
             || "\n\n".to_owned(),
             |Parent { path, version }| format!("{}\n{}\n{}", path.display(), version.limit, version.swap),
@@ -230,6 +231,9 @@ impl Containers {
         // The operator would resolve a symbolic link. Another process makes the copy, because a descriptor that
         // leaks into a concurrently spawned child would make running the copy fail with ETXTBSY.
         let (from, to) = (fs::canonicalize(real.path("kv-operator"))?, self.programs().path("kv-operator"));
+        if to.exists() {
+            fs::remove_file(&to)?;
+        }
         if fs::hard_link(&from, &to).is_err()
             && !std::process::Command::new("cp").args([&from, &to]).status()?.success()
         {

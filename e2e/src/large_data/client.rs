@@ -7,7 +7,9 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 const HASH: &str = "catalog";
-pub(super) const GROUP: &str = "jobs:";
+
+/// The prefix of the key group.
+pub const GROUP: &str = "jobs:";
 
 /// A row consists of two hash fields, one key of the group and three other keys, each of this size.
 const VALUE_BYTES: usize = 4096;
@@ -29,7 +31,8 @@ pub enum Action {
 }
 
 /// The number of rows in this much data.
-pub(super) fn rows(megabytes: usize) -> usize {
+#[must_use]
+pub fn rows(megabytes: usize) -> usize {
     (megabytes << 20) / (6 * VALUE_BYTES)
 }
 

@@ -154,13 +154,7 @@ pub(super) async fn kill_services(site: &mut Site, containers: &Containers) -> R
     for service in containers.usage().iter().filter(|usage| !usage.exited && usage.binary != "kv-node") {
         signal(service.pid, Signal::SIGKILL);
     }
-    site.local.start_operator()?;
-    eventually("the new operator's status", async || {
-        (site.endpoint.status_writer()? != old)
-            .then_some(())
-            .ok_or_else(|| pending("the status is unchanged"))
-    })
-    .await
+    site.start_operator(old).await
 }
 
 fn signal(pid: i32, signal: Signal) {

@@ -51,6 +51,9 @@ pub struct Options {
     /// Switch off all features except these.
     #[arg(long, value_delimiter = ',')]
     pub only: Vec<Feature>,
+    /// Create each cluster with the release at this commit, and upgrade it gradually during the faults.
+    #[arg(long, value_name = "COMMIT")]
+    pub upgrade_from: Option<String>,
     /// Do not search for the features that cause the first failure.
     #[arg(long)]
     pub no_shrink: bool,
@@ -76,8 +79,11 @@ pub fn run(options: &Options) -> Result<()> {
     off.retain(|one| {
         options.without.contains(one) || !(options.only.is_empty() || options.only.contains(one))
     });
-    let plans: Vec<_> =
-        (0..options.seeds).map(|index| Plan::draw(options.seed.wrapping_add(index)).without(&off)).collect();
+    let draw = |index| {
+        let plan = Plan::draw(options.seed.wrapping_add(index));
+        options.upgrade_from.as_ref().map(|commit| plan.upgraded_from(commit)).unwrap_or(plan).without(&off)
+    };
+    let plans: Vec<_> = (0..options.seeds).map(draw).collect();
     if options.dry_run {
         plans.iter().for_each(|plan| println!("{plan:?}"));
         return Ok(());
@@ -107,7 +113,7 @@ pub fn run(options: &Options) -> Result<()> {
             plan.seed
         )));
     }
-    let is_full = options.seeds >= FULL_RUN && off.is_empty();
+    let is_full = options.seeds >= FULL_RUN && off.is_empty() && options.upgrade_from.is_none();
     let required = if is_full { allowed } else { feature::pairs(plans.iter().map(|plan| &plan.features)) };
     let missing: Vec<_> = required.difference(&covered).map(|(a, b)| format!("{a}+{b}")).collect();
     if options.seeds > 1 && !missing.is_empty() {

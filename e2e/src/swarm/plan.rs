@@ -57,6 +57,8 @@ pub(super) struct Plan {
     /// Whether `KillMaster` also kills a master of the second site.
     pub kills_peer: bool,
     pub rounds: Vec<Round>,
+    /// The commit of the release that creates the cluster and loads its data.
+    pub upgrade_from: Option<String>,
 }
 
 impl Plan {
@@ -90,6 +92,7 @@ impl Plan {
             kills_peer: random.bool(),
             rounds: draw_rounds(&features, &mut random),
             features,
+            upgrade_from: None,
         };
         plan.draw_sizing(&mut Rng::with_seed(seed.rotate_left(32)));
         draw_features(
@@ -163,6 +166,18 @@ impl Plan {
         })
     }
 
+    /// This plan for a cluster of an earlier release. An additional first round has a fault, so that at least one
+    /// fault meets mixed versions.
+    pub fn upgraded_from(&self, commit: &str) -> Self {
+        let mut plan = self.without(&[Feature::Json, Feature::VolumeGrowth].into());
+        let is_repeatable = |fault| ![Feature::Flush, Feature::WipeMaster].contains(&fault);
+        let first = plan.rounds.iter().rfind(|round| round.fault.is_some_and(is_repeatable));
+        let first = first.map(|round| Round { fills: false, change: None, ..*round });
+        plan.rounds.splice(..0, first);
+        // Release 0.2.0 loads a whole key into memory to read or copy it.
+        Self { upgrade_from: Some(commit.to_owned()), exceeds_limits: false, ..plan }
+    }
+
     pub fn has(&self, feature: Feature) -> bool {
         self.features.contains(&feature)
     }
@@ -174,7 +189,9 @@ impl Plan {
     /// The command that runs this plan.
     pub fn replay(&self) -> String {
         let off = feature::list(&(&Self::draw(self.seed).features - &self.features));
-        format!("make swarm SEED={}{}{off}", self.seed, if off.is_empty() { "" } else { " WITHOUT=" })
+        let from =
+            self.upgrade_from.as_ref().map(|commit| format!(" UPGRADE_FROM={commit}")).unwrap_or_default();
+        format!("make swarm SEED={}{from}{}{off}", self.seed, if off.is_empty() { "" } else { " WITHOUT=" })
     }
 
     /// The initial spec of the first site.

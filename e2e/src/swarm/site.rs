@@ -90,6 +90,17 @@ impl Site {
         Ok(self.local.apply(&objects(self.endpoint.name, &self.spec, self.peer_ca.as_deref())).await?)
     }
 
+    /// Starts an operator, and waits until it has replaced the status of the operator with the PID `old`.
+    pub async fn start_operator(&mut self, old: Option<u64>) -> Result<()> {
+        self.local.start_operator()?;
+        eventually("the new operator's status", async || {
+            (self.endpoint.status_writer()? != old)
+                .then_some(())
+                .ok_or_else(|| pending("the status is unchanged"))
+        })
+        .await
+    }
+
     fn number(&self, pointer: &str) -> usize {
         self.spec.pointer(pointer).and_then(Value::as_u64).unwrap_or(0) as usize
     }

@@ -6,7 +6,18 @@ use kv_e2e::swarm::{Options, run};
 fn passes(seed: u64, only: &[Feature]) {
     let logs = concat!(env!("CARGO_TARGET_TMPDIR"), "/swarm").into();
     let (only, without) = (only.to_vec(), Vec::new());
-    run(&Options { seed, seeds: 1, jobs: 1, only, without, no_shrink: true, dry_run: false, logs }).unwrap();
+    run(&Options {
+        seed,
+        seeds: 1,
+        jobs: 1,
+        only,
+        without,
+        upgrade_from: None,
+        no_shrink: true,
+        dry_run: false,
+        logs,
+    })
+    .unwrap();
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod operator;
 mod outages;
 mod outside;
 mod plain;
+mod production;
 mod proxy;
 mod repairs;
 mod reshard;

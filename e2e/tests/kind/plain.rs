@@ -34,12 +34,18 @@ impl Clients {
         Ok(())
     }
 
-    /// Stops the clients, and asserts that they saw no error and lost no write.
-    pub async fn finish_without_errors(mut self) -> Result<Report> {
+    /// Stops the clients.
+    pub async fn finish(mut self) -> Result<Report> {
         drop(self.process.stdin.take());
         let report: Report =
             serde_json::from_str(&self.output.next_line().await?.expect("a report")).unwrap();
         println!("{report:?}");
+        Ok(report)
+    }
+
+    /// Stops the clients, and asserts that they saw no error and lost no write.
+    pub async fn finish_without_errors(self) -> Result<Report> {
+        let report = self.finish().await?;
         assert!(report.failures.is_empty() && report.uncertain.is_empty(), "{report:#?}");
         Ok(report)
     }

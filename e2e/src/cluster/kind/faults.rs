@@ -24,6 +24,10 @@ impl Container {
     ///
     /// # Errors If the pod has no container yet.
     pub fn of(pod: &Pod) -> Result<Self> {
+        Self::nth(pod, 0)
+    }
+
+    fn nth(pod: &Pod, index: usize) -> Result<Self> {
         let no = |what: &str| {
             let name = pod.metadata.name.as_deref().unwrap_or_default();
             Error::Unexpected(format!("pod {name} has no {what}"))
@@ -31,7 +35,7 @@ impl Container {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).ok_or_else(|| no("node"))?;
         let statuses = pod.status.as_ref().and_then(|status| status.container_statuses.as_ref());
         let id = statuses
-            .and_then(|statuses| statuses.first()?.container_id.clone())
+            .and_then(|statuses| statuses.get(index)?.container_id.clone())
             .ok_or_else(|| no("container"))?;
         Ok(Self { node, id: id.rsplit('/').next().unwrap_or_default().to_owned() })
     }
@@ -58,7 +62,15 @@ impl Process {
     /// # Errors
     /// If the container is not running.
     pub async fn of(pod: &Pod) -> Result<Self> {
-        let Container { node, id } = Container::of(pod)?;
+        Self::nth(pod, 0).await
+    }
+
+    /// The process of a container, by its position in the pod's status.
+    ///
+    /// # Errors
+    /// If the container is not running.
+    pub async fn nth(pod: &Pod, index: usize) -> Result<Self> {
+        let Container { node, id } = Container::nth(pod, index)?;
         let tasks = docker(&["exec", &node, "ctr", "-n", "k8s.io", "tasks", "list"]).await?;
         let pid = tasks.lines().find_map(|task| task.strip_prefix(&id)?.split_whitespace().next());
         let pid = pid.unwrap_or_default().to_owned();
@@ -75,6 +87,14 @@ impl Process {
     pub async fn runs(&self) -> Result<bool> {
         let look = format!("if [ -e /proc/{} ]; then echo yes; else echo no; fi", self.pid);
         Ok(docker(&["exec", &self.node, "sh", "-c", &look]).await?.trim() == "yes")
+    }
+
+    /// Runs a shell script in the process's `/proc` directory, and returns its output.
+    ///
+    /// # Errors
+    /// If the process has exited, or the script fails.
+    pub async fn inspect(&self, script: &str) -> Result<String> {
+        docker(&["exec", &self.node, "sh", "-ec", &format!("cd /proc/{}; {script}", self.pid)]).await
     }
 
     /// Runs a host command, such as `mkdir`, on a path inside the container.

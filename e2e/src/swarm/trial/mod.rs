@@ -3,6 +3,7 @@
 mod migration;
 mod recovery;
 mod regrouping;
+mod upgrade;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use super::plan::{LIMITS, PATIENT, Plan, Round, SMALL_VOLUME, merge};
 use super::site::{Endpoint, Site};
 use super::workload::Workload;
 use super::{checks, faults, now};
+use crate::cluster::Programs;
 use crate::cluster::containers::Containers;
 use crate::cluster::view::View;
 
@@ -36,6 +38,9 @@ pub(super) struct Record {
 /// Runs a plan, and removes its processes and data.
 pub(super) async fn run(plan: &Plan, record: &mut Record) -> Result<()> {
     let (containers, workload) = (Containers::new(LIMITS)?, Workload::new(plan));
+    if let Some(commit) = &plan.upgrade_from {
+        containers.install(&Programs::of_commit(commit).await?, LIMITS)?;
+    }
     let mut spec = plan.main_spec();
     if plan.has(Feature::ActiveActive) {
         merge(&mut spec, sites_spec(plan, MAIN, None));
@@ -48,6 +53,7 @@ pub(super) async fn run(plan: &Plan, record: &mut Record) -> Result<()> {
         peer: None,
         restored: None,
         successor: None,
+        is_upgrading: false,
         store: tempfile::Builder::new().prefix("kv-store-").tempdir()?,
         exercised: Features::new(),
         journal: vec![format!("{plan:?}")],
@@ -97,6 +103,7 @@ struct Trial<'a> {
     restored: Option<Site>,
     /// The cluster that replaces `main` after its loss.
     successor: Option<Site>,
+    is_upgrading: bool,
     store: TempDir,
     exercised: Features,
     journal: Vec<String>,
@@ -123,16 +130,23 @@ impl Trial<'_> {
         self.note("starting");
         self.main.settled().await?;
         self.load(|_| true).await?;
+        if self.plan.upgrade_from.is_some() {
+            self.begin_upgrade().await?;
+        }
         if self.plan.rounds.is_empty() {
             self.verify().await?;
         }
         for round in &self.plan.rounds {
+            if !upgrade::allows_mixed_versions(*round) {
+                self.finish_upgrade().await?;
+            }
             self.note(&format!("{round:?}"));
             self.round(*round).await?;
             self.verify().await?;
             // Each change and fault has waited for its effect, and the data has been verified since.
             self.exercised.extend(round.change.into_iter().chain(round.fault));
         }
+        self.finish_upgrade().await?;
         self.note("checking replicas");
         for site in self.sites() {
             checks::replicas(self.workload, site).await?;

@@ -3,7 +3,7 @@
 mod large_data;
 mod losses;
 mod lost_shard;
-mod s3;
+pub mod s3;
 
 use std::process::Command;
 
@@ -22,12 +22,12 @@ use s3::S3;
 const KEYS: usize = 200;
 
 /// The output of `kubectl kv SUBCOMMAND shop`.
-fn plugin(kind: &Kind, subcommand: &str, arguments: &[&str]) -> Result<String> {
+pub fn plugin(kind: &Kind, subcommand: &str, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(Programs::find()?.path("kubectl-kv"));
     run(command.args([subcommand, "shop", "--namespace", kind.namespace()]).args(arguments))
 }
 
-fn ask(kind: &Kind, line: &str) -> Result<String> {
+pub fn ask(kind: &Kind, line: &str) -> Result<String> {
     let words: Vec<_> = ["--"].into_iter().chain(line.split_whitespace()).collect();
     Ok(plugin(kind, "cli", &words)?.trim().to_owned())
 }
@@ -39,6 +39,13 @@ async fn listed(kind: &Kind, what: &str, is_wanted: impl Fn(&Value) -> bool) -> 
         Ok(if is_wanted(&serde_json::from_str(&said).unwrap()) { Ok(()) } else { Err(said) })
     })
     .await
+}
+
+/// Waits until the archive has a recovery point that includes all writes so far.
+pub async fn archived(kind: &Kind) -> Result<()> {
+    let written = Timestamp::now();
+    let is_later = |time: &str| time.parse::<Timestamp>().unwrap() > written;
+    listed(kind, "the last write", |list| list["restorableUntil"].as_str().is_some_and(is_later)).await
 }
 
 fn kvbackups(kind: &Kind) -> Api<DynamicObject> {
@@ -128,9 +135,7 @@ async fn backups_are_made_tried_and_deleted_and_bring_a_deleted_namespace_back_i
     assert_eq!(pod_uids(&kind).await?, before, "no node has restarted");
 
     ask(&kind, "SET last write")?;
-    let written = Timestamp::now();
-    let is_later = |time: &str| time.parse::<Timestamp>().unwrap() > written;
-    listed(&kind, "the last write", |list| list["restorableUntil"].as_str().is_some_and(is_later)).await?;
+    archived(&kind).await?;
     delete_namespace(kind).await?;
 
     let mut kind = Kind::new("restore").await?;

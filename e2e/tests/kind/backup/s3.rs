@@ -74,6 +74,10 @@ impl S3 {
         Ok(server)
     }
 
+    pub fn container(&self) -> &str {
+        &self.container
+    }
+
     /// Runs a script file in the SeaweedFS shell.
     fn shell(&self, file: &str) -> Result<String> {
         let mut command = Command::new("docker");

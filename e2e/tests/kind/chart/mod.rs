@@ -2,6 +2,7 @@
 
 mod gitops;
 mod old_image;
+pub mod release;
 mod rollback;
 mod typos;
 mod values;
@@ -30,7 +31,7 @@ pub fn run(command: &mut Command) -> Result<String> {
 
 /// Loads an earlier release's images into the kind nodes, tagged with the commit. Returns its chart
 /// directory.
-fn earlier(commit: &str, images: &[&str]) -> Result<PathBuf> {
+pub fn earlier(commit: &str, images: &[&str]) -> Result<PathBuf> {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/kind/earlier");
     Ok(run(Command::new(script).arg(commit).args(images))?.trim().into())
 }

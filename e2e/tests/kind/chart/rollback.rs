@@ -1,64 +1,23 @@
 //! Upgrades and rollbacks of the operator's release, under writes.
 
 use std::path::Path;
-use std::process::Command;
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use kube::api::{ListParams, Patch, PatchParams};
-use kv_e2e::cluster::kind::{Kind, OPERATOR_NAMESPACE, eventually};
+use kv_e2e::cluster::kind::{Kind, eventually};
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Ledger, Result, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 
+use super::release::Release;
 use super::typos::refusal;
-use super::{CHART, changed_chart, earlier, run, warned};
+use super::{CHART, changed_chart, earlier, warned};
 
 const OLD: &str = "764e4932";
 const NEW: &str = env!("CARGO_PKG_VERSION");
 const SIZE: Size = Size { shards: 2, nodes: 3 };
-
-/// The Helm release installed by e2e/kind/deploy. It is rolled back to its first revision on drop.
-struct Release {
-    first: String,
-}
-
-impl Release {
-    fn new() -> Result<Self> {
-        Ok(Self { first: Self::revision()? })
-    }
-
-    fn helm(command: &str) -> Command {
-        let mut helm = Command::new("helm");
-        helm.args([command, "--namespace", OPERATOR_NAMESPACE, "kvcluster"]);
-        helm
-    }
-
-    fn revision() -> Result<String> {
-        let status: Value = serde_json::from_str(&run(Self::helm("status").arg("--output=json"))?).unwrap();
-        Ok(status["version"].to_string())
-    }
-
-    /// Returns the new revision.
-    fn upgrade(chart: &Path, values: &str, tag: &str) -> Result<String> {
-        let tags = format!("--set-string=operator.image.tag={tag},node.image.tag={tag}");
-        run(Self::helm("upgrade").arg(chart).args([values, &tags, "--wait"]))?;
-        Self::revision()
-    }
-
-    fn roll_back(revision: &str) -> Result<()> {
-        run(Self::helm("rollback").args([revision, "--wait"])).map(drop)
-    }
-}
-
-impl Drop for Release {
-    fn drop(&mut self) {
-        if let Err(error) = Self::roll_back(&self.first) {
-            eprintln!("{error}");
-        }
-    }
-}
 
 /// A cluster that uses every feature of release 764e4932. Plaintext is allowed because the ledger does not support TLS.
 fn everything() -> Value {
@@ -127,7 +86,7 @@ async fn nothing_is_lost(ledger: Ledger) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn from_the_last_release_and_back_and_forth_no_write_and_no_field_is_lost() -> Result<()> {
+async fn from_release_0_1_and_back_and_forth_no_write_and_no_field_is_lost() -> Result<()> {
     let old_chart = earlier(OLD, &["operator", "node"])?;
     let _release = Release::new()?;
     let old = Release::upgrade(&old_chart, "--reset-values", OLD)?;
