@@ -7,6 +7,9 @@
 //! - `cli` implements the subcommands.
 //! - `compat` keeps the released Rust API working, including the [`crd`] module.
 
+// Other systems lack `run` and `local`, which are the only users of many internal items.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
+
 mod api;
 mod byte_size;
 pub mod cli;
@@ -26,6 +29,7 @@ pub mod object;
 mod partial_restore;
 pub mod provider;
 pub mod quote;
+mod random;
 mod rebuild;
 mod restarts;
 mod restore;

@@ -16,7 +16,7 @@ async fn main() -> ExitCode {
 fn suggest_local(mut error: clap::Error) -> clap::Error {
     if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand)
         && std::env::args_os().nth(1).is_some_and(|first| first == name.as_str())
-        && cli::local::Args::command().find_subcommand(name).is_some()
+        && Cli::command().find_subcommand("local").is_some_and(|local| local.find_subcommand(name).is_some())
     {
         let suggestion = ContextValue::String(format!("local {name}"));
         error.insert(ContextKind::SuggestedSubcommand, suggestion);

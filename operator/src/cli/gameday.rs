@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Parser;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::Failure;
 use super::receipts::Form;
@@ -34,14 +33,7 @@ impl GameDay {
     /// Runs the game day and prints the outcome of each fault. The exit code indicates whether all tests
     /// passed. Fails if the game day cannot start or is interrupted.
     pub(crate) async fn run(self, access: impl ClusterAccess) -> Result<ExitCode, Failure> {
-        let (mut terminate, mut interrupt) =
-            (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-        let stop = async move {
-            tokio::select! {
-                _ = terminate.recv() => {}
-                _ = interrupt.recv() => {}
-            }
-        };
+        let stop = super::os::shutdown_signal()?;
         let within = self.within.map(|seconds| Duration::from_secs(seconds.min(24 * 3600)));
         let options = Options { shards: self.shard, faults: self.fault, within };
         let show = |outcome: &Outcome| {

@@ -21,10 +21,12 @@ mod gameday;
 mod group_preview;
 #[cfg(feature = "kubernetes")]
 pub mod kubectl;
+#[cfg(target_os = "linux")]
 pub mod local;
 #[cfg(feature = "kubernetes")]
 mod log_format;
 mod logs;
+mod os;
 mod overview;
 #[cfg(feature = "kubernetes")]
 pub mod plan;
@@ -36,7 +38,7 @@ mod restart;
 #[cfg(feature = "kubernetes")]
 mod restart_pods;
 mod restore;
-#[cfg(feature = "kubernetes")]
+#[cfg(all(feature = "kubernetes", target_os = "linux"))]
 pub mod run;
 mod screen;
 mod show;
@@ -60,7 +62,7 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Run the operator, which reconciles the KvClusters in a Kubernetes cluster.
-    #[cfg(feature = "kubernetes")]
+    #[cfg(all(feature = "kubernetes", target_os = "linux"))]
     Run(run::Args),
     /// Print the CustomResourceDefinition as YAML.
     #[cfg(feature = "kubernetes")]
@@ -69,6 +71,7 @@ pub enum Command {
     #[cfg(feature = "kubernetes")]
     Plan(plan::Args),
     /// Run a cluster as local processes, without Kubernetes.
+    #[cfg(target_os = "linux")]
     Local(local::Args),
 }
 
@@ -81,12 +84,13 @@ pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 /// Runs the selected subcommand. The exit code is 1 on failure.
 pub async fn run(cli: Cli) -> ExitCode {
     outcome(match cli.command {
-        #[cfg(feature = "kubernetes")]
+        #[cfg(all(feature = "kubernetes", target_os = "linux"))]
         Command::Run(args) => run::run(args).await,
         #[cfg(feature = "kubernetes")]
         Command::Crd(args) => crd::run(args).await,
         #[cfg(feature = "kubernetes")]
         Command::Plan(args) => plan::run(args).await,
+        #[cfg(target_os = "linux")]
         Command::Local(args) => local::run(args).await,
     })
 }

@@ -1,7 +1,9 @@
 //! Prints lines and a live table. On a terminal, the lines scroll by above the table.
 
-use std::io::{IsTerminal, Write, stdout};
+use std::io::{Write, stdout};
 use std::sync::{Mutex, PoisonError};
+
+use super::os;
 
 /// Writes to standard output. The table always comes last.
 pub struct Screen {
@@ -19,7 +21,7 @@ struct Shown {
 impl Screen {
     /// A screen that draws tables only on a terminal.
     pub(crate) fn new() -> Self {
-        Self { terminal: stdout().is_terminal(), shown: Mutex::default() }
+        Self { terminal: os::prepare_terminal(), shown: Mutex::default() }
     }
 
     /// Prints a line.
@@ -63,9 +65,8 @@ impl Screen {
     }
 
     fn size(&self) -> (usize, usize) {
-        rustix::termios::tcgetwinsize(stdout())
-            .ok()
-            .filter(|size| size.ws_row > 0 && size.ws_col > 0)
-            .map_or((24, 80), |size| (usize::from(size.ws_row), usize::from(size.ws_col)))
+        os::terminal_size()
+            .filter(|&(rows, columns)| rows > 0 && columns > 0)
+            .map_or((24, 80), |(rows, columns)| (usize::from(rows), usize::from(columns)))
     }
 }

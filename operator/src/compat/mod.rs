@@ -2,6 +2,7 @@
 //! current types and delegates. They are re-exported at their released paths, and no other code may use them.
 
 mod adapter;
+#[cfg(target_os = "linux")]
 pub mod admit;
 mod convert;
 pub mod crd;
@@ -10,8 +11,11 @@ mod entries;
 pub mod gameday;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
+#[cfg(target_os = "linux")]
 pub mod launch;
+#[cfg(target_os = "linux")]
 pub mod local;
+#[cfg(target_os = "linux")]
 pub mod local_tls;
 pub mod observe;
 pub mod provider;

@@ -331,6 +331,7 @@ macro_rules! impl_provider {
     };
 }
 
+#[cfg(target_os = "linux")]
 impl_provider!(crate::provider::local::LocalProvider, crate::provider::local::LocalError);
 #[cfg(feature = "kubernetes")]
 impl_provider!(crate::provider::kubernetes::KubernetesProvider, crate::provider::kubernetes::Error);

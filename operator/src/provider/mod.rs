@@ -19,6 +19,7 @@ use crate::{consent, founded, rebuild, restore};
 pub(crate) mod backup;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
+#[cfg(target_os = "linux")]
 pub mod local;
 pub mod proxy;
 pub mod tenure;

@@ -2,19 +2,18 @@
 //! environment or the terminal. They never come from command-line arguments, which are visible to other users
 //! on the host.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kv_core::users::DEFAULT;
 use kv_tls::{Authorities, Purpose, Servers};
-use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 
 use crate::api::{KvCluster, PROXY_USER};
-use crate::cli::Failure;
 use crate::cli::reach::Reach;
+use crate::cli::{Failure, os};
 use crate::engine::dialer::Dialer;
 use crate::tls::{CA, State, ca_secret, state_secret};
 
@@ -214,21 +213,8 @@ async fn password(
         return Ok(Some(password));
     }
     if otherwise == Otherwise::VariableOrTerminal && io::stdin().is_terminal() {
-        return Ok(Some(ask(user)?));
+        let line = os::read_password(&format!("Password for {user}: "))?;
+        return Ok(Some(kv_tls::password(line.as_bytes())?));
     }
     Err(format!("no password for the user {user}: {why}; set the KV_PASSWORD environment variable").into())
-}
-
-/// Reads a password from the terminal with echo disabled.
-fn ask(user: &str) -> io::Result<String> {
-    let terminal = io::stdin();
-    let usual = tcgetattr(&terminal)?;
-    let mut silent = usual.clone();
-    silent.local_modes.remove(LocalModes::ECHO);
-    silent.local_modes.insert(LocalModes::ECHONL);
-    tcsetattr(&terminal, OptionalActions::Now, &silent)?;
-    let mut line = String::new();
-    let read = write!(io::stderr(), "Password for {user}: ").and_then(|()| terminal.read_line(&mut line));
-    tcsetattr(&terminal, OptionalActions::Now, &usual)?;
-    read.and_then(|_| kv_tls::password(line.as_bytes()))
 }

@@ -6,7 +6,6 @@
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
-use std::os::unix::ffi::OsStringExt;
 use std::process::ExitCode;
 
 use futures::StreamExt;
@@ -79,7 +78,7 @@ impl Client {
         let mut session = self.session(reach).await?;
         let output =
             Output { is_raw: self.raw || !(self.no_raw || io::stdout().is_terminal()), is_alone: false };
-        let mut words: Vec<_> = self.command.into_iter().map(OsString::into_vec).collect();
+        let mut words: Vec<_> = self.command.into_iter().map(OsString::into_encoded_bytes).collect();
         if self.last_from_input {
             let mut last = Vec::new();
             io::stdin().read_to_end(&mut last)?;

@@ -9,7 +9,7 @@ use hyper::HeaderMap;
 use sha2::{Digest, Sha256};
 
 use crate::cli::note;
-use crate::provider::local::files::random_hex;
+use crate::random::random_hex;
 
 /// Lifetime of the ticket, which allows time for the browser to start.
 const TICKET_AGE: Duration = Duration::from_mins(1);

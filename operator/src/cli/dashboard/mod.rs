@@ -19,7 +19,7 @@ use tokio::task::{LocalSet, spawn_blocking};
 use super::backup::Archive;
 use super::client::Who;
 use super::reach::Reach;
-use super::{Failure, note, print};
+use super::{Failure, note, os, print};
 
 mod board;
 mod change;
@@ -133,13 +133,11 @@ impl Dashboard {
 }
 
 async fn open_browser(url: String) {
-    let usual = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
-    let program =
-        std::env::var("BROWSER").ok().filter(|it| !it.is_empty()).unwrap_or_else(|| usual.to_owned());
-    let mut command = tokio::process::Command::new(&program);
-    // Use a separate process group so that the browser survives Ctrl-C.
-    command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-    if !command.status().await.is_ok_and(|status| status.success()) {
+    let browser = std::env::var("BROWSER").ok().filter(|it| !it.is_empty());
+    let (program, args) = browser.as_deref().map_or(os::OPEN_URL, |browser| (browser, &[]));
+    let mut command = tokio::process::Command::new(program);
+    command.args(args).arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    if !os::detach(&mut command).status().await.is_ok_and(|status| status.success()) {
         note(&format!("note: {program} could not open a browser; open the URL manually"));
     }
 }

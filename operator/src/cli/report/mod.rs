@@ -2,9 +2,7 @@
 //! Anything that cannot be read is listed in the report instead of failing the command.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -19,7 +17,7 @@ use super::client::{ANSWER_WITHIN, Link, Login, Who};
 use super::logs::{AT_ONCE, Backlog};
 use super::overview::{NodeColumns, Watched, overview};
 use super::reach::{Line, Log, Node, Reach, Subject, Window};
-use super::{Failure, note, print};
+use super::{Failure, note, os, print};
 use crate::api::KvCluster;
 
 mod nodes;
@@ -75,7 +73,7 @@ impl Report {
             }
             None => Box::new(io::stdout()),
             Some(path) => {
-                let file = File::options().write(true).create_new(true).mode(0o600).open(path);
+                let file = os::create_file(path);
                 Box::new(file.map_err(|error| format!("cannot create {}: {error}", path.display()))?)
             }
         };

@@ -22,8 +22,8 @@ use super::retries::Object;
 use super::stores::{Key, Stores};
 use super::{Error, KubernetesProvider, apply, hidden, lock, names, proxies};
 use crate::api::{KvClusterSpec, WantedState};
+use crate::lifecycle::RESTARTED;
 use crate::lifecycle::Restarts;
-use crate::provider::local::launch::RESTARTED;
 use crate::provider::{Applied, Inventory, SightedNode, SightedProxy};
 
 /// Annotation on a hibernated StatefulSet: the number of nodes to restore when it resumes.

@@ -9,19 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::layout::LayoutError;
-
-/// Returns 128 random bits from the kernel, in hex.
-///
-/// # Errors
-/// Fails if `getrandom` fails.
-pub fn random_hex() -> io::Result<String> {
-    let mut bytes = [0; 16];
-    let mut filled = 0;
-    while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        filled += rustix::rand::getrandom(rest, rustix::rand::GetRandomFlags::empty())?;
-    }
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
-}
+pub use crate::random::random_hex;
 
 /// Creates a directory and its parents.
 ///
