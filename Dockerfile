@@ -6,14 +6,16 @@
 # If no image registry is available, e2e/kind/images builds the binaries on the host and passes them
 # as a named build context that overrides the `build` stage. It also uses a locally built base
 # image.
-ARG BUILD_IMAGE=rust:1.95-slim-bookworm
+#
+# The C library of BASE_IMAGE must be at least as new as that of BUILD_IMAGE.
+ARG BUILD_IMAGE=rust:1.95-slim-trixie
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian13
 
 FROM ${BUILD_IMAGE} AS build
 # dist: optimises the node and proxy with scripts/release/pgo. release: a plain, quicker build.
 ARG KV_PROFILE=dist
-RUN if [ "$KV_PROFILE" = dist ]; then \
-      apt-get update && apt-get install -y --no-install-recommends python3 && rustup component add llvm-tools; \
+RUN if [ "$KV_PROFILE" = dist ] && ! command -v python3; then \
+      apt-get update && apt-get install -y --no-install-recommends python3; \
     fi
 WORKDIR /src
 COPY . .

@@ -40,3 +40,9 @@ free_port() {
   while port=$((20000 + RANDOM % 1000)) && (: <"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do :; done
   echo "$port"
 }
+
+# in_container IMAGE SCRIPT [OPTION...]: runs SCRIPT in a container that has /backup-restore and no network
+in_container() {
+  install -m 755 e2e/release/backup-restore "$work"
+  docker run --rm --network none --volume "$work/backup-restore:/backup-restore:ro" --entrypoint bash "${@:3}" "$1" -euc "$2"
+}
