@@ -12,40 +12,47 @@ FOR_BACKUPS = $(shell grep -qsE '\b(backup|restore|sites|source)"?:' $(SAMPLE) &
 export KV_KIND_NAME ?= kvcluster
 # Shown by --version.
 export KV_COMMIT := $(shell scripts/build/commit)
-# Debian packages that the tests need. They also provide redis-cli for interactive use.
-TOOLS := redis-tools redis-server e2fsprogs faketime openssl
-# Installs TOOLS or, without root, unpacks them in the target directory.
-TOOLS_ENV = eval "$$(scripts/install/tools $(TOOLS))"
+# The tools that the tests need, by Debian package name.
+TOOLS := redis-tools redis-server curl e2fsprogs faketime openssl procps util-linux
+# Applies the environment settings that a command prints. Without the assignment, `eval` would hide the command's failure.
+load_env = settings=$$($(1)); eval "$$settings"
+# Puts the binaries of the given packages on PATH, installing them if necessary.
+tools_env = $(call load_env,scripts/install/tools $(1))
+TOOLS_ENV = $(call tools_env,$(TOOLS))
 # The settings for the kind cluster: KUBECONFIG, and kubectl, helm and kind on PATH.
-KIND_ENV = eval "$$(e2e/kind/cluster env)"
+KIND_ENV = $(call load_env,e2e/kind/cluster env)
 BIN = $${CARGO_TARGET_DIR:-target}/release
 
 .PHONY: help
 help: ## List the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  \1|\2/' | column -t -s '|'
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 ##@ Run
 
 .PHONY: programs
-programs: # the binaries for a local sample; the operator is built without Kubernetes support
+programs: toolchain # the binaries for a local sample; the operator is built without Kubernetes support
 	@export RUSTC_WRAPPER=$${RUSTC_WRAPPER-$$PWD/scripts/build/quick-rustc}
 	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator $(FOR_BACKUPS) --no-default-features --config .cargo/up.toml
 
 .PHONY: build
-build: ## Build release binaries
+build: toolchain ## Build release binaries
 	cargo build --release --locked --bins
 
 .PHONY: dist
-dist: ## Build the shipped binaries in target/dist, with profile-guided optimization
+dist: toolchain ## Build the shipped binaries in target/dist, with profile-guided optimization
 	scripts/release/pgo --e2e
 
 .PHONY: package
-package: ## Build tarballs, a Debian package and the Helm chart in target/package
+package: toolchain ## Build tarballs, a Debian package and the Helm chart in target/package
 	@scripts/release/package
 
 .PHONY: release
-release: ## Build a release for amd64 and arm64, and push the images and chart (REGISTRY=HOST[/PATH])
+release: toolchain ## Build a release for amd64 and arm64, and push the images and chart (REGISTRY=HOST[/PATH])
 	@scripts/release/publish "$${REGISTRY-}"
+
+.PHONY: sign
+sign: ## Sign the images, chart and checksums of `make release` with cosign
+	@scripts/release/sign
 
 .PHONY: up
 up: programs ## Run the sample cluster as local processes, until Ctrl-C (DETACH=1: in the background)
@@ -74,7 +81,7 @@ images: ## Build the images, and load them into the kind cluster if there is one
 ##@ Check
 
 .PHONY: test
-test: ## Run the short tests that need no Kubernetes: unit, property and process tests
+test: toolchain ## Run the short tests that need no Kubernetes: unit, property and process tests
 	$(TOOLS_ENV)
 	scripts/test/run
 
@@ -82,7 +89,7 @@ test: ## Run the short tests that need no Kubernetes: unit, property and process
 test-local: test # former name
 
 .PHONY: deployed
-deployed: # deploys this checkout's operator to a kind cluster
+deployed: toolchain # deploys this checkout's operator to a kind cluster
 	e2e/kind/cluster up
 	e2e/kind/images
 	e2e/kind/deploy
@@ -94,16 +101,17 @@ test-kind: deployed ## Run the short end-to-end tests on kind, creating the kind
 
 .PHONY: test-monitoring
 test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prometheus, on a kind cluster
-	eval "$$(scripts/install/tools prometheus)"
+	$(call tools_env,prometheus)
 	$(KIND_ENV)
 	scripts/nextest --profile long-kind monitoring::
 
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
-test-long: ## Run every test at full size, including those on kind
+test-long: toolchain ## Run every test at full size, including those on kind
+	$(call tools_env,$(TOOLS) curl lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq default-jdk-headless maven)
 	cargo check --locked -p kv-node # with no other crate's features
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
-	eval "$$(scripts/install/tools $(TOOLS) curl lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq default-jdk-headless maven)"
+	$(MAKE) lint-portability
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
 	SEEDS=1000000 cargo test --locked --release -p kv-data --test rules
 	$(MAKE) swarm SEED=1 SEEDS=100
@@ -114,10 +122,15 @@ test-long: ## Run every test at full size, including those on kind
 
 .PHONY: test-release
 test-release: export KV_KIND_NAME = kvcluster-release
-test-release: ## Push a trial release to a local registry, and test it under QEMU and on kind; needs root
+test-release: export KV_PROFILE ?= dev
+test-release: toolchain ## Push a trial release to a local registry, and test every installation method; needs root
 	trap 'e2e/kind/cluster down' EXIT
 	e2e/kind/cluster up
 	e2e/release/test
+	e2e/kind/cluster down
+	e2e/release/packages
+	e2e/release/cargo-install
+	e2e/release/dockerfile
 
 .PHONY: test-all
 test-all: test-long # former name
@@ -128,6 +141,10 @@ lint: lint-workspace lint-local lint-cli ## Check formatting, clippy, dependenci
 .PHONY: lint-local
 lint-local: # the operator as `make up` builds it
 	cargo clippy --locked -p kv-operator --no-default-features -- -D warnings
+
+.PHONY: lint-portability
+lint-portability: toolchain ## Check that kubectl-kv compiles for macOS and Windows
+	scripts/lint/portability
 
 .PHONY: lint-docs
 lint-docs: ## Check the manual's links, and validate its manifests against the CRDs
@@ -146,6 +163,8 @@ lint-workspace: lint-docs
 	scripts/api-check
 	scripts/lint/deny
 	scripts/lint/shell
+	scripts/lint/workflows
+	scripts/test/prerequisites
 	scripts/lint/python
 	scripts/lint/go
 	scripts/lint/clients
@@ -154,7 +173,7 @@ lint-workspace: lint-docs
 	scripts/test/swarm-mistakes --check
 
 .PHONY: explore
-explore: ## Run the randomised tests of the node with a new seed (SEED=N: use seed N)
+explore: toolchain ## Run the randomised tests of the node with a new seed (SEED=N: use seed N)
 	$(TOOLS_ENV)
 	export SEED=$${SEED:-$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')}
 	echo "SEED=$$SEED"
@@ -173,8 +192,8 @@ fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
 
 .PHONY: bench
 bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
-bench: dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
-	eval "$$(scripts/install/tools $(TOOLS) jq)"
+bench: tools dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
+	$(call tools_env,$(TOOLS) jq)
 	KV_PEER=$$(scripts/install/peer)
 	KV_PEER_REDIS=$$(scripts/install/peer redis)
 	export KV_PEER KV_PEER_REDIS
@@ -184,22 +203,22 @@ bench: dist ## Compare with Valkey and Redis, and write docs/reference/benchmark
 	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-migration bench-tiering)
 
 .PHONY: bench-proxy
-bench-proxy: build ## Compare the proxy with Envoy (KV_ENVOY) and predixy (KV_PREDIXY)
-	eval "$$(scripts/install/tools $(TOOLS) jq)"
+bench-proxy: tools build ## Compare the proxy with Envoy (KV_ENVOY) and predixy (KV_PREDIXY)
+	$(call tools_env,$(TOOLS) jq)
 	scripts/bench/proxy $(BIN)
 
 .PHONY: bench-tls
-bench-tls: build ## Compare TLS throughput with Debian's redis-server
+bench-tls: tools build ## Compare TLS throughput with Debian's redis-server
 	$(TOOLS_ENV)
 	scripts/bench/tls $(BIN)/kv-node
 
 .PHONY: bench-faults
-bench-faults: build ## Measure write outages during failures in a local cluster
+bench-faults: tools build ## Measure write outages during failures in a local cluster
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench local
 
 .PHONY: bench-failovers
-bench-failovers: build ## Measure write outages over 500 failovers (COUNT=N)
+bench-failovers: tools build ## Measure write outages over 500 failovers (COUNT=N)
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench failovers --count $(or $(COUNT),500)
 
@@ -208,32 +227,33 @@ bench-history: build ## Check that a million operations on a local cluster are l
 	$(BIN)/kv-e2e bench history
 
 .PHONY: bench-detection
-bench-detection: build ## With downAfter 500ms: time to replace a master, and false failovers (SHARDS=20 MINUTES=60); needs root
+bench-detection: tools build ## With downAfter 500ms: time to replace a master, and false failovers (SHARDS=20 MINUTES=60); needs root
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench detection --minutes 0 --moves 0
 	scripts/bench/with-loss $(BIN)/kv-e2e bench detection --shards $(or $(SHARDS),20) --minutes $(or $(MINUTES),60)
 
 .PHONY: bench-sentinel
-bench-sentinel: build ## Compare failover times with Valkey under three Sentinels
+bench-sentinel: tools build ## Compare failover times with Valkey under three Sentinels
 	$(TOOLS_ENV)
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench sentinel
 
 .PHONY: bench-backup
-bench-backup: build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
-	eval "$$(scripts/install/tools $(TOOLS) curl)"
+bench-backup: tools build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
+	$(call tools_env,$(TOOLS) curl)
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench backup $(if $(MEGABYTES),--megabytes $(MEGABYTES))
 
 .PHONY: bench-migration
-bench-migration: build ## Measure a scan and its cutover, and compare with RedisShake if KV_REDIS_SHAKE names its binary
-	eval "$$(scripts/install/tools $(TOOLS) jq)"
-	scripts/bench/migration $(BIN) "$$(scripts/install/peer redis)"
+bench-migration: tools build ## Measure a scan and its cutover, and compare with RedisShake if KV_REDIS_SHAKE names its binary
+	$(call tools_env,$(TOOLS) jq)
+	redis=$$(scripts/install/peer redis)
+	scripts/bench/migration $(BIN) "$$redis"
 
 .PHONY: bench-active-active
-bench-active-active: build ## Compare SET throughput and memory use of active-active and ordinary clusters
+bench-active-active: tools build ## Compare SET throughput and memory use of active-active and ordinary clusters
 	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench active-active
 
@@ -263,7 +283,7 @@ bench-dashboard: build ## Measure how soon the dashboard shows a new master, and
 	DASHBOARD=1 e2e/kind/fleet 1 1000 1 </dev/null
 
 .PHONY: screenshots
-screenshots: build ## Regenerate docs/dashboard.png, and save every view in target/screenshots; needs Node.js
+screenshots: tools build ## Regenerate docs/dashboard.png, and save every view in target/screenshots; needs Node.js
 	$(TOOLS_ENV)
 	e2e/browser/install --browser
 	KV_BIN_DIR=$(BIN) node e2e/browser/screenshots.js $${CARGO_TARGET_DIR:-target}/screenshots docs/dashboard.png
@@ -290,6 +310,10 @@ directives: ## Generate docs/reference/directives.md from the table of directive
 .PHONY: commands
 commands: ## Generate docs/reference/commands.md and the proxy's list of server commands from the command table
 	UPDATE_COMMANDS=1 cargo test --locked --quiet -p kv-node --lib command::reference
+
+.PHONY: toolchain
+toolchain:
+	@scripts/build/check-toolchain
 
 .PHONY: tools
 tools:

@@ -133,7 +133,7 @@ fn own_address() -> Option<IpAddr> {
 #[test]
 fn without_a_password_only_this_machine_is_let_in() {
     let Some(ip) = own_address() else {
-        return eprintln!("this machine has no address but its loopback: protected mode was not tried");
+        return eprintln!("NOT TESTED: protected mode needs an address other than loopback");
     };
     let reply = |args: &[&str]| {
         let node = Process::node(&[&["--bind", "0.0.0.0"], args].concat());

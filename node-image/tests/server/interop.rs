@@ -120,7 +120,7 @@ fn the_single_append_only_file_of_an_old_redis_is_taken_over() {
 #[test]
 fn so_do_the_peer_that_is_named_and_the_node() {
     let Ok(peer) = std::env::var("KV_PEER") else {
-        return eprintln!("skipped: KV_PEER names no valkey-server");
+        return eprintln!("NOT TESTED: KV_PEER names no valkey-server");
     };
     WAYS.iter().for_each(|args| there_and_back(&peer, args));
 }

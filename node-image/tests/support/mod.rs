@@ -302,15 +302,12 @@ fn spawn(program: &str, args: &[String], dir: &TempDir) -> Child {
         .unwrap_or_else(|error| panic!("cannot start {program}: {error}"))
 }
 
-/// Locates the library from the Debian faketime package, in the multiarch directory.
-fn faketime() -> std::path::PathBuf {
-    let tools = std::env::var("KV_TOOLS").unwrap_or_default();
-    let folders = ["/usr/lib".to_owned(), format!("{tools}/usr/lib")]
-        .into_iter()
-        .filter_map(|path| std::fs::read_dir(path).ok());
-    let folders = folders.flatten().flatten();
-    let files = folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
-    files.into_iter().find(|file| file.exists()).expect("Debian's package faketime is installed")
+/// The path of the libfaketime library.
+fn faketime() -> String {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/libfaketime");
+    let output = Command::new(script).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
 }
 
 impl Drop for Process {

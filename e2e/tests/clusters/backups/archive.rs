@@ -120,13 +120,12 @@ async fn retention_deletes_objects_and_keeps_the_promised_span() -> Result<()> {
     Ok(())
 }
 
-/// The library from Debian's faketime package.
-fn faketime() -> PathBuf {
-    let tools = std::env::var("KV_TOOLS").unwrap_or_default();
-    let folders = ["/usr/lib".to_owned(), format!("{tools}/usr/lib")].into_iter().flat_map(std::fs::read_dir);
-    let mut files =
-        folders.flatten().flatten().map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
-    files.find(|file| file.exists()).expect("Debian's package faketime is installed")
+/// The path of the libfaketime library.
+fn faketime() -> String {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/libfaketime");
+    let output = Command::new(script).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
