@@ -283,7 +283,8 @@ impl Watcher {
         let unowned =
             || Some(format!("a shard has no master: no node owns slot {}", self.view.unowned.iter().next()?));
         let (fault, any_serves) = (self.survey.fault().or_else(unowned), self.survey.any_serves());
-        let not_ready = self.outages.not_ready(fault.clone(), any_serves);
+        let max_wait = micros(self.shared.config.max_wait);
+        let not_ready = self.outages.not_ready(fault.clone(), any_serves, now, max_wait);
         let down = self.slots_down();
         let status = Status { not_ready, slots_down: down.len(), nodes, table: Arc::clone(&self.view.table) };
         let earlier = std::mem::replace(&mut *lock(&self.shared.status), status.clone());
@@ -298,7 +299,7 @@ impl Watcher {
         // If no shard is serving, failing fast gains nothing: a waiting request only delays requests that would fail
         // too.
         let holds_up_others = any_serves && down != SlotSet::all();
-        let lasting = self.outages.lasting(down, now, micros(self.shared.config.max_wait));
+        let lasting = self.outages.lasting(down, now, max_wait);
         let given_up =
             if holds_up_others { lasting.without(&self.slots_maybe_busy(now)) } else { SlotSet::default() };
         if given_up != self.given_up {

@@ -8,18 +8,28 @@ use crate::freshness::Micros;
 /// Tracks shards without a master.
 #[derive(Debug, Default)]
 pub struct Outages {
-    /// Whether there has ever been a time when every shard had exactly one master.
+    /// Whether the proxy has stopped waiting for all shards at startup.
     has_started: bool,
+    /// When a master first responded.
+    first_served: Option<Micros>,
     /// The slots without a master, and when each outage began. Keyed by slot, because a shard's address may
     /// change or disappear during an outage.
     since: Vec<(SlotSet, Micros)>,
 }
 
 impl Outages {
-    /// Why the proxy is not ready, given the first problem in any shard. All shards are required only at
-    /// startup.
-    pub fn not_ready(&mut self, fault: Option<String>, any_serves: bool) -> Option<String> {
-        self.has_started |= fault.is_none();
+    /// Why the proxy is not ready, given the first problem in any shard. At startup, the proxy waits for all
+    /// shards until `timeout` after the first master responds. From then on, one shard is enough.
+    pub fn not_ready(
+        &mut self,
+        fault: Option<String>,
+        any_serves: bool,
+        now: Micros,
+        timeout: Micros,
+    ) -> Option<String> {
+        self.first_served = self.first_served.or(any_serves.then_some(now));
+        let has_timed_out = self.first_served.is_some_and(|first| now.saturating_sub(first) >= timeout);
+        self.has_started |= fault.is_none() || has_timed_out;
         fault.filter(|_| !(self.has_started && any_serves))
     }
 
@@ -53,9 +63,17 @@ mod tests {
     fn a_proxy_needs_all_shards_at_its_start_and_one_afterwards() {
         let mut outages = Outages::default();
         let steps = [(true, true), (false, true), (true, true), (true, false), (true, true)];
-        let ready =
-            steps.map(|(has_fault, any)| outages.not_ready(has_fault.then(String::new), any).is_none());
+        let ready = steps
+            .map(|(has_fault, any)| outages.not_ready(has_fault.then(String::new), any, 0, 10).is_none());
         assert_eq!(ready, [false, true, true, false, true]);
+    }
+
+    #[test]
+    fn the_startup_timeout_runs_from_the_first_response_of_a_master() {
+        let mut outages = Outages::default();
+        let steps = [(0, false), (50, true), (59, true), (60, true), (61, false)];
+        let ready = steps.map(|(now, any)| outages.not_ready(Some(String::new()), any, now, 10).is_none());
+        assert_eq!(ready, [false, false, false, true, false]);
     }
 
     #[test]

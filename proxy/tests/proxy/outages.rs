@@ -27,7 +27,13 @@ fn a_shard_without_a_master_holds_up_nothing_of_the_others() {
     });
     until("a script is loaded", || proxy.client().ask("SCRIPT LOAD \"return 1\"").starts_with("e0e1f9fa"));
 
-    let late = Proxy::launch(&[cluster[1].port], "");
+    let replacement = Proxy::start(&cluster[1], "maxWait: 1s");
+    until("a proxy that started during the outage serves the other shard", || {
+        replacement.client().ask(&format!("SET {kept} 2")) == "OK"
+    });
+    replacement.client().expect_part("DBSIZE", "CLUSTERDOWN");
+
+    let late = Proxy::launch(&[cluster[1].port], "maxWait: 60s");
     late.until_readiness("a shard has no master");
     cluster[0].process.signal(Signal::CONT);
     late.until_readiness("ok");
