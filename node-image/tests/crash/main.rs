@@ -121,11 +121,9 @@ impl Writer {
         let last_change = self.sent.iter().rposition(|(step, at)| at.is_some() && always_changes_data(step));
         let last_batch = self.batches.iter().rfind(|(first, _)| Some(*first) <= last_change);
         match (crash.disk_failed, last_batch) {
-            (Some(failed), Some(&(first, sent))) if bound.is_zero() => {
+            (Some(failed), Some(&(_, sent))) if bound.is_zero() => {
                 assert!(sent < failed, "{}: a write sent after the disk failed was acknowledged", self.name);
-                // The one fdatasync that overlaps the abort of ext4 may report success for data that is lost
-                // (seen on Linux 6.18). That sync covers at most the last acknowledged batch.
-                old.max(first)
+                old.max(last_change.map_or(0, |last| last + 1))
             }
             _ => old,
         }
@@ -413,6 +411,13 @@ fn no_sync_loses_nothing_to_a_kill() {
 #[test]
 fn always_loses_nothing_to_a_failing_disk() {
     if let Some(volume) = Volume::ext4() {
+        crash("always", Duration::ZERO, Some(volume));
+    }
+}
+
+#[test]
+fn always_loses_nothing_to_io_errors_of_the_device() {
+    if let Some(volume) = Volume::ext4_on_failing_device() {
         crash("always", Duration::ZERO, Some(volume));
     }
 }

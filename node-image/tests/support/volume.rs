@@ -13,6 +13,8 @@ pub struct Volume {
     mounts: usize,
     /// The directory that contains the ext4 image.
     image: Option<TempDir>,
+    /// Whether [`Volume::fail`] fails the block device instead of aborting the file system.
+    fails_device: bool,
 }
 
 /// Runs a command, returning its stderr on failure.
@@ -21,6 +23,10 @@ fn run(words: &[&str]) -> Result<(), String> {
     let output = output.map_err(|error| format!("{}: {error}", words[0]))?;
     let error = || String::from_utf8_lossy(&output.stderr).into_owned();
     if output.status.success() { Ok(()) } else { Err(error()) }
+}
+
+fn chattr(change: &str, file: &Path) -> Result<(), String> {
+    run(&["chattr", change, file.to_str().unwrap()])
 }
 
 impl Volume {
@@ -40,10 +46,32 @@ impl Volume {
         })
     }
 
+    /// Like [`Volume::ext4`], but the block device fails because its image becomes immutable. Returns `None` if the
+    /// temporary directory's file system does not enforce that attribute for open files, as ext4 does.
+    pub fn ext4_on_failing_device() -> Option<Self> {
+        let mut volume = Self::ext4()?;
+        let mut probe = tempfile::NamedTempFile::new().unwrap();
+        let is_enforced = chattr("+i", probe.path()).is_ok() && probe.write_all(b"x").is_err();
+        _ = chattr("-i", probe.path());
+        if !is_enforced {
+            std::io::stderr().write_all(b"\nNOT RUN: a device failure needs TMPDIR on ext4\n").unwrap();
+        }
+        volume.fails_device = is_enforced;
+        is_enforced.then_some(volume)
+    }
+
+    fn image_file(&self) -> PathBuf {
+        self.image.as_ref().unwrap().path().join("image")
+    }
+
+    fn repair_device(&self) -> Result<(), String> {
+        if self.fails_device { chattr("-i", &self.image_file()) } else { Ok(()) }
+    }
+
     fn mount(image: Option<TempDir>, mount: impl Fn(&str) -> Result<(), String>) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         match mount(dir.path().to_str().unwrap()) {
-            Ok(()) => Some(Self { dir, mounts: 1, image }),
+            Ok(()) => Some(Self { dir, mounts: 1, image, fails_device: false }),
             Err(error) => {
                 let name = std::thread::current().name().unwrap_or_default().to_owned();
                 let text =
@@ -92,21 +120,26 @@ impl Volume {
         self.mounts -= 1;
     }
 
-    /// Simulates a device failure: ext4 becomes read-only, even for open files, and unsynced data is lost.
+    /// Simulates a disk failure: ext4 becomes read-only, even for open files, and unsynced data is lost.
     pub fn fail(&self) -> Result<(), String> {
+        if self.fails_device {
+            return chattr("+i", &self.image_file());
+        }
         run(&["mount", "-o", "remount,abort", self.name()])
     }
 
     /// Remounts a failed ext4 volume, which replays its journal. No process may have files open on it.
     pub fn mount_again(&mut self) {
-        let image = self.image.as_ref().unwrap().path().join("image");
+        let image = self.image_file();
         run(&["umount", self.name()]).unwrap();
+        self.repair_device().unwrap();
         run(&["mount", "-o", "loop", image.to_str().unwrap(), self.name()]).unwrap();
     }
 }
 
 impl Drop for Volume {
     fn drop(&mut self) {
+        _ = self.repair_device();
         for _ in 0..self.mounts {
             if let Err(error) = run(&["umount", "-l", self.name()]) {
                 eprintln!("{error}");

@@ -6,6 +6,11 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 
+use rustix::fs::{FallocateFlags, FsWord, fallocate, fstatfs};
+use rustix::io::Errno;
+
+const EXT4_SUPER_MAGIC: FsWord = 0xEF53;
+
 /// The file operations that the AOF needs. Tests implement this trait to inject failures.
 pub(super) trait Disk: Send + Sync {
     /// Appends a prefix of `bytes` and returns the number of bytes written.
@@ -16,17 +21,40 @@ pub(super) trait Disk: Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-impl Disk for File {
+/// A file that is open for appending.
+pub(super) struct AppendFile {
+    file: File,
+    is_on_ext4: bool,
+}
+
+impl AppendFile {
+    pub fn new(file: File) -> Self {
+        Self { is_on_ext4: fstatfs(&file).is_ok_and(|stats| stats.f_type == EXT4_SUPER_MAGIC), file }
+    }
+
+    /// Fails if ext4 has aborted its journal. `fdatasync` can report success just after the abort, although the
+    /// appended data is lost. Allocating the file's first byte again changes no data, but needs a working journal.
+    fn check_journal(&self) -> io::Result<()> {
+        match fallocate(&self.file, FallocateFlags::KEEP_SIZE, 0, 1) {
+            Err(error @ (Errno::ROFS | Errno::IO)) => Err(error.into()),
+            // Other errors, such as a lack of support or space, say nothing about the sync.
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Disk for AppendFile {
     fn append(&self, bytes: &[u8]) -> io::Result<usize> {
-        (&mut &*self).write(bytes)
+        (&self.file).write(bytes)
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
-        self.set_len(len)
+        self.file.set_len(len)
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.sync_data()
+        self.file.sync_data()?;
+        if self.is_on_ext4 { self.check_journal() } else { Ok(()) }
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::AofError;
-use super::disk::{Disk, Syncer};
+use super::disk::{AppendFile, Disk, Syncer};
 use crate::memory::{SpareBuffers, budget};
 use crate::persist::checksum::{self, Checksum};
 
@@ -108,7 +108,7 @@ impl Log {
         }
         let len = file.metadata().map_err(failed)?.len();
         file.sync_all().map_err(failed)?;
-        let mut log = Self::on(path, Arc::new(file), len, policy);
+        let mut log = Self::on(path, Arc::new(AppendFile::new(file)), len, policy);
         log.checksum = resumed.unwrap_or_default();
         Ok(log)
     }
