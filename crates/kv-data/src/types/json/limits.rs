@@ -1,6 +1,7 @@
 //! Limits on documents and paths, and on the time and memory that one command may use.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
+use std::time::{Duration, Instant};
 
 use super::error::{JsonError, Result};
 use crate::command::Ctx;
@@ -22,12 +23,19 @@ const MAX_WORK: usize = 1 << 30;
 /// The work to visit a value, in addition to scanning it.
 pub(super) const VISIT_WORK: usize = 16;
 
+/// The work to match a regular expression against one string, which cannot be interrupted.
+const MAX_MATCH_WORK: usize = 128 << 20;
+/// How long a command may continue to match regular expressions after [`BASE_WORK`]. Their work is an estimate, and the
+/// time per unit varies too much between patterns for the work limit alone.
+const MAX_MATCH_TIME: Duration = Duration::from_secs(1);
+
 /// The resources that one command has used. Replicated commands have no size or work limit, because the master has
 /// already accepted them.
 pub(super) struct Budget {
     max_bytes: usize,
     max_work: Cell<usize>,
     work: Cell<usize>,
+    match_deadline: OnceCell<Instant>,
     memory: RefCell<Meter>,
 }
 
@@ -37,7 +45,13 @@ impl Budget {
             true => (usize::MAX, usize::MAX),
             false => (MAX_DOCUMENT_BYTES.min(ctx.settings.max_bulk), BASE_WORK),
         };
-        Self { max_bytes, max_work: max_work.into(), work: 0.into(), memory: ctx.reply.meter().into() }
+        Self {
+            max_bytes,
+            max_work: max_work.into(),
+            work: 0.into(),
+            match_deadline: OnceCell::new(),
+            memory: ctx.reply.meter().into(),
+        }
     }
 
     /// Raises the work limit for a document of `bytes` bytes.
@@ -53,6 +67,18 @@ impl Budget {
     pub(super) fn spend(&self, work: usize) -> Result<()> {
         self.record(work);
         if self.work > self.max_work { Err(JsonError::TooCostly) } else { Ok(()) }
+    }
+
+    /// Like [`Self::spend`], for matching a regular expression against one string.
+    pub(super) fn spend_on_match(&self, work: usize) -> Result<()> {
+        self.spend(work)?;
+        let is_replicated = self.max_work.get() == usize::MAX;
+        if is_replicated || self.work.get() <= BASE_WORK {
+            return Ok(());
+        }
+        let now = Instant::now();
+        let is_late = now > *self.match_deadline.get_or_init(|| now + MAX_MATCH_TIME);
+        if is_late || work > MAX_MATCH_WORK { Err(JsonError::TooCostly) } else { Ok(()) }
     }
 
     /// Checks that the node has memory for `bytes` more bytes.

@@ -172,7 +172,7 @@ impl Evaluator<'_> {
             Some(index) => patterns.swap_remove(index),
             None => Pattern::compile(pattern, budget)?,
         };
-        budget.spend(pattern.len() + (text.len() + 1) * compiled.work_per_byte)?;
+        budget.spend_on_match(pattern.len() + (text.len() + 1) * compiled.work_per_byte)?;
         let is_match = compiled.regex.is_match(text);
         patterns.truncate(CACHED_PATTERNS - 1);
         patterns.push(compiled);
