@@ -1,5 +1,6 @@
 {{- if and .Values.crds.install .Values.crds.refuseUnknownFields }}
-# Shows the risks of the RiskySpec condition as warnings when a spec is applied. It rejects nothing.
+# Shows the risks of the RiskySpec condition as warnings when a spec is applied, and warns of disruptive changes.
+# It rejects nothing.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -40,6 +41,18 @@ spec:
       variables.spec.?resources.?limits.?memory.hasValue() || has(variables.bounds.memory)
       || string(variables.spec.?config.?maxmemory.orValue('0')) != '0'
     message: "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory"
+  - expression: >-
+      variables.spec.?storage.?volume.hasValue() || has(variables.spec.source) || has(variables.spec.restore)
+      || string(variables.spec.?config[?'maxmemory-policy'].orValue('noeviction')).lowerAscii() != 'noeviction'
+    message: >-
+      nodes have no volumes, so a shard loses its data if its nodes stop together:
+      set spec.storage.volume, or spec.config.maxmemory-policy if the data is a cache
+  - expression: >-
+      oldObject == null || !dyn(oldObject).spec.?service.?external.hasValue() || !variables.spec.?service.?external.hasValue()
+      || dyn(oldObject).spec.service.external.type == variables.spec.service.external.type
+    message: >-
+      changing spec.service.external.type removes the current external addresses:
+      wait for the Exposed condition, and then give external clients the address in status.external
   - expression: "!variables.spec.?backup.?retention.orValue('').matches('^(1?[0-9]|2[0-4])m$')"
     message: "spec.backup.retention is in minutes: if you mean months, write days, such as 180d"
   {{- range list "storage.?volume" "backup.?scratch" "restore.?scratch" }}

@@ -35,8 +35,17 @@ impl KvCluster {
             let message = "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory";
             ("NoMemoryLimit", message.to_owned())
         });
+        let is_cache = spec.config.iter().any(|(name, value)| {
+            name.eq_ignore_ascii_case("maxmemory-policy")
+                && !value.to_string().eq_ignore_ascii_case("noeviction")
+        });
+        let only_in_memory = (self.volume().is_none() && import.is_none() && !is_cache).then(|| {
+            let message = "nodes have no volumes, so a shard loses its data if its nodes stop together: set \
+                           spec.storage.volume, or spec.config.maxmemory-policy if the data is a cache";
+            ("NoVolumes", message.to_owned())
+        });
         let mistakes = self.likely_mistakes().into_iter().map(|message| ("LikelyMistake", message));
-        let risks = [without_volumes, quorum, no_limit].into_iter().flatten().chain(mistakes);
+        let risks = [without_volumes, quorum, no_limit, only_in_memory].into_iter().flatten().chain(mistakes);
         risks.map(|(reason, message)| Problem { reason: reason.to_owned(), message }).collect()
     }
 }
@@ -47,14 +56,17 @@ mod tests {
 
     #[test]
     fn each_risk_is_named_until_it_is_removed() {
-        let limit = "resources: {limits: {memory: 1Gi}}";
+        let volume = "storage: {volume: {size: 4Gi}}";
+        let limit = format!("{volume}, resources: {{limits: {{memory: 1Gi}}}}");
         let quorum = "replication: {acknowledge: {mode: Quorum}}";
-        let cases: [(String, &[&str]); 8] = [
-            ("config: {maxmemory: 0}".into(), &["NoMemoryLimit"]),
-            ("config: {maxmemory: 1gb}".into(), &[]),
-            ("autoscaling: {memory: {min: 1Gi, max: 2Gi}}".into(), &[]),
+        let cases: [(String, &[&str]); 10] = [
+            ("config: {maxmemory: 0}".into(), &["NoMemoryLimit", "NoVolumes"]),
+            ("config: {maxmemory: 1gb}".into(), &["NoVolumes"]),
+            ("config: {maxmemory: 1gb, maxmemory-policy: noeviction}".into(), &["NoVolumes"]),
+            ("config: {maxmemory: 1gb, maxmemory-policy: allkeys-lru}".into(), &[]),
+            ("autoscaling: {memory: {min: 1Gi, max: 2Gi}}".into(), &["NoVolumes"]),
             ("source: {host: old}".into(), &["ImportWithoutVolumes", "NoMemoryLimit"]),
-            (format!("{limit}, source: {{host: old}}, storage: {{volume: {{size: 4Gi}}}}"), &[]),
+            (format!("{limit}, source: {{host: old}}"), &[]),
             (format!("{limit}, {quorum}"), &["QuorumNeedsAllNodes"]),
             (format!("{limit}, {quorum}, replicasPerShard: 2"), &[]),
             (

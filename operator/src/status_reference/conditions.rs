@@ -95,6 +95,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("QuorumNeedsAllNodes", "`Quorum` cannot acknowledge writes while one node restarts."),
             ("NoMemoryLimit", "Neither a memory limit nor `maxmemory` is set."),
             (
+                "NoVolumes",
+                "The cluster has no volumes, and no eviction policy that would mark it as a cache.",
+            ),
+            (
                 "LikelyMistake",
                 "A volume size is below 1Mi, a key group prefix contains `*`, or a backup retention in minutes looks like months.",
             ),
