@@ -46,8 +46,8 @@ pub enum SecretError {
     /// The Secret was deleted while nodes still use its password, so a new password would not be accepted.
     #[error(
         "Secret {name} is missing, and so is its copy in Secret {cluster}-recovery; restore one of them, or \
-         create {name} with the label {label}={cluster} and the old password under the key {key} (if it is \
-         unknown, use a new one{pods})",
+         create {name} with the label {label}={cluster} and the old password under the key {key} (running pods \
+         still have it under /etc/kv; if it is unknown, use a new one{pods})",
         label = names::CLUSTER,
         pods = if *.key == CONTROL_KEY { " and then delete all of the cluster's pods" } else { "" }
     )]
