@@ -26,6 +26,24 @@ pub struct PinnedMemory {
 /// The pinned memory of each shard whose master reports it.
 pub type PinnedByShard = BTreeMap<u16, PinnedMemory>;
 
+/// What the nodes report about their memory in addition to [`Usage`](crate::control::Usage).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemoryReports {
+    pub pinned: PinnedByShard,
+    /// For each shard without `maxmemory`, the lowest [`estimate_capacity`] of its nodes.
+    pub estimated: BTreeMap<u16, u64>,
+}
+
+/// Estimates how many bytes a node without `maxmemory` can safely hold, given its `data` and the `free` memory of its
+/// host or container. The headroom is a quarter, as with the default `maxmemory`.
+///
+/// Small fluctuations keep the `previous` estimate, because each change makes the node send a full report.
+#[must_use]
+pub fn estimate_capacity(data: u64, free: u64, previous: Option<u64>) -> u64 {
+    let estimate = data.saturating_add(free) / 4 * 3;
+    previous.filter(|previous| previous.abs_diff(estimate) <= estimate / 10).unwrap_or(estimate)
+}
+
 /// A number of bytes for every slot of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotBytes(Vec<u64>);
@@ -82,6 +100,8 @@ pub enum Resource {
     Data,
     /// Memory for the data that tiering cannot spill.
     PinnedMemory,
+    /// The memory of the host or container, for a shard without `maxmemory`.
+    HostMemory,
 }
 
 /// A shard's current usage of a resource and its limit, in bytes.
@@ -140,6 +160,12 @@ impl std::fmt::Display for Shortfall {
                 "cannot migrate slots to shard {shard}: it would hold {needed}mb of data, and its capacity \
                  is {limit}mb; {remedy}; with spec.storage.tiering, a larger volume also helps"
             ),
+            Resource::HostMemory => write!(
+                f,
+                "cannot migrate slots to shard {shard}: it would hold {needed}mb of data, and the host or \
+                 container of one of its nodes has memory for only {limit}mb; add memory, delete data, raise \
+                 spec.shards, or set spec.config.maxmemory to replace this estimate"
+            ),
             Resource::PinnedMemory => write!(
                 f,
                 "cannot migrate slots to shard {shard}: {needed}mb of its keys and values would have to \
@@ -152,6 +178,13 @@ impl std::fmt::Display for Shortfall {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_estimate_leaves_headroom_and_ignores_small_fluctuations() {
+        assert_eq!(estimate_capacity(100, 300, None), 300);
+        assert_eq!(estimate_capacity(200, 190, Some(300)), 300);
+        assert_eq!(estimate_capacity(100, 100, Some(300)), 150);
+    }
 
     #[test]
     fn a_report_preserves_the_total_and_the_size_of_a_large_slot() {

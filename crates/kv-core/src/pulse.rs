@@ -91,6 +91,9 @@ pub struct ReportExtension {
     /// Reported by masters that use tiering.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pinned: Option<PinnedMemory>,
+    /// Reported by nodes without `maxmemory`. See [`estimate_capacity`](crate::capacity::estimate_capacity).
+    #[serde(rename = "estimatedCapacity", skip_serializing_if = "Option::is_none")]
+    pub estimated_capacity: Option<u64>,
     /// Whether the node is a master of a standby site that has not completed its initial sync.
     #[serde(rename = "awaitsInitialSync", skip_serializing_if = "std::ops::Not::not")]
     pub awaits_initial_sync: bool,

@@ -456,7 +456,10 @@ fn report_since(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandR
 fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExtension), Refusal> {
     let Server { counters, keyspace, routing, tunables, clock, .. } = server;
     counters.measure_slots(keyspace, routing, tunables.maxmemory, clock.instant);
+    let estimated_capacity =
+        (tunables.maxmemory == 0).then(|| counters.estimate_capacity(keyspace, clock.instant)).flatten();
     let extension = pulse::ReportExtension {
+        estimated_capacity,
         terms: server.shard.terms().clone(),
         pinned: server.counters.pinned_memory(),
         awaits_initial_sync: server.routing.may_write()

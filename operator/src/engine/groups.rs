@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_core::capacity::PinnedByShard;
+use kv_core::capacity::MemoryReports;
 use kv_core::id::NodeId;
 use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::protocol::{Order, Report, Stage, State};
@@ -87,10 +87,10 @@ impl Groups {
     }
 
     /// Computes the plan for a reconciliation pass.
-    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed, pinned: &PinnedByShard) -> Plan {
+    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed, memory: &MemoryReports) -> Plan {
         self.forget_restarted(observed);
         let plan;
-        (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers, pinned);
+        (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers, memory);
         plan
     }
 
@@ -197,13 +197,13 @@ pub(super) async fn preview(
 ) -> (Plan, GroupsPlan) {
     const LONGEST: Duration = Duration::from_secs(30);
     let (began, mut answers) = (Instant::now(), GroupsAnswers::new());
-    let pinned = prober.pinned_memory();
+    let memory = prober.memory_reports();
     let plan = |answers: &GroupsAnswers| {
         let mut spec = spec.clone();
         if may_match_tags(&spec) {
             spec.key_groups = resolve_key_groups(&spec.key_groups, None, observed, answers);
         }
-        plan_with_key_groups(&spec, observed, answers, &pinned)
+        plan_with_key_groups(&spec, observed, answers, &memory)
     };
     for round in 0_u32.. {
         let (_, groups) = plan(&answers);

@@ -382,12 +382,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Computes the plan for a pass, ensuring that no shard that had data starts empty without confirmation.
     fn plan(&mut self, spec: &PlannerSpec, observed: &mut Observed) -> Plan {
-        self.reporter.pinned = self.sight.prober.pinned_memory();
+        self.reporter.memory = self.sight.prober.memory_reports();
         let Some(annotations) = self.provider.annotations() else {
-            return self.groups.plan(spec, observed, &self.reporter.pinned);
+            return self.groups.plan(spec, observed, &self.reporter.memory);
         };
         self.losses.look(spec, &annotations, observed);
-        let mut plan = self.groups.plan(spec, observed, &self.reporter.pinned);
+        let mut plan = self.groups.plan(spec, observed, &self.reporter.memory);
         let started = self.losses.guard(spec, &annotations, observed, &mut plan);
         self.settle_losses(&annotations, &plan, started);
         plan

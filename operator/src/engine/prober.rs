@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kv_core::capacity::PinnedByShard;
+use kv_core::capacity::MemoryReports;
 use kv_core::directive::SharedDirectives;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::key_groups::KeyGroups;
@@ -439,14 +439,18 @@ impl Prober {
         history
     }
 
-    /// The pinned memory that the responsive masters of tiered shards have reported.
-    pub(super) fn pinned_memory(&self) -> PinnedByShard {
-        let shards = self.shards.iter().filter_map(|(shard, nodes)| {
-            let mut responsive =
-                nodes.values().map(|node| lock(&node.seen)).filter(|seen| seen.error.is_none());
-            Some((*shard, responsive.find_map(|seen| seen.pinned.clone())?))
-        });
-        shards.collect()
+    /// What the responsive nodes have reported about their memory.
+    pub(super) fn memory_reports(&self) -> MemoryReports {
+        let mut reports = MemoryReports::default();
+        for (&shard, nodes) in &self.shards {
+            let responsive =
+                || nodes.values().map(|node| lock(&node.seen)).filter(|seen| seen.error.is_none());
+            reports.pinned.extend(responsive().find_map(|seen| Some((shard, seen.pinned.clone()?))));
+            reports
+                .estimated
+                .extend(responsive().filter_map(|seen| Some((shard, seen.estimated_capacity?))).min());
+        }
+        reports
     }
 
     /// Whether a responsive master has reported that this standby site has not completed its initial sync.

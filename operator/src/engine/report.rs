@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use kv_core::capacity::PinnedByShard;
+use kv_core::capacity::MemoryReports;
 use kv_core::condition::{Condition, ConditionType};
 use kv_core::plan::{
     Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, SourceStatus, Step, assess,
@@ -54,8 +54,8 @@ pub(super) struct Reporter {
     pub backups: backup::Findings,
     /// Why each busy node is busy, by node name.
     busy: BTreeMap<String, String>,
-    /// The pinned memory that the last plan was based on.
-    pub pinned: PinnedByShard,
+    /// The memory reports that the last plan was based on.
+    pub memory: MemoryReports,
     /// The Autoscaling condition, if it applies.
     pub autoscaling: Option<Condition>,
     /// Describes a change of the nodes' storage or resources that is in progress.
@@ -63,6 +63,8 @@ pub(super) struct Reporter {
     failing_work: FailingWork,
     receipts: Receipts,
     moves: Moves,
+    /// Whether the current rebalance has emitted its warning about evictions.
+    has_warned_of_eviction: bool,
     transitions: Transitions,
     idle: Idle,
     advice: Advice,
@@ -84,7 +86,7 @@ impl Reporter {
             secure: None,
             groups: GroupsPlan::default(),
             shardable: None,
-            pinned: PinnedByShard::new(),
+            memory: MemoryReports::default(),
             autoscaling: None,
             update: None,
             failing_work: FailingWork::default(),
@@ -93,6 +95,7 @@ impl Reporter {
             busy: BTreeMap::new(),
             receipts: Receipts::of(before, restarts),
             moves: Moves::of(before),
+            has_warned_of_eviction: false,
             transitions: Transitions::default(),
             idle: Idle::default(),
             advice: Advice::default(),
@@ -257,6 +260,7 @@ impl Reporter {
         let strict = self.health.strict(plan);
         let memory = self.health.note(&wanted.spec, &strict, Instant::now());
         let nodes = assess(&wanted.spec, observed, &strict, memory, &diagnostics);
+        self.warn_of_eviction(nodes.eviction.as_ref(), plan);
         let of_backups: Vec<_> = self.backups.conditions().collect();
         self.failing_work.observe_migrations(observed, plan, Instant::now());
         self.failing_work.observe_conditions(&of_backups, Instant::now());
@@ -309,6 +313,15 @@ impl Reporter {
         });
     }
 
+    /// Emits the warning once per rebalance, although its figures change with every batch.
+    fn warn_of_eviction(&mut self, warning: Option<&Problem>, plan: &Plan) {
+        if let Some(Problem { reason, message }) = warning.filter(|_| !self.has_warned_of_eviction) {
+            self.event(None, true, reason, message.clone());
+        }
+        self.has_warned_of_eviction =
+            warning.is_some() || (self.has_warned_of_eviction && !plan.moves.is_empty());
+    }
+
     /// Collects the causes that the planner cannot observe.
     fn diagnostics(&self, mut problems: Vec<Problem>, plan: &Plan, losses: &Losses) -> Diagnostics {
         problems.extend(self.groups.problem());
@@ -325,7 +338,7 @@ impl Reporter {
         let for_key_groups = self.groups.delay.as_ref().map(|_| self.groups.word(&Reason::RebalancingPaused));
         Diagnostics {
             unattended: None,
-            pinned: self.pinned.clone(),
+            memory: self.memory.clone(),
             problems,
             busy_nodes: self.busy.clone(),
             step_errors: step_errors.collect(),

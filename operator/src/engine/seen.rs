@@ -54,6 +54,8 @@ pub(super) struct Seen {
     pub(super) terms: TermHistory,
     /// Set while the node reports being a master with tiering.
     pub(super) pinned: Option<PinnedMemory>,
+    /// See [`ReportExtension::estimated_capacity`].
+    pub(super) estimated_capacity: Option<u64>,
     /// See [`ReportExtension::awaits_initial_sync`].
     pub(super) awaits_initial_sync: bool,
     failures: u32,
@@ -106,6 +108,7 @@ impl Seen {
             digest: None,
             terms: TermHistory::default(),
             pinned: None,
+            estimated_capacity: None,
             awaits_initial_sync: false,
             failures: 0,
             refusals: 0,
@@ -199,6 +202,7 @@ impl Seen {
                 self.terms = TermHistory::default();
             }
             self.pinned.clone_from(pinned);
+            self.estimated_capacity = extension.estimated_capacity;
             // Merge, because replies can arrive out of order.
             has_changed = self.terms.merge(terms) || self.awaits_initial_sync != *awaits_initial_sync;
             self.awaits_initial_sync = *awaits_initial_sync;

@@ -104,6 +104,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("OtherOperator", "This operator ignores the cluster because another operator manages it."),
             ("DirectivesWithoutEffect", "Some directives in `spec.config` have no effect."),
             ("KeyWithoutValue", "The applied manifest has a key without a value."),
+            (
+                "MigrationEvictsKeys",
+                "Migrating slots do not fit in a shard, which evicts keys under its `allkeys-*` policy.",
+            ),
             ("MemoryLimitTooLow", "The memory limit leaves too little headroom above `maxmemory`."),
             (
                 "ProxyNeedsPasswords",

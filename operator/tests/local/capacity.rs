@@ -49,3 +49,18 @@ fn with_tiering_the_keys_must_fit_in_memory() {
     let tiered = "config: {maxmemory: 16mb}, storage: {volume: {size: 1Gi}, tiering: {}}";
     assert_refused(tiered, 20_000, (400, 16), "stay in memory despite tiering, and maxmemory is 16mb");
 }
+
+#[test]
+fn a_cache_warns_once_that_a_scale_in_evicts_keys() {
+    let cache = "config: {maxmemory: 16mb, maxmemory-policy: allkeys-lru}, rebalance: {batchSlots: 4096}";
+    let cluster = Cluster::ready(&spec(2, cache));
+    for (node, tag) in [("shop-0-0", TAGS[0]), ("shop-1-0", TAGS[2])] {
+        let mut connection = cluster.connect(node);
+        for key in 0..170 {
+            connection.set::<_, _, ()>(format!("{tag}{key}"), vec![b'x'; 60_000]).unwrap();
+        }
+    }
+    assert!(cluster.apply(&spec(1, cache)).status.success());
+    cluster.wait_ready();
+    assert_eq!(cluster.said().matches("Warning MigrationEvictsKeys").count(), 1, "{}", cluster.said());
+}

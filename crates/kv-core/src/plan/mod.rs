@@ -74,7 +74,7 @@ pub use step::{Action, Plan, ShardPlan, Step, WishEnd, Workload};
 #[deprecated(note = "use `NodeHealth`")]
 pub type NodeCondition = NodeHealth;
 
-use crate::capacity::PinnedByShard;
+use crate::capacity::MemoryReports;
 use crate::key_groups::migration::Ownership;
 use crate::spec::PlannerSpec;
 use free::Free;
@@ -95,15 +95,15 @@ pub fn plan_failover(spec: &PlannerSpec, observed: &Observed, shard: u16) -> Opt
 #[must_use]
 #[doc(hidden)]
 pub fn plan_cluster(spec: &PlannerSpec, observed: &Observed) -> Plan {
-    plan_with_pinned_memory(spec, observed, &PinnedByShard::new(), None)
+    plan_with_memory_reports(spec, observed, &MemoryReports::default(), None)
 }
 
-/// Like [`plan_cluster`], and also checks that tiered shards have enough memory for migrating slots. If there is
+/// Like [`plan_cluster`], and also checks that all shards have enough memory for migrating slots. If there is
 /// a `goal`, slots migrate to reach it instead of being rebalanced.
-fn plan_with_pinned_memory(
+fn plan_with_memory_reports(
     spec: &PlannerSpec,
     observed: &Observed,
-    pinned: &PinnedByShard,
+    memory: &MemoryReports,
     goal: Option<&Ownership>,
 ) -> Plan {
     // Gather facts about the shards.
@@ -115,7 +115,7 @@ fn plan_with_pinned_memory(
     // Find each shard's candidate steps, and the slots to migrate.
     let candidates: Vec<_> = shards.iter().map(|view| Candidates::of(view, &shards, &free)).collect();
     let moves = goal.map_or_else(|| transfer::moves(&shards), |goal| transfer::moves_to(goal, &shards));
-    let hindrance = preflight::hindrance(&shards, &moves, pinned);
+    let hindrance = preflight::hindrance(&shards, &moves, memory);
     let stages = schedule::schedule(&shards, &moves, hindrance.is_some());
     let idle = shards.iter().zip(&candidates).filter(|(_, candidates)| candidates.is_free());
     let moving = transfer::steps(&shards, &stages, &idle.map(|(view, _)| view.index).collect());

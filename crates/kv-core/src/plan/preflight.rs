@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::capacity::PinnedByShard;
+use crate::capacity::MemoryReports;
 use crate::plan::capacity::shortfall;
 use crate::plan::exposure::strands_clients;
 use crate::plan::reason::Reason;
@@ -15,9 +15,9 @@ use crate::rebalance::{Move, SingleServerClients};
 const ABSENT_MS: u64 = 10 * 60 * 1000;
 
 /// Why no new migrations may start, or `None` if they may.
-pub(super) fn hindrance(views: &[View<'_>], moves: &[Move], pinned: &PinnedByShard) -> Option<Reason> {
+pub(super) fn hindrance(views: &[View<'_>], moves: &[Move], memory: &MemoryReports) -> Option<Reason> {
     let spec = views.first().map(|view| view.spec).filter(|_| !moves.is_empty())?;
-    let lacks = shortfall(views, moves, pinned)
+    let lacks = shortfall(views, moves, memory)
         .map(|shortfall| Reason::NoRoom { shard: shortfall.shard, megabytes: shortfall.megabytes() });
     let paused = || spec.rebalance.paused.then_some(Reason::RebalancingPaused);
     lacks

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::backup::orders::is_migration;
-use crate::capacity::PinnedByShard;
+use crate::capacity::MemoryReports;
 use crate::condition::{Condition, ConditionType};
-use crate::plan::capacity::shortfall;
+use crate::plan::capacity::{eviction, shortfall};
 use crate::plan::free::Free;
 use crate::plan::observed::{NodeObserved, Observed, Template};
 use crate::plan::progress::{self, MoveStatus};
@@ -31,6 +31,8 @@ pub struct Assessment {
     pub durable: Option<Condition>,
     pub adopting: Option<Condition>,
     pub rebalancing: Option<Condition>,
+    /// Warns that the running slot migrations make a cache evict keys.
+    pub eviction: Option<Problem>,
     pub overview: Overview,
 }
 
@@ -76,8 +78,8 @@ pub struct Diagnostics {
     pub migration_pause: Option<(&'static str, String)>,
     /// Shown instead of the planned steps if no operator is running to execute them.
     pub unattended: Option<String>,
-    /// The pinned memory that the plan was based on.
-    pub pinned: PinnedByShard,
+    /// The memory reports that the plan was based on.
+    pub memory: MemoryReports,
 }
 
 impl Diagnostics {
@@ -147,7 +149,7 @@ pub fn assess(
     let unserved = unserved_slots(plan, &views);
     let found = refused_source(spec, plan)
         .into_iter()
-        .chain(no_room(plan, &views, &diagnostics.pinned))
+        .chain(no_room(plan, &views, &diagnostics.memory))
         .chain(unserved.clone());
     let problems: Vec<_> = diagnostics.problems.iter().cloned().chain(found).collect();
     let paused = clients_paused(observed, plan);
@@ -175,6 +177,7 @@ pub fn assess(
         durable: facts.durable(),
         adopting: facts.adopting(),
         rebalancing: progress::rebalancing(plan, &moves, hindrance),
+        eviction: eviction_warning(plan, &views, &diagnostics.memory),
         overview: Overview {
             ready_nodes,
             total_nodes,
@@ -419,11 +422,25 @@ fn unserved_slots(plan: &Plan, views: &[View<'_>]) -> Option<Problem> {
 }
 
 /// Returns a problem if slot migration is blocked until the user acts.
-fn no_room(plan: &Plan, views: &[View<'_>], pinned: &PinnedByShard) -> Option<Problem> {
+fn no_room(plan: &Plan, views: &[View<'_>], memory: &MemoryReports) -> Option<Problem> {
     let reason = plan.hindrance.as_ref().filter(|reason| reason.is_warning())?;
-    let figures = shortfall(views, &plan.moves, pinned).filter(|_| matches!(reason, Reason::NoRoom { .. }));
+    let figures = shortfall(views, &plan.moves, memory).filter(|_| matches!(reason, Reason::NoRoom { .. }));
     let message = figures.map_or_else(|| reason.to_string(), |figures| figures.to_string());
     Some(Problem { reason: reason.code().to_owned(), message })
+}
+
+fn eviction_warning(plan: &Plan, views: &[View<'_>], memory: &MemoryReports) -> Option<Problem> {
+    if plan.under_way.is_empty() {
+        return None;
+    }
+    let excess = eviction(views, &plan.moves, memory)?;
+    let message = format!(
+        "slot migration will evict about {}mb of keys from shard {} under its maxmemory-policy, and possibly keys \
+         from other shards; to keep them, add memory or undo the change",
+        excess.megabytes(),
+        excess.shard
+    );
+    Some(Problem { reason: "MigrationEvictsKeys".to_owned(), message })
 }
 
 fn up_to_date(spec: &PlannerSpec, observed: &Observed) -> Condition {

@@ -8,6 +8,7 @@
 // Helper functions may panic too, since any unexpected result should fail the test.
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
+mod capacity;
 mod groups;
 mod scene;
 mod show;

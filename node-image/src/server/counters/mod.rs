@@ -14,6 +14,8 @@ mod turns;
 mod usage;
 pub(super) mod watching;
 
+use std::time::Instant;
+
 use kv_core::slot::Slot;
 
 use super::{ClientKey, Clock};
@@ -32,6 +34,8 @@ pub(crate) struct Counters {
     /// Per-second load statistics.
     rates: usage::Rates,
     loads: Option<usage::Loads>,
+    /// The last capacity estimate, and when it was measured.
+    capacity: Option<(u64, Instant)>,
     /// Per-slot command rates.
     demand: demand::Demand,
     /// Per-slot command costs. Empty unless per-slot statistics are enabled.
@@ -50,6 +54,7 @@ impl Counters {
             monitors: Vec::new(),
             rates: usage::Rates::new(clock.instant),
             loads: None,
+            capacity: None,
             demand: demand::Demand::new(clock.instant),
             costs: Vec::new(),
             file_system: load::FileSystem::default(),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::capacity::PinnedMemory;
+use kv_core::capacity::{PinnedMemory, estimate_capacity};
 use kv_core::control::{NodeState, Usage};
 use kv_core::id::Epoch;
 use kv_core::load::SlotLoads;
@@ -157,6 +157,17 @@ impl Counters {
             .then(|| PinnedMemory { slots: of_own(&|slot| sizes.pinned(slot)), limit: maxmemory });
         let commands = self.demand.told(&own);
         self.loads = Some(Loads { at: now, epoch: config.epoch, data_bytes, bytes, pinned, commands });
+    }
+
+    /// How many bytes the node can safely hold without `maxmemory`. `None` if the OS does not report free memory.
+    pub(crate) fn estimate_capacity(&mut self, keyspace: &Keyspace, now: Instant) -> Option<u64> {
+        let previous = self.capacity.map(|(bytes, _)| bytes);
+        if self.capacity.is_some_and(|(_, at)| now.duration_since(at) < LOADS_PERIOD) {
+            return previous;
+        }
+        let bytes = estimate_capacity(keyspace.data_bytes() as u64, crate::memory::free()?, previous);
+        self.capacity = Some((bytes, now));
+        Some(bytes)
     }
 
     /// The memory that tiering cannot free, or `None` unless this is a master with tiering.

@@ -49,6 +49,7 @@ pub(in crate::engine) fn healthy() -> Assessment {
         durable: None,
         adopting: None,
         rebalancing: None,
+        eviction: None,
         overview: Default::default(),
     }
 }

@@ -114,7 +114,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let sampling = samples::collect(&self.sight.prober, observed);
         self.jobs.start(Job::Sample, async { Ok(Done::Sampled(sampling.await)) });
 
-        let shards = self.sizer.sampler.shards(observed, plan, &self.reporter.pinned);
+        let shards = self.sizer.sampler.shards(observed, plan, &self.reporter.memory.pinned);
         let load = shards.as_deref().and_then(Load::of).map(|load| Load {
             needs_one_server: load.needs_one_server && protects_clients(&wanted.spec),
             ..load

@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 pub use delay::GroupsDelay;
 pub use rule::resolve_key_groups;
 
-use super::{Action, Observed, Plan, Problem, Reason, Step, plan_with_pinned_memory};
-use crate::capacity::PinnedByShard;
+use super::{Action, Observed, Plan, Problem, Reason, Step, plan_with_memory_reports};
+use crate::capacity::MemoryReports;
 use crate::id::NodeId;
 use crate::key_groups::KeyGroups;
 use crate::key_groups::migration::Ownership;
@@ -46,15 +46,15 @@ pub struct GroupsPlan {
     holds_moves: bool,
 }
 
-/// Like [`plan_cluster`](super::plan_cluster), with the rules and steps of key groups, and the masters'
-/// pinned memory.
+/// Like [`plan_cluster`](super::plan_cluster), with the rules and steps of key groups, and the nodes'
+/// memory reports.
 #[must_use]
 #[doc(hidden)]
 pub fn plan_with_key_groups(
     spec: &PlannerSpec,
     observed: &Observed,
     answers: &GroupsAnswers,
-    pinned: &PinnedByShard,
+    memory: &MemoryReports,
 ) -> (Plan, GroupsPlan) {
     let wanted = spec.key_groups.clone();
     let nodes = Nodes::of(observed, answers);
@@ -73,7 +73,7 @@ pub fn plan_with_key_groups(
         rebalance.single_server_clients = SingleServerClients::Refuse;
     }
     let mut plan =
-        plan_with_pinned_memory(&held, &nodes.without_newcomers(state.as_ref()), pinned, goal.as_ref());
+        plan_with_memory_reports(&held, &nodes.without_newcomers(state.as_ref()), memory, goal.as_ref());
     hold_imports(&mut plan, &nodes, state.as_ref());
 
     let next = match &state {
