@@ -1,6 +1,6 @@
 //! Tests for lost node directories, corrupt files and rebuilds.
 
-use std::process::{Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use redis::Commands;
 use serde_json::Value;
@@ -67,6 +67,93 @@ fn a_shard_without_its_folders_waits_for_them_or_for_consent() {
     assert_eq!(keys(&cluster), 0);
     assert_eq!(cluster.receipts()[0]["lost"], "All");
     eventually("a warning", || cluster.said().contains("Warning StartedEmpty").then_some(()));
+}
+
+fn two_nodes(on_quorum_loss: &str) -> String {
+    format!(
+        "{{shards: 1, storage: {{volume: {{size: 1Gi}}}}, failover: {{onQuorumLoss: {on_quorum_loss}}}, proxy: {{replicas: 0}}}}"
+    )
+}
+
+fn reattach(cluster: &mut Cluster, node: &str) {
+    assert!(cluster.stop_up());
+    let directory = cluster.dir().join("nodes").join(node);
+    std::fs::remove_dir_all(&directory).unwrap();
+    std::fs::rename(cluster.dir().join(node), directory).unwrap();
+    cluster.up();
+}
+
+/// Loses both volumes of a shard, and reattaches that of `shop-0-1`, which has only one of the two keys.
+fn with_older_volume_reattached() -> Cluster {
+    let mut cluster = Cluster::ready(&two_nodes("Abort"));
+    let (dir, nodes) = (cluster.dir(), cluster.dir().join("nodes"));
+    let write_and_stop = |cluster: &mut Cluster, key: &str| {
+        let mut connection = cluster.connect(&master(&cluster.wait_ready(), 0));
+        eventually("a write", || connection.set::<_, _, ()>(key, 1).ok());
+        redis::cmd("WAIT").arg(1).arg(0).exec(&mut connection).unwrap();
+        assert!(cluster.stop_up());
+    };
+    write_and_stop(&mut cluster, "old");
+    assert!(Command::new("cp").arg("-a").arg(nodes.join("shop-0-1")).arg(&dir).status().unwrap().success());
+    cluster.up();
+    write_and_stop(&mut cluster, "new");
+    std::fs::rename(nodes.join("shop-0-0"), dir.join("shop-0-0")).unwrap();
+    std::fs::remove_dir_all(nodes).unwrap();
+    cluster.up();
+    degraded(&cluster, "VolumesLost");
+    reattach(&mut cluster, "shop-0-1");
+    eventually("the wait", || degraded(&cluster, "VolumesLost").find("waiting for the volumes of shop-0-0"));
+    cluster
+}
+
+#[test]
+fn the_newest_reattached_volume_wins_even_if_it_returns_last() {
+    let mut cluster = with_older_volume_reattached();
+    reattach(&mut cluster, "shop-0-0");
+    assert_eq!(keys(&cluster), 2);
+}
+
+#[test]
+fn a_forced_election_gives_up_the_volumes_that_were_not_reattached() {
+    let cluster = with_older_volume_reattached();
+    assert!(cluster.apply(&two_nodes("ForceWithPossibleDataLoss")).status.success());
+    assert_eq!(keys(&cluster), 1);
+    assert!(cluster.said().contains("shards 0 are continuing"), "the nodes did not wait: {}", cluster.said());
+}
+
+#[test]
+fn a_scale_in_finishes_after_the_removed_shard_has_lost_its_data() {
+    for storage in ["", "storage: {volume: {size: 1Gi}}"] {
+        let spec = |shards: u16, rate: &str| {
+            format!(
+                "{{shards: {shards}, replicasPerShard: 0, proxy: {{replicas: 0}}, \
+                 rebalance: {{batchSlots: 4096, maxBytesPerSecond: {rate}}}, {storage}}}"
+            )
+        };
+        let mut cluster = Cluster::ready(&spec(2, "64Ki"));
+        cluster.connect("shop-0-0").set::<_, _, ()>("b", 1).unwrap();
+        let mut removed = cluster.connect("shop-1-0");
+        for key in 0..1000 {
+            let value: String = (0..1000).map(|number| (number * key).to_string()).collect();
+            removed.set::<_, _, ()>(format!("{{foo}}{key}"), value).unwrap();
+        }
+        assert!(cluster.apply(&spec(1, "64Ki")).status.success());
+        eventually("the first batch", || {
+            cluster.status().filter(|it| it["cluster"]["status"]["moved"] == "4096/8192")
+        });
+        assert!(cluster.stop_up());
+        std::fs::remove_dir_all(cluster.dir().join("nodes/shop-1-0")).unwrap();
+        cluster.up();
+        if !storage.is_empty() {
+            degraded(&cluster, "VolumesLost");
+            let output = cluster.run(&["start-empty", "--shard", "1"]);
+            assert!(output.status.success(), "{output:?}");
+        }
+        cluster.wait_for("one shard", |status| {
+            status["cluster"]["status"]["shards"][0]["slots"][0] == "0-16383"
+        });
+        assert_eq!(keys(&cluster), u32::from(!storage.is_empty()));
+    }
 }
 
 #[test]

@@ -66,19 +66,22 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
 ///
 /// If the newest configuration may be lost, the shard's slots can be inferred only from the other shards. In a
 /// multi-shard cluster, the election then waits for an operator.
+///
+/// The election also waits if all nodes have restarted and some volumes are missing. Only the operator knows whether a
+/// user is reattaching those volumes, which may have newer data.
 pub(super) fn elect_alone(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
     let is_only_shard = config.slots == SlotSet::all();
+    let gone = config.voters().filter(|voter| view.gone(config, voter.id));
+    let missing: Vec<_> = gone.map(|voter| voter.name.clone()).collect();
+    let best_data = view.answering().map(|(_, report)| report.data).max();
+    if !missing.is_empty() && best_data == Some(DataState::Restored) {
+        return Step::Wait(Reason::NoCandidate { loss, missing });
+    }
     if is_only_shard || !others_may_have_decided(view, config) {
         return elect(view, config, loss);
     }
-    let gone = config.voters().filter(|voter| view.gone(config, voter.id));
     let (needed, answering) = (config.electorate().majority(false), view.answering().count());
-    Step::Wait(Reason::NoQuorum {
-        loss,
-        needed,
-        answering,
-        missing: gone.map(|one| one.name.clone()).collect(),
-    })
+    Step::Wait(Reason::NoQuorum { loss, needed, answering, missing })
 }
 
 /// Sends the configuration that promotes `master`. If it is a former member, it rejoins the shard.

@@ -14,12 +14,14 @@ use kv_core::shard::ShardConfig;
 use kv_core::slot::SlotSet;
 use kv_core::spec::PlannerSpec;
 
+use self::reattachment::Reattachment;
 use crate::api::{HIBERNATED, KvClusterStatus};
 use crate::consent::{self, EmptyNodes};
 use crate::founded;
 use crate::provider::Annotations;
 
 mod act;
+mod reattachment;
 #[cfg(test)]
 mod tests;
 mod words;
@@ -40,6 +42,8 @@ pub(super) struct Losses {
     is_inherited: bool,
     /// The shards that have lost their data, as of the last pass.
     lost: BTreeMap<u16, Lost>,
+    /// Keeps lost shards offline while their volumes return.
+    reattachment: Reattachment,
     /// Shards that are allowed to start empty but have not been observed to do so yet.
     starting: BTreeMap<u16, EmptyNodes>,
     /// The last start-empty confirmation used by each shard.
@@ -112,12 +116,14 @@ impl Losses {
                 annotations.get(founded::ANNOTATION).and_then(|text| founded::read(text, &observed.uid.0));
             let stored = stored.unwrap_or_default();
             self.is_inherited = stored.inherited;
+            self.reattachment.offline = stored.offline;
             for (index, slots) in stored.shards {
                 self.founded.entry(index).or_default().slots = slots;
             }
         }
         if !has_files(spec) && !self.has_hibernated {
             self.founded.clear();
+            self.reattachment = Reattachment::default();
         }
         self.lost.clear();
         for shard in &mut observed.shards {
@@ -182,6 +188,9 @@ impl Losses {
             }
         }
         self.hold(plan, &free);
+        self.reattachment.offline.extend(self.lost.keys());
+        self.reattachment.offline.retain(|index| self.founded.contains_key(index));
+        self.reattachment.guard(observed, plan);
         let starts = self.lost.iter().filter(|(_, lost)| lost.state == State::Starts);
         self.starting.extend(starts.map(|(index, lost)| (*index, lost.nodes.clone())));
         started
@@ -329,8 +338,9 @@ impl Losses {
         let moves = !plan.under_way.is_empty() || (!plan.moves.is_empty() && plan.hindrance.is_none());
         let shards =
             self.founded.iter().map(|(index, known)| (*index, known.slots.clone().filter(|_| !moves)));
-        let (stored, text) =
-            (annotations.get(founded::ANNOTATION), founded::write(shards.collect(), self.is_inherited, uid));
+        let text =
+            founded::write(shards.collect(), self.is_inherited, self.reattachment.offline.clone(), uid);
+        let stored = annotations.get(founded::ANNOTATION);
         (stored.map_or(!self.founded.is_empty(), |stored| *stored != text)).then_some(text)
     }
 

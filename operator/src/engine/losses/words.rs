@@ -46,6 +46,14 @@ impl Losses {
         if lost.len() > SHOWN {
             messages.push(format!("other shards that have lost their data: {}", lost.len() - SHOWN));
         }
+        messages.extend(self.reattachment.missing.iter().take(SHOWN).map(|(index, names)| {
+            format!(
+                "shard {index} is still waiting for the volumes of {}, which may have newer data than those that have \
+                 returned. Reattach them, or set spec.failover.onQuorumLoss to ForceWithPossibleDataLoss to \
+                 continue without them",
+                names.join(", ")
+            )
+        }));
         messages.into_iter().map(|message| Problem { reason: VOLUMES_LOST.to_owned(), message }).collect()
     }
 
@@ -70,7 +78,8 @@ impl Losses {
 
     /// The shards that [`Self::problems`] reports.
     pub fn reported_shards(&self) -> BTreeSet<u16> {
-        self.lost.iter().filter(|(_, lost)| lost.state != State::Starts).map(|(index, _)| *index).collect()
+        let lost = self.lost.iter().filter(|(_, lost)| lost.state != State::Starts);
+        lost.map(|(index, _)| index).chain(self.reattachment.missing.keys()).copied().collect()
     }
 
     /// Marks the nodes that have lost their shard's data.
