@@ -87,10 +87,16 @@ impl Groups {
     }
 
     /// Computes the plan for a reconciliation pass.
-    pub fn plan(&mut self, spec: &PlannerSpec, observed: &Observed, memory: &MemoryReports) -> Plan {
+    pub fn plan(
+        &mut self,
+        spec: &PlannerSpec,
+        observed: &Observed,
+        memory: &MemoryReports,
+        old_proxies: &[String],
+    ) -> Plan {
         self.forget_restarted(observed);
         let plan;
-        (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers, memory);
+        (plan, self.plan) = plan_with_key_groups(spec, observed, &self.answers, memory, old_proxies);
         plan
     }
 
@@ -203,7 +209,7 @@ pub(super) async fn preview(
         if may_match_tags(&spec) {
             spec.key_groups = resolve_key_groups(&spec.key_groups, None, observed, answers);
         }
-        plan_with_key_groups(&spec, observed, answers, &memory)
+        plan_with_key_groups(&spec, observed, answers, &memory, &[])
     };
     for round in 0_u32.. {
         let (_, groups) = plan(&answers);

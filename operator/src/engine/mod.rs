@@ -383,11 +383,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     /// Computes the plan for a pass, ensuring that no shard that had data starts empty without confirmation.
     fn plan(&mut self, spec: &PlannerSpec, observed: &mut Observed) -> Plan {
         self.reporter.memory = self.sight.prober.memory_reports();
+        let old_proxies = self.proxies.of_old_release();
         let Some(annotations) = self.provider.annotations() else {
-            return self.groups.plan(spec, observed, &self.reporter.memory);
+            return self.groups.plan(spec, observed, &self.reporter.memory, &old_proxies);
         };
         self.losses.look(spec, &annotations, observed);
-        let mut plan = self.groups.plan(spec, observed, &self.reporter.memory);
+        let mut plan = self.groups.plan(spec, observed, &self.reporter.memory, &old_proxies);
         let started = self.losses.guard(spec, &annotations, observed, &mut plan);
         self.settle_losses(&annotations, &plan, started);
         plan

@@ -179,7 +179,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("ApplyFailed", "A workload or another object cannot be written."),
             ("MapRefused", "The cluster map cannot be sent to a node."),
             ("ConfigRefused", "Configuration directives cannot be applied to a node."),
-            ("KeyGroupsRefused", "A node does not support or accept the key groups."),
+            ("KeyGroupsRefused", "A node or proxy does not support or accept the key groups."),
             ("UsersRefused", "The ACL users cannot be applied."),
             ("TlsRefused", "A certificate cannot be obtained, stored or applied."),
             (

@@ -27,7 +27,7 @@ pub fn plan_with_groups(
     observed: &Observed,
     answers: &GroupsAnswers,
 ) -> (Plan, GroupsPlan) {
-    plan_with_key_groups(&spec.clone().into(), observed, answers, &Default::default())
+    plan_with_key_groups(&spec.clone().into(), observed, answers, &Default::default(), &[])
 }
 
 /// Checks a plan against the state that it was computed from, and returns all violations.

@@ -18,7 +18,8 @@ fn without_maxmemory_only_a_scale_in_must_fit_the_estimated_capacity() {
         // An eviction policy has no effect without `maxmemory`.
         scene.observed.shards[0].nodes[0].report.as_mut().expect("a report").usage.evicts = true;
         let memory = MemoryReports { estimated: [(0, megabytes << 20)].into(), ..MemoryReports::default() };
-        let (plan, _) = plan_with_key_groups(&scene.spec, &scene.observed, &GroupsAnswers::new(), &memory);
+        let (plan, _) =
+            plan_with_key_groups(&scene.spec, &scene.observed, &GroupsAnswers::new(), &memory, &[]);
         assert_eq!((plan.under_way.is_empty(), plan.hindrance), (expected.is_some(), expected));
     }
 }

@@ -8,6 +8,8 @@
 //! | `groups slow a-0-1`, `groups done a-0-1` | the node is still moving keys to their new slots, or has finished |
 //! | `groups migrate yes` | the nodes support key migration |
 //! | `groups leftovers a-0-0`, `groups leftovers none` | the master that still has copies of migrated keys |
+//! | `groups old-proxy p`, `groups old-proxy none` | the proxy that runs release 0.2.0 |
+//! | `groups tags match` | the groups in the spec also match hash tags |
 //! | `groups round 3` | the nodes execute the plan's orders 3 times |
 //!
 //! After any of these lines, the output includes the key group plan.
@@ -32,6 +34,7 @@ pub struct Groups {
     old: BTreeSet<String>,
     slow: BTreeSet<String>,
     migrates: bool,
+    old_proxies: Vec<String>,
     leftovers: String,
     pub is_shown: bool,
 }
@@ -73,11 +76,20 @@ impl Groups {
             "slow" => _ = self.slow.insert(name),
             "done" => _ = self.slow.remove(&name),
             "migrate" => self.migrates = name == "yes",
+            "old-proxy" => self.old_proxies = Vec::from_iter((name != "none").then_some(name)),
+            "tags" => spec.key_groups = spec.key_groups.with_tag_matching(),
             "leftovers" => self.leftovers = name,
             "round" => {
                 for _ in 0..name.parse().expect("a number") {
-                    for (id, order) in
-                        plan_with_key_groups(spec, observed, &self.answers, &Default::default()).1.orders
+                    for (id, order) in plan_with_key_groups(
+                        spec,
+                        observed,
+                        &self.answers,
+                        &Default::default(),
+                        &self.old_proxies,
+                    )
+                    .1
+                    .orders
                     {
                         let answer = self.obey(observed, id, order);
                         self.answers.insert(id, answer);
@@ -112,7 +124,8 @@ impl Groups {
     }
 
     pub fn show(&self, spec: &PlannerSpec, observed: &Observed) -> String {
-        let (plan, groups) = plan_with_key_groups(spec, observed, &self.answers, &Default::default());
+        let (plan, groups) =
+            plan_with_key_groups(spec, observed, &self.answers, &Default::default(), &self.old_proxies);
         let mut text = format!("groups: {}\n", groups.state.as_ref().map_or("unknown".to_owned(), state));
         if let Some(delay) = &groups.delay {
             writeln!(text, "  {}: {delay}", delay.code()).expect("a text");
@@ -166,7 +179,7 @@ fn nodes_that_serve_all_keys_have_the_same_groups_whatever_two_operators_do() {
                 5..10 => observed.clone_from(&scene.observed),
                 10 => answers.clear(),
                 11..35 => sent.extend(
-                    plan_with_key_groups(spec, observed, answers, &Default::default())
+                    plan_with_key_groups(spec, observed, answers, &Default::default(), &[])
                         .1
                         .orders
                         .into_iter()

@@ -155,11 +155,13 @@ impl<'a> KeyRestore<'a> {
     }
 
     fn internal_key(&self, slot: Slot, name: &str) -> Outcome<Vec<u8>> {
-        let key = format!("{{{}}}{NAMESPACE}{name}", TAGS.get(usize::from(slot)).unwrap_or(&0));
-        match self.server.keyspace.groups().slot(key.as_bytes()) == slot {
-            true => Ok(key.into_bytes()),
-            false => Err(refused(format_args!("the restore needs the key {key}, which is in a key group"))),
-        }
+        let tag = TAGS.get(usize::from(slot)).unwrap_or(&0);
+        let key = |padding: &str| format!("{{{padding}{tag}}}{NAMESPACE}{name}");
+        // A leading zero byte does not change the tag's CRC, and keeps the tag out of groups with a numeric prefix.
+        let mut keys = ["", "\0"].into_iter().map(|padding| key(padding).into_bytes());
+        keys.find(|key| self.server.keyspace.groups().slot(key) == slot).ok_or_else(|| {
+            refused(format_args!("the restore needs the key {}, which is in a key group", key("")))
+        })
     }
 
     fn exists(&self, db: usize, key: &[u8]) -> bool {

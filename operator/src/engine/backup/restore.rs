@@ -254,7 +254,10 @@ impl Restoring {
         plan: &Plan,
         groups: &GroupsPlan,
     ) -> Option<Record> {
-        let restore = under_way(self.asked.as_ref(), self.record.as_ref())?;
+        let knows_groups = groups.state.as_ref().is_some_and(|state| state.groups == self.groups);
+        let Some(restore) = under_way(self.asked.as_ref(), self.record.as_ref()) else {
+            return self.without_inherited_groups().filter(|_| self.has_own_groups && knows_groups);
+        };
         let report = restore_report(heard);
         let blank = Record {
             uid: self.uid.clone(),
@@ -267,7 +270,6 @@ impl Restoring {
             counts: None,
             warnings: Vec::new(),
         };
-        let knows_groups = groups.state.as_ref().is_some_and(|state| state.groups == self.groups);
         match self.phase {
             Phase::Refused if self.inherits_from_nodes() && !knows_groups => return None,
             Phase::Refused if self.has_own_groups => {
@@ -303,6 +305,17 @@ impl Restoring {
             _ => return None,
         }
         Some(next)
+    }
+
+    /// The record without its key groups, which would otherwise return when the user removes `spec.keyGroups`.
+    fn without_inherited_groups(&self) -> Option<Record> {
+        let mut record =
+            self.record.clone().filter(|record| matches!(record.stage, Stage::Finished | Stage::Refused))?;
+        record.groups = KeyGroups::default();
+        if let Some(origin) = &mut record.origin {
+            origin.groups = KeyGroups::default();
+        }
+        Some(record)
     }
 
     /// Completes `blank` with the result of the lookup, once there is one.

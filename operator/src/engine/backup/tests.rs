@@ -307,6 +307,13 @@ fn a_cluster_without_key_groups_of_its_own_keeps_those_of_the_origin() {
     assert_eq!(scene.pass().1.key_groups.clone(), groups);
     scene.spec = cluster("keyGroups: [{prefix: own}]").validate().unwrap();
     assert_eq!(scene.pass().1.key_groups.clone(), scene.spec.key_groups.clone());
+
+    let own = std::mem::take(&mut scene.spec.key_groups);
+    assert_eq!(scene.pass().1.key_groups, groups, "the edit was reverted before it took effect");
+    (scene.spec.key_groups, scene.groups) = (own.clone(), own);
+    scene.pass();
+    scene.spec.key_groups = KeyGroups::default();
+    assert_eq!(scene.pass().1.key_groups, KeyGroups::default());
 }
 
 fn is_founding(plan: &Plan) -> bool {

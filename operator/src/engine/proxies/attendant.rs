@@ -51,6 +51,8 @@ pub(super) struct Info {
     /// Digest of the proxy's certificate file, or `None` without TLS.
     pub tls_digest: Option<String>,
     pub traffic: Traffic,
+    /// Whether the proxy runs release 0.2.0, which is recognized by its lack of a memory budget.
+    pub is_old_release: bool,
     /// Whether this process ever got a map from an operator.
     has_map: bool,
 }
@@ -67,6 +69,7 @@ impl Info {
             clients: count("connected_clients").saturating_sub(1),
             tls_digest: field("tls_digest").map(str::to_owned),
             traffic: Traffic::read(text),
+            is_old_release: field("memory_budget").is_none(),
             has_map: field("maps_pushed") != Some("0"),
         }
     }

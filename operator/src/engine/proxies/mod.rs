@@ -116,6 +116,13 @@ impl Proxies {
         self.attendants.iter().map(|(name, task)| (name.clone(), Arc::clone(&task.client))).collect()
     }
 
+    /// The names of the responsive proxies that run release 0.2.0.
+    pub fn of_old_release(&self) -> Vec<String> {
+        let is_old =
+            |task: &ProxyTask| task.heard().and_then(Result::ok).is_some_and(|info| info.is_old_release);
+        self.attendants.iter().filter(|(_, task)| is_old(task)).map(|(name, _)| name.clone()).collect()
+    }
+
     fn heard(&self, proxy: &SightedProxy) -> Option<ProbeResult> {
         self.attendants.get(&proxy.name)?.heard()
     }

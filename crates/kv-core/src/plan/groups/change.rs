@@ -39,6 +39,8 @@ pub(super) struct Change<'a> {
     pub state: &'a State,
     pub nodes: &'a Nodes<'a>,
     pub plan: &'a Plan,
+    /// The proxies that would misroute migrating keys, and keys that belong to a group by their hash tag.
+    pub old_proxies: &'a [String],
     /// Whether the user has paused slot migration.
     pub is_paused: bool,
 }
@@ -78,6 +80,9 @@ impl<'a> Change<'a> {
             };
         }
         let is_migrating = state.groups.migration().is_some();
+        if !is_migrating && wanted.matches_tags() && !self.old_proxies.is_empty() {
+            return Next::wait(GroupsDelay::OldProxies(self.old_proxies.to_vec()));
+        }
         if is_migrating && !(self.plan.moves.is_empty() && self.plan.under_way.is_empty()) {
             let lacks_room = matches!(self.plan.hindrance, Some(Reason::NoRoom { .. }));
             return Next::wait(if lacks_room {
@@ -116,6 +121,9 @@ impl<'a> Change<'a> {
         let Some(staged) = staged.filter(|_| is_supported) else {
             return self.count(wanted, GroupsDelay::KeysInTheWay(keys));
         };
+        if !self.old_proxies.is_empty() {
+            return self.count(wanted, GroupsDelay::OldProxies(self.old_proxies.to_vec()));
+        }
         if let Some(shortfall) = self.shortfall(wanted) {
             return self.count(wanted, shortfall);
         }

@@ -66,6 +66,10 @@ pub enum GroupsDelay {
     )]
     #[doc(hidden)]
     NoRoom { shard: u16, needed: u64, limit: u64 },
+    /// These proxies would send some keys to the wrong shard.
+    #[error("the spec.keyGroups change needs a newer release on {}: update or remove spec.proxy.image, and wait for the proxies to restart", some(.0))]
+    #[doc(hidden)]
+    OldProxies(Vec<String>),
 }
 
 impl GroupsDelay {
@@ -88,7 +92,10 @@ impl GroupsDelay {
     /// Whether user action is required.
     #[must_use]
     pub fn is_refusal(&self) -> bool {
-        matches!(self, Self::KeysInTheWay(_) | Self::OldRelease(_) | Self::NoRoom { .. })
+        matches!(
+            self,
+            Self::KeysInTheWay(_) | Self::OldRelease(_) | Self::OldProxies(_) | Self::NoRoom { .. }
+        )
     }
 }
 

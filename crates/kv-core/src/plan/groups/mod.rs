@@ -47,7 +47,7 @@ pub struct GroupsPlan {
 }
 
 /// Like [`plan_cluster`](super::plan_cluster), with the rules and steps of key groups, and the nodes'
-/// memory reports.
+/// memory reports. `old_proxies` names the proxies of release 0.2.0, which know only the list of groups.
 #[must_use]
 #[doc(hidden)]
 pub fn plan_with_key_groups(
@@ -55,6 +55,7 @@ pub fn plan_with_key_groups(
     observed: &Observed,
     answers: &GroupsAnswers,
     memory: &MemoryReports,
+    old_proxies: &[String],
 ) -> (Plan, GroupsPlan) {
     let wanted = spec.key_groups.clone();
     let nodes = Nodes::of(observed, answers);
@@ -78,7 +79,7 @@ pub fn plan_with_key_groups(
 
     let next = match &state {
         Some(state) if state.version > 0 || differs => {
-            Change { state, nodes: &nodes, plan: &plan, is_paused: spec.rebalance.paused }
+            Change { state, nodes: &nodes, plan: &plan, old_proxies, is_paused: spec.rebalance.paused }
                 .next(target.as_ref().unwrap_or(&wanted))
         }
         _ => Next::default(),

@@ -46,7 +46,8 @@ fn owner_of(address: &str, key: &str) -> String {
 async fn deleted_keys_of_every_type_come_back_and_existing_ones_are_overwritten_only_on_request() -> Result<()>
 {
     let store = Store::folder()?;
-    let local = up(&store, SMALL, json!({"keyGroups": [{"prefix": "large:S"}]})).await?;
+    // The numeric prefix matches the hash tags of some progress markers.
+    let local = up(&store, SMALL, json!({"keyGroups": [{"prefix": "large:S"}, {"prefix": "1"}]})).await?;
     let (stock, node) = (local.stock(true).await?, master_address(&local, 0).await?);
     write_large_values(&node, 1)?;
     for (db, line) in [
