@@ -45,7 +45,9 @@ impl StartEmpty {
         place.annotate(&consent::annotation(index), Some(&nodes.consent())).await?;
         loop {
             let cluster = place.read().await?;
-            if shards(&cluster).any(|shard| shard.index == index && serves(shard)) {
+            // During a scale-in, the shard can start and be removed between two checks.
+            let shard = shards(&cluster).find(|shard| shard.index == index);
+            if shard.map_or(index >= cluster.counts().0, serves) {
                 super::print(&format!("shard {index} has started empty"))?;
                 return Ok(ExitCode::SUCCESS);
             }

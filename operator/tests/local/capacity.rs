@@ -38,7 +38,7 @@ fn assert_refused(
 
 #[test]
 fn one_large_slot_blocks_a_scale_in_until_it_fits() {
-    let cluster = assert_refused("config: {maxmemory: 20mb}", 170, (8, 60_000), "its capacity is 20mb");
+    let cluster = assert_refused("config: {maxmemory: 20mb}", 180, (8, 60_000), "its capacity is 20mb");
     let keys: Vec<_> = (0..100).map(|key| format!("{}{key:08}", TAGS[2])).collect();
     cluster.connect("shop-2-0").del::<_, ()>(keys).unwrap();
     cluster.wait_ready();
