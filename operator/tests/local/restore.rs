@@ -443,3 +443,19 @@ fn a_restore_of_nothing_says_why() {
     assert!(wait_reason(&cluster, "Restored", "RestoreFinished").contains(counts));
     wait_warning(&cluster, "RestoreWarning", "no keys were restored");
 }
+
+#[test]
+fn all_key_groups_can_be_removed_from_a_restored_cluster() {
+    let groups = "keyGroups: [{prefix: 'kept:'}]";
+    let (mut cluster, store) = archived(1, groups);
+    destroy(&mut cluster);
+    let restored = |groups: &str| spec(1, 0, &format!("restore: {{{store}, cluster: shop}}, {groups}"));
+    start(&mut cluster, &restored(groups));
+    cluster.wait_for("the restore record drops its groups", |status| {
+        let record = status["cluster"]["metadata"]["annotations"]["kvcluster.io/restore"].as_str();
+        record.is_some_and(|record| !record.contains("kept:"))
+    });
+    assert!(cluster.apply(&restored("")).status.success());
+    let slot = || cmd("CLUSTER").arg("KEYSLOT").arg("kept:1").query::<u16>(&mut cluster.connect("shop-0-0"));
+    eventually("the key leaves its group", || slot().ok().filter(|slot| *slot == key_slot(b"kept:1")));
+}
