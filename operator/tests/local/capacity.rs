@@ -38,7 +38,7 @@ fn assert_refused(
 
 #[test]
 fn one_large_slot_blocks_a_scale_in_until_it_fits() {
-    let cluster = assert_refused("config: {maxmemory: 20mb}", 170, (8, 60_000), "its capacity is 20mb");
+    let cluster = assert_refused("config: {maxmemory: 20mb}", 180, (8, 60_000), "its capacity is 20mb");
     let keys: Vec<_> = (0..100).map(|key| format!("{}{key:08}", TAGS[2])).collect();
     cluster.connect("shop-2-0").del::<_, ()>(keys).unwrap();
     cluster.wait_ready();
@@ -48,4 +48,19 @@ fn one_large_slot_blocks_a_scale_in_until_it_fits() {
 fn with_tiering_the_keys_must_fit_in_memory() {
     let tiered = "config: {maxmemory: 16mb}, storage: {volume: {size: 1Gi}, tiering: {}}";
     assert_refused(tiered, 20_000, (400, 16), "stay in memory despite tiering, and maxmemory is 16mb");
+}
+
+#[test]
+fn a_cache_warns_once_that_a_scale_in_evicts_keys() {
+    let cache = "config: {maxmemory: 16mb, maxmemory-policy: allkeys-lru}, rebalance: {batchSlots: 4096}";
+    let cluster = Cluster::ready(&spec(2, cache));
+    for (node, tag) in [("shop-0-0", TAGS[0]), ("shop-1-0", TAGS[2])] {
+        let mut connection = cluster.connect(node);
+        for key in 0..170 {
+            connection.set::<_, _, ()>(format!("{tag}{key}"), vec![b'x'; 60_000]).unwrap();
+        }
+    }
+    assert!(cluster.apply(&spec(1, cache)).status.success());
+    cluster.wait_ready();
+    assert_eq!(cluster.said().matches("Warning MigrationEvictsKeys").count(), 1, "{}", cluster.said());
 }

@@ -307,6 +307,13 @@ fn a_cluster_without_key_groups_of_its_own_keeps_those_of_the_origin() {
     assert_eq!(scene.pass().1.key_groups.clone(), groups);
     scene.spec = cluster("keyGroups: [{prefix: own}]").validate().unwrap();
     assert_eq!(scene.pass().1.key_groups.clone(), scene.spec.key_groups.clone());
+
+    let own = std::mem::take(&mut scene.spec.key_groups);
+    assert_eq!(scene.pass().1.key_groups, groups, "the edit was reverted before it took effect");
+    (scene.spec.key_groups, scene.groups) = (own.clone(), own);
+    scene.pass();
+    scene.spec.key_groups = KeyGroups::default();
+    assert_eq!(scene.pass().1.key_groups, KeyGroups::default());
 }
 
 fn is_founding(plan: &Plan) -> bool {
@@ -338,7 +345,8 @@ fn an_optional_restore_keeps_the_data_that_a_cluster_has() {
     starting.observed = shard(2, 0).1;
 
     let mut without_volumes = Scene::optional("");
-    let founded = crate::founded::write([(0, None)].into(), false, &without_volumes.observed.uid.0);
+    let founded =
+        crate::founded::write([(0, None)].into(), false, [].into(), &without_volumes.observed.uid.0);
     without_volumes.annotations.insert(crate::founded::ANNOTATION.to_owned(), founded);
 
     let peers = "peers: [{name: eu, address: 'eu:1', secretRef: {name: s}}]";
