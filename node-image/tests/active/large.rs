@@ -129,6 +129,35 @@ fn removing_the_fields_that_have_arrived_keeps_the_rest_of_a_hash_and_its_ttl() 
 }
 
 #[test]
+fn refilling_a_hash_that_is_still_arriving_keeps_its_ttl() {
+    for existed in [false, true] {
+        let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+        let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+        run(a.0, "HSET {t} first v; EXPIREAT {t} 4102444800");
+        if existed {
+            merge(b, a, |_| true).unwrap();
+        }
+        fill(a.0, 500, "'HSET', '{t}', i, v");
+        let mut replies = Vec::new();
+        merge(b, a, |_| {
+            let fields: Vec<String> = b.0.run(&["HKEYS", "{t}"]).unwrap();
+            if fields.len() > 1 {
+                if replies.is_empty() {
+                    run(b.0, &format!("HDEL {{t}} {}", fields.join(" ")));
+                }
+                replies.push(run(b.0, "HSET {t} new v"));
+            }
+            true
+        })
+        .unwrap();
+        merge(a, b, |_| true).unwrap();
+        assert_eq!(a.0.run::<i64>(&["EXPIRETIME", "{t}"]).unwrap(), 4_102_444_800);
+        assert!(replies[0].contains("TRYAGAIN") && !replies[1].contains("TRYAGAIN"), "{replies:?}");
+        assert_same(&content(b.0), &content(a.0), "the other site");
+    }
+}
+
+#[test]
 fn a_merge_needs_little_memory_in_both_masters_and_the_replica() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 1));
     fill_slot(eu.master());

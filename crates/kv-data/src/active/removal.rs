@@ -1,12 +1,13 @@
 //! Removes whole keys that have expired, or that a client has deleted or emptied.
 
+use kv_crdt::deferred::DeferredRemoval;
 use kv_crdt::lifetime::{Record, expire_at, rank};
 use kv_crdt::note::Note;
 use kv_crdt::{Absent, Cause, Dot, Kind, Place};
 
 use super::eviction::evicted;
 use super::key::Key;
-use super::stored::Name;
+use super::stored::{Name, parse};
 use super::write::{MOST_ELEMENTS, clear_evicted};
 use super::{Site, context, is_converting, is_upgraded};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event, KeySpec};
@@ -56,9 +57,35 @@ pub(super) fn check_arrived(
             || keys.indices(args).filter(|index| args.at(*index) == name.key).count() > 1
     };
     match written.iter().filter(is_arriving).any(is_read) {
-        true => Err(CommandError::text("TRYAGAIN This key is still being copied from another site")),
+        true => Err(still_arriving()),
         false => Ok(()),
     }
+}
+
+pub(super) fn still_arriving() -> CommandError {
+    CommandError::text("TRYAGAIN This key is still being copied from another site")
+}
+
+/// Whether a collection with a TTL is empty here while a chunked merge may deliver more of its elements. Until they
+/// arrive or the merge ends, it is unknown whether a write adds to that collection or creates one without a TTL.
+pub(super) fn awaits_elements(keyspace: &Keyspace, name: Name<'_>, now: u64) -> bool {
+    let Some(active) = keyspace.active().filter(|active| !active.pending.is_empty()) else { return false };
+    let slot = keyspace.groups().slot(name.key);
+    if !active.pending.contains_key(&slot) || name.entry(keyspace, Layer::Keys).is_some() {
+        return false;
+    }
+    let (header, context) = (name.header(keyspace).0, context(keyspace, slot));
+    let has_removed_arrivals = || {
+        name.hash(keyspace, Layer::Resets).is_some_and(|hash| {
+            hash.iter().any(|(field, atoms)| {
+                parse(&field, &atoms).is_some_and(|(_, register)| {
+                    register.atoms().iter().filter_map(DeferredRemoval::of).any(|it| !context.covers(it.last))
+                })
+            })
+        })
+    };
+    header.lifetime().expiry() > now
+        && (header.lifetime().creations().any(|(dot, _)| !context.covers(dot)) || has_removed_arrivals())
 }
 
 impl Site {

@@ -10,6 +10,7 @@ use kv_crdt::{Atom, Context, Dot, Kind, Place, Register, Update, Wire};
 use super::copy::{Walk, removal};
 use super::eviction::evicted;
 use super::key::Key;
+use super::removal::awaits_elements;
 use super::stored::Name;
 use super::{Site, Updates, context, deferred, is_upgraded, pending, remainder, staging};
 use crate::command::Ctx;
@@ -124,7 +125,7 @@ impl Site {
         let has_evicted =
             |keyspace: &Keyspace, key: &[u8]| evicted(keyspace, keyspace.groups().slot(key)).is_some();
         let is_spent = |name: Name<'_>, expiry: &Register<'_>| {
-            if name.entry(keyspace, Layer::Keys).is_some() {
+            if name.entry(keyspace, Layer::Keys).is_some() || awaits_elements(keyspace, name, now.clock) {
                 return false;
             }
             let time = kv_crdt::expiry(&Register::default(), expiry);

@@ -13,8 +13,7 @@ use smallvec::SmallVec;
 use super::copy::removal;
 use super::eviction::evicted;
 use super::key::Key;
-use super::removal::check_arrived;
-use super::removal::deletes_expired;
+use super::removal::{awaits_elements, check_arrived, deletes_expired, still_arriving};
 use super::removed::MOST_COUNTERS;
 use super::stored::{Name, fill, is_dump, is_primary_only, kind_of, shared, shown};
 use super::{Site, deferred, is_upgraded, remainder};
@@ -278,6 +277,12 @@ impl Site {
         self.check_types(ctx, merge, (keys, args), &names)?;
         if matches!(merge, Merge::Whole) {
             check_arrived(ctx.keyspace, (keys, args), &names)?;
+        }
+        let refills = |name: &Name<'_>| {
+            awaits_elements(ctx.keyspace, *name, ctx.now) && adds_to(*name, (keys, details, merge), args)
+        };
+        if names.iter().any(refills) {
+            return Err(still_arriving());
         }
         let named = if let Merge::Elements(find) = merge { Some(find(args)) } else { None };
         let elements =
