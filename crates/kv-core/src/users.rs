@@ -323,6 +323,12 @@ impl Table {
         }
     }
 
+    /// Like [`Table::forget`], but keeps tombstones of any age, which another site may not have received yet.
+    #[doc(hidden)]
+    pub fn forget_surplus(&mut self) {
+        self.forget(0);
+    }
+
     /// The number of users other than `name`, and the total size of their names and rules.
     fn size_without(&mut self, name: &str) -> (usize, usize) {
         let add = |(users, bytes), (name, rules): (&str, &str)| (users + 1, bytes + name.len() + rules.len());

@@ -88,6 +88,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         if !have_all || Instant::now() >= self.users.due {
             let exchange = Exchange {
+                has_sites: self.site_mode().is_some(),
                 access: wanted.access.clone(),
                 table: self.users.table.clone(),
                 peers: nodes.into_iter().filter_map(|node| self.peer(node)).collect(),
@@ -154,6 +155,7 @@ struct Exchange {
     access: Access,
     table: Table,
     peers: Vec<Peer>,
+    has_sites: bool,
     now_ms: u64,
 }
 
@@ -164,7 +166,11 @@ impl Exchange {
     /// Merges the nodes' tables, applies the spec's users, and sends the result to the nodes that lack it.
     async fn run(mut self, passwords: Passwords) -> Result<Exchanged, ClientError> {
         self.collect().await?;
-        self.table.forget(self.now_ms);
+        if self.has_sites {
+            self.table.forget_surplus();
+        } else {
+            self.table.forget(self.now_ms);
+        }
         let mut problems = Vec::new();
         let mut wanted = Vec::new();
         for (user, passwords) in self.access.users.iter().zip(passwords) {

@@ -232,3 +232,14 @@ fn a_table_does_not_grow_without_end() {
     assert_eq!(table.users.len(), MOST_DELETED / 2);
     assert!(table.users.contains_key("9999") && !table.users.contains_key("100"), "the oldest go first");
 }
+
+#[test]
+fn a_site_learns_of_a_deletion_after_an_outage_of_any_length() {
+    let mut here = Table::default();
+    here.change("app", Some("on".into()), 1).unwrap();
+    let mut there = here.clone();
+    here.change("app", None, 2).unwrap();
+    here.forget_surplus();
+    there.merge(here.of_clients());
+    assert_eq!(there.rules_of("app"), None);
+}
