@@ -278,6 +278,9 @@ fn act(config: &ShardConfig, action: &Action, nodes: &mut BTreeMap<NodeId, Node>
         }
         Action::Accept { config: new, first, then } => {
             let text = serde_json::to_string(new).map_err(|error| error.to_string())?;
+            if *first == new.master {
+                hand_over_writer_id(new, nodes);
+            }
             let node = nodes.get_mut(first).ok_or("the new master cannot be reached")?;
             node.ask(&["KV", "ACCEPT", &text]).map_err(|error| error.to_string())?;
             to_all(nodes, then, &["KV", "ACCEPT", &text]);
@@ -293,6 +296,19 @@ fn act(config: &ShardConfig, action: &Action, nodes: &mut BTreeMap<NodeId, Node>
             Err("only the operator can perform this step".into())
         }
     }
+}
+
+/// In a switchover at an active-active site, passes the former master's writer ID to its successor. Returns `None` if
+/// there is no ID or a node fails, in which case the successor picks a new ID.
+fn hand_over_writer_id(
+    config: &ShardConfig,
+    nodes: &mut BTreeMap<NodeId, Node>,
+) -> Option<serde_json::Value> {
+    let (uid, shard) = (&config.uid.0, config.shard.to_string());
+    let former =
+        nodes.values_mut().find(|node| node.report.as_ref().is_some_and(|it| it.hands_over_to(config)))?;
+    let released = former.try_ask(&["KV", "SITE", "RELEASE", uid, &shard])?.to_string();
+    nodes.get_mut(&config.master)?.try_ask(&["KV", "SITE", "ADOPT", uid, &shard, &released])
 }
 
 /// Fetches all nodes' reports in parallel. A node that times out is skipped from then on, because it would
@@ -341,7 +357,12 @@ impl Node {
         Ok(())
     }
 
-    fn exchange(&mut self, words: &[&str]) -> Result<NodeReport, OutsideError> {
+    /// Sends a request whose reply is not a report. Returns `None` if it fails or the reply is null.
+    fn try_ask(&mut self, words: &[&str]) -> Option<serde_json::Value> {
+        self.exchange(words).inspect_err(|_| self.connection = None).ok()?
+    }
+
+    fn exchange<T: serde::de::DeserializeOwned>(&mut self, words: &[&str]) -> Result<T, OutsideError> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
             none => none.insert(connect(&self.address, self.patience)?),

@@ -280,6 +280,13 @@ impl NodeReport {
         let leads = self.state == NodeState::Master && self.bound && durable;
         leads && !self.paused && self.disk_error.is_none()
     }
+
+    /// Whether this node is the former master in a switchover that `config` completes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hands_over_to(&self, config: &ShardConfig) -> bool {
+        self.paused && self.id != config.master && self.promised == config.epoch
+    }
 }
 
 /// The TLS status of a managed node.

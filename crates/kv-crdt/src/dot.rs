@@ -5,8 +5,8 @@ use smallvec::SmallVec;
 use crate::Span;
 
 /// A random writer ID that a master uses for one term. A successor may be missing the master's last writes,
-/// so it must pick a new ID. So must the master itself if it gets back a slot that may have lost its writes
-/// on another shard.
+/// so it must pick a new ID, except in a switchover. So must the master itself if it gets back a slot that may
+/// have lost its writes on another shard.
 pub type Origin = u32;
 
 /// A hybrid timestamp is the Unix time in milliseconds followed by a counter with this many bits.

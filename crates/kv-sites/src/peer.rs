@@ -12,7 +12,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use kv_core::backup::orders::Problem;
 use kv_core::backup::stream::SnapshotStart;
-use kv_core::sites::{Masters, PIECE, PeerSettings};
+use kv_core::sites::{Masters, PIECE, PeerSettings, Restarts};
 use kv_core::slot::{Slot, SlotSet};
 use kv_core::users::{DEFAULT, Table};
 use kv_crdt::protocol::{Omission, State};
@@ -358,6 +358,14 @@ impl PeerMaster {
     /// Fails with the reason `PeerTooOld` if the master's release has only the earlier active-active rules.
     pub(crate) async fn check_upgraded(&mut self) -> Result<()> {
         self.call(self.command("UPGRADED"), TIMEOUT).await.map(drop)
+    }
+
+    /// Returns no restarts if the master's release does not record them.
+    pub(crate) async fn restarts(&mut self) -> Result<Restarts> {
+        match self.ask(self.command("RESTARTS"), TIMEOUT).await {
+            Err(error) if error.problem().reason == "PeerTooOld" => Ok(Restarts::default()),
+            outcome => outcome,
+        }
     }
 
     pub(crate) async fn libraries(&mut self) -> Result<Vec<u8>> {

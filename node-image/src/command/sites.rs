@@ -17,6 +17,7 @@ use crate::resp::Reply;
 use crate::server::replication::conversion::Conversion;
 use crate::server::replication::peers::{MergeTarget, context_page, copy_slots};
 use crate::server::replication::site_batches::deletions;
+use crate::server::replication::writer_id;
 use crate::server::{ClientKey, Server, ServerHandler};
 
 /// The zstd compression level. Kept low because compression runs on the data thread.
@@ -64,7 +65,7 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
         | b"heard" | b"functions" | b"copysmall" | b"chunk" | b"large" | b"begin" | b"request"
         | b"upgraded" | b"prefix" | b"convert" => true,
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
-        b"effects" | b"stage" | b"commit" | b"purge" => false,
+        b"effects" | b"stage" | b"commit" | b"purge" | b"restarts" => false,
         _ => return Ok(()),
     };
     match (is_for_active, server.replication.active.is_enabled()) {
@@ -151,6 +152,7 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             server.replication.site.describes_effects = parse(args.at(4), "flag")?;
             Vec::new()
         }
+        (b"restarts", 4) => server.site_status().and_then(|_| json(server.replication.site.restarts()))?,
         (b"libraries", 4) => server.site_status().map(|_| dump_libraries(&server.functions.texts()))?,
         (b"users", 4) => server.site_status().and_then(|_| json(&server.accounts.table().of_clients()))?,
         _ => return Err(CommandError::Syntax),
@@ -179,6 +181,11 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
         (b"state", 5) => json(&server.active_state()?)?,
         (b"update" | b"prefix", 6..) => {
             json(&server.take_peer_updates(args.text(5)?, args.from(6), name == b"prefix")?)?
+        }
+        (b"release", 5) => json(&writer_id::release(&mut server.keyspace, &server.log))?,
+        (b"adopt", 6) => {
+            let released: Option<_> = parse(args.at(5), "writer ID")?;
+            json(&released.is_some_and(|it| writer_id::adopt(&mut server.keyspace, &server.log, &it)))?
         }
         (b"convert", 6) => json(&Conversion(server).start(parse(args.at(5), "flag")?)?)?,
         (b"wanted", 7) => server.wanted(args.text(5)?, &parse(args.at(6), "slots")?)?,

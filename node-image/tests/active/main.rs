@@ -1,5 +1,5 @@
-//! Active-active tests, using both in-process keyspaces and real nodes with the test acting as the cross-site
-//! replicator.
+//! Active-active and standby tests, using both in-process keyspaces and real nodes with the test acting as the
+//! cross-site replicator.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "../commands/mod.rs"]
@@ -14,5 +14,6 @@ mod nodes;
 mod random;
 mod rules;
 mod site;
+mod standby;
 #[path = "../support/mod.rs"]
 mod support;

@@ -401,3 +401,30 @@ fn a_redis_replica_is_refused_before_it_gets_data_that_it_cannot_read() {
     wire.run("REPLCONF capa eof capa psync2");
     assert!(wire.run("PSYNC ? -1").contains("cannot read the data of an active-active site"));
 }
+
+#[test]
+fn a_writer_id_is_released_once_and_only_a_node_with_all_its_writes_adopts_it() {
+    let (eu, us) = (site("eu", &[], 1), site("us", &[], 0));
+    let (old, new, b) = (Master(&eu.nodes[0], 0), Master(&eu.nodes[1], 0), Master(us.master(), 0));
+    run(old.0, "INCRBY n 5");
+    b.catch_up(old);
+    run(b.0, "DEL n");
+    let (origin, bytes) = (old.state().origin, old.0.info("kv_site_slot_metadata_bytes"));
+    old.0.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
+    crate::large::wait_for_replica(old.0, new.0);
+    let release = || old.ask::<String>("KV SITE RELEASE", &[]).unwrap();
+    let adopts =
+        |node: Master<'_>, id: &str| node.ask::<String>("KV SITE ADOPT", &[id.as_bytes()]).unwrap() == "true";
+    let released = release();
+    assert_eq!(release(), "null");
+    assert!(!adopts(b, &released) && !adopts(new, &released.replace(r#""offset":"#, r#""offset":1"#)));
+    assert!(adopts(new, &released));
+    let promotion = config(2, new.0, &[]);
+    accept(new.0, &promotion).unwrap();
+    tell_map(&[new.0], &promotion);
+    run(new.0, "INCRBY n 2");
+    assert_eq!((new.state().origin, new.0.info("kv_site_slot_metadata_bytes")), (origin, bytes));
+    b.catch_up(new);
+    new.catch_up(b);
+    assert_eq!([new, b].map(|site| get(site.0, "n").unwrap()), ["2", "2"]);
+}

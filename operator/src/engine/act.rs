@@ -10,6 +10,7 @@ use kv_core::control::{Consent, NodeReport};
 use kv_core::heartbeat::BUSY_AFTER;
 use kv_core::id::NodeId;
 use kv_core::plan::{Action, Observed, Plan, Reason, ShardPlan, Step, Vote, WishEnd};
+use kv_core::sites::Mode;
 use kv_core::source::{Source, Sources};
 use kv_core::spec::PlannerSpec;
 use tokio::time::Instant;
@@ -18,6 +19,7 @@ use super::client::{ClientError, Request};
 use super::jobs::{Done, Finished, Job, JobError};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
+use super::writer_id::Handover;
 use super::{
     ClusterEngine, DesiredState, MAP_BYTES, PASSWORD, config, execute, lost, site_directives, tiering,
 };
@@ -95,18 +97,28 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         for shard in &plan.shards {
             let job = Job::Shard(shard.index);
             if let Step::Do(action, reason) = &shard.step {
-                let awaits = |mode| site_directives::holds(mode, action, observed, &self.tiering.awaited);
+                let awaits = |mode| {
+                    let are_required = mode == Mode::ActiveActive || self.has_remote_primary();
+                    site_directives::holds(are_required, action, observed, &self.tiering.awaited)
+                };
                 if self.tiering.holds(action, observed) || self.site_mode().is_some_and(awaits) {
                     continue;
                 }
                 let (action, reason, index) = (action.clone(), reason.clone(), shard.index);
                 let handles = execute::handles(&action, &self.sight.prober);
                 let provider = Arc::clone(&self.provider);
+                let handover = self
+                    .site_mode()
+                    .filter(|mode| *mode == Mode::ActiveActive)
+                    .and_then(|_| Handover::before(&action, observed, &self.sight.prober));
                 let vote = vote(shard, &action);
                 // Only the plan knows whether the shard can spare this node's data.
                 let replaces_storage =
                     matches!(&action, Action::Replace { node, .. } if spec.volumes.outdated.contains(node));
                 self.jobs.start(job, async move {
+                    if let Some(handover) = handover {
+                        handover.run().await;
+                    }
                     match execute::execute(&action, index, vote, replaces_storage, &handles, &*provider).await
                     {
                         Ok(true) => Ok(Done::Stepped(Box::new(action), reason)),

@@ -505,6 +505,21 @@ impl NodeClient {
         }
     }
 
+    /// Sends a `KV SITE` subcommand for the node's shard, and returns the reply.
+    pub(super) async fn ask_site(
+        &self,
+        name: &'static str,
+        shard: u16,
+        argument: Option<&[u8]>,
+    ) -> Result<Vec<u8>, ClientError> {
+        let mut command = Command::new(name);
+        command.arg(&self.uid.0).arg(shard);
+        if let Some(argument) = argument {
+            command.bytes(argument);
+        }
+        self.exchange(name, command, CHANGE_TIMEOUT).await
+    }
+
     /// Tells the node that hibernation was cancelled.
     pub(super) async fn cancel_persist(&self) -> Result<(), ClientError> {
         const NAME: &str = "KV PERSIST";

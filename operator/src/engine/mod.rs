@@ -78,6 +78,7 @@ mod tls;
 mod transitions;
 mod usage;
 mod users;
+mod writer_id;
 
 #[allow(deprecated)]
 pub use crate::compat::status::{Publisher, StatusUpdate, resource_status};

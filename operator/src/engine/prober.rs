@@ -106,6 +106,16 @@ impl NodeHandle {
         self.client.persist().await
     }
 
+    /// See [`NodeClient::ask_site`].
+    pub(super) async fn ask_site(
+        &self,
+        name: &'static str,
+        shard: u16,
+        argument: Option<&[u8]>,
+    ) -> Result<Vec<u8>, ClientError> {
+        self.client.ask_site(name, shard, argument).await
+    }
+
     /// See [`NodeClient::cancel_persist`].
     pub(super) async fn cancel_persist(&self) -> Result<(), ClientError> {
         self.client.cancel_persist().await

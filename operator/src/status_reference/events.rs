@@ -101,6 +101,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("SiteForced", "A site was promoted by force and may be missing writes."),
             ("SiteDiscards", "A former primary discarded writes that the promoted site never received."),
             ("ClockSkew", "Another site's clock differs from this site's by more than 2 seconds."),
+            ("EvictionDiffers", "Another active-active site has an eviction policy, and this site has none."),
             ("OtherOperator", "This operator ignores the cluster because another operator manages it."),
             ("DirectivesWithoutEffect", "Some directives in `spec.config` have no effect."),
             ("KeyWithoutValue", "The applied manifest has a key without a value."),

@@ -13,6 +13,7 @@
 //! | `SITESYNC SNAPSHOT uid shard slots` | a [`SnapshotStart`](crate::backup::stream::SnapshotStart) for the keys in these slots |
 //! | `SITESYNC NEXT uid shard id` | a flag (1 for the last piece, otherwise 0), and the next piece of the snapshot |
 //! | `SITESYNC LIBRARIES uid shard` | the function libraries, in `FUNCTION DUMP` format |
+//! | `SITESYNC RESTARTS uid shard` | the restarts in which the shard's slots may have lost data |
 //! | `SITESYNC USERS uid shard` | the table of users created by clients |
 //!
 //! Stream and snapshot data is compressed with zstd.
@@ -29,6 +30,7 @@
 mod decide;
 mod peer;
 mod record;
+mod restarts;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -42,6 +44,8 @@ pub use peer::{PeerData, PeerObservations, clock_skew_ms, groups_to_adopt};
 pub use record::{
     Batch, Discarded, Forced, Local, Loss, Order, Place, Places, Position, Record, Refused, SiteRole, Stage,
 };
+#[doc(hidden)]
+pub use restarts::{Restart, Restarts};
 use serde::{Deserialize, Serialize};
 pub use status::{Masters, Reach, Status, Wish, has_all, is_whole, new_loss, noted_loss, synced_ms};
 

@@ -51,6 +51,9 @@ pub struct PeerObservations {
     /// See [`groups_to_adopt`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_groups: Option<KeyGroups>,
+    /// The active-active peers that have an eviction policy, if this site has none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub evicting: Vec<String>,
 }
 
 /// Returns the peer's key groups if they differ only in whether they match hash tags, and this is the site

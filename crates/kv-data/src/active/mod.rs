@@ -217,6 +217,21 @@ pub fn origin(keyspace: &Keyspace) -> Option<Origin> {
     keyspace.active()?.origin
 }
 
+/// Sets this node's writer ID, and returns the previous one. The keyspace must have all writes that were made with the
+/// new ID, and no other node may use that ID again.
+#[doc(hidden)]
+pub fn replace_origin(keyspace: &mut Keyspace, origin: Option<Origin>) -> Option<Origin> {
+    keyspace.active()?;
+    std::mem::replace(&mut keyspace.active_mut().origin, origin)
+}
+
+/// Memory used by the slots' metadata other than tombstones, in bytes. It grows with the number of writer IDs.
+#[doc(hidden)]
+#[must_use]
+pub fn slots_memory(keyspace: &Keyspace) -> usize {
+    keyspace.active().map_or(0, |active| active.memory().saturating_sub(active.tombstones_memory()))
+}
+
 /// The recent conflicts, newest first.
 pub fn conflicts(keyspace: &Keyspace, now: u64) -> impl Iterator<Item = &Conflict> {
     let all = keyspace.active().into_iter().flat_map(|active| active.conflicts.iter().rev());

@@ -293,7 +293,7 @@ impl Active {
         }
     }
 
-    pub(super) fn memory(&self) -> usize {
+    pub(crate) fn memory(&self) -> usize {
         self.slots.len() * size_of::<Known>() + self.memory
     }
 }

@@ -139,6 +139,7 @@ async fn poll_local(
     let (problems, mut told) = (Problems::default(), Instant::now());
     // The newest point reached for each peer. Lag is measured from there.
     let mut newest = BTreeMap::new();
+    let mut is_lossless = false;
     loop {
         let own: Arc<[State]> = masters.ask(&problems).await.into();
         publish.send_replace(Arc::clone(&own));
@@ -187,8 +188,13 @@ async fn poll_local(
         let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
         let report = SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() };
         let clock_skew_ms = sources.iter().map(|source| source.link.clock_skew()).collect();
-        reports
-            .send_replace(Some((report, PeerObservations { clock_skew_ms, ..PeerObservations::default() })));
+        if is_whole(&own) {
+            is_lossless = own.iter().all(|master| !master.may_evict);
+        }
+        let evicting = sources.iter().filter(|source| is_lossless && source.may_evict.load(Relaxed));
+        let evicting = evicting.map(|source| source.name().clone()).collect();
+        let observations = PeerObservations { clock_skew_ms, evicting, ..PeerObservations::default() };
+        reports.send_replace(Some((report, observations)));
         sleep(PERIODS.0).await;
     }
 }

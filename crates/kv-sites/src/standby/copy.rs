@@ -145,6 +145,7 @@ impl Follower {
     pub(super) async fn copy(&mut self, slots: &SlotSet, kept: Option<u64>) -> Result<()> {
         let (before, standby) =
             (self.source.master.status::<Status>().await?, self.ask_targets(slots).await?);
+        self.check_restarts(&before, &standby).await?;
         let (scratch, began) = (self.link.scratch.clone(), Instant::now());
         let start = self.source.master.begin_snapshot(slots).await?;
         self.source.start_spooling(before.clone(), kept.unwrap_or(start.offset), start.memory);
@@ -197,6 +198,18 @@ impl Follower {
             began.elapsed()
         );
         Ok(())
+    }
+
+    /// Fails, and records the loss, if a copy would discard data that the primary lost while it was not observed.
+    async fn check_restarts(&mut self, source: &Status, standby: &[Status]) -> Result<()> {
+        let restarts = self.source.master.restarts().await?;
+        let Some(loss) = standby.iter().find_map(|master| restarts.loss(source, master)) else {
+            return Ok(());
+        };
+        for master in self.targets.values_mut() {
+            master.note_loss(self.stage.epoch, &loss).await?;
+        }
+        Err(Hindrance::PrimaryLostData(loss.shard).into())
     }
 
     /// Waits until everything in the snapshot would survive a failover, then returns the source's state.

@@ -43,7 +43,7 @@ async fn outages_and_restarts_need_no_copy() -> Result<()> {
         sites[US].kill_link().await;
     }
     sites[EU].line.cut(true);
-    sites[US].says("PeerUnreachable", "lags by more than").await?;
+    sites[US].says("PeerUnreachable", "lagging by more than").await?;
     sites[EU].line.cut(false);
     in_sync(&sites, EU, 1).await?;
 

@@ -122,3 +122,25 @@ async fn a_site_with_tls_is_read_only_with_its_authority() -> Result<()> {
     std::fs::copy(eu.dir().join("secrets/eu-ca/ca.crt"), file)?;
     us.says("InSync", "standby").await.map(drop)
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_keeps_what_the_primary_lost_and_migrated_during_a_partition() -> Result<()> {
+    let (size, lines) =
+        (Size { shards: 2, nodes: 1 }, [Line::new(Duration::ZERO), Line::new(Duration::ZERO)]);
+    let (mut eu, us) = (cluster(EU, size, &lines[US]), cluster(US, ONE, &lines[EU]));
+    eu["spec"].as_object_mut().unwrap().remove("storage");
+    let mut eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, size, lines[EU].clone()).await?;
+    eu.run(&["MSET", "a", "1", "b", "2"]).await;
+    let us = Site::new(eu.local.beside(&with_secret(&us))?, us, ONE, lines[US].clone()).await?;
+    us.says("InSync", "").await?;
+
+    eu.line.cut(true);
+    eu.fail_over(1, size).await?;
+    eu.change(|spec| (spec["shards"], spec["rebalance"]) = (json!(1), json!({"stabilizationWindow": "0s"})))
+        .await?;
+    settled(&eu.local, ONE).await?;
+    eu.line.cut(false);
+    us.says("PrimaryLostData", "forceEpoch: 2").await?;
+    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    Ok(())
+}

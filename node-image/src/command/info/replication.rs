@@ -77,6 +77,7 @@ pub(super) fn replication(server: &Server, text: &mut String) {
         line!(text, "kv_site_conflicts:{}", kv_data::active::conflicts_total(&server.keyspace));
         line!(text, "kv_site_merged_slots:{}", server.replication.active.merged_slots());
         line!(text, "kv_site_deletion_records_bytes:{}", kv_data::active::resets_memory(&server.keyspace));
+        line!(text, "kv_site_slot_metadata_bytes:{}", kv_data::active::slots_memory(&server.keyspace));
         line!(text, "kv_site_tombstones_bytes:{}", kv_data::active::tombstones_memory(&server.keyspace));
     }
     let replicas: Vec<_> = server.clients.feeds().collect();

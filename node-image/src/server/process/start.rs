@@ -181,6 +181,7 @@ impl Server {
         server.load_or_set_aside().inspect_err(|_| service::end(&server.config.settings))?;
         if server.routing.is_managed() {
             server.shard.open_terms(&server.config, &server.routing);
+            server.replication.site.restore_role(&server.config);
             crate::command::restore_shared_directives(&mut server);
         }
         server.retune_eviction();

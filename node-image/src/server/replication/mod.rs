@@ -22,6 +22,7 @@ pub(super) mod sites;
 mod staleness;
 pub(super) mod unsupported;
 mod uses;
+pub(crate) mod writer_id;
 
 use std::time::Instant;
 

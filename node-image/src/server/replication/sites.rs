@@ -6,11 +6,13 @@
 
 use std::time::Instant;
 
-use kv_core::backup::stream::SnapshotStart;
-use kv_core::control::digest;
+use kv_core::backup::stream::{Head, SnapshotStart};
+use kv_core::control::{DataState, digest};
 use kv_core::directive::Settings;
+use kv_core::shard::Role;
 use kv_core::sites::{
-    Batch, DIRECTIVES, Local, Loss, Masters, Order, Position, Record, SiteRole, Status, Wish,
+    Batch, DIRECTIVES, Local, Loss, Masters, Order, Position, Record, Restart, Restarts, SiteRole, Status,
+    Wish,
 };
 use kv_core::slot::SlotSet;
 use kv_data::transfer::effects;
@@ -18,11 +20,14 @@ use kv_data::transfer::effects;
 use super::reader::{Purpose, Reader};
 use super::site_batches::StagedBatches;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, change_libraries, table};
+use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::persist::rdb::{SITE_RECORD, Text};
+use crate::persist::site_role::KnownRole;
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
 use crate::server::gate::verdict::out_of_memory;
+use crate::server::storage::Storage;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Clock, PauseReason, Refusal, Routing, Server, Side};
 use crate::{notice, warning};
@@ -47,7 +52,12 @@ pub(crate) struct Site {
     record: Option<Record>,
     /// All sites accept writes (active-active).
     is_active: bool,
-    /// Derived from the three fields above, and cached because every write checks it.
+    known: KnownRole,
+    /// The last value of `known` that was written to its file.
+    saved: KnownRole,
+    /// Stored with the record, and empty at a standby.
+    restarts: Restarts,
+    /// Derived from the fields above, and cached because every write checks it.
     refuses_writes: bool,
     /// The operator has removed the site configuration, but the record has not been removed yet.
     is_detached: bool,
@@ -70,17 +80,81 @@ impl Site {
         let wish = Some(Wish { site, primary, force_epoch: settings.number(force) });
         self.wish = wish.filter(|wish| !wish.site.is_empty());
         (self.is_detached, self.is_active) = (self.wish.is_none(), is_active);
+        match &self.wish {
+            Some(wish) if !is_active => self.known.wish = Some(wish.clone()),
+            _ => self.known = KnownRole::default(),
+        }
+        self.refresh();
+    }
+
+    /// Recomputes the cached fields.
+    fn refresh(&mut self) {
         let record = self.record.take();
         self.set(record);
     }
 
+    /// Reads the role that the site had before this node restarted.
+    pub(in crate::server) fn restore_role(&mut self, config: &Config) {
+        match KnownRole::read(&config.dir()) {
+            Ok(known) => (self.saved, self.known) = (known.clone(), known),
+            Err(error) => warning!("Cannot read the site's role: {error}. The operator will send it again"),
+        }
+        self.refresh();
+    }
+
+    /// Stores the site's role for the next start, if it has changed.
+    pub(super) fn save_role(&mut self, config: &Config, routing: &Routing, storage: &Storage) {
+        if storage.loading().is_none() {
+            let is_live_replica = routing.role() == Some(Role::Replica) && routing.data() == DataState::Live;
+            self.known.observe(self.record.as_ref(), is_live_replica);
+        }
+        if self.known != self.saved {
+            self.saved = self.known.clone();
+            self.refresh();
+            if let Err(error) = self.known.write(&config.dir()) {
+                warning!("Cannot store the site's role for the next start: {error}");
+            }
+        }
+    }
+
+    /// `SITESYNC RESTARTS`.
+    pub(crate) fn restarts(&self) -> &Restarts {
+        &self.restarts
+    }
+
+    /// Called when this node becomes the master with data from its files, which may lack writes that the standby has.
+    pub(in crate::server) fn note_restart(&mut self, log: &mut Log, routing: &Routing, clock: Clock) {
+        let record = self.record.clone().filter(|record| record.stage.role != SiteRole::Standby);
+        let Some((record, config)) = record.zip(routing.config()) else { return };
+        let (replid, previous) = (log.history().replid.clone(), log.history().previous.clone());
+        self.restarts.add(Restart {
+            loaded: Some(Head { replid, previous, end: log.offset(), ..Head::default() }),
+            imported: record.imported_since(0).intersection(&config.slots),
+            ..restart(config.shard, record.life, &config.slots, clock)
+        });
+        self.write_record(log, routing, Some(record));
+    }
+
+    /// Called before `record` is written. A shard that has slots but no record may have restarted empty.
+    fn note_first_record(&mut self, record: &Record, routing: &Routing, clock: Clock) {
+        if let Some(config) = routing.config().filter(|_| self.record.is_none()) {
+            self.restarts.add(restart(config.shard, record.life, &config.slots, clock));
+        }
+    }
+
     fn set(&mut self, record: Option<Record>) {
         self.is_detached &= record.is_some();
-        self.refuses_writes = !self.is_active && !Wish::takes_writes(self.wish.as_ref(), record.as_ref());
+        let wish = self.known.wish.as_ref();
+        let takes_writes =
+            Wish::takes_writes(wish, record.as_ref()) && !self.known.overrides(record.as_ref());
+        self.refuses_writes = !self.is_active && !takes_writes;
+        if record.as_ref().is_none_or(|record| record.stage.role == SiteRole::Standby) {
+            self.restarts = Restarts::default();
+        }
         let partial = record.as_ref().map(|record| record.places.partial());
         self.partial = partial.filter(|slots| !slots.is_empty()).map(Box::new);
         self.may_lack_keys =
-            self.partial.is_some() || Wish::awaits_initial_sync(self.wish.as_ref(), record.as_ref(), false);
+            self.partial.is_some() || Wish::awaits_initial_sync(wish, record.as_ref(), false);
         self.may_lack_keys &= !self.is_active;
         self.describes_effects &= record.is_some() && !self.refuses_writes;
         self.record = record;
@@ -95,7 +169,7 @@ impl Site {
     pub(crate) fn awaits_initial_sync(&self, keyspace: &Keyspace, routing: &Routing) -> bool {
         self.may_lack_keys
             && routing.config().is_some_and(|config| !config.slots.is_empty())
-            && Wish::awaits_initial_sync(self.wish.as_ref(), self.record(), !keyspace.is_empty())
+            && Wish::awaits_initial_sync(self.known.wish.as_ref(), self.record(), !keyspace.is_empty())
     }
 
     /// The error for read commands that could miss a key because it has not been copied from the primary site yet.
@@ -148,6 +222,10 @@ impl Site {
     #[cold]
     pub(in crate::server) fn standby_refusal(&self) -> CommandError {
         CommandError::text(match &self.record {
+            _ if self.known.overrides(self.record()) => {
+                "READONLY This shard of a standby site restarted without its latest data: write to the primary \
+                 site, or remove spec.sites if that site is lost"
+            }
             Some(record) if record.stage.role == SiteRole::Demoted => {
                 "READONLY This site is switching over and no longer accepts writes: write to the other site"
             }
@@ -165,7 +243,25 @@ impl Site {
 
     /// The record serialised for streams and snapshots, or `None` if there is no record.
     pub(in crate::server) fn serialized_record(&self) -> Option<Text> {
-        self.record().map(|record| text_of(Some(record)).into())
+        self.record().map(|_| self.text().into())
+    }
+
+    /// Like [`Site::serialized_record`], but also tells the target of a slot migration if the record is missing.
+    pub(in crate::server) fn record_for_export(&self) -> Option<Text> {
+        (self.record.is_some() || self.known.wish.is_some()).then(|| self.text().into())
+    }
+
+    /// The restarts are an additional field of the record, which earlier releases ignore.
+    fn text(&self) -> Vec<u8> {
+        #[derive(serde::Serialize)]
+        struct Stored<'a> {
+            #[serde(flatten)]
+            record: &'a Record,
+            #[serde(flatten)]
+            restarts: &'a Restarts,
+        }
+        let stored = self.record().map(|record| Stored { record, restarts: &self.restarts });
+        [SITE_RECORD, &serde_json::to_vec(&stored).unwrap_or_default()].concat()
     }
 
     /// Applies the record, if any, carried by a `PING` in the replication stream or the AOF.
@@ -174,14 +270,16 @@ impl Site {
             && args.is(0, "ping")
             && let Some(record) = parse_record(routing, args.at(1))
         {
+            self.restarts = parse_restarts(record.as_ref(), args.at(1));
             self.set(record);
         }
     }
 
     /// Replaces the record with the one from a snapshot.
     pub(in crate::server) fn load_record(&mut self, routing: &Routing, text: Option<&[u8]>) {
-        let record = text.and_then(|text| parse_record(routing, text));
-        self.set(record.flatten());
+        let record = text.and_then(|text| parse_record(routing, text)).flatten();
+        self.restarts = parse_restarts(record.as_ref(), text.unwrap_or_default());
+        self.set(record);
     }
 
     /// `SITESYNC MASTERS`.
@@ -206,8 +304,8 @@ impl Site {
 
     /// Updates the record locally and appends it to the stream.
     fn write_record(&mut self, log: &mut Log, routing: &Routing, record: Option<Record>) {
-        log.append_signal(routing, &[b"PING", &text_of(record.as_ref())]);
         self.set(record);
+        log.append_signal(routing, &[b"PING", &self.text()]);
     }
 
     /// Marks all slots as partially copied if any is, because a change of key groups may assign the incomplete keys to
@@ -305,9 +403,17 @@ impl Site {
         routing: &Routing,
         text: &[u8],
         slots: &SlotSet,
+        clock: Clock,
     ) {
         let life = random.u32(1..);
-        let Some((Some(theirs), config)) = parse_record(routing, text).zip(routing.config()) else {
+        let Some((theirs, config)) = parse_record(routing, text).zip(routing.config()) else { return };
+        let Some(theirs) = theirs else {
+            // The source may have restarted empty.
+            if let Some(record) = self.record.clone().filter(|record| record.stage.role != SiteRole::Standby)
+            {
+                self.restarts.add(restart(config.shard, record.life, slots, clock));
+                self.write_record(log, routing, Some(record));
+            }
             return;
         };
         let end = Position { life, offset: log.offset(), ..Position::default() };
@@ -319,6 +425,8 @@ impl Site {
                 record.places.set(&place.slots, place.position.clone());
             }
         }
+        self.note_first_record(&record, routing, clock);
+        self.restarts.inherit(parse_restarts(Some(&theirs), text), slots);
         self.write_record(log, routing, Some(record));
         self.staged = log.offset();
     }
@@ -387,14 +495,23 @@ fn spans_slots(keyspace: &Keyspace, args: Args<'_>) -> bool {
     slots.next().is_some_and(|first| slots.any(|slot| slot != first))
 }
 
-fn text_of(record: Option<&Record>) -> Vec<u8> {
-    [SITE_RECORD, &serde_json::to_vec(&record).unwrap_or_default()].concat()
+/// Parses the restarts in the text of `record`.
+fn parse_restarts(record: Option<&Record>, text: &[u8]) -> Restarts {
+    let json =
+        record.filter(|record| record.stage.role != SiteRole::Standby).and(text.strip_prefix(SITE_RECORD));
+    json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
+}
+
+/// A restart without files at the current time.
+fn restart(shard: u16, life: u32, slots: &SlotSet, clock: Clock) -> Restart {
+    Restart { time_ms: clock.unix_ms, shard, life, slots: slots.clone(), ..Restart::default() }
 }
 
 impl Server {
-    /// Called periodically to remove the record once `spec.sites` has been removed.
+    /// Called periodically to save the site's role, and to remove the record once `spec.sites` has been removed.
     pub(in crate::server) fn tend_site(&mut self) {
         self.replication.site.batches.expire(self.clock.instant);
+        self.replication.site.save_role(&self.config, &self.routing, &self.storage);
         if self.replication.site.is_detached && self.may_originate() {
             notice!("spec.sites was removed: this shard accepts writes and no longer belongs to a site");
             self.replication.site.write_record(&mut self.log, &self.routing, None);
@@ -491,7 +608,9 @@ impl Server {
         // A slot migration target has already received the site's previous role, and must not take over the slots with
         // that outdated role.
         self.drop_exports("the role of the site has changed");
+        self.replication.site.note_first_record(&record, &self.routing, self.clock);
         self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
+        self.replication.site.save_role(&self.config, &self.routing, &self.storage);
         self.log.note_data();
         self.stats.dirty += 1;
         self.replication.site.staged = self.log.offset();

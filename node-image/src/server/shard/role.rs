@@ -100,6 +100,7 @@ impl Server {
                 self.replication.leave_source(true);
                 self.follow_nobody();
                 self.replication.forget_discarded();
+                let is_restart = self.routing.data() != DataState::Live;
                 self.routing.set_data(DataState::Live);
                 self.connections.combined.inherit_across_slots(&self.shard.lease, self.clock.instant);
                 self.begin_epoch();
@@ -110,6 +111,9 @@ impl Server {
                     &self.storage,
                     self.clock.instant,
                 );
+                if is_restart {
+                    self.replication.site.note_restart(&mut self.log, &self.routing, self.clock);
+                }
                 self.replication.site.on_promotion(
                     &mut self.log,
                     &mut self.replication.reader,

@@ -226,6 +226,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.backups.asked.sites.as_ref().map(|sites| sites.mode)
     }
 
+    /// Whether `spec.sites` names another site as the primary.
+    pub(super) fn has_remote_primary(&self) -> bool {
+        self.backups.asked.sites.as_ref().is_some_and(|sites| sites.primary != sites.own)
+    }
+
     /// The masters' credentials for `kv-backup` during a restore or a routed migration, without the user name.
     pub(super) fn restore_login(&self) -> Option<Login> {
         let password = match self.backups.restoring.as_ref().filter(|_| self.is_restoring()) {

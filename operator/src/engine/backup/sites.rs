@@ -137,9 +137,8 @@ impl InSync {
                 .unwrap_or_else(|| not_in_sync(CONNECTING, "the cross-site replicator is starting")),
         };
         let peers = if let PollResult::Report(report) = heard { report.peers.as_ref() } else { None };
-        let skews: Vec<_> =
-            peers.into_iter().flat_map(|peers| &peers.clock_skew_ms).map(clock_skew).collect();
-        skews.iter().for_each(|text| now.message = format!("{}; warning: {text}", now.message));
+        let warnings: Vec<_> = peers.into_iter().flat_map(warnings).collect();
+        warnings.iter().for_each(|(_, text)| now.message = format!("{}; warning: {text}", now.message));
         let before = self.condition.replace(now.clone());
         let mut events = Vec::new();
         let mut tell = |warning, reason: &str, message| {
@@ -153,7 +152,7 @@ impl InSync {
             }
             // Records of lost writes are also kept in the status, so a new operator does not emit their events
             // again.
-            for (reason, text) in receipts(report).chain(skews.into_iter().map(|text| ("ClockSkew", text))) {
+            for (reason, text) in receipts(report).chain(warnings) {
                 if before.as_ref().is_none_or(|before| !before.message.contains(&text)) {
                     tell(true, reason, text);
                 }
@@ -165,6 +164,18 @@ impl InSync {
         }
         (now, events)
     }
+}
+
+/// The problems that do not stop replication, as pairs of event reason and message.
+fn warnings(peers: &PeerObservations) -> impl Iterator<Item = (&'static str, String)> {
+    let evicting = peers.evicting.iter().map(|peer| {
+        let text = format!(
+            "{peer} evicts keys and this site does not, so a resync can leave data here that clients removed at \
+             {peer} (set maxmemory-policy at all sites or at none)"
+        );
+        ("EvictionDiffers", text)
+    });
+    peers.clock_skew_ms.iter().map(|skew| ("ClockSkew", clock_skew(skew))).chain(evicting)
 }
 
 fn clock_skew((peer, skew_ms): (&String, &i64)) -> String {

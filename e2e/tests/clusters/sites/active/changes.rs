@@ -180,6 +180,7 @@ async fn a_site_gets_from_a_second_what_a_third_has_evicted() -> Result<()> {
     us.run(&["CONFIG", "SET", "maxmemory", "0"]).await;
 
     mesh.cut(|reader, source| (reader, source) == (AP, EU));
+    mesh.sites[EU].says("InSync", "warning: us evicts keys and this site does not").await?;
     ap.local.kill("ap-0-0").await?;
     until("an empty site", async || lacks(ap).await).await;
     us.run(&["SET", "later", "us"]).await;
@@ -208,5 +209,48 @@ async fn a_large_transaction_is_merged_in_chunks_while_both_sites_write() -> Res
     })
     .await?;
     load.check(&mesh).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_update_and_a_stopped_master_add_no_slot_metadata() -> Result<()> {
+    let size = Size { shards: 1, nodes: 3 };
+    let mut mesh = Mesh::of(&[size, ONE], &json!({"storage": null})).await?;
+    let metadata_after_write = async |mesh: &Mesh, count: u8| -> Result<u64> {
+        mesh.sites[EU].run(&["INCR", "n"]).await;
+        mesh.all_say(&["GET", "n"], count).await;
+        let port = mesh.sites[US].local.processes().await?[0].port;
+        let mut node = connect(&format!("127.0.0.1:{port}")).await?;
+        let info: redis::InfoDict = redis::cmd("INFO").arg("replication").query_async(&mut node).await?;
+        Ok(info.get("kv_site_slot_metadata_bytes").unwrap())
+    };
+    let bytes = metadata_after_write(&mesh, 1).await?;
+
+    let eu = &mut mesh.sites[EU];
+    let before = eu.local.processes().await?;
+    eu.change(|spec| spec["config"] = json!({"tcp-backlog": 512})).await?;
+    until("new processes", async || {
+        let now = eu.local.processes().await.unwrap_or_default();
+        now.len() == size.nodes && now.iter().all(|one| before.iter().all(|old| old.pid != one.pid))
+    })
+    .await;
+    settled(&eu.local, size).await?;
+    assert_eq!(metadata_after_write(&mesh, 2).await?, bytes);
+
+    // Without an operator, the master hands over by itself.
+    let eu = &mut mesh.sites[EU];
+    let (view, nodes) = (settled(&eu.local, size).await?, eu.local.processes().await?);
+    let master = nodes.iter().find(|node| Some(node.node.as_str()) == view.master(0)).unwrap();
+    eu.local.kill_operator().await?;
+    kill(Pid::from_raw(master.pid), Signal::SIGTERM).unwrap();
+    until("the exit", async || tokio::net::TcpStream::connect(("127.0.0.1", master.port)).await.is_err())
+        .await;
+    eu.local.start_operator()?;
+    let is_over = |now: &View| now.epoch(0) > view.epoch(0) && is_running(now, size);
+    eu.local.wait("a switchover", SETTLE_WITHIN, is_over).await?;
+    assert_eq!(metadata_after_write(&mesh, 3).await?, bytes);
+
+    mesh.sites[EU].fail_over(0, size).await?;
+    assert_eq!(metadata_after_write(&mesh, 4).await?, bytes + 16);
     Ok(())
 }

@@ -463,7 +463,7 @@ impl Server {
     ) {
         self.log.record(); // changes are forwarded as they enter the stream
         self.reply(key).simple("OK");
-        let (libraries, site) = (self.functions.texts(), self.replication.site.serialized_record());
+        let (libraries, site) = (self.functions.texts(), self.replication.site.record_for_export());
         let Some(client) = self.clients.get_mut(key) else { return };
         client.kind = Kind::Export;
         if let Some(record) = site {

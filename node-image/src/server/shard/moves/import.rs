@@ -460,6 +460,7 @@ impl Server {
                     &self.routing,
                     words.at(1),
                     &slots,
+                    self.clock,
                 );
             }
             return true;

@@ -1,0 +1,98 @@
+//! Evidence of the restarts at a primary site. A master's [`Status`] shows a loss only until the next failover or slot
+//! migration, and the standby may be disconnected for longer. The evidence is stored with the site record, and migrates
+//! with the slots.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Loss, Places, Record, Status};
+use crate::backup::stream::Head;
+use crate::slot::SlotSet;
+
+/// How many of the latest restarts a shard remembers.
+const MOST_RESTARTS: usize = 32;
+
+/// The state in which a shard's master started without live data.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Restart {
+    /// Unix time by the master's clock.
+    pub time_ms: u64,
+    pub shard: u16,
+    /// See [`Record::life`].
+    pub life: u32,
+    pub slots: SlotSet,
+    /// The stream that the master loaded from its files, or `None` if it had no site record.
+    pub loaded: Option<Head>,
+    /// The slots whose migration to the shard is in these files.
+    pub imported: SlotSet,
+}
+
+impl Restart {
+    /// The slots for which the shard restarted with less than a standby had copied before, up to `places`.
+    fn lost_slots(&self, places: &Places) -> SlotSet {
+        let Some(head) = self.loaded.clone() else {
+            let later =
+                places.iter().filter(|it| (it.position.shard, it.position.life) == (self.shard, self.life));
+            return later.fold(self.slots.clone(), |lost, place| lost.without(&place.slots));
+        };
+        let record = Some(Record { life: self.life, ..Record::default() });
+        let master = Status { shard: self.shard, record, head, ..Status::default() };
+        places.of(&self.slots).iter().fold(SlotSet::default(), |lost, place| {
+            if place.position.shard != self.shard {
+                lost.union(&place.slots.clone().without(&self.imported))
+            } else if master.has_lost(&place.position) {
+                lost.union(&place.slots)
+            } else {
+                lost
+            }
+        })
+    }
+}
+
+/// The restarts that a shard's slots have been through, oldest first.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restarts {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    restarts: Vec<Restart>,
+}
+
+impl Restarts {
+    /// Adds a restart, or more slots to a known one.
+    pub fn add(&mut self, restart: Restart) {
+        let is_same = |known: &&mut Restart| (known.time_ms, known.shard) == (restart.time_ms, restart.shard);
+        match self.restarts.iter_mut().find(is_same) {
+            Some(known) => known.slots = restart.slots.union(&known.slots),
+            None if restart.slots.is_empty() => {}
+            None => self.restarts.push(restart),
+        }
+        self.restarts.sort_by_key(|restart| restart.time_ms);
+        self.restarts.drain(..self.restarts.len().saturating_sub(MOST_RESTARTS));
+    }
+
+    /// Adds the restarts of `slots`, which are migrating from another shard.
+    pub fn inherit(&mut self, theirs: Self, slots: &SlotSet) {
+        for restart in theirs.restarts {
+            self.add(Restart { slots: restart.slots.intersection(slots), ..restart });
+        }
+    }
+
+    /// The data that a standby master would lose by copying slots from `source`, whose restarts these are.
+    #[must_use]
+    pub fn loss(&self, source: &Status, standby: &Status) -> Option<Loss> {
+        let record = standby.record.as_ref()?;
+        let (synced_ms, head) = (record.synced_ms?, &source.head);
+        // `Status::has_lost` is exact for these positions, which may be later than a restart.
+        let recent = record.places.iter().filter(|place| {
+            let replid = &place.position.replid;
+            *replid == head.replid || head.previous.as_ref().is_some_and(|(previous, _)| previous == replid)
+        });
+        let shared = standby.slots.clone().intersection(&source.slots);
+        let unverified = recent.fold(shared, |slots, place| slots.without(&place.slots));
+        self.restarts.iter().filter(|restart| restart.time_ms > synced_ms).find_map(|restart| {
+            let slots = restart.lost_slots(&record.places).intersection(&unverified);
+            (!slots.is_empty()).then_some(Loss { shard: restart.shard, slots })
+        })
+    }
+}

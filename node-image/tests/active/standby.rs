@@ -1,0 +1,107 @@
+//! Restarts at the sites of a primary and standby pair.
+
+use kv_core::id::Epoch;
+use kv_core::sites::{Order, Place, Record, Restarts, SiteRole, Stage, Status};
+use kv_core::slot::{SlotSet, key_slot};
+use serde::de::DeserializeOwned;
+
+use crate::link::Master;
+use crate::nodes::run;
+use crate::support::pair::Pair;
+use crate::support::shard::accept;
+use crate::support::{Process, eventually, until};
+
+fn configure(node: &Process, primary: &str) {
+    let directives = serde_json::json!({"kv-site": "eu", "kv-site-primary": primary});
+    node.control(&["CONFIG", &directives.to_string()]).unwrap();
+}
+
+fn enter(master: Master<'_>, epoch: u64, role: SiteRole) {
+    let order = Order { stage: Stage { epoch, role, ..Stage::default() }, ..Order::default() };
+    let order = serde_json::to_vec(&order).unwrap();
+    eventually("the stage is entered", || master.ask::<()>("KV SITE ENTER", &[&order]).ok());
+}
+
+fn ask<T: DeserializeOwned>(master: Master<'_>, command: &str) -> T {
+    serde_json::from_str(&eventually(command, || master.ask::<String>(command, &[]).ok())).unwrap()
+}
+
+fn primary() -> Pair {
+    let pair = Pair::with(&["--save", "", "--appendonly", "no"]);
+    for (node, shard) in pair.nodes.iter().zip(0..) {
+        configure(node, "eu");
+        enter(Master(node, shard), 1, SiteRole::Primary);
+    }
+    pair
+}
+
+/// Kills the master of the first shard and elects it again, without sending directives.
+fn crash(pair: &mut Pair) {
+    pair.nodes[0].kill();
+    pair.nodes[0].restart();
+    let epoch = Epoch(pair.configs[0].epoch.0 + 100);
+    pair.configs[0].epoch = epoch;
+    pair.nodes[0].control(&["PREPARE", "uid", "0", &epoch.to_string(), "ENDED"]).unwrap();
+    accept(&pair.nodes[0], &pair.configs[0]).unwrap();
+    pair.tell_map();
+}
+
+#[test]
+fn a_standby_rejects_writes_after_restarting_empty_or_from_its_time_as_the_primary() {
+    for (before, read) in [("SET k v", "LOADING"), ("SET k saved; SAVE", "saved")] {
+        let mut pair = primary();
+        run(&pair.nodes[0], before);
+        configure(&pair.nodes[0], "us");
+        enter(Master(&pair.nodes[0], 0), 2, SiteRole::Standby);
+        crash(&mut pair);
+        let node = &pair.nodes[0];
+        let refuses = || run(node, "SET k new").contains("READONLY");
+        assert!(refuses(), "{before}");
+        assert!(run(node, "GET k").contains(read), "{before}");
+        configure(node, "eu");
+        assert!(refuses(), "a requested switchover has not happened yet");
+        if read == "saved" {
+            enter(Master(node, 0), 3, SiteRole::Primary);
+        } else {
+            node.control(&["CONFIG", "{}"]).unwrap();
+        }
+        assert!(!refuses(), "{before}");
+    }
+}
+
+#[test]
+fn a_loss_at_the_primary_is_still_evident_after_another_restart_and_a_slot_migration() {
+    for (before, is_paired_again, is_lost) in [
+        ("SET k 1; SAVE", true, false),
+        ("SET k 1; SAVE; SET k 2", true, true),
+        ("SET k 1", true, true),
+        ("SET k 1", false, true),
+    ] {
+        let mut pair = primary();
+        run(&pair.nodes[0], before);
+        let copied: Status = ask(Master(&pair.nodes[0], 0), "SITESYNC STATUS");
+        let place = Place { slots: SlotSet::all(), position: copied.position(copied.head.end, 0) };
+        let record = Record {
+            places: [place].into_iter().collect(),
+            synced_ms: Some(copied.now_ms),
+            ..Record::default()
+        };
+        let standby = Status { slots: SlotSet::all(), record: Some(record), ..Status::default() };
+        let shows_loss = |master: Master<'_>| {
+            let restarts: Restarts = ask(master, "SITESYNC RESTARTS");
+            restarts.loss(&ask(master, "SITESYNC STATUS"), &standby).is_some()
+        };
+        for _ in 0..2 {
+            crash(&mut pair);
+            configure(&pair.nodes[0], "eu");
+            if is_paired_again {
+                enter(Master(&pair.nodes[0], 0), 1, SiteRole::Primary);
+            }
+            until("a write", || pair.nodes[0].run::<()>(&["SET", "long", &"x".repeat(5000)]).is_ok());
+            run(&pair.nodes[0], "SAVE");
+        }
+        assert_eq!(shows_loss(Master(&pair.nodes[0], 0)), is_lost && is_paired_again, "{before}");
+        pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
+        assert_eq!(shows_loss(Master(&pair.nodes[1], 1)), is_lost, "{before}");
+    }
+}
