@@ -108,13 +108,14 @@ test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prome
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
 test-long: toolchain ## Run every test at full size, including those on kind
-	$(call tools_env,$(TOOLS) curl lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq default-jdk-headless maven)
+	$(call tools_env,$(TOOLS) lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq default-jdk-headless maven)
 	cargo check --locked -p kv-node # with no other crate's features
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 	$(MAKE) lint-portability
 	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
 	SEEDS=1000000 cargo test --locked --release -p kv-data --test rules
 	$(MAKE) swarm SEED=1 SEEDS=100
+	$(MAKE) swarm SEED=101 SEEDS=12 UPGRADE_FROM=e1374a1e
 	scripts/test/memcheck
 	$(MAKE) deployed
 	$(KIND_ENV)
@@ -182,9 +183,16 @@ explore: toolchain ## Run the randomised tests of the node with a new seed (SEED
 	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --test server --test shard -- transactions:: partitions::
 
 .PHONY: swarm
-swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and faults on local clusters (SEED=1 SEEDS=1 JOBS=6 WITHOUT=FEATURE,...)
+swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and faults on local clusters (SEED=1 SEEDS=1 JOBS=6 WITHOUT=FEATURE,... UPGRADE_FROM=COMMIT)
 	$(or $(KV_BIN_DIR),$(BIN))/kv-e2e swarm --logs $${CARGO_TARGET_DIR:-target}/swarm \
-	  $(SEED:%=--seed %) $(SEEDS:%=--seeds %) $(JOBS:%=--jobs %) $(WITHOUT:%=--without %)
+	  $(SEED:%=--seed %) $(SEEDS:%=--seeds %) $(JOBS:%=--jobs %) $(WITHOUT:%=--without %) $(UPGRADE_FROM:%=--upgrade-from %)
+
+.PHONY: soak
+soak: export KV_PROFILE ?= dist
+soak: export KV_E2E_PACE_MS ?= 10
+soak: deployed ## Run the shipped binaries on kind under faults, and check for leaks (KV_E2E_SOAK_MINUTES=120)
+	$(KIND_ENV)
+	scripts/nextest --profile soak --no-capture
 
 .PHONY: fuzz
 fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
@@ -241,7 +249,7 @@ bench-sentinel: tools build ## Compare failover times with Valkey under three Se
 
 .PHONY: bench-backup
 bench-backup: tools build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
-	$(call tools_env,$(TOOLS) curl)
+	$(TOOLS_ENV)
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	$(BIN)/kv-e2e bench backup $(if $(MEGABYTES),--megabytes $(MEGABYTES))
