@@ -16,7 +16,10 @@ const REMEDIES = [
     "NoQuorum NoCandidate",
     "Bring the listed nodes back. If they are permanently lost, make sure that they are stopped, and set `spec.failover.onQuorumLoss` to `ForceWithPossibleDataLoss`. Writes that only those nodes had will be lost.",
   ],
-  ["VolumesLost", "Reattach a volume, run `restore --shard`, or let the shard start empty with `start-empty`."],
+  [
+    "VolumesLost",
+    "Reattach all volumes. If only some return, set `spec.failover.onQuorumLoss` to `ForceWithPossibleDataLoss`. If none does, run `restore --shard` or `start-empty`.",
+  ],
   ["NotDurable NoSuccessor", "Check the state and the lag of the replicas."],
   ["InvalidSpec", "Correct the named field. The last valid spec remains in effect."],
   ["Unschedulable", "Change spec.resources.requests or spec.scheduling, or add Kubernetes nodes."],

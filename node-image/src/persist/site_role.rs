@@ -28,13 +28,21 @@ impl KnownRole {
         })
     }
 
+    /// Whether a shard with this record must be filled from the other site before it serves reads.
+    pub(crate) fn awaits_initial_sync(&self, record: Option<&Record>, has_keys: bool) -> bool {
+        let has_restarted_empty = record.is_none() && !has_keys && self.read_only.is_some();
+        has_restarted_empty || Wish::awaits_initial_sync(self.wish.as_ref(), record, has_keys)
+    }
+
     /// Takes the stage from the shard's record, unless the record is outdated.
     pub(crate) fn observe(&mut self, record: Option<&Record>, is_live_replica: bool) {
         // A failover can roll back a demotion, and the site can be detached while a replica is down.
-        let may_be_obsolete =
-            is_live_replica || self.read_only.as_ref().is_some_and(|stage| stage.role == SiteRole::Demoted);
+        let may_be_obsolete = (is_live_replica && record.is_some())
+            || self.read_only.as_ref().is_some_and(|stage| stage.role == SiteRole::Demoted);
         let is_wished_primary = self.wish.as_ref().is_some_and(|wish| wish.primary == wish.site);
-        if !self.overrides(record) || (may_be_obsolete && is_wished_primary) {
+        // Epochs start over when sites are paired again, and a higher epoch from before would block a promotion.
+        let is_standby = record.is_some_and(|record| record.stage.role == SiteRole::Standby);
+        if !self.overrides(record) || is_standby || (may_be_obsolete && is_wished_primary) {
             let stage = record.map(|record| &record.stage).filter(|_| self.wish.is_some());
             self.read_only = stage.filter(|stage| stage.role != SiteRole::Primary).cloned();
         }
@@ -51,5 +59,34 @@ impl KnownRole {
 
     pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
         fs::write_atomically(&dir.join(FILE), checksum::seal(&serde_json::to_string(self)?).as_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(epoch: u64, role: SiteRole) -> Record {
+        Record { stage: Stage { pair: "eu/us".into(), epoch, role, forced: None }, ..Record::default() }
+    }
+
+    fn standby(primary: &str) -> KnownRole {
+        let wish = Wish { site: "us".into(), primary: primary.into(), ..Wish::default() };
+        KnownRole { wish: Some(wish), read_only: Some(record(3, SiteRole::Standby).stage) }
+    }
+
+    #[test]
+    fn an_earlier_pairing_does_not_block_a_promotion() {
+        let (mut known, primary) = (standby("eu"), record(2, SiteRole::Primary));
+        assert!(known.overrides(Some(&primary)));
+        known.observe(Some(&record(1, SiteRole::Standby)), true);
+        assert!(!known.overrides(Some(&primary)));
+    }
+
+    #[test]
+    fn an_empty_shard_serves_nothing_while_its_promotion_is_pending() {
+        let mut known = standby("us");
+        known.observe(None, true);
+        assert!(known.overrides(None) && known.awaits_initial_sync(None, false));
     }
 }

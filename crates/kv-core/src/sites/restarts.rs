@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Loss, Places, Record, Status};
+use super::{Loss, Places, Status};
 use crate::backup::stream::Head;
 use crate::slot::SlotSet;
 
@@ -19,34 +19,27 @@ pub struct Restart {
     /// Unix time by the master's clock.
     pub time_ms: u64,
     pub shard: u16,
-    /// See [`Record::life`].
+    /// See [`super::Record::life`].
     pub life: u32,
     pub slots: SlotSet,
     /// The stream that the master loaded from its files, or `None` if it had no site record.
     pub loaded: Option<Head>,
-    /// The slots whose migration to the shard is in these files.
-    pub imported: SlotSet,
 }
 
 impl Restart {
     /// The slots for which the shard restarted with less than a standby had copied before, up to `places`.
     fn lost_slots(&self, places: &Places) -> SlotSet {
-        let Some(head) = self.loaded.clone() else {
+        let Some(head) = &self.loaded else {
             let later =
                 places.iter().filter(|it| (it.position.shard, it.position.life) == (self.shard, self.life));
             return later.fold(self.slots.clone(), |lost, place| lost.without(&place.slots));
         };
-        let record = Some(Record { life: self.life, ..Record::default() });
-        let master = Status { shard: self.shard, record, head, ..Status::default() };
-        places.of(&self.slots).iter().fold(SlotSet::default(), |lost, place| {
-            if place.position.shard != self.shard {
-                lost.union(&place.slots.clone().without(&self.imported))
-            } else if master.has_lost(&place.position) {
-                lost.union(&place.slots)
-            } else {
-                lost
-            }
-        })
+        // A position in any other stream proves nothing, because the standby may have reached it after the restart.
+        let Some((replid, end)) = &head.previous else { return SlotSet::default() };
+        let places = places.of(&self.slots);
+        let ahead =
+            places.iter().filter(|it| it.position.replid == *replid && it.position.data_offset > *end);
+        ahead.fold(SlotSet::default(), |lost, place| lost.union(&place.slots))
     }
 }
 
@@ -94,5 +87,29 @@ impl Restarts {
             let slots = restart.lost_slots(&record.places).intersection(&unverified);
             (!slots.is_empty()).then_some(Loss { shard: restart.shard, slots })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sites::{Place, Position};
+
+    #[test]
+    fn only_a_position_beyond_the_loaded_files_is_a_loss() {
+        let loaded =
+            Head { replid: "after".into(), previous: Some(("before".into(), 100)), ..Head::default() };
+        let restart = Restart { life: 1, slots: SlotSet::all(), loaded: Some(loaded), ..Restart::default() };
+        for (shard, replid, data_offset, is_lost) in [
+            (0, "before", 101, true),
+            (0, "before", 100, false),
+            (0, "later", 500, false),
+            (1, "other", 500, false),
+        ] {
+            let position =
+                Position { shard, life: 1, replid: replid.into(), data_offset, ..Position::default() };
+            let places = [Place { slots: SlotSet::all(), position }].into_iter().collect();
+            assert_eq!(!restart.lost_slots(&places).is_empty(), is_lost, "{replid} at {data_offset}");
+        }
     }
 }

@@ -55,6 +55,8 @@ pub(crate) struct Site {
     known: KnownRole,
     /// The last value of `known` that was written to its file.
     saved: KnownRole,
+    /// Whether the last attempt to write that file failed.
+    is_unsaved: bool,
     /// Stored with the record, and empty at a standby.
     restarts: Restarts,
     /// Derived from the fields above, and cached because every write checks it.
@@ -108,12 +110,14 @@ impl Site {
             let is_live_replica = routing.role() == Some(Role::Replica) && routing.data() == DataState::Live;
             self.known.observe(self.record.as_ref(), is_live_replica);
         }
-        if self.known != self.saved {
+        if self.known != self.saved || self.is_unsaved {
             self.saved = self.known.clone();
             self.refresh();
-            if let Err(error) = self.known.write(&config.dir()) {
-                warning!("Cannot store the site's role for the next start: {error}");
+            let error = self.known.write(&config.dir()).err();
+            if let Some(error) = error.as_ref().filter(|_| !self.is_unsaved) {
+                warning!("Cannot store the site's role for the next start: {error}. Retrying");
             }
+            self.is_unsaved = error.is_some();
         }
     }
 
@@ -129,7 +133,6 @@ impl Site {
         let (replid, previous) = (log.history().replid.clone(), log.history().previous.clone());
         self.restarts.add(Restart {
             loaded: Some(Head { replid, previous, end: log.offset(), ..Head::default() }),
-            imported: record.imported_since(0).intersection(&config.slots),
             ..restart(config.shard, record.life, &config.slots, clock)
         });
         self.write_record(log, routing, Some(record));
@@ -153,8 +156,7 @@ impl Site {
         }
         let partial = record.as_ref().map(|record| record.places.partial());
         self.partial = partial.filter(|slots| !slots.is_empty()).map(Box::new);
-        self.may_lack_keys =
-            self.partial.is_some() || Wish::awaits_initial_sync(wish, record.as_ref(), false);
+        self.may_lack_keys = self.partial.is_some() || self.known.awaits_initial_sync(record.as_ref(), false);
         self.may_lack_keys &= !self.is_active;
         self.describes_effects &= record.is_some() && !self.refuses_writes;
         self.record = record;
@@ -169,7 +171,7 @@ impl Site {
     pub(crate) fn awaits_initial_sync(&self, keyspace: &Keyspace, routing: &Routing) -> bool {
         self.may_lack_keys
             && routing.config().is_some_and(|config| !config.slots.is_empty())
-            && Wish::awaits_initial_sync(self.known.wish.as_ref(), self.record(), !keyspace.is_empty())
+            && self.known.awaits_initial_sync(self.record(), !keyspace.is_empty())
     }
 
     /// The error for read commands that could miss a key because it has not been copied from the primary site yet.
