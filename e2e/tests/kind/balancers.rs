@@ -47,7 +47,7 @@ async fn slots_wait_for_a_new_load_balancer_and_a_failover_does_not() -> Result<
 
     let began = std::time::Instant::now();
     kind.apply(&shop(2, 1, "1h")).await?;
-    kind.wait("a Service", SETTLE_WITHIN, |view| tells(view, "shop-1-0-external waits")).await?;
+    kind.wait("a Service", SETTLE_WITHIN, |view| tells(view, "shop-1-0-external is waiting")).await?;
     let early = kind.api::<StatefulSet>().get_opt("shop-1").await?;
     assert!(early.is_none() || began.elapsed().as_secs() >= 59, "pods wait a minute for their addresses");
     for behind in ["shop-1-0", "shop-1-1"] {

@@ -157,14 +157,20 @@ async fn a_paused_cluster_keeps_a_scaled_set_and_its_volumes_and_still_changes_i
 async fn pods_wait_for_a_window_that_the_operator_wakes_for_and_a_restart_does_not() -> Result<()> {
     const SIZE: Size = Size { shards: 1, nodes: 2 };
     const LEAP_DAY: &str = "0 0 29 2 *";
-    let with = |cpu: &str, start: &str| {
-        let resources = json!({"requests": {"cpu": cpu}});
+    // Nodes are resized in place, so a directive that needs a restart changes along with the CPU request.
+    let with = |millicores: u32, start: &str| {
+        let resources = json!({"requests": {"cpu": format!("{millicores}m")}});
         let updates = json!({"windows": [{"start": start, "duration": "30m"}]});
-        let rest = json!({"resources": resources, "proxy": {"replicas": 1, "resources": resources}, "updates": updates});
+        let rest = json!({
+            "config": {"tcp-backlog": 256 + millicores},
+            "resources": resources,
+            "proxy": {"replicas": 1, "resources": resources},
+            "updates": updates,
+        });
         patient_manifest(NAME, SIZE.shards, SIZE.nodes - 1, &rest)
     };
     let mut kind = Kind::new("windows").await?;
-    kind.apply(&with("10m", LEAP_DAY)).await?;
+    kind.apply(&with(10, LEAP_DAY)).await?;
     scenario::settled(&kind, SIZE).await?;
     let first = uids::<Pod>(&kind).await?;
     let mut ledger = kind.patient_ledger().await?;
@@ -173,13 +179,13 @@ async fn pods_wait_for_a_window_that_the_operator_wakes_for_and_a_restart_does_n
         let message = view.condition("UpToDate").map(|one| one.message.as_str()).unwrap_or_default();
         view.ready()
             && !view.holds("Progressing")
-            && message.contains("shop-0-0, shop-0-1, the proxies waits")
+            && message.contains("shop-0-0, shop-0-1, the proxies is waiting")
     };
-    kind.apply(&with("11m", LEAP_DAY)).await?;
+    kind.apply(&with(11, LEAP_DAY)).await?;
     kind.wait("nodes and proxies wait", SETTLE_WITHIN, waits).await?;
     assert_eq!(uids::<Pod>(&kind).await?, first);
-    let planned = plan(&kind, &with("11m", LEAP_DAY)).await?;
-    assert!(planned.contains("shop-0-0, shop-0-1, the proxies waits"), "{planned}");
+    let planned = plan(&kind, &with(11, LEAP_DAY)).await?;
+    assert!(planned.contains("shop-0-0, shop-0-1, the proxies is waiting"), "{planned}");
 
     let said = run(Programs::find()?.path("kubectl-kv"), &kind, &["restart", NAME]).await;
     println!("{said}");
@@ -187,7 +193,7 @@ async fn pods_wait_for_a_window_that_the_operator_wakes_for_and_a_restart_does_n
     assert!(said.contains("(3 of 3)") && second.values().all(|uid| first.values().all(|old| old != uid)));
 
     let minute = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().saturating_add(10) / 60 + 1;
-    kind.apply(&with("12m", &format!("{} * * * *", minute % 60))).await?;
+    kind.apply(&with(12, &format!("{} * * * *", minute % 60))).await?;
     eventually("every pod is replaced", SETTLE_WITHIN + Duration::from_secs(70), async || {
         let (now, view) = (uids::<Pod>(&kind).await?, kind.view().await?);
         let are_new = now.len() == 3 && now.values().all(|uid| second.values().all(|old| old != uid));

@@ -75,7 +75,8 @@ async fn five_times_the_memory_limit_outlasts_a_killed_master_and_an_update() ->
     assert_eq!(pods.iter().map(restarts).sum::<i32>(), 1);
 
     let before: BTreeSet<_> = pods.iter().map(ResourceExt::uid).collect();
-    sample["spec"]["resources"]["requests"]["cpu"] = json!("90m");
+    // Changing a directive that needs a restart triggers a rolling update.
+    sample["spec"]["config"] = json!({"tcp-backlog": 256});
     kind.apply(&sample).await?;
     let restarted = RefCell::new(BTreeSet::new());
     let view = eventually("every pod is renewed", SETTLE_WITHIN, async || {

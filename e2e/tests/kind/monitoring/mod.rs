@@ -168,7 +168,15 @@ impl Watched {
             self.kind.api::<Pod>().list(&ListParams::default().labels("kvcluster.io/backup-of")).await?;
         let process = Process::of(&pods.items[0]).await?;
         process.signal("STOP").await?;
-        self.firing(&["KvBackupFailing", "KvBackupLagging", "KvBackupOverdue", "KvDrillFailing"]).await?;
+        // Backups that keep failing for a minute also make the cluster Degraded.
+        self.firing(&[
+            "KvBackupFailing",
+            "KvBackupLagging",
+            "KvBackupOverdue",
+            "KvDrillFailing",
+            "KvClusterDegraded",
+        ])
+        .await?;
         process.signal("CONT").await?;
         self.firing(&[]).await?;
         self.apply(json!({})).await
