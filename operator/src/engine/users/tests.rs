@@ -113,7 +113,13 @@ async fn exchange(nodes: &[Node], users: Vec<AccessUser>, passwords: Passwords) 
     });
     let access = Access { users, grace_ms: 1000, secrets: String::new() };
     // An engine that has just started.
-    let exchange = Exchange { access, table: Table::default(), peers: peers.collect(), now_ms: now_ms() };
+    let exchange = Exchange {
+        has_sites: false,
+        access,
+        table: Table::default(),
+        peers: peers.collect(),
+        now_ms: now_ms(),
+    };
     exchange.run(passwords).await.unwrap()
 }
 
