@@ -1,46 +1,35 @@
-//! The master's side of `spec.sites`: maintains the shard's site [`Record`] and applies the batches that the
-//! cross-site replicator fetches from the primary site.
+//! The master's side of `spec.sites`: maintains the shard's site [`Record`].
 //!
 //! The record is stored in the stream as the argument of a `PING`, which any Redis accepts, and in snapshots
 //! as an auxiliary field. It is therefore always consistent with the data in replicas and files.
 
 use std::time::Instant;
 
-use kv_core::backup::stream::{Head, SnapshotStart};
-use kv_core::control::{DataState, digest};
+use kv_core::backup::stream::Head;
+use kv_core::control::DataState;
 use kv_core::directive::Settings;
 use kv_core::shard::Role;
 use kv_core::sites::{
-    Batch, DIRECTIVES, Local, Loss, Masters, Order, Position, Record, Restart, Restarts, SiteRole, Status,
-    Wish,
+    DIRECTIVES, Local, Masters, Order, Position, Record, Restart, Restarts, SiteRole, Wish,
 };
 use kv_core::slot::SlotSet;
 use kv_data::transfer::effects;
 
+pub(in crate::server) use self::apply::{PART_BEYOND, commands, has_lagging_replica};
 use super::reader::{Purpose, Reader};
 use super::site_batches::StagedBatches;
-use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, change_libraries, table};
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::persist::rdb::{SITE_RECORD, Text};
 use crate::persist::site_role::KnownRole;
-use crate::resp::{Limits, Parsed, Request, RequestParser};
-use crate::server::execution::propagate::select;
-use crate::server::gate::verdict::out_of_memory;
 use crate::server::storage::Storage;
 use crate::server::write_log::Log;
-use crate::server::{Cause, Clients, Clock, PauseReason, Refusal, Routing, Server, Side};
+use crate::server::{Clock, Refusal, Routing, Side};
 use crate::{notice, warning};
 
-/// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
-/// keys, and its primary site may be full.
-pub(super) const PART_BEYOND: u64 = 8;
-
-/// Batches wait while a responsive replica lags by more than this many bytes.
-const MAX_REPLICA_LAG: u64 = 8 << 20;
-
-/// A replica is responsive if it has sent an acknowledgement within this time.
-const RESPONSIVE_MS: u64 = 2000;
+mod apply;
+mod requests;
 
 /// Maximum number of non-master addresses advertised to the other site.
 const OTHERS: usize = 16;
@@ -63,7 +52,7 @@ pub(crate) struct Site {
     refuses_writes: bool,
     /// The operator has removed the site configuration, but the record has not been removed yet.
     is_detached: bool,
-    /// See [`Status::staged`] and [`Status::applied`].
+    /// See the fields of the same names in [`kv_core::sites::Status`].
     staged: u64,
     applied: u64,
     /// The slots that have been only partially copied, if any.
@@ -445,43 +434,6 @@ fn error(why: impl std::fmt::Display) -> CommandError {
     CommandError::text(format!("ERR {why}"))
 }
 
-/// A command's arguments and its raw bytes.
-type Command<'a> = (Vec<&'a [u8]>, &'a [u8]);
-
-pub(in crate::server) fn commands(bytes: &[u8]) -> Result<Vec<Command<'_>>, CommandError> {
-    let (mut parser, mut request) = (RequestParser::default(), Request::default());
-    let (limits, mut start, mut all) = (Limits::trusted(u32::MAX as usize), 0, Vec::new());
-    while start < bytes.len() {
-        let parsed = parser.parse(bytes, start, &limits, &mut request).map_err(error)?;
-        if parsed != Parsed::Complete || request.args.is_empty() {
-            return Err(error("the batch contains an incomplete command"));
-        }
-        let words = request.args.iter().filter_map(|word| bytes.get(word.clone())).collect();
-        all.push((words, bytes.get(start..request.end).unwrap_or_default()));
-        start = request.end;
-    }
-    Ok(all)
-}
-
-/// Whether bulk writes should wait for a replica.
-pub(in crate::server) fn has_lagging_replica(clients: &Clients, log: &Log, clock: Clock) -> bool {
-    let feeds = clients.feeds().map(|(_, feed)| feed);
-    let responsive = feeds.filter(|feed| feed.online() && clock.millis_since(feed.acked_at) < RESPONSIVE_MS);
-    responsive.map(|feed| log.offset().saturating_sub(feed.acked)).max() > Some(MAX_REPLICA_LAG)
-}
-
-fn may_grow((words, _): &Command<'_>) -> bool {
-    words.first().and_then(|name| table::lookup(name)).is_some_and(|spec| spec.flags.contains(Flags::DENYOOM))
-}
-
-/// Whether a batch replaces slots with their complete new contents, and these are much smaller.
-fn shrinks(keyspace: &Keyspace, batch: &Batch, commands: &[u8]) -> bool {
-    let sizes = keyspace.slot_sizes();
-    batch.replaces
-        && batch.to.parts == 0
-        && 2 * commands.len() <= batch.slots.iter().map(|slot| sizes.memory(slot)).sum()
-}
-
 /// Parses a serialised record. Returns `None` unless the text is a record for this cluster, and
 /// `Some(None)` if it removes the record.
 fn parse_record(routing: &Routing, text: &[u8]) -> Option<Option<Record>> {
@@ -489,12 +441,6 @@ fn parse_record(routing: &Routing, text: &[u8]) -> Option<Option<Record>> {
     let record = record.inspect_err(|why| warning!("Cannot parse the site record: {why}")).ok()?;
     let own = &routing.identity()?.uid;
     record.as_ref().is_none_or(|record| record.uid == *own).then_some(record)
-}
-
-fn spans_slots(keyspace: &Keyspace, args: Args<'_>) -> bool {
-    let keys = table::lookup(args.at(0)).into_iter().flat_map(|spec| spec.keys.indices(args));
-    let mut slots = keys.map(|index| keyspace.groups().slot(args.at(index)));
-    slots.next().is_some_and(|first| slots.any(|slot| slot != first))
 }
 
 /// Parses the restarts in the text of `record`.
@@ -507,231 +453,4 @@ fn parse_restarts(record: Option<&Record>, text: &[u8]) -> Restarts {
 /// A restart without files at the current time.
 fn restart(shard: u16, life: u32, slots: &SlotSet, clock: Clock) -> Restart {
     Restart { time_ms: clock.unix_ms, shard, life, slots: slots.clone(), ..Restart::default() }
-}
-
-impl Server {
-    /// Called periodically to save the site's role, and to remove the record once `spec.sites` has been removed.
-    pub(in crate::server) fn tend_site(&mut self) {
-        self.replication.site.batches.expire(self.clock.instant);
-        self.replication.site.save_role(&self.config, &self.routing, &self.storage);
-        if self.replication.site.is_detached && self.may_originate() {
-            notice!("spec.sites was removed: this shard accepts writes and no longer belongs to a site");
-            self.replication.site.write_record(&mut self.log, &self.routing, None);
-            self.replication.reader.forget(Purpose::Site);
-            self.stats.dirty += 1;
-        }
-    }
-
-    /// `STATUS`, used by the replicators of both sites.
-    pub(crate) fn site_status(&mut self) -> Result<Status, CommandError> {
-        let (wish, head) = (self.replication.site.configured()?.clone(), self.stream_head(Purpose::Site)?);
-        self.routing.check_groups_agreed(&self.keyspace)?;
-        let config = self.routing.config().ok_or(Refusal::NotMaster)?;
-        let mut libraries: Vec<_> = self.functions.texts().iter().map(|text| digest(text)).collect();
-        libraries.sort_unstable();
-        let Site { record, staged, applied, .. } = &self.replication.site;
-        Ok(Status {
-            uid: config.uid.clone(),
-            shard: config.shard,
-            wish,
-            record: record.clone(),
-            slots: config.slots.clone(),
-            groups: self.routing.groups().groups.clone(),
-            databases: self.keyspace.databases(),
-            keys: self.keyspace.total() as u64,
-            head,
-            data_offset: self.log.data_offset(),
-            has_replicas: self.clients.has_replicas(config, self.clock),
-            staged: *staged,
-            applied: *applied,
-            now_ms: self.clock.unix_ms,
-            libraries_digest: digest(libraries.concat().as_bytes()),
-            users_digest: self.accounts.digest().to_owned(),
-        })
-    }
-
-    /// `SITESYNC READ`.
-    pub(crate) fn read_for_site(
-        &mut self,
-        replid: &str,
-        offset: u64,
-        kept: u64,
-    ) -> Result<(Status, Vec<u8>), CommandError> {
-        let status = self.site_status()?;
-        let bytes = self.replication.reader.read(
-            Purpose::Site,
-            (self.log.history(), &status.head),
-            (replid, offset),
-            kept,
-            self.clock.instant,
-        );
-        Ok((status, bytes))
-    }
-
-    /// `SITESYNC SNAPSHOT`.
-    pub(crate) fn snapshot_for_site(&mut self, slots: SlotSet) -> Result<SnapshotStart, CommandError> {
-        if !self.site_status()?.slots.is_superset(&slots) {
-            return Err(CommandError::text("TRYAGAIN these slots have been migrated"));
-        }
-        let start = self.begin_snapshot_for(Purpose::Site, Some(slots))?;
-        self.replication.reader.keep(Purpose::Site, self.log.offset(), self.clock.instant);
-        Ok(start)
-    }
-
-    /// Collects the local state that the rules for updating the site record depend on. Fails unless this master may
-    /// append to its stream now.
-    fn site_local(&mut self) -> Result<Local, CommandError> {
-        let status = self.site_status()?;
-        if !self.may_originate() || self.unmanaged.neighbours.may_be_replaced() {
-            return Err(CommandError::text("TRYAGAIN writes are temporarily paused"));
-        }
-        if let Some(why) = self.storage.disk_error(&self.log, &self.tunables) {
-            return Err(CommandError::text(format!("MISCONF {why}")));
-        }
-        let db = self.log.history().stream_db.unwrap_or(0);
-        let end = Position { life: self.random.u32(1..), ..status.position(self.log.offset(), db) };
-        let Status { uid, slots, keys, now_ms, .. } = status;
-        Ok(Local { uid, slots, end, keys, data_offset: self.log.data_offset(), now_ms })
-    }
-
-    /// `KV SITE ENTER`.
-    pub(crate) fn enter_stage(&mut self, order: Order) -> CommandResult {
-        let local = self.site_local()?;
-        let Some(record) = self.replication.site.prepare_stage(
-            &mut self.replication.reader,
-            &self.log,
-            order,
-            &local,
-            self.clock.instant,
-        )?
-        else {
-            return Ok(());
-        };
-        // A slot migration target has already received the site's previous role, and must not take over the slots with
-        // that outdated role.
-        self.drop_exports("the role of the site has changed");
-        self.replication.site.note_first_record(&record, &self.routing, self.clock);
-        self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
-        self.replication.site.save_role(&self.config, &self.routing, &self.storage);
-        self.log.note_data();
-        self.stats.dirty += 1;
-        self.replication.site.staged = self.log.offset();
-        self.review_waiting();
-        // If a power failure lost this change, the shard could accept writes at the same time as the other
-        // site.
-        if self.log.file().is_open() {
-            self.flush_aof();
-            self.log.file_mut().complete().map_err(error)?;
-        }
-        Ok(())
-    }
-
-    /// `KV SITE SYNCED`.
-    pub(crate) fn note_synced(&mut self, epoch: u64, time_ms: u64) -> CommandResult {
-        self.site_local()?;
-        let record = self.replication.site.standby_record(epoch)?;
-        self.stats.dirty += u64::from(record.synced_ms.is_none());
-        self.replication.site.write_record(
-            &mut self.log,
-            &self.routing,
-            Some(Record { synced_ms: Some(time_ms), ..record }),
-        );
-        Ok(())
-    }
-
-    /// `KV SITE LOST`.
-    pub(crate) fn note_loss(&mut self, epoch: u64, loss: &Loss) -> CommandResult {
-        self.site_local()?;
-        let mut record = self.replication.site.standby_record(epoch)?;
-        record.note_loss(loss);
-        if self.replication.site.record() != Some(&record) {
-            warning!(
-                "Shard {} of the primary has lost data: its slots are no longer being replicated",
-                loss.shard
-            );
-            // A migration target has already received the old record.
-            self.drop_exports("the primary has lost data");
-            self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
-            self.stats.dirty += 1;
-        }
-        Ok(())
-    }
-
-    /// `KV SITE LIBRARIES`.
-    pub(crate) fn replace_libraries(&mut self, epoch: u64, payload: &[u8]) -> CommandResult {
-        self.site_local()?;
-        self.replication.site.standby_record(epoch)?;
-        let words: [&[u8]; 4] = [b"FUNCTION", b"RESTORE", payload, b"FLUSH"];
-        change_libraries(&mut self.functions, Args::new(&words), None)?;
-        self.stats.dirty += 1;
-        self.replicate(Cause::Client, 0, &words);
-        self.replication.site.applied = self.log.offset();
-        Ok(())
-    }
-
-    /// `KV SITE APPLY`. If a command fails, the slots are marked as partially copied, and the replicator
-    /// copies them again.
-    pub(crate) fn apply_batch(&mut self, batch: &Batch, bytes: &[u8]) -> CommandResult {
-        let local = self.site_local()?;
-        let mut record = self.replication.site.standby_record(batch.epoch)?;
-        record.check_batch(batch, &local.slots).map_err(error)?;
-        if batch.groups != self.routing.groups().groups {
-            return Err(error("this shard has different key groups"));
-        }
-        if self.pauses.has(PauseReason::SlotMigration)
-            && batch.slots.iter().any(|slot| self.pauses.blocks_slot(slot))
-        {
-            return Err(CommandError::text("TRYAGAIN these slots are being migrated"));
-        }
-        if has_lagging_replica(&self.clients, &self.log, self.clock) {
-            return Err(CommandError::text("TRYAGAIN a replica is catching up"));
-        }
-        let commands = commands(bytes)?;
-        if self.is_full_for_sites() && commands.iter().any(may_grow) && !shrinks(&self.keyspace, batch, bytes)
-        {
-            return Err(out_of_memory());
-        }
-        if self.shard.moves.is_exporting()
-            && commands.iter().any(|(words, _)| spans_slots(&self.keyspace, Args::new(words)))
-        {
-            self.drop_exports("a command from the primary has keys in several slots");
-        }
-        let mut outcome = Ok(());
-        self.atomically(|server| {
-            batch.slots.iter().filter(|_| batch.replaces).for_each(|slot| server.flush_slot(slot, true));
-            let mut db = 0;
-            outcome = commands.iter().try_for_each(|(words, bytes)| {
-                let args = Args::new(words);
-                if args.is(0, "select") {
-                    return select(args, server.keyspace.databases()).map(|chosen| db = chosen);
-                }
-                server.execute_silently(db, args)?;
-                server.replicate_as_it_came(Cause::Client, db, words, bytes);
-                Ok(())
-            });
-            let parts = if outcome.is_ok() { batch.to.parts } else { u32::MAX };
-            record.places.set(&batch.slots, Position { parts, ..batch.to.clone() });
-            server.replication.site.write_record(&mut server.log, &server.routing, Some(record));
-        });
-        if batch.replaces || !commands.is_empty() {
-            self.log.note_data();
-        }
-        self.replication.site.applied = self.log.offset();
-        outcome.map_err(|why| {
-            warning!(
-                "A command from the primary cannot be applied, so its slots will be copied again: {why}"
-            );
-            error("a command from the primary cannot be applied; see this node's log for details")
-        })
-    }
-
-    /// Whether memory is too full to accept writes from another site.
-    pub(super) fn is_full_for_sites(&mut self) -> bool {
-        self.make_room(None);
-        let most = self
-            .storage
-            .memory_limit(&self.tunables)
-            .map_or(u64::MAX, |limit| limit.saturating_add(limit / PART_BEYOND));
-        self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
-    }
 }
