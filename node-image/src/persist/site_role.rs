@@ -18,6 +18,8 @@ pub(crate) struct KnownRole {
     pub wish: Option<Wish>,
     /// The site's latest stage, if the site rejects writes in that stage.
     read_only: Option<Stage>,
+    /// The [`Record::life`] of the record that had this stage.
+    life: u32,
 }
 
 impl KnownRole {
@@ -35,9 +37,9 @@ impl KnownRole {
     }
 
     /// Takes the stage from the shard's record, unless the record is outdated.
-    pub(crate) fn observe(&mut self, record: Option<&Record>, is_live_replica: bool) {
-        // A failover can roll back a demotion, and the site can be detached while a replica is down.
-        let may_be_obsolete = (is_live_replica && record.is_some())
+    pub(crate) fn observe(&mut self, record: Option<&Record>) {
+        // A failover can roll back a demotion, and pairing the sites again creates a new record.
+        let may_be_obsolete = record.is_some_and(|record| record.life != self.life)
             || self.read_only.as_ref().is_some_and(|stage| stage.role == SiteRole::Demoted);
         let is_wished_primary = self.wish.as_ref().is_some_and(|wish| wish.primary == wish.site);
         // Epochs start over when sites are paired again, and a higher epoch from before would block a promotion.
@@ -45,6 +47,7 @@ impl KnownRole {
         if !self.overrides(record) || is_standby || (may_be_obsolete && is_wished_primary) {
             let stage = record.map(|record| &record.stage).filter(|_| self.wish.is_some());
             self.read_only = stage.filter(|stage| stage.role != SiteRole::Primary).cloned();
+            self.life = record.filter(|_| self.read_only.is_some()).map_or(0, |record| record.life);
         }
     }
 
@@ -72,21 +75,31 @@ mod tests {
 
     fn standby(primary: &str) -> KnownRole {
         let wish = Wish { site: "us".into(), primary: primary.into(), ..Wish::default() };
-        KnownRole { wish: Some(wish), read_only: Some(record(3, SiteRole::Standby).stage) }
+        KnownRole { wish: Some(wish), read_only: Some(record(3, SiteRole::Standby).stage), life: 0 }
     }
 
     #[test]
     fn an_earlier_pairing_does_not_block_a_promotion() {
         let (mut known, primary) = (standby("eu"), record(2, SiteRole::Primary));
         assert!(known.overrides(Some(&primary)));
-        known.observe(Some(&record(1, SiteRole::Standby)), true);
+        known.observe(Some(&record(1, SiteRole::Standby)));
         assert!(!known.overrides(Some(&primary)));
+    }
+
+    #[test]
+    fn a_new_pairing_makes_the_site_writable_but_an_old_snapshot_does_not() {
+        let (mut known, old) = (standby("us"), record(2, SiteRole::Primary));
+        known.observe(Some(&old));
+        assert!(known.overrides(Some(&old)));
+        let new = Record { life: 7, ..old };
+        known.observe(Some(&new));
+        assert!(!known.overrides(Some(&new)));
     }
 
     #[test]
     fn an_empty_shard_serves_nothing_while_its_promotion_is_pending() {
         let mut known = standby("us");
-        known.observe(None, true);
+        known.observe(None);
         assert!(known.overrides(None) && known.awaits_initial_sync(None, false));
     }
 }

@@ -70,6 +70,17 @@ fn a_standby_rejects_writes_after_restarting_empty_or_from_its_time_as_the_prima
 }
 
 #[test]
+fn a_standby_that_restarted_empty_can_be_paired_again_as_the_primary() {
+    let mut pair = primary();
+    configure(&pair.nodes[0], "us");
+    enter(Master(&pair.nodes[0], 0), 2, SiteRole::Standby);
+    crash(&mut pair);
+    configure(&pair.nodes[0], "eu");
+    enter(Master(&pair.nodes[0], 0), 1, SiteRole::Primary);
+    pair.nodes[0].run::<()>(&["SET", "k", "new"]).unwrap();
+}
+
+#[test]
 fn a_loss_at_the_primary_is_still_evident_after_another_restart_and_a_slot_migration() {
     for (before, is_paired_again, is_lost) in [
         ("SET k 1; SAVE", true, false),

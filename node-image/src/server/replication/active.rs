@@ -208,7 +208,7 @@ impl Server {
         self.replication.active.review_caught_up(&self.keyspace, &self.routing);
         self.review_upgrade();
         self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
-        self.replication.site.save_role(&self.config, &self.routing, &self.storage);
+        self.replication.site.save_role(&self.config, &self.storage);
         self.review_waiting();
     }
 

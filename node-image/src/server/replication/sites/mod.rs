@@ -6,9 +6,7 @@
 use std::time::Instant;
 
 use kv_core::backup::stream::Head;
-use kv_core::control::DataState;
 use kv_core::directive::Settings;
-use kv_core::shard::Role;
 use kv_core::sites::{
     DIRECTIVES, Local, Masters, Order, Position, Record, Restart, Restarts, SiteRole, Wish,
 };
@@ -94,10 +92,9 @@ impl Site {
     }
 
     /// Stores the site's role for the next start, if it has changed.
-    pub(super) fn save_role(&mut self, config: &Config, routing: &Routing, storage: &Storage) {
+    pub(super) fn save_role(&mut self, config: &Config, storage: &Storage) {
         if storage.loading().is_none() {
-            let is_live_replica = routing.role() == Some(Role::Replica) && routing.data() == DataState::Live;
-            self.known.observe(self.record.as_ref(), is_live_replica);
+            self.known.observe(self.record.as_ref());
         }
         if self.known != self.saved || self.is_unsaved {
             self.saved = self.known.clone();

@@ -15,7 +15,7 @@ impl Server {
     /// Called periodically to save the site's role, and to remove the record once `spec.sites` has been removed.
     pub(in crate::server) fn tend_site(&mut self) {
         self.replication.site.batches.expire(self.clock.instant);
-        self.replication.site.save_role(&self.config, &self.routing, &self.storage);
+        self.replication.site.save_role(&self.config, &self.storage);
         if self.replication.site.is_detached && self.may_originate() {
             notice!("spec.sites was removed: this shard accepts writes and no longer belongs to a site");
             self.replication.site.write_record(&mut self.log, &self.routing, None);
@@ -114,7 +114,7 @@ impl Server {
         self.drop_exports("the role of the site has changed");
         self.replication.site.note_first_record(&record, &self.routing, self.clock);
         self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
-        self.replication.site.save_role(&self.config, &self.routing, &self.storage);
+        self.replication.site.save_role(&self.config, &self.storage);
         self.log.note_data();
         self.stats.dirty += 1;
         self.replication.site.staged = self.log.offset();
