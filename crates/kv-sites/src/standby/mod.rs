@@ -181,6 +181,10 @@ impl Rounds {
         let is_intact = is_whole(peer) && first.record.is_some() && noted_loss(own).is_none();
         if is_intact && masters.iter().any(|(status, _)| status.libraries_digest != first.libraries_digest) {
             let payload = source.libraries().await?;
+            let restarts = source.restarts().await?;
+            if own.iter().any(|master| restarts.loss(first, master).is_some()) {
+                return Ok(()); // the follower of that shard records the loss
+            }
             for (_, master) in
                 masters.iter_mut().filter(|(status, _)| status.libraries_digest != first.libraries_digest)
             {
