@@ -58,7 +58,8 @@ impl Connection<'_> {
 
     fn is_default_off(&self) -> bool {
         let default = self.cluster.spec.users.iter().filter(|user| user.name == DEFAULT);
-        default.flat_map(|user| user.rules.split_whitespace()).any(|rule| rule.eq_ignore_ascii_case("off"))
+        let mut rules = default.flat_map(|user| user.rules.split_whitespace()).map(str::to_ascii_lowercase);
+        rules.rfind(|rule| ["on", "off", "reset"].contains(&rule.as_str())).is_some_and(|last| last != "on")
     }
 
     fn password(&self) -> Option<Vec<u8>> {
@@ -181,6 +182,12 @@ mod tests {
             assert!(text(&connection, "uri").unwrap().starts_with(scheme), "{mode:?}");
             assert_eq!(text(&connection, CA), has_ca.then(|| issued.authorities.clone()));
         }
+    }
+
+    #[test]
+    fn a_later_rule_enables_the_user_again() {
+        let cluster = cluster("{shards: 1, users: [{name: default, rules: 'off ON +@all'}]}", Some(true));
+        assert!(text(&first(&cluster), "password").is_some());
     }
 
     #[test]
