@@ -77,8 +77,11 @@ impl Meter {
     }
 
     /// Collects items that own no heap memory.
-    pub(crate) fn collect<T>(mut self, items: impl Iterator<Item = T>) -> Result<Vec<T>, Shortfall> {
-        items.map(|item| self.add(size_of::<T>()).map(|()| item)).collect()
+    pub(crate) fn collect<T>(mut self, mut items: impl Iterator<Item = T>) -> Result<Vec<T>, Shortfall> {
+        // Collecting into a `Result` would move each item through several more adapters, which is much slower.
+        let mut all = Vec::new();
+        items.try_for_each(|item| self.add(size_of::<T>()).map(|()| all.push(item)))?;
+        Ok(all)
     }
 
     /// Returns the first out-of-memory error, for callers that cannot return errors from inside a callback.
