@@ -151,7 +151,8 @@ impl BackgroundSave {
     /// the complete file or the error, and must not be called again. Unless it is `nameless`, the file is
     /// durable and has been renamed into place.
     pub fn poll(&mut self, keyspace: &mut Keyspace, budget: usize) -> Option<Result<File, SaveError>> {
-        if let Some(walker) = self.walker.as_mut().filter(|_| self.writer.waiting() < self.ahead) {
+        let mut free = self.ahead.saturating_sub(self.writer.waiting());
+        while let Some(walker) = self.walker.as_mut().filter(|_| free > 0) {
             match walker.next_piece(keyspace, budget) {
                 Err(why) => {
                     let (path, disk_error) = (self.path.clone(), walker.disk_error());
@@ -162,6 +163,8 @@ impl BackgroundSave {
                     }));
                 }
                 Ok((piece, done)) => {
+                    // With one piece per tick, clients would be throttled while the writer thread is idle.
+                    free = if walker.has_backlog() { free.saturating_sub(piece.len()) } else { 0 };
                     self.writer.write(piece, walker.queued() > COMPRESSED_AHEAD);
                     if done {
                         self.walker = None;
@@ -472,6 +475,26 @@ mod tests {
         wait(&mut save, &mut keyspace).unwrap();
         assert_eq!(read_back(&path), 5000);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn one_poll_fills_the_write_queue_from_the_output_that_clients_have_caused() {
+        let (dir, mut keyspace) = (tempfile::tempdir().unwrap(), Keyspace::new(1));
+        let write_all_keys = |keyspace: &mut Keyspace| {
+            for n in 0..8000 {
+                keyspace.import_value(0, format!("k{n}").as_bytes(), Value::string(&[b'v'; 1000]), 0);
+            }
+        };
+        write_all_keys(&mut keyspace);
+        let path = dir.path().join("dump.rdb");
+        let mut save = save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
+        write_all_keys(&mut keyspace);
+        let before = save.walker.as_ref().unwrap().queued();
+        assert!(save.poll(&mut keyspace, 1).is_none());
+        let delivered = before - save.walker.as_ref().unwrap().queued();
+        assert!((save.ahead * 3 / 4..save.ahead * 3 / 2).contains(&delivered), "{delivered} of {before}");
+        wait(&mut save, &mut keyspace).unwrap();
+        assert_eq!(read_back(&path), 8000);
     }
 
     #[test]

@@ -212,6 +212,11 @@ impl Walker {
         walk.is_due() || walk.output.len() > 0
     }
 
+    /// Whether [`Walker::next_piece`] can return a full piece without serialising anything.
+    pub(crate) fn has_backlog(&self) -> bool {
+        lock(&self.0).output.len() >= budget::buffer_size(DELIVERY)
+    }
+
     /// Number of bytes that are queued in memory or on disk.
     pub(crate) fn queued(&self) -> usize {
         let walk = lock(&self.0);
