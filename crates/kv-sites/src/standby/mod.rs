@@ -178,7 +178,8 @@ impl Rounds {
             join_all(masters.iter_mut().map(|(_, master)| master.note_synced(epoch, time_ms))).await;
         }
         // A shard that has lost its data has lost its libraries, too.
-        let is_intact = is_whole(peer) && first.record.is_some() && noted_loss(own).is_none();
+        let is_intact =
+            is_whole(own) && is_whole(peer) && first.record.is_some() && noted_loss(own).is_none();
         if is_intact && masters.iter().any(|(status, _)| status.libraries_digest != first.libraries_digest) {
             let payload = source.libraries().await?;
             let restarts = source.restarts().await?;
