@@ -50,13 +50,12 @@ impl Moves {
 impl Scenario for Moves {
     fn rows(&self) -> Vec<Row> {
         let size = format!("{:.1} GB", self.megabytes() / 1e3);
-        let files = if self.files { ", append-only files" } else { "" };
-        let row = |what: &str, unit, goal| {
-            Row::new(format!("move of slots with {size}{files}: {what}"), unit, goal)
-        };
+        let files = if self.files { " with an AOF" } else { "" };
+        let row =
+            |what: &str, unit, goal| Row::new(format!("slot migration of {size}{files}: {what}"), unit, goal);
         vec![
-            row("a second", Unit::MegabytesPerSecond, Goal::Ratio(3.0)),
-            row("longest request for them", Unit::Millis, Goal::Value(50.0)),
+            row("throughput", Unit::MegabytesPerSecond, Goal::Ratio(3.0)),
+            row("longest request for a migrating slot", Unit::Millis, Goal::Value(50.0)),
             row("p99 of requests before it", Unit::Millis, Goal::None),
             row("p99 of requests meanwhile", Unit::Millis, Goal::Ratio(1.0)),
             row("extra memory of the source", Unit::Megabytes, Goal::Value(self.megabytes() * EXTRA)),

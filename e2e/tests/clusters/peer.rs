@@ -83,7 +83,7 @@ fn full_synchronisations_are_measured() {
 
 #[test]
 fn moves_of_slots_are_measured() {
-    runs("move of slots", 10, "a second");
+    runs("slot migration", 10, "throughput");
 }
 
 #[test]
