@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 use kv_core::slot::{Slot, key_slot};
 use redis::Cmd;
 
-use super::plan::KEY_GROUP;
+use super::plan::{KEY_GROUP, Plan};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
@@ -196,7 +196,7 @@ pub(super) struct Write {
 }
 
 impl Write {
-    pub fn command(&self) -> Cmd {
+    pub fn command(&self, plan: &Plan) -> Cmd {
         let (Item { key, element }, value) = (&self.item, self.content.encode());
         match (key.kind, self.removes) {
             _ if *element == EXPIRATION => key.command("PEXPIREAT", self.content.expires),
@@ -211,7 +211,8 @@ impl Write {
             (Kind::SortedSet, false) => key.command("ZADD", (element, value)),
             (Kind::SortedSet, true) => key.command("ZREM", value),
             (Kind::List, _) => key.command("RPUSH", value),
-            (Kind::Stream, _) if key.slot() % 2 == 0 => {
+            // Release 0.2.0 has no idempotent XADD.
+            (Kind::Stream, _) if plan.upgrade_from.is_none() && key.slot() % 2 == 0 => {
                 key.command("XADD", ("IDMP", "swarm", element, "*", element, value))
             }
             (Kind::Stream, _) => key.command("XADD", ("*", element, value)),

@@ -113,7 +113,7 @@ async fn restart_master(site: &Site, shard: &Shard, fault: Feature, model: &RefC
         if fault == Feature::WipeMaster {
             signal(process.pid, Signal::SIGSTOP);
             let data = site.local.dir().join("nodes").join(master).join("data");
-            std::fs::rename(&data, site.local.dir().with_file_name("wiped"))?;
+            std::fs::rename(&data, site.local.dir().with_file_name(format!("wiped-{}", process.pid)))?;
             std::fs::create_dir(&data)?;
         }
         signal(process.pid, Signal::SIGKILL);

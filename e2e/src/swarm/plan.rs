@@ -170,8 +170,8 @@ impl Plan {
     /// fault meets mixed versions.
     pub fn upgraded_from(&self, commit: &str) -> Self {
         let mut plan = self.without(&[Feature::Json, Feature::VolumeGrowth].into());
-        let is_repeatable = |fault| ![Feature::Flush, Feature::WipeMaster].contains(&fault);
-        let first = plan.rounds.iter().rfind(|round| round.fault.is_some_and(is_repeatable));
+        let first =
+            plan.rounds.iter().rfind(|round| round.fault.is_some_and(|fault| fault != Feature::Flush));
         let first = first.map(|round| Round { fills: false, change: None, ..*round });
         plan.rounds.splice(..0, first);
         // Release 0.2.0 loads a whole key into memory to read or copy it.

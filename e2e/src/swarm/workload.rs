@@ -43,8 +43,9 @@ impl<'a> Workload<'a> {
             self.model.borrow_mut().write(&write.item, (!write.removes).then_some(write.content), site, now())
         };
         let indexes: Vec<_> = writes.iter().map(record).collect();
-        let replies =
-            client.send(writes.iter().map(|write| (&write.item.key, write.command())).collect()).await?;
+        let replies = client
+            .send(writes.iter().map(|write| (&write.item.key, write.command(self.plan))).collect())
+            .await?;
         for (index, reply) in indexes.into_iter().zip(&replies) {
             self.model.borrow_mut().complete(index, reply.outcome(), now());
         }
@@ -58,7 +59,8 @@ impl<'a> Workload<'a> {
         let record =
             |write: &Write| self.model.borrow_mut().write(&write.item, Some(write.content), None, now());
         let indexes: Vec<_> = writes.iter().map(record).collect();
-        let commands = std::iter::once(first).chain(writes.iter().map(Write::command)).collect();
+        let commands =
+            std::iter::once(first).chain(writes.iter().map(|write| write.command(self.plan))).collect();
         let replies = Client::new(endpoint, Route::Masters).pipeline(port, 0, commands).await?;
         for (index, reply) in indexes.into_iter().zip(replies.iter().skip(1)) {
             self.model.borrow_mut().complete(index, reply.outcome(), now());
