@@ -43,7 +43,9 @@ impl Site {
             "auth": {"secretRef": {"name": "shop-auth"}},
         });
         let site = Self { kind: Kind::new(purpose).await?, spec };
-        let limits = json!([{"type": "Container", "default": {"memory": "256Mi"}}]);
+        // Without a CPU request, a pod gets almost no CPU time on a busy host.
+        let limits =
+            json!([{"type": "Container", "default": {"memory": "256Mi"}, "defaultRequest": {"cpu": "100m"}}]);
         let range = from_value(json!({"metadata": {"name": "memory"}, "spec": {"limits": limits}})).unwrap();
         site.kind.api::<LimitRange>().create(&PostParams::default(), &range).await?;
         site.create_secret("shop-auth", json!({"password": password})).await?;
