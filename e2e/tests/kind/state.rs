@@ -88,7 +88,13 @@ async fn a_hibernated_cluster_wakes_with_its_data_password_and_ca_and_without_a_
 
     kind.apply(&in_state("Hibernated")).await?;
     reason(&kind, "Hibernated", "NodesStopped").await?;
-    assert_eq!(uids::<Pod>(&kind).await?, BTreeMap::new());
+    let pods = uids::<Pod>(&kind).await?;
+    assert!(pods.keys().all(|name| name.starts_with("shop-proxy-")), "{pods:?}");
+    eventually("the proxy has drained and exited", SETTLE_WITHIN, async || {
+        let pods = uids::<Pod>(&kind).await?;
+        Ok(if pods.is_empty() { Ok(()) } else { Err(format!("{pods:?}")) })
+    })
+    .await?;
     let view = kind.view().await?;
     assert!(!["Ready", "Progressing", "Degraded"].iter().any(|one| view.holds(one)), "{}", view.summary());
     let table = run("kubectl", &kind, &["get", "kvc"]).await;
