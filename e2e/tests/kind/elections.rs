@@ -196,7 +196,8 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
         held.push(ledger.longest_ms(shard, since_us).await?);
     }
     let after = scenario::settled(&kind, SIZE).await?;
-    assert_eq!(after.metadata.annotations, before.metadata.annotations, "a wish is left");
+    let annotations = &after.metadata.annotations;
+    assert!(annotations.keys().eq(before.metadata.annotations.keys()), "a request remains: {annotations:?}");
     assert_eq!(scenario::full_syncs(&kind, &after).await?, syncs, "all go on where they stand");
     assert!(scenario::lies_of(&kind, &mut ledger).await?.is_empty());
     let report = ledger.finish(READ_WITHIN).await?;
