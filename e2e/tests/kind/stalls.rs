@@ -37,6 +37,24 @@ async fn acts(kind: &mut Kind, round: u64) -> Result<f64> {
     Ok(began.elapsed().as_secs_f64())
 }
 
+/// After a long outage, CoreDNS and kube-proxy can take a minute to resume their watches. The Services of the next
+/// test would be unreachable until then.
+async fn restart_service_discovery() -> Result<()> {
+    for workload in ["daemonset/kube-proxy", "deployment/coredns"] {
+        for action in [&["restart"][..], &["status", "--timeout=5m"]] {
+            let mut kubectl = tokio::process::Command::new("kubectl");
+            let output = kubectl
+                .args(["--namespace=kube-system", "rollout"])
+                .args(action)
+                .arg(workload)
+                .output()
+                .await?;
+            assert!(output.status.success(), "{output:?}");
+        }
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_operator_restarts_while_the_api_server_stalls_or_is_away() -> Result<()> {
     let stalls = number("KV_E2E_STALLS", short_or_long(1, 10))?;
@@ -73,5 +91,5 @@ async fn no_operator_restarts_while_the_api_server_stalls_or_is_away() -> Result
     let report = ledger.finish(SETTLE_WITHIN).await?;
     println!("{report}");
     assert!(report.verdict.clean(), "{report}");
-    Ok(())
+    restart_service_discovery().await
 }
