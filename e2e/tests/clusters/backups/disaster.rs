@@ -109,6 +109,8 @@ async fn one_manifest_brings_the_data_back_after_each_of_three_losses() -> Resul
     let rest = json!({"backup": super::backup(&store, json!({})), "restore": {"policy": "IfArchiveExists"}});
     let manifest = store.with_secrets(patient_manifest(NAME, size.shards, size.nodes - 1, &rest));
     let mut local = Local::up(&manifest).await?;
+    // Unlike a restored cluster, a new cluster accepts writes before its first backup.
+    local.wait("Restorable", SETTLE_WITHIN, |view| view.holds("Restorable")).await?;
     let mut writer = start_writer(&local, 0).await?;
     let mut kept = BTreeSet::new();
     for round in 1..=3 {
