@@ -237,7 +237,7 @@ fn master_and_replica_stay_near_maxmemory_while_sizes_and_types_shift() {
     let (master, replica) = (Process::node(&limit), Process::node(&limit));
     let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
     until("it streams", || replica.info("master_link_status") == "up");
-    let empty = status(&master, "VmRSS");
+    let (empty, mapped) = (status(&master, "RssAnon"), status(&master, "RssFile"));
     assert_eq!(send(&master, values("SET", 500, 48)), 0);
     for (command, bytes) in
         [("SET", 20_000), ("ZADD", 4000), ("SET", 150_000), ("HSET", 9000), ("XADD", 2000), ("RPUSH", 30_000)]
@@ -249,9 +249,10 @@ fn master_and_replica_stay_near_maxmemory_while_sizes_and_types_shift() {
         }
     }
     for node in [&master, &replica] {
-        let peak = status(node, "VmHWM");
+        // The kernel decides how much of the executable is resident.
+        let peak = status(node, "VmHWM") - status(node, "RssFile").max(mapped);
         assert!(
-            peak < empty + MAX * 115 / 100 + 12 * MB,
+            peak < empty + MAX * 115 / 100 + 10 * MB,
             "{} MB, of which {} MB at the start",
             peak / MB,
             empty / MB

@@ -174,7 +174,13 @@ fn master_and_replica_stay_within_their_containers_under_large_transactions() {
         for first in (0..count).step_by(EACH) {
             let mut pipe = redis::pipe();
             (first..first + EACH).for_each(|n| _ = pipe.set(key(n), value(n, 0)).ignore());
-            pipe.atomic().exec(&mut connection).unwrap();
+            // A transaction of this size needs almost all free memory, so it can be refused as a whole.
+            until("the transaction is accepted", || {
+                let Err(error) = pipe.atomic().exec(&mut connection) else { return true };
+                assert!(error.to_string().contains("OOM"), "{error}");
+                assert!(!master.run::<bool>(&["EXISTS", &key(first)]).unwrap(), "partly applied: {error}");
+                false
+            });
         }
     });
 }
