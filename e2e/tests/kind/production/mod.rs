@@ -164,7 +164,10 @@ impl Production {
                 let statuses =
                     pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
                 for exit in statuses.filter_map(|status| status.last_state.as_ref()?.terminated.as_ref()) {
-                    assert_eq!(exit.exit_code, 137, "{} exited without SIGKILL: {exit:?}", pod.name_any());
+                    // A force-deleted pod can still hold the volume's lock when its replacement starts.
+                    let was_locked_out =
+                        exit.message.as_ref().is_some_and(|log| log.contains("another kv-node is using"));
+                    assert!(exit.exit_code == 137 || was_locked_out, "{} crashed: {exit:?}", pod.name_any());
                 }
             }
         }
