@@ -7,10 +7,12 @@ use tokio::process::Command;
 use crate::cluster::Result;
 use crate::cluster::local::output;
 
-/// Whether Go is installed.
+/// Whether Go 1.24 or later is installed, as the checker's `go.mod` requires.
 #[must_use]
 pub fn is_available() -> bool {
-    std::process::Command::new("go").arg("version").output().is_ok_and(|output| output.status.success())
+    let releases =
+        std::process::Command::new("go").args(["list", "-f", "{{context.ReleaseTags}}", "unsafe"]).output();
+    releases.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("go1.24"))
 }
 
 /// Checks that the history in a file is linearizable, and returns the checker's summary.

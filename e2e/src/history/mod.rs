@@ -47,7 +47,7 @@ pub struct Options {
 /// is kept.
 pub async fn run(options: Options) -> Result<String> {
     if !checker::is_available() {
-        return Err(Error::Unexpected("the linearizability checker requires Go: install it".into()));
+        return Err(Error::Unexpected("the linearizability checker requires Go 1.24: install it".into()));
     }
     let began = Instant::now();
     let (history, faults) = record(options).await?;

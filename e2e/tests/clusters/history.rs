@@ -9,8 +9,8 @@ use kv_e2e::scenario::{number, short_or_long};
 fn has_go() -> bool {
     let has_go = checker::is_available();
     if !has_go {
-        assert!(std::env::var_os("CI").is_none(), "Go is not installed");
-        eprintln!("*** NOT TESTED: Go is not installed, so no history was checked ***");
+        assert!(std::env::var_os("CI").is_none(), "Go 1.24 is not installed");
+        eprintln!("*** NOT TESTED: Go 1.24 is not installed, so no history was checked ***");
     }
     has_go
 }
