@@ -43,10 +43,10 @@ spec:
     message: "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory"
   - expression: >-
       variables.spec.?storage.?volume.hasValue() || has(variables.spec.source) || has(variables.spec.restore)
-      || string(variables.spec.?config[?'maxmemory-policy'].orValue('noeviction')).lowerAscii() != 'noeviction'
+      || string(variables.spec.?config[?'maxmemory-policy'].orValue('noeviction')).lowerAscii().startsWith('allkeys-')
     message: >-
       nodes have no volumes, so a shard loses its data if its nodes stop together:
-      set spec.storage.volume, or spec.config.maxmemory-policy if the data is a cache
+      set spec.storage.volume, or an allkeys-* maxmemory-policy if the data is a cache
   - expression: >-
       oldObject == null || !dyn(oldObject).spec.?service.?external.hasValue() || !variables.spec.?service.?external.hasValue()
       || dyn(oldObject).spec.service.external.type == variables.spec.service.external.type

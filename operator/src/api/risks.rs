@@ -35,13 +35,14 @@ impl KvCluster {
             let message = "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory";
             ("NoMemoryLimit", message.to_owned())
         });
+        // A volatile-* policy never evicts keys without a TTL, so applications may rely on them.
         let is_cache = spec.config.iter().any(|(name, value)| {
             name.eq_ignore_ascii_case("maxmemory-policy")
-                && !value.to_string().eq_ignore_ascii_case("noeviction")
+                && value.to_string().to_ascii_lowercase().starts_with("allkeys-")
         });
         let only_in_memory = (self.volume().is_none() && import.is_none() && !is_cache).then(|| {
             let message = "nodes have no volumes, so a shard loses its data if its nodes stop together: set \
-                           spec.storage.volume, or spec.config.maxmemory-policy if the data is a cache";
+                           spec.storage.volume, or an allkeys-* maxmemory-policy if the data is a cache";
             ("NoVolumes", message.to_owned())
         });
         let mistakes = self.likely_mistakes().into_iter().map(|message| ("LikelyMistake", message));
@@ -59,10 +60,11 @@ mod tests {
         let volume = "storage: {volume: {size: 4Gi}}";
         let limit = format!("{volume}, resources: {{limits: {{memory: 1Gi}}}}");
         let quorum = "replication: {acknowledge: {mode: Quorum}}";
-        let cases: [(String, &[&str]); 10] = [
+        let cases: [(String, &[&str]); 11] = [
             ("config: {maxmemory: 0}".into(), &["NoMemoryLimit", "NoVolumes"]),
             ("config: {maxmemory: 1gb}".into(), &["NoVolumes"]),
             ("config: {maxmemory: 1gb, maxmemory-policy: noeviction}".into(), &["NoVolumes"]),
+            ("config: {maxmemory: 1gb, maxmemory-policy: volatile-lru}".into(), &["NoVolumes"]),
             ("config: {maxmemory: 1gb, maxmemory-policy: allkeys-lru}".into(), &[]),
             ("autoscaling: {memory: {min: 1Gi, max: 2Gi}}".into(), &["NoVolumes"]),
             ("source: {host: old}".into(), &["ImportWithoutVolumes", "NoMemoryLimit"]),

@@ -96,7 +96,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("NoMemoryLimit", "Neither a memory limit nor `maxmemory` is set."),
             (
                 "NoVolumes",
-                "The cluster has no volumes, and no eviction policy that would mark it as a cache.",
+                "The cluster has no volumes, and no `allkeys-*` policy that would mark it as a cache.",
             ),
             (
                 "LikelyMistake",
