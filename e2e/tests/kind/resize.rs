@@ -187,6 +187,8 @@ async fn kubectl_warns_of_risky_specs() -> Result<()> {
     let (kind, directory) = (Kind::new("risks").await?, tempfile::tempdir()?);
     let quorum = json!({"acknowledge": {"mode": "Quorum"}});
     let limit = json!({"limits": {"memory": "1Gi"}});
+    let without_volumes =
+        |policy| json!({"resources": limit, "storage": {}, "config": {"maxmemory-policy": policy}});
     let cases = [
         (json!({}), Some("no memory limit")),
         (json!({"config": {"maxmemory": 0}}), Some("no memory limit")),
@@ -199,6 +201,9 @@ async fn kubectl_warns_of_risky_specs() -> Result<()> {
             Some("without volumes"),
         ),
         (json!({"resources": limit, "source": {"host": "127.0.0.1"}}), None),
+        (json!({"resources": limit, "storage": {}}), Some("no volumes")),
+        (without_volumes("volatile-lru"), Some("no volumes")),
+        (without_volumes("allkeys-lru"), None),
     ];
     for (fields, expected) in cases {
         let file = directory.path().join("cluster.json");
