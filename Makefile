@@ -107,8 +107,11 @@ test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prome
 
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
-test-long: toolchain ## Run every test at full size, including those on kind
+test-long: micromamba toolchain ## Run every test at full size, including those on kind
 	$(call tools_env,$(TOOLS) lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq default-jdk-headless maven)
+	KV_PEER=$$(scripts/install/peer)
+	export KV_PEER
+	scripts/install/peer redis >/dev/null
 	cargo check --locked -p kv-node # with no other crate's features
 	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
 	$(MAKE) lint-portability
@@ -190,7 +193,7 @@ swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and fa
 .PHONY: soak
 soak: export KV_PROFILE ?= dist
 soak: export KV_E2E_PACE_MS ?= 10
-soak: deployed ## Run the shipped binaries on kind under faults, and check for leaks (KV_E2E_SOAK_MINUTES=120)
+soak: micromamba deployed ## Run the shipped binaries on kind under faults, and check for leaks (KV_E2E_SOAK_MINUTES=120)
 	$(KIND_ENV)
 	scripts/nextest --profile soak --no-capture
 
@@ -200,7 +203,7 @@ fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
 
 .PHONY: bench
 bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
-bench: tools dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
+bench: micromamba tools dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
 	$(call tools_env,$(TOOLS) jq)
 	KV_PEER=$$(scripts/install/peer)
 	KV_PEER_REDIS=$$(scripts/install/peer redis)
@@ -236,7 +239,7 @@ bench-history: build ## Check that a million operations on a local cluster are l
 
 .PHONY: bench-detection
 bench-detection: tools build ## With downAfter 500ms: time to replace a master, and false failovers (SHARDS=20 MINUTES=60); needs root
-	$(TOOLS_ENV)
+	$(call tools_env,$(TOOLS) iproute2 iptables)
 	$(BIN)/kv-e2e bench detection --minutes 0 --moves 0
 	scripts/bench/with-loss $(BIN)/kv-e2e bench detection --shards $(or $(SHARDS),20) --minutes $(or $(MINUTES),60)
 
@@ -248,7 +251,7 @@ bench-sentinel: tools build ## Compare failover times with Valkey under three Se
 	$(BIN)/kv-e2e bench sentinel
 
 .PHONY: bench-backup
-bench-backup: tools build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
+bench-backup: micromamba tools build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
 	$(TOOLS_ENV)
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
@@ -266,7 +269,7 @@ bench-active-active: tools build ## Compare SET throughput and memory use of act
 	$(BIN)/kv-e2e bench active-active
 
 .PHONY: bench-tiering
-bench-tiering: build ## Compare tiered storage with Kvrocks (MEGABYTES=10000); needs root and micromamba
+bench-tiering: micromamba build ## Compare tiered storage with Kvrocks (MEGABYTES=10000); needs root and micromamba
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	kvrocks=$$(scripts/install/conda kvrocks=2.14.0)/kvrocks
@@ -322,6 +325,11 @@ commands: ## Generate docs/reference/commands.md and the proxy's list of server 
 .PHONY: toolchain
 toolchain:
 	@scripts/build/check-toolchain
+
+.PHONY: micromamba
+micromamba:
+	@[ "$${KV_CONDA-}" != no ] && command -v micromamba >/dev/null ||
+	  { echo "this target needs servers from conda-forge: install micromamba, and do not set KV_CONDA=no" >&2; exit 1; }
 
 .PHONY: tools
 tools:

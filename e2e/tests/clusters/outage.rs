@@ -78,7 +78,6 @@ async fn cluster_clients_outlast_an_outage_of_one_shard() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Java and Maven"]
 async fn lettuce_outlasts_an_outage_of_one_shard() -> Result<()> {
     outlast_an_outage(&[Program("java", "LettuceCluster")]).await
 }

@@ -142,7 +142,6 @@ async fn clients_outside_write_through_a_failover_an_update_and_new_shards() -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs Java and Maven"]
 async fn lettuce_writes_beside_the_others() -> Result<()> {
     write_through_changes(&[&[Program("java", "LettuceCluster")], &WRITERS[..]].concat()).await
 }
