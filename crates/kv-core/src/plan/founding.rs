@@ -159,7 +159,14 @@ fn found_with(
             Reverse(seen.node.ordinal),
         )
     };
-    let Some((master, report)) = founders.iter().max_by_key(worth) else {
+    // The master of an earlier attempt may have started serving since its last report. Choosing another node
+    // would then give the shard two masters.
+    let voted = founders.iter().find(|(_, report)| {
+        view.witness.is_some_and(|vote| vote.master == report.id)
+            && report.disk_error.is_none()
+            && founders.iter().all(|(_, other)| other.keys <= report.keys)
+    });
+    let Some((master, report)) = voted.or_else(|| founders.iter().max_by_key(worth)) else {
         return Step::Wait(Reason::WaitingForNodes { nodes: missing });
     };
     let epoch = epoch(master.node.ordinal, report.id);
