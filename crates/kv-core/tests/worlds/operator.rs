@@ -132,10 +132,14 @@ impl World {
         known && self.nodes[i].acts(self.now) && !lost
     }
 
+    /// The volumes of a shard that is being removed are not replaced.
+    fn has_outdated_volume(&self, node: &Node) -> bool {
+        node.storage != self.storage && node.shard < self.spec.shards
+    }
+
     /// Does the provider's part of replacing volumes.
     fn observe_storage(&mut self) {
-        let outdated =
-            || self.nodes.iter().filter(|node| node.storage != self.storage && node.shard < self.spec.shards);
+        let outdated = || self.nodes.iter().filter(|node| self.has_outdated_volume(node));
         let has_extra =
             |shard: &u16| self.sets.get(shard).is_some_and(|nodes| *nodes > self.spec.nodes_per_shard());
         let involved = outdated().map(|node| node.shard).chain(self.spec.volumes.in_progress.iter().copied());
@@ -280,7 +284,7 @@ impl World {
             report: heard.report.clone(),
             silent_ms: self.now - heard.at,
             address: None,
-            template: if (node.template, node.storage) == (self.template, self.storage) {
+            template: if node.template == self.template && !self.has_outdated_volume(node) {
                 Template::Current
             } else {
                 Template::Outdated
