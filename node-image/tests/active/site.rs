@@ -247,15 +247,22 @@ pub fn pair(sites: &mut [Site], to: usize, from: usize) -> (&mut Site, &Site) {
 
 /// Syncs all sites through their streams, or through slot copies alone if `by_copies` is set.
 pub fn heal(sites: &mut [Site], by_copies: bool) {
+    const ROUNDS: usize = 10;
+    const REMAINING_SKEW_MS: u64 = 3000;
     let count = sites.len();
     // The replicator reports clock skew once the sites are in contact.
     let earliest = sites.iter().map(|site| site.now).min().unwrap();
-    sites
-        .iter_mut()
-        .for_each(|site| site.writer.expiry_delay_ms = (site.now - earliest).saturating_sub(3000));
+    sites.iter_mut().for_each(|site| {
+        site.writer.expiry_delay_ms = (site.now - earliest).saturating_sub(REMAINING_SKEW_MS)
+    });
     let lengths = |sites: &[Site]| Vec::from_iter(sites.iter().map(|site| site.stream.len()));
     // A site can answer another site's writes with corrections of its own.
-    let is_quiet = |_| {
+    let is_quiet = |round| {
+        // While a key has expired only at the site whose clock is ahead, each slot copy can make the others rescue it
+        // again. That ends when their clocks catch up.
+        if by_copies && round == ROUNDS {
+            sites.iter_mut().for_each(|site| site.now += REMAINING_SKEW_MS);
+        }
         let before = lengths(sites);
         for (to, from) in (1..count).map(|other| (0, other)).chain((1..count).map(|other| (other, 0))) {
             let (to, from) = pair(sites, to, from);
@@ -270,7 +277,7 @@ pub fn heal(sites: &mut [Site], by_copies: bool) {
             updates.map(|(key, update)| format!("{} {:?}", key.escape_ascii(), Update::decode(update)));
         (site.now, Vec::from_iter(lines))
     };
-    let has_settled = (0..10).any(is_quiet);
+    let has_settled = (0..if by_copies { 2 * ROUNDS } else { ROUNDS }).any(is_quiet);
     assert!(has_settled, "the sites never stop writing: {:#?}", Vec::from_iter(sites.iter().map(latest)));
     sites.windows(2).for_each(|both| both[0].assert_same(&both[1], "after healing"));
 }
