@@ -107,8 +107,9 @@ test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prome
 
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
-test-long: micromamba toolchain ## Run every test at full size, including those on kind
+test-long: toolchain ## Run every test at full size, including those on kind
 	$(call tools_env,$(TOOLS) lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq default-jdk-headless maven)
+	$(MAKE) micromamba
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
 	scripts/install/peer redis >/dev/null
@@ -203,7 +204,7 @@ fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
 
 .PHONY: bench
 bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
-bench: micromamba tools dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
+bench: tools micromamba dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
 	$(call tools_env,$(TOOLS) jq)
 	KV_PEER=$$(scripts/install/peer)
 	KV_PEER_REDIS=$$(scripts/install/peer redis)
@@ -251,7 +252,7 @@ bench-sentinel: tools build ## Compare failover times with Valkey under three Se
 	$(BIN)/kv-e2e bench sentinel
 
 .PHONY: bench-backup
-bench-backup: micromamba tools build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
+bench-backup: tools micromamba build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)
 	$(TOOLS_ENV)
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
