@@ -148,6 +148,9 @@ fn found_with(
     // data becomes master.
     let worth = |(seen, report): &&(&Seen<'_>, &NodeReport)| {
         let healthy = report.disk_error.is_none();
+        // The master of an earlier attempt may have started serving since its last report. Choosing another node
+        // would then give the shard two masters.
+        let has_vote = view.witness.is_some_and(|vote| vote.master == report.id);
         let calm = view.calm == Some(report.id);
         (
             report.data,
@@ -155,18 +158,12 @@ fn found_with(
             report.offset,
             report.keys,
             healthy,
+            has_vote,
             calm,
             Reverse(seen.node.ordinal),
         )
     };
-    // The master of an earlier attempt may have started serving since its last report. Choosing another node
-    // would then give the shard two masters.
-    let voted = founders.iter().find(|(_, report)| {
-        view.witness.is_some_and(|vote| vote.master == report.id)
-            && report.disk_error.is_none()
-            && founders.iter().all(|(_, other)| other.keys <= report.keys)
-    });
-    let Some((master, report)) = voted.or_else(|| founders.iter().max_by_key(worth)) else {
+    let Some((master, report)) = founders.iter().max_by_key(worth) else {
         return Step::Wait(Reason::WaitingForNodes { nodes: missing });
     };
     let epoch = epoch(master.node.ordinal, report.id);
