@@ -257,10 +257,11 @@ pub fn heal(sites: &mut [Site], by_copies: bool) {
     });
     let lengths = |sites: &[Site]| Vec::from_iter(sites.iter().map(|site| site.stream.len()));
     // A site can answer another site's writes with corrections of its own.
+    let may_rescue_again = by_copies && sites.iter().any(|site| site.now != earliest);
     let is_quiet = |round| {
         // While a key has expired only at the site whose clock is ahead, each slot copy can make the others rescue it
         // again. That ends when their clocks catch up.
-        if by_copies && round == ROUNDS {
+        if round == ROUNDS {
             sites.iter_mut().for_each(|site| site.now += REMAINING_SKEW_MS);
         }
         let before = lengths(sites);
@@ -277,7 +278,7 @@ pub fn heal(sites: &mut [Site], by_copies: bool) {
             updates.map(|(key, update)| format!("{} {:?}", key.escape_ascii(), Update::decode(update)));
         (site.now, Vec::from_iter(lines))
     };
-    let has_settled = (0..if by_copies { 2 * ROUNDS } else { ROUNDS }).any(is_quiet);
+    let has_settled = (0..if may_rescue_again { 2 * ROUNDS } else { ROUNDS }).any(is_quiet);
     assert!(has_settled, "the sites never stop writing: {:#?}", Vec::from_iter(sites.iter().map(latest)));
     sites.windows(2).for_each(|both| both[0].assert_same(&both[1], "after healing"));
 }
