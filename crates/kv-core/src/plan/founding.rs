@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use crate::control::NodeReport;
+use crate::control::{Consent, NodeReport};
 use crate::id::{Epoch, NodeId};
 use crate::plan::free::Free;
 use crate::plan::observed::Vote;
@@ -148,8 +148,7 @@ fn found_with(
     // data becomes master.
     let worth = |(seen, report): &&(&Seen<'_>, &NodeReport)| {
         let healthy = report.disk_error.is_none();
-        // The master of an earlier attempt may have started serving since its last report. Choosing another node
-        // would then give the shard two masters.
+        // Keeping the master of an earlier attempt avoids having to fence it.
         let has_vote = view.witness.is_some_and(|vote| vote.master == report.id);
         let calm = view.calm == Some(report.id);
         (
@@ -167,12 +166,22 @@ fn found_with(
         return Step::Wait(Reason::WaitingForNodes { nodes: missing });
     };
     let epoch = epoch(master.node.ordinal, report.id);
+    let reason = reason(master.node.name.clone());
+    if let Some(earlier) = unfenced_master(view).filter(|&earlier| earlier != report.id) {
+        return Step::Do(Action::Prepare { epoch, nodes: vec![earlier], consent: Consent::IfSilent }, reason);
+    }
     let config = ShardConfig { source, ..first_config(view, &founders, report.id, epoch, slots) };
     let then = founders.iter().map(|(_, other)| other.id).filter(|&id| id != report.id).collect();
-    Step::Do(
-        Action::Accept { config: Box::new(config), first: report.id, then },
-        reason(master.node.name.clone()),
-    )
+    Step::Do(Action::Accept { config: Box::new(config), first: report.id, then }, reason)
+}
+
+/// The master of an earlier bootstrap attempt, unless it has promised a newer epoch or lost its volume.
+///
+/// That node may have started serving since its last report, so choosing another could give the shard two
+/// masters. Its reply to a promise request either reveals the configuration or rules out accepting it later.
+fn unfenced_master(view: &View<'_>) -> Option<NodeId> {
+    let vote = view.witness.filter(|vote| view.config.is_none_or(|config| config.epoch < vote.epoch))?;
+    (view.node(vote.master)?.report?.promised <= vote.epoch).then_some(vote.master)
 }
 
 /// Names of nodes that may have an unreported configuration or data. Bootstrap waits until there are none.

@@ -22,6 +22,11 @@ pub(super) fn check_founding(facts: &Facts<'_>, config: &ShardConfig, rules: &mu
     let most = facts.heard().map(|(_, report)| (report.data, report.write_epoch, report.offset)).max();
     let master = facts.heard_from(config.master).map(|(_, r)| (r.data, r.write_epoch, r.offset));
     rules.must(master == most, "the node with the most data must be the first master");
+    let earlier = facts.shard.and_then(|shard| shard.witness).filter(|vote| vote.master != config.master);
+    let may_serve = earlier.is_some_and(|vote| {
+        facts.heard_from(vote.master).is_some_and(|(_, report)| report.promised <= vote.epoch)
+    });
+    rules.must(!may_serve, "the master of an earlier bootstrap attempt must have promised a newer epoch");
 }
 
 pub(super) fn check_election(

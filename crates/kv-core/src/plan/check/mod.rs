@@ -152,7 +152,7 @@ fn check_prepare(facts: &Facts<'_>, epoch: Epoch, nodes: &[NodeId], consent: Con
         nodes.iter().all(|id| facts.heard_from(*id).is_some_and(|(_, report)| report.promised < epoch)),
         "only responsive nodes that have not yet promised may be asked",
     );
-    rules.must(facts.newest.is_some_and(|config| config.epoch < epoch), "an election must use a new epoch");
+    rules.must(facts.newest.is_none_or(|config| config.epoch < epoch), "an election must use a new epoch");
     if let Consent::Renewal(of) = consent {
         rules.must(
             facts.newest.is_some_and(|config| config.epoch == of),
