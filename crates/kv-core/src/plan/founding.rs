@@ -167,8 +167,15 @@ fn found_with(
     };
     let epoch = epoch(master.node.ordinal, report.id);
     let reason = reason(master.node.name.clone());
-    if let Some(earlier) = unfenced_master(view).filter(|&earlier| earlier != report.id) {
-        return Step::Do(Action::Prepare { epoch, nodes: vec![earlier], consent: Consent::IfSilent }, reason);
+    if let Some(earlier) = unfenced_master(view).filter(|earlier| earlier.id != report.id) {
+        // A promise must be persisted, so this step repeats until the disk is repaired or replaced. Lost data is the
+        // more important reason, because the operator asks for a confirmation.
+        let is_blocked = earlier.disk_error.is_some() && view.config.is_none();
+        let reason = if is_blocked { Reason::DiskFull { nodes: view.disk_errors() } } else { reason };
+        return Step::Do(
+            Action::Prepare { epoch, nodes: vec![earlier.id], consent: Consent::IfSilent },
+            reason,
+        );
     }
     let config = ShardConfig { source, ..first_config(view, &founders, report.id, epoch, slots) };
     let then = founders.iter().map(|(_, other)| other.id).filter(|&id| id != report.id).collect();
@@ -179,9 +186,21 @@ fn found_with(
 ///
 /// That node may have started serving since its last report, so choosing another could give the shard two
 /// masters. Its reply to a promise request either reveals the configuration or rules out accepting it later.
-fn unfenced_master(view: &View<'_>) -> Option<NodeId> {
-    let vote = view.witness.filter(|vote| view.config.is_none_or(|config| config.epoch < vote.epoch))?;
-    (view.node(vote.master)?.report?.promised <= vote.epoch).then_some(vote.master)
+fn unfenced_master<'a>(view: &View<'a>) -> Option<&'a NodeReport> {
+    let vote = earlier_attempt(view)?;
+    view.node(vote.master)?.report.filter(|report| report.promised <= vote.epoch)
+}
+
+/// The name of an earlier attempt's master, if it is now a surplus node that the workload has yet to recreate.
+fn absent_master(view: &View<'_>) -> Option<String> {
+    let vote = earlier_attempt(view)?;
+    let ordinal = (view.nodes_wanted()..view.workload_nodes?).find(|&ordinal| vote.epoch.is_for(ordinal))?;
+    Some(view.node_name(ordinal)).filter(|name| view.named(name).is_none())
+}
+
+/// The witness's vote for a configuration that no node has reported.
+fn earlier_attempt(view: &View<'_>) -> Option<Vote> {
+    view.witness.filter(|vote| view.config.is_none_or(|config| config.epoch < vote.epoch))
 }
 
 /// Names of nodes that may have an unreported configuration or data. Bootstrap waits until there are none.
@@ -202,6 +221,7 @@ fn unheard_founders(view: &View<'_>) -> Vec<String> {
     };
     let mut missing = view.missing();
     missing.extend(view.nodes.iter().filter(unheard).map(|seen| seen.node.name.clone()));
+    missing.extend(absent_master(view));
     missing
 }
 

@@ -35,11 +35,14 @@ pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
     }
 }
 
-/// Whether the step installs a configuration that needs the witness's vote. A shard's first configuration
-/// always does.
+/// Whether the step installs a configuration that needs the witness's vote. A bootstrap always does, so that a
+/// retry knows which node may already be serving.
 fn needs_vote(view: &View<'_>, step: &Step) -> bool {
     let Step::Do(Action::Accept { config: new, .. }, _) = step else { return false };
-    view.config.is_none_or(|old| voters::need_witness(view, old, new))
+    view.config.is_none_or(|old| {
+        let is_bootstrap = old.voters().all(|voter| voter.id != new.master);
+        is_bootstrap || voters::need_witness(view, old, new)
+    })
 }
 
 /// Whether the named node is new: not yet a member, or still in its initial sync.

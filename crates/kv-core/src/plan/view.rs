@@ -171,7 +171,12 @@ impl<'a> View<'a> {
 
     /// Names of the nodes that the shard should have.
     pub fn wanted_names(&self) -> impl Iterator<Item = String> {
-        (0..self.nodes_wanted()).map(|ordinal| format!("{}-{}-{ordinal}", self.observed.name, self.index))
+        (0..self.nodes_wanted()).map(|ordinal| self.node_name(ordinal))
+    }
+
+    /// The name of the node with this ordinal.
+    pub fn node_name(&self, ordinal: u16) -> String {
+        format!("{}-{}-{ordinal}", self.observed.name, self.index)
     }
 
     /// Names of the desired nodes that are missing or unresponsive.

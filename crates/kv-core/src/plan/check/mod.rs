@@ -152,12 +152,16 @@ fn check_prepare(facts: &Facts<'_>, epoch: Epoch, nodes: &[NodeId], consent: Con
         nodes.iter().all(|id| facts.heard_from(*id).is_some_and(|(_, report)| report.promised < epoch)),
         "only responsive nodes that have not yet promised may be asked",
     );
-    rules.must(facts.newest.is_none_or(|config| config.epoch < epoch), "an election must use a new epoch");
-    if let Consent::Renewal(of) = consent {
-        rules.must(
-            facts.newest.is_some_and(|config| config.epoch == of),
-            "only the newest configuration may be renewed",
+    let Some(newest) = facts.newest else {
+        let vote = facts.shard.and_then(|shard| shard.witness);
+        return rules.must(
+            vote.is_some_and(|vote| nodes == [vote.master] && vote.epoch < epoch),
+            "before bootstrap, only the master of an earlier attempt may be asked, and for a newer epoch",
         );
+    };
+    rules.must(newest.epoch < epoch, "an election must use a new epoch");
+    if let Consent::Renewal(of) = consent {
+        rules.must(newest.epoch == of, "only the newest configuration may be renewed");
         return match facts.serving() {
             None => rules.must(false, "a renewal requires a serving master"),
             Some((node, _)) => {
@@ -169,7 +173,7 @@ fn check_prepare(facts: &Facts<'_>, epoch: Epoch, nodes: &[NodeId], consent: Con
         };
     }
     if let Some((node, master)) = facts.serving() {
-        let follows = facts.newest.is_some_and(|config| config.source.is_some());
+        let follows = newest.source.is_some();
         let caught_up = facts.heard().any(|(_, other)| {
             other.id != master.id && (follows || master.paused && other.offset == master.offset)
         });
