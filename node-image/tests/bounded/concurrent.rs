@@ -1,7 +1,7 @@
 //! Clients, replication and snapshots that compete for the same memory.
 
 use crate::client::Client;
-use crate::shard::{FULL, MB, Shard, number};
+use crate::shard::{FULL, MB, Proxy, Shard, number};
 use crate::support::group::Group;
 use crate::support::wire::Wire;
 use crate::support::{Process, until};
@@ -183,5 +183,17 @@ fn without_a_container_limit_only_a_tiered_node_limits_its_commands() {
             let reply = Client::connect(node.port).unwrap().run("SETRANGE k 90000000 x").unwrap();
             assert!(reply.starts_with(expected), "{reply}");
         }
+    }
+}
+
+#[test]
+fn the_proxy_refuses_a_subscription_that_exceeds_its_memory() {
+    let Some(shard) = Shard::start("") else { return };
+    let proxy = Proxy::start(&shard.master);
+    for command in ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"] {
+        let mut client = Client::connect(proxy.port).unwrap();
+        let reply = client.run(&format!("{command} {}", "x".repeat(7 * MB))).unwrap();
+        assert!(reply.starts_with("-OOM "), "{command}: {reply:.70}");
+        assert_eq!(client.run(&format!("{command} {}", "x".repeat(MB))).unwrap(), "*3");
     }
 }

@@ -249,6 +249,12 @@ impl Serve<'_> {
     pub fn subscribe(&mut self, args: Args<'_>) -> Result<(), Later> {
         self.alone()?;
         let kind = Kind::of(args);
+        // Each name is stored and buffered once for the client, and once for every node that gets the subscription.
+        let nodes = if kind == Kind::ShardChannel { 1 } else { self.hub.view.shards.len() };
+        let bytes: usize = args.from(1).iter().map(|name| 2 * name.len() + OVERHEAD).sum();
+        if self.refuses_size(bytes.saturating_mul(1 + nodes)) {
+            return Ok(());
+        }
         let names = if kind == Kind::Monitor {
             vec![Vec::new()]
         } else {
