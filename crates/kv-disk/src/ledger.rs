@@ -33,6 +33,8 @@ struct Account {
     len: u64,
     live: u64,
     references: usize,
+    /// The size of the longest record that has been referenced. A pin can keep it readable after its release.
+    longest: usize,
     /// The latest pin number at the time a record was last released.
     died: u64,
     /// Whether the AOF may refer to this segment.
@@ -48,6 +50,7 @@ pub(crate) struct Ledger {
     open: Option<u32>,
     last: u32,
     live: u64,
+    longest: usize,
     pins: Vec<u64>,
     latest_pin: u64,
 }
@@ -88,6 +91,8 @@ impl Ledger {
         let Some(account) = account else { return false };
         account.live += locator.extent();
         account.references += 1;
+        account.longest = account.longest.max(locator.size());
+        self.longest = self.longest.max(locator.size());
         self.live += locator.extent();
         true
     }
@@ -106,6 +111,10 @@ impl Ledger {
 
     pub(crate) fn live(&self) -> u64 {
         self.live
+    }
+
+    pub(crate) fn longest(&self) -> usize {
+        self.longest
     }
 
     pub(crate) fn note_damage(&mut self, segment: u32) {
@@ -145,7 +154,9 @@ impl Ledger {
         let oldest = self.pins.first().copied().unwrap_or(u64::MAX);
         let is_dead = |account: &Account| account.live == 0 && account.died < oldest && !account.is_kept;
         let dead = self.accounts.extract_if(.., |number, account| is_dead(account) && !busy(*number));
-        dead.map(|(number, _)| number).collect()
+        let numbers = dead.map(|(number, _)| number).collect();
+        self.longest = self.accounts.values().map(|account| account.longest).max().unwrap_or(0);
+        numbers
     }
 
     pub(crate) fn space(&self) -> Space {

@@ -223,6 +223,13 @@ impl Store {
         (state.ledger.live(), state.appended - state.synced)
     }
 
+    /// An upper bound on the size of any record that may still be read.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn longest_record(&self) -> usize {
+        self.0.lock().ledger.longest()
+    }
+
     /// The number of bytes appended by this process.
     #[must_use]
     pub fn appended(&self) -> u64 {

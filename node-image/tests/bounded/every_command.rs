@@ -15,6 +15,11 @@ const VALUE: usize = 20 * MB;
 /// At this usage, one copy of the value is allowed and three are fatal, which exposes underestimates.
 const HALF_FULL: usize = 54 * MB;
 
+/// The ways to send a request. The short test uses the first four.
+const WAYS: [&str; 6] =
+    ["direct alone", "direct multi", "direct script", "proxy alone", "proxy multi", "proxy script"];
+const DURING_SNAPSHOT: &str = "during a snapshot";
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Shape {
     TinyElements,
@@ -129,6 +134,9 @@ impl Bench {
 
     fn run(&mut self, section: &Section, template: &str, way: &str) -> io::Result<String> {
         self.prepare(section)?;
+        if way == DURING_SNAPSHOT {
+            self.shard.start_slow_snapshots()?;
+        }
         // Arguments are close to the largest that are accepted. Lua can unpack only 8,000 of them.
         let free = LIMIT - self.usage() - 6 * MB;
         let request = expand(template, 0..if way.ends_with("script") { 2000 } else { free / 400 }, free / 5)
@@ -160,9 +168,7 @@ impl Bench {
 }
 
 /// Returns a description of each case that failed.
-fn failures(setup: Setup, is_quick: bool) -> Vec<String> {
-    const WAYS: [&str; 6] =
-        ["direct alone", "direct multi", "direct script", "proxy alone", "proxy multi", "proxy script"];
+fn failures(setup: Setup, ways: &[&str], is_quick: bool) -> Vec<String> {
     let only = std::env::var("KV_TEST_ONLY").unwrap_or_default();
     let (mut failures, sections) = (Vec::new(), sections());
     let any = &sections.iter().find(|section| section.name == "any").unwrap().requests;
@@ -177,7 +183,7 @@ fn failures(setup: Setup, is_quick: bool) -> Vec<String> {
         let requests =
             section.requests.iter().chain(any.iter().filter(|_| section.builders[0].contains(" k ")));
         for template in requests.filter(|template| !is_quick || template.starts_with('!')) {
-            for way in &WAYS[..if is_quick { 4 } else { WAYS.len() }] {
+            for way in ways {
                 let case = format!("{setup:?} [{}] {template} ({way})", section.name);
                 if !only.split(',').all(|part| case.contains(part)) {
                     continue;
@@ -214,7 +220,8 @@ fn every_command_has_a_case() {
 
 #[test]
 fn the_most_demanding_commands_kill_no_process() {
-    let failures = failures(Setup { shape: Shape::MediumElements, is_tiered: false, is_full: true }, true);
+    let failures =
+        failures(Setup { shape: Shape::MediumElements, is_tiered: false, is_full: true }, &WAYS[..4], true);
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
@@ -223,8 +230,19 @@ fn no_command_kills_a_process_at_scale() {
     let mut all = Vec::new();
     for (is_tiered, is_full) in [(false, true), (false, false), (true, true)] {
         for shape in [Shape::MediumElements, Shape::HugeElement, Shape::TinyElements] {
-            all.extend(failures(Setup { shape, is_tiered, is_full }, false));
+            all.extend(failures(Setup { shape, is_tiered, is_full }, &WAYS, false));
         }
     }
+    assert!(all.is_empty(), "{all:#?}");
+}
+
+#[test]
+fn snapshots_survive_every_command_on_a_huge_element_at_scale() {
+    let setups = [(false, true), (false, false), (true, true)].map(|(is_tiered, is_full)| Setup {
+        shape: Shape::HugeElement,
+        is_tiered,
+        is_full,
+    });
+    let all = setups.map(|setup| failures(setup, &[DURING_SNAPSHOT], false)).concat();
     assert!(all.is_empty(), "{all:#?}");
 }

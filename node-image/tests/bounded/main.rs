@@ -4,6 +4,7 @@
 mod client;
 mod concurrent;
 mod every_command;
+mod huge_elements;
 mod shard;
 #[path = "../support/mod.rs"]
 mod support;

@@ -19,13 +19,29 @@ const PROXY_LIMIT: u64 = 48 << 20;
 pub struct Shard {
     pub master: Process,
     pub replica: Process,
-    _groups: [Group; 2],
+    groups: [Group; 2],
 }
 
 /// A numeric field of `INFO`.
 pub fn number(node: &Process, field: &str) -> io::Result<usize> {
     let info = node.try_connect().and_then(|mut it| redis::cmd("INFO").query::<redis::InfoDict>(&mut it));
     info.map_err(io::Error::other)?.get(field).ok_or_else(|| io::Error::other(format!("no {field}")))
+}
+
+/// Waits until a numeric field of `INFO` is 0. Fails if the node is down.
+fn wait_for_zero(node: &Process, field: &str) -> io::Result<()> {
+    eventually(field, || Some(number(node, field)).filter(|value| !matches!(value, Ok(1..)))).map(drop)
+}
+
+/// Lets a running snapshot finish, and starts an AOF rewrite that waits `delay` microseconds per key.
+fn start_rewrite(node: &Process, delay: usize) -> io::Result<()> {
+    let mut client = Client::connect(node.port)?;
+    client.require("CONFIG SET rdb-key-save-delay 0")?;
+    wait_for_zero(node, "rdb_bgsave_in_progress")?;
+    wait_for_zero(node, "aof_rewrite_in_progress")?;
+    client.require(&format!("CONFIG SET rdb-key-save-delay {delay}"))?;
+    // This fails if an automatic rewrite has just started, which serves the same purpose.
+    client.run("BGREWRITEAOF").map(drop)
 }
 
 impl Shard {
@@ -42,7 +58,7 @@ impl Shard {
         });
         let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
         until("the replica is connected", || replica.info("master_link_status") == "up");
-        Some(Self { master, replica, _groups: groups })
+        Some(Self { master, replica, groups })
     }
 
     pub fn client(&self) -> io::Result<Client> {
@@ -56,6 +72,43 @@ impl Shard {
         let (mut client, used) = (self.client()?, number(&self.master, "used_memory_dataset")? + MB);
         (0..bytes.saturating_sub(used) / STRING)
             .try_for_each(|n| client.run(&format!("SETRANGE filler:{n} {} x", STRING - 1)).map(drop))
+    }
+
+    /// Starts snapshots on both nodes that make almost no progress.
+    pub fn start_slow_snapshots(&self) -> io::Result<()> {
+        [&self.master, &self.replica].into_iter().try_for_each(|node| start_rewrite(node, 1_000_000))
+    }
+
+    /// Rewrites the replica's AOF, so that its next start loads a snapshot instead of replaying commands.
+    pub fn rewrite_replica(&self) -> io::Result<()> {
+        start_rewrite(&self.replica, 0)?;
+        wait_for_zero(&self.replica, "aof_rewrite_in_progress")
+    }
+
+    /// Restarts the replica as a standalone node, and waits until it has loaded its files.
+    pub fn restart_replica(&mut self) -> io::Result<()> {
+        self.replica.stop();
+        self.groups[1].start(&mut self.replica);
+        eventually("the replica has loaded its files", || {
+            if !self.replica.is_running() {
+                return Some(Err(io::Error::other("the replica has exited")));
+            }
+            self.replica.try_connect().and_then(|mut it| redis::cmd("DBSIZE").exec(&mut it)).ok().map(Ok)
+        })
+    }
+
+    /// Makes the replica replace its data in a full resync.
+    pub fn resync(&self) -> io::Result<()> {
+        let mut client = Client::connect(self.replica.port)?;
+        client.require("REPLICAOF NO ONE")?;
+        client.require(&format!("REPLICAOF 127.0.0.1 {}", self.master.port))?;
+        eventually("the replica is connected", || {
+            match self.replica.try_connect().and_then(|mut it| redis::cmd("INFO").query::<String>(&mut it)) {
+                Ok(info) if info.contains("master_link_status:down") => self.client().err().map(Err),
+                Ok(_) => Some(Ok(())),
+                Err(error) => Some(Err(io::Error::other(error))),
+            }
+        })
     }
 
     /// Waits until the replica has applied all writes. Fails if a node is down.

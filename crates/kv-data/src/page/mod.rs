@@ -536,8 +536,12 @@ impl Page {
         };
         let object =
             if short { Object::Value(object) } else { Object::Keyed(Box::new((key.into(), object))) };
+        self.put_object(short.then_some(key), object, meta)
+    }
+
+    /// Like [`Page::put`]. `key` is `None` if the object contains the key.
+    fn put_object(&mut self, key: Option<&[u8]>, object: Object, meta: Meta) -> usize {
         let index = self.objects.get_or_insert_default().add(object);
-        let key = short.then_some(key);
         // The index always fits into two bytes, because a page cannot hold more entries than that.
         self.write(&Head::object(key, index as u16, meta), key.unwrap_or_default(), &[])
     }
@@ -545,6 +549,13 @@ impl Page {
     /// Adds an entry with a new key. [`Page::reserve`] must have made room for it.
     pub(crate) fn insert(&mut self, tag: u8, key: &[u8], value: NewValue<'_>, meta: Meta) {
         let offset = self.put(key, value, meta);
+        self.set_lane(self.len(), tag, offset);
+        self.count += 1;
+    }
+
+    /// Like [`Page::insert`] for a key of more than [`KEY_MAX`] bytes, which is not copied.
+    fn insert_long_key(&mut self, tag: u8, key: Box<[u8]>, value: Value, meta: Meta) {
+        let offset = self.put_object(None, Object::Keyed(Box::new((key, value))), meta);
         self.set_lane(self.len(), tag, offset);
         self.count += 1;
     }

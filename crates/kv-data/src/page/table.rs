@@ -250,6 +250,28 @@ impl Pages {
         object
     }
 
+    /// Adds a new key that is too long to be stored inline, without copying it.
+    pub(crate) fn insert_long_key(
+        &mut self,
+        owner: &mut impl Owner,
+        hash: KeyHash,
+        key: Box<[u8]>,
+        value: Value,
+        meta: Meta,
+    ) {
+        if self.list.is_empty() {
+            self.list.push(owner.new_page());
+        }
+        // The value of such a key is stored out of line, so it does not affect the entry's length.
+        let reserve = |page: &mut Page| page.reserve(page.entry_len(&key, &NewValue::string(b""), meta));
+        while let Some(Err(_)) = self.change(owner, self.page_of(hash), reserve) {
+            self.split_next(owner);
+        }
+        self.change(owner, self.page_of(hash), |page| page.insert_long_key(hash.tag(), key, value, meta));
+        self.len += 1;
+        self.grow(owner);
+    }
+
     /// Preallocates pages for `keys`, which must be inserted next. Does nothing if the table already has
     /// pages.
     pub(crate) fn reserve<'k>(&mut self, owner: &impl Owner, keys: impl Iterator<Item = (&'k [u8], Room)>) {

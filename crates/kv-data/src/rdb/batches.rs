@@ -64,8 +64,16 @@ impl Shared {
         Self { inserter: Mutex::new(inserter), full: Default::default() }
     }
 
-    pub(super) fn into_keyspace(self) -> Keyspace {
-        self.inserter.into_inner().unwrap_or_else(PoisonError::into_inner).keyspace
+    pub(super) fn take_keyspace(&self) -> Keyspace {
+        std::mem::replace(&mut lock(&self.inserter).keyspace, Keyspace::new(1))
+    }
+
+    /// With tiering, spills values until a string of `len` bytes can be read and spilled.
+    pub(super) fn before_long_string(&self, len: usize) {
+        let inserter = &mut *lock(&self.inserter);
+        inserter.spilling.reserve_for(len);
+        // A lasting disk error is reported when the value is inserted.
+        let _ = inserter.make_room();
     }
 
     fn batch(&self, number: usize) -> MutexGuard<'_, Batch> {
@@ -144,16 +152,13 @@ impl<'scope, 'env> Batches<'scope, 'env> {
     }
 
     /// Called after a large value was added. With tiering, inserts the value now, and from then on leaves memory free
-    /// for reading another such value and for the two copies that spilling it takes.
+    /// for another such value.
     #[cold]
     pub(super) fn after_large_value(&mut self, bytes: usize) -> Result<(), RdbErrorKind> {
         if !self.spills {
             return Ok(());
         }
-        {
-            let spilling = &mut lock(&self.shared.inserter).spilling;
-            spilling.headroom = spilling.headroom.max(3 * bytes);
-        }
+        lock(&self.shared.inserter).spilling.reserve_for(bytes);
         self.finish()
     }
 

@@ -8,13 +8,13 @@
 
 use std::io::BufRead;
 
+use super::collection::{Growth, tell_growth};
 use super::raw::{CHUNK, Sink};
-use super::reader::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::{Piece, push_length};
 use super::{Dialect, RdbError, WRITTEN_VERSION, kind, packed};
 use crate::resp::parse_i64;
-use crate::value::{Element, Hash, ValueRef};
+use crate::value::{Element, Hash, LONG, ValueRef};
 
 /// The latest field expiry time that Redis accepts, in the year 4199. A later time makes Redis reject the
 /// whole file.
@@ -102,7 +102,12 @@ pub(super) fn hash<R: BufRead>(
         if time.is_some_and(|time| i64::try_from(time).is_err()) {
             return Ok(None);
         }
-        hash.set_expiring(&field, text, time.map_or(0, |time| time.max(1)));
+        let expire_at = time.map_or(0, |time| time.max(1));
+        if field.len().max(text.len()) >= LONG {
+            hash.set_long(std::mem::take(&mut field), std::mem::take(text), expire_at);
+        } else {
+            hash.set_expiring(&field, text, expire_at);
+        }
         tell_growth(growth, &mut hash);
     }
     Ok(Some(hash))

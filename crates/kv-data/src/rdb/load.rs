@@ -11,6 +11,7 @@ use super::batch::Properties;
 use super::batches::{Batches, Shared};
 use super::pace;
 use super::reader::{Found, NO_DISK, Packing, read_all};
+use super::source::Source;
 use super::{AuxFields, RdbError, RdbErrorKind, SnapshotKey, SnapshotValue};
 use crate::keyspace::{Keyspace, StoredSlots};
 use crate::value::LONG;
@@ -74,14 +75,18 @@ fn load_with(
     let chunks = keyspace.tier().map(|tier| Arc::clone(&tier.parts));
     let failures = chunks.as_ref().map(|chunks| (chunks, chunks.failures()));
     let (databases, stored) = (keyspace.databases(), keyspace.stored_databases());
-    let shared = Shared::new(keyspace, u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+    let shared = Arc::new(Shared::new(keyspace, u64::try_from(now.as_millis()).unwrap_or(u64::MAX)));
+    let source = Source::new(input).before_long_strings({
+        let shared = Arc::clone(&shared);
+        move |len| shared.before_long_string(len)
+    });
     let mut prepare = Some(prepare);
     let mut prepare =
         |aux: &AuxFields| prepare.take().map_or(Ok(()), |prepare| prepare(aux)).map_err(RdbErrorKind::Io);
     let aux = std::thread::scope(|scope| {
         let (batches, segments) = (Batches::new(&shared, scope), HashSet::default());
         let mut loader = Loader { batches, stored, began: Instant::now(), keys: 0, segments, dot: None };
-        let read = read_all(input, chunks.as_ref(), &is_wanted, |found| match found {
+        let read = read_all(source, chunks.as_ref(), &is_wanted, |found| match found {
             Found::Begin(aux) => prepare(aux),
             Found::Growing(value) => {
                 if let Some((error, _)) = failures.and_then(|(chunks, before)| chunks.failure_since(before)) {
@@ -122,7 +127,7 @@ fn load_with(
         });
         read.map_err(|error| loader.batches.earlier_damage().unwrap_or(error))
     })?;
-    Ok(LoadedSnapshot { keyspace: shared.into_keyspace(), aux })
+    Ok(LoadedSnapshot { keyspace: shared.take_keyspace(), aux })
 }
 
 fn missing_segment(number: u64, id: u64) -> RdbErrorKind {

@@ -6,6 +6,7 @@ mod batch;
 mod batches;
 pub(crate) mod chunked;
 mod cold;
+pub(crate) mod collection;
 mod extent;
 pub(crate) mod fields;
 mod finish;

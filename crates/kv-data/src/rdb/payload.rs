@@ -5,7 +5,8 @@
 
 use std::io::{self, Read, Seek, SeekFrom};
 
-use super::reader::{Builder, KeyHeader, collection, skip_key_meta};
+use super::collection::{Builder, collection};
+use super::reader::{KeyHeader, skip_key_meta};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
 use super::{CRC, Dialect, Layout, RdbError, RdbErrorKind, Text, WRITTEN_VERSION, kind, opcode};

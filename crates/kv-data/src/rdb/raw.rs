@@ -4,10 +4,8 @@ use std::io::{self, BufRead, Read};
 
 use kv_crdt::Dot;
 
-use super::reader::{
-    Builder, KeyHeader, SiteMetadata, collection, read_headers, read_stored_headers, skip_module_data,
-    text_score,
-};
+use super::collection::{Builder, collection, text_score};
+use super::reader::{KeyHeader, SiteMetadata, read_headers, read_stored_headers, skip_module_data};
 use super::source::{Source, split_plain};
 use super::{AuxFields, Dialect, RdbError, RdbErrorKind, fields, kind, lzf, streams};
 use crate::keyspace::Usage;

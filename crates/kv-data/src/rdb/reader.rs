@@ -8,17 +8,17 @@ use std::sync::Arc;
 use kv_core::id::Epoch;
 use kv_crdt::{Dot, Wire};
 
+use super::collection::{Builder, collection};
 use super::raw::skip_value;
 use super::source::{Source, split_plain, split_string};
 use super::{
-    AuxFields, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, chunked, fields, kind,
-    opcode, packed, streams,
+    AuxFields, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, chunked, kind, opcode,
 };
 use crate::keyspace::{ResidentEntry, Usage};
 use crate::page::Stub;
 use crate::types;
 use crate::value::chunked::ChunkTable;
-use crate::value::{End, Hash, Kind, LONG, List, Set, Shape, Str, Value, ValueRef, ZSet};
+use crate::value::{LONG, Str, Value, ValueRef};
 
 /// Keys in error messages are truncated to this many bytes.
 const MAX_KEY_IN_ERRORS: usize = 128;
@@ -80,7 +80,7 @@ pub fn read_keys(
 ) -> Result<AuxFields, RdbError> {
     let mut shown = u64::MAX;
     read_all(
-        input,
+        Source::new(input),
         None,
         |_| false,
         |found| match found {
@@ -89,7 +89,7 @@ pub fn read_keys(
                 shown = databases as u64;
                 Ok(())
             }
-            Found::Item(_) | Found::Dot(_) | Found::End => Ok(()),
+            Found::Begin(_) | Found::Item(_) | Found::Dot(_) | Found::End => Ok(()),
             _ => Err(NO_DISK),
         },
     )
@@ -121,7 +121,7 @@ pub(super) enum Found<'a> {
         number: u64,
         id: u64,
     },
-    /// A collection is about to be read. These are the auxiliary fields so far.
+    /// A value that may be large is about to be read. These are the auxiliary fields so far.
     Begin(&'a AuxFields),
     /// The collection being read has grown. The receiver may split it into chunks.
     Growing(Option<&'a mut Value>),
@@ -136,28 +136,16 @@ pub(super) enum Found<'a> {
     End,
 }
 
-/// A callback that runs whenever the collection being read has grown.
-pub(super) type Growth<'a> = Option<&'a mut dyn FnMut(&mut Value)>;
-
-/// Runs the growth callback for a collection of a concrete type.
-pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
-    if let Some(tell) = growth {
-        let mut value = std::mem::take(typed).into_value();
-        tell(&mut value);
-        *typed = T::of_mut(&mut value).map(std::mem::take).unwrap_or_default();
-    }
-}
-
 /// Like [`read_keys`], for a snapshot that may refer to values on disk. Growth is only reported if `chunks` is
 /// given. `takes_packed` selects the keys whose strings may be passed on still compressed or, if they are long,
 /// as a [`Value`].
 pub(super) fn read_all(
-    input: impl BufRead,
+    source: Source<impl BufRead>,
     chunks: Option<&Arc<ChunkTable>>,
     takes_packed: impl Fn(&[u8]) -> bool,
     visit: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<AuxFields, RdbError> {
-    read_items(input, chunks, takes_packed, None, visit)
+    read_items(source, chunks, takes_packed, None, visit)
 }
 
 /// Everything that precedes a value in a snapshot.
@@ -217,17 +205,16 @@ pub(super) fn read_stored_headers<R: BufRead>(
         }
         Ok(())
     };
-    read_items(input, None, |_| false, Some(&mut read), visit)
+    read_items(Source::new(input), None, |_| false, Some(&mut read), visit)
 }
 
 fn read_items<R: BufRead>(
-    input: R,
+    mut source: Source<R>,
     chunks: Option<&Arc<ChunkTable>>,
     takes_packed: impl Fn(&[u8]) -> bool,
     mut values: Option<ValueReader<'_, R>>,
     mut visit: impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<AuxFields, RdbError> {
-    let mut source = Source::new(input);
     let version = header(&mut source)?;
     let dialect = Dialect::of(version);
     let mut aux = AuxFields::default();
@@ -322,6 +309,7 @@ fn read_items<R: BufRead>(
                     shown.map_err(|kind| source.error(kind))?;
                     continue;
                 }
+                visit(Found::Begin(&aux)).map_err(|kind| source.error(kind))?;
                 source.string(&mut key)?;
                 let content = if kind == kind::STRING {
                     source.string(&mut text)?;
@@ -331,7 +319,7 @@ fn read_items<R: BufRead>(
                         SnapshotValue::Text(&text)
                     }
                 } else {
-                    let mut outcome = chunks.map_or(Ok(()), |_| visit(Found::Begin(&aux)));
+                    let mut outcome = Ok(());
                     let mut tell = |value: &mut Value| {
                         if outcome.is_ok() {
                             outcome = visit(Found::Growing(Some(value)));
@@ -345,8 +333,8 @@ fn read_items<R: BufRead>(
                     let value =
                         collection(&mut source, (kind, version), &key, &mut text, (&mut builder, growth));
                     outcome.map_err(|kind| source.error(kind))?;
-                    if text.capacity().max(builder.first.capacity()) >= LONG {
-                        (text, builder.first) = (Vec::new(), Vec::new());
+                    if text.capacity() >= LONG {
+                        text = Vec::new();
                     }
                     SnapshotValue::Collection(value?)
                 };
@@ -459,207 +447,6 @@ pub(super) fn skip_module_data<R: BufRead>(source: &mut Source<R>) -> Result<u64
     }
 }
 
-fn shown(key: &[u8]) -> String {
+pub(super) fn shown(key: &[u8]) -> String {
     String::from_utf8_lossy(key.get(..MAX_KEY_IN_ERRORS).unwrap_or(key)).into_owned()
-}
-
-/// Builds a collection from its entries.
-#[derive(Default)]
-pub(crate) struct Builder {
-    /// The first half of a pair, until the second half arrives.
-    first: Vec<u8>,
-    half: bool,
-    wrong: bool,
-    shape: Option<Shape>,
-}
-
-impl Builder {
-    /// Creates a builder for collections of the given shape.
-    pub(super) fn shaped(shape: Shape) -> Self {
-        Self { shape: Some(shape), ..Self::default() }
-    }
-
-    /// Returns the empty collection to start from.
-    fn empty<T: Kind>(&self) -> Value {
-        let mut value = T::default().into_value();
-        self.shape.into_iter().for_each(|shape| shape.before_elements(&mut value));
-        value
-    }
-
-    fn add(&mut self, value: &mut Value, entry: &[u8]) {
-        match value {
-            Value::Str(_) | Value::Stream(_) | Value::Module(_) => {}
-            Value::List(list) => list.push(End::Right, entry),
-            Value::Set(set) => _ = set.insert(entry),
-            Value::Hash(_) | Value::ZSet(_) if !self.half => {
-                self.first.clear();
-                self.first.extend_from_slice(entry);
-                self.half = true;
-            }
-            Value::Hash(hash) => {
-                hash.set(&self.first, entry);
-                self.half = false;
-            }
-            Value::ZSet(zset) => {
-                match number(entry) {
-                    Some(score) => _ = zset.set(&self.first, score),
-                    None => self.wrong = true,
-                }
-                self.half = false;
-            }
-        }
-    }
-
-    /// Returns `None` if any entry was invalid. Resets the builder for the next collection.
-    fn finish(&mut self) -> Option<()> {
-        let Self { half, wrong, .. } = *self;
-        (self.half, self.wrong) = (false, false);
-        (!half && !wrong).then_some(())
-    }
-}
-
-/// Reads any value but a string. It may be an empty collection.
-pub(crate) fn collection<R: BufRead>(
-    source: &mut Source<R>,
-    (kind, version): (u8, u16),
-    key: &[u8],
-    text: &mut Vec<u8>,
-    (builder, growth): (&mut Builder, &mut Growth<'_>),
-) -> Result<Value, RdbError> {
-    let corrupt =
-        |source: &Source<R>, what| source.error(RdbErrorKind::CorruptValue { key: shown(key), what });
-    let module = if kind == kind::MODULE { source.length()? } else { 0 };
-    let mut value = match kind {
-        kind::MODULE if let Some(found) = types::by_rdb_id(module) => {
-            return (found.read)(module, source)?.ok_or_else(|| corrupt(source, found.invalid));
-        }
-        _ if fields::is_expiring(kind, version) => {
-            let empty = Hash::of_mut(&mut builder.empty::<Hash>()).map(std::mem::take).unwrap_or_default();
-            let hash = fields::hash(source, kind, text, empty, growth)?;
-            return hash
-                .map(Value::from)
-                .ok_or_else(|| corrupt(source, "the hash fields or their expiry times are invalid"));
-        }
-        _ if streams::is_stream(kind, version) => {
-            let stream = streams::stream(source, kind, text, growth)?;
-            return stream.map(Value::from).ok_or_else(|| corrupt(source, "the stream is inconsistent"));
-        }
-        kind::LIST | kind::LIST_ZIPLIST | kind::LIST_QUICKLIST | kind::LIST_QUICKLIST_2 => {
-            List::default().into_value()
-        }
-        kind::SET | kind::SET_INTSET | kind::SET_LISTPACK => builder.empty::<Set>(),
-        kind::HASH | kind::HASH_ZIPMAP | kind::HASH_ZIPLIST | kind::HASH_LISTPACK => builder.empty::<Hash>(),
-        kind::ZSET | kind::ZSET_2 | kind::ZSET_ZIPLIST | kind::ZSET_LISTPACK => builder.empty::<ZSet>(),
-        _ => return Err(source.error(RdbErrorKind::UnsupportedType { key: shown(key), kind })),
-    };
-    let mut add = |entry: &[u8]| {
-        builder.add(&mut value, entry);
-        growth.iter_mut().for_each(|tell| tell(&mut value));
-    };
-    let read = match kind {
-        kind::LIST | kind::SET => entries(source, 1, text, add)?,
-        kind::HASH => entries(source, 2, text, add)?,
-        kind::ZSET | kind::ZSET_2 => zset(source, kind, text, &mut value, growth)?,
-        kind::LIST_QUICKLIST => quicklist(source, false, text, add)?,
-        kind::LIST_QUICKLIST_2 => quicklist(source, true, text, add)?,
-        _ => {
-            source.string(text)?;
-            match kind {
-                kind::HASH_ZIPMAP => packed::zipmap(text, &mut add),
-                kind::SET_INTSET => packed::intset(text, &mut add),
-                kind::LIST_ZIPLIST | kind::ZSET_ZIPLIST | kind::HASH_ZIPLIST => {
-                    packed::ziplist(text, &mut add)
-                }
-                _ => packed::listpack(text, &mut add),
-            }
-        }
-    };
-    let whole = builder.finish();
-    read.and(whole)
-        .map(|()| value)
-        .ok_or_else(|| corrupt(source, "a packed collection or a score cannot be decoded"))
-}
-
-/// Reads a count, and `width` strings for each item.
-fn entries<R: BufRead>(
-    source: &mut Source<R>,
-    width: u64,
-    text: &mut Vec<u8>,
-    mut add: impl FnMut(&[u8]),
-) -> Result<Option<()>, RdbError> {
-    let count =
-        source.length()?.checked_mul(width).ok_or_else(|| source.corrupt("an element count is too large"))?;
-    for _ in 0..count {
-        source.string(text)?;
-        add(text);
-    }
-    Ok(Some(()))
-}
-
-fn number(text: &[u8]) -> Option<f64> {
-    std::str::from_utf8(text).ok()?.parse::<f64>().ok().filter(|score| !score.is_nan())
-}
-
-fn zset<R: BufRead>(
-    source: &mut Source<R>,
-    kind: u8,
-    text: &mut Vec<u8>,
-    value: &mut Value,
-    growth: &mut Growth<'_>,
-) -> Result<Option<()>, RdbError> {
-    for _ in 0..source.length()? {
-        source.string(text)?;
-        let score = match kind {
-            kind::ZSET_2 => Some(f64::from_le_bytes(source.array()?)).filter(|score| !score.is_nan()),
-            _ => text_score(source)?,
-        };
-        let (Some(score), Value::ZSet(zset)) = (score, &mut *value) else { return Ok(None) };
-        zset.set(text, score);
-        growth.iter_mut().for_each(|tell| tell(value));
-    }
-    Ok(Some(()))
-}
-
-/// Reads a score in the original sorted set format: either a special-value marker, or a length followed by
-/// decimal digits.
-pub(super) fn text_score<R: BufRead>(source: &mut Source<R>) -> Result<Option<f64>, RdbError> {
-    Ok(match source.byte()? {
-        253 => None,
-        254 => Some(f64::INFINITY),
-        255 => Some(f64::NEG_INFINITY),
-        len => {
-            let mut digits = Vec::new();
-            source.append(len.into(), &mut digits)?;
-            number(&digits)
-        }
-    })
-}
-
-/// Reads a quicklist, which is a sequence of packed lists. In version 2, large elements are stored as
-/// separate plain nodes.
-fn quicklist<R: BufRead>(
-    source: &mut Source<R>,
-    second: bool,
-    text: &mut Vec<u8>,
-    mut add: impl FnMut(&[u8]),
-) -> Result<Option<()>, RdbError> {
-    const PLAIN: u64 = 1;
-    const PACKED: u64 = 2;
-    for _ in 0..source.length()? {
-        let container = if second { source.length()? } else { PACKED };
-        source.string(text)?;
-        let read = match container {
-            PLAIN => {
-                add(text);
-                Some(())
-            }
-            PACKED if second => packed::listpack(text, &mut add),
-            PACKED => packed::ziplist(text, &mut add),
-            _ => None,
-        };
-        if read.is_none() {
-            return Ok(None);
-        }
-    }
-    Ok(Some(()))
 }

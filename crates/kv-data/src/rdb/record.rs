@@ -3,7 +3,7 @@
 
 use kv_disk::Locator;
 
-use super::reader::{Builder, collection};
+use super::collection::{Builder, collection};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
 use super::{Dialect, FIRST_OF_VALKEY, Layout, kind, streams};

@@ -4,6 +4,7 @@
 use std::io::{BufRead, ErrorKind};
 
 use super::{CRC, RdbError, RdbErrorKind, lzf};
+use crate::value::LONG;
 
 /// Maximum preallocation for a declared length before the data has arrived.
 const CHUNK: usize = 64 * 1024;
@@ -25,11 +26,32 @@ pub(crate) struct Source<R> {
     taken: usize,
     crc: crc_fast::Digest,
     packed: Vec<u8>,
+    before_long_string: Option<Box<dyn Fn(usize) + Send>>,
 }
 
 impl<R: BufRead> Source<R> {
     pub fn new(input: R) -> Self {
-        Self { input, consumed: 0, taken: 0, crc: crc_fast::Digest::new(CRC), packed: Vec::new() }
+        Self {
+            input,
+            consumed: 0,
+            taken: 0,
+            crc: crc_fast::Digest::new(CRC),
+            packed: Vec::new(),
+            before_long_string: None,
+        }
+    }
+
+    /// Calls `prepare` with the length of each long string before that string is read into memory.
+    pub fn before_long_strings(self, prepare: impl Fn(usize) + Send + 'static) -> Self {
+        Self { before_long_string: Some(Box::new(prepare)), ..self }
+    }
+
+    fn announce_string(&self, len: u64) {
+        if len >= LONG as u64
+            && let Some(prepare) = &self.before_long_string
+        {
+            prepare(usize::try_from(len).unwrap_or(usize::MAX));
+        }
     }
 
     pub fn error(&self, kind: RdbErrorKind) -> RdbError {
@@ -120,6 +142,7 @@ impl<R: BufRead> Source<R> {
     /// Appends exactly `len` bytes to `out`. The buffer grows only as data arrives, so a bogus length cannot
     /// exhaust memory.
     pub fn append(&mut self, len: u64, out: &mut Vec<u8>) -> Result<(), RdbError> {
+        self.announce_string(len);
         out.reserve(usize::try_from(len).unwrap_or(CHUNK).min(CHUNK));
         self.bytes_in_parts(len, |part| {
             out.extend_from_slice(part);
@@ -256,7 +279,8 @@ impl<R: BufRead> Source<R> {
         if !lzf::is_possible(len, claimed) {
             return Err(self.corrupt("a compressed string claims an impossible length"));
         }
-        if len >= crate::value::LONG as u64 {
+        self.announce_string(claimed);
+        if len >= LONG as u64 {
             return self.decompress_in_parts(len, claimed as usize, |_, part| {
                 out.extend_from_slice(part);
                 Ok(())

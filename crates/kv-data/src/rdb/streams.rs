@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
-use super::reader::{Growth, tell_growth};
+use super::collection::{Growth, tell_growth};
 use super::source::Source;
 use super::writer::Piece;
 use super::{FIRST_OF_VALKEY, RdbError, RdbErrorKind, kind};
-use crate::value::Stream;
 use crate::value::stream::{Group, Idempotence, Marks, Message, Node, Retention, StreamId, Totals};
+use crate::value::{LONG, Stream};
 
 /// The RDB type for a stream: `usual`, unless that type cannot represent the stream's state.
 pub(super) fn kind_for(stream: &Stream, usual: u8) -> u8 {
@@ -126,8 +126,9 @@ pub(super) fn stream<R: BufRead>(
         source.string(text)?;
         let Ok(id) = text.as_slice().try_into().map(StreamId::from_bytes) else { return Ok(None) };
         source.string(text)?;
-        // Copy the bytes, so that the block has no spare capacity.
-        if !stream.load_node(id, text.as_slice().into()) {
+        let mut block = if text.len() >= LONG { std::mem::take(text) } else { text.clone() };
+        block.shrink_to_fit();
+        if !stream.load_node(id, block) {
             return Ok(None);
         }
         tell_growth(growth, &mut stream);

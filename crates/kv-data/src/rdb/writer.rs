@@ -392,7 +392,7 @@ impl RdbWriter {
 
     /// Appends uncompressed bytes of the string or module value whose header was written last.
     pub fn text(&mut self, part: &[u8]) {
-        self.out.bytes.extend_from_slice(part);
+        self.out.raw(part);
     }
 
     /// Appends about `budget` bytes of blocks for the stream whose header was written last, starting after

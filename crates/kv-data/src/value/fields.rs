@@ -1,13 +1,13 @@
 //! Stores the fields of a large hash or the members of a large set in [`Pages`]. Set members are fields with
 //! empty values.
 
-use super::Seed;
 use super::compaction::{Cursor, Mover, Progress, Within};
 use super::counts::Counts;
 use super::deadlines::Deadlines;
 use super::snapshot::{FieldCursor, Snapshots};
 use super::traversal::{Element, PageCursor, Reader, Tap, TapNumbers, Tapped};
-use crate::page::entry::{Entry, Meta};
+use super::{Seed, Str};
+use crate::page::entry::{Entry, KEY_MAX, Meta};
 use crate::page::table::{KeyHash, Owner, Pages, Place};
 use crate::page::{NewValue, Page};
 
@@ -134,6 +134,28 @@ impl Fields {
         self.pages.insert(&mut self.hasher, hash, found, field, value, meta);
         self.recount(self.pages.page_of(hash));
         found.is_none()
+    }
+
+    /// Like [`Fields::set_expiring`], but does not copy a long field or value.
+    pub(super) fn set_long(&mut self, field: Vec<u8>, value: Vec<u8>, expire_at: u64) {
+        self.remove(&field);
+        self.before_write(&field);
+        reschedule(&mut self.deadlines, &field, 0, expire_at);
+        let (hash, meta) = (self.hasher.hash(&field), Meta::expiring(expire_at));
+        let value = Str::from_buffer(value).into();
+        if field.len() > KEY_MAX {
+            self.pages.insert_long_key(&mut self.hasher, hash, field.into(), value, meta);
+        } else {
+            self.pages.insert(
+                &mut self.hasher,
+                hash,
+                None,
+                &field,
+                NewValue::of(value, &mut Str::default()),
+                meta,
+            );
+        }
+        self.recount(self.pages.page_of(hash));
     }
 
     /// Sets the expiry time of an existing field, where 0 removes the TTL.

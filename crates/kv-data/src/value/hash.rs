@@ -117,6 +117,13 @@ impl Hash {
         }
     }
 
+    /// Like [`Hash::set_expiring`] for a long field or value, which is not copied unless the hash is tiered.
+    pub(crate) fn set_long(&mut self, field: Vec<u8>, value: Vec<u8>, expire_at: u64) {
+        if let Some(fields) = self.table() {
+            fields.set_long(field, value, expire_at);
+        }
+    }
+
     /// Sets the expiry time of an existing field, where 0 removes the TTL.
     pub fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
         if let Some(fields) = self.table() {

@@ -130,6 +130,13 @@ impl Large<Fields> {
         }
     }
 
+    pub(super) fn set_long(&mut self, field: Vec<u8>, value: Vec<u8>, expire_at: u64) {
+        match self {
+            Self::Whole(fields) => fields.set_long(field, value, expire_at),
+            Self::Chunked(_) => _ = self.set_expiring(&field, &value, expire_at),
+        }
+    }
+
     pub(super) fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
         match self {
             Self::Whole(fields) => fields.set_expiry(field, expire_at),

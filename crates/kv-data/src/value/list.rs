@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 
 use either::Either;
 
@@ -185,6 +186,11 @@ impl Chunks {
 
     fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
         let index = if end == End::Left { 0 } else { self.chunks.len().checked_sub(1)? };
+        if self.is_oversized(index) {
+            let text = self.chunk(index)?.first()?.1.text().into();
+            self.remove(index);
+            return Some(text);
+        }
         self.widen(index);
         self.change(index, |chunk| {
             let (place, item) = if end == End::Left { chunk.first()? } else { chunk.last()? };
@@ -239,18 +245,32 @@ impl Chunks {
         Some(result)
     }
 
+    /// Removes a whole chunk. Unlike [`Chunks::change`], this does not copy the chunk for a traversal.
+    fn remove(&mut self, index: usize) {
+        self.len -= self.chunks.get(index).map_or(0, Packed::len);
+        self.replace(index..index + 1, Vec::new());
+    }
+
+    /// Whether a chunk consists of one element that is too long to share a chunk.
+    fn is_oversized(&self, index: usize) -> bool {
+        self.chunks.get(index).is_some_and(|chunk| chunk.size() > 2 * CHUNK_BYTES && chunk.len() == 1)
+    }
+
+    /// Inserts a chunk of new elements.
+    fn add(&mut self, index: usize, chunk: Packed) {
+        self.len += chunk.len();
+        self.replace(index..index, vec![chunk]);
+    }
+
     fn replace(&mut self, range: Range<usize>, parts: Vec<Packed>) {
-        for cursor in self.taps.all() {
-            range
-                .clone()
-                .zip(self.chunks.range(range.clone()))
-                .for_each(|(index, chunk)| cursor.before(index, chunk));
-            cursor.removed(range.clone());
-        }
         for chunk in self.chunks.drain(range.clone()) {
             self.snapshots.before_write(range.start, &chunk);
             self.snapshots.shift(range.start, -1);
             self.bytes -= chunk.size();
+            if self.taps.is_set() {
+                let chunk = Arc::new(chunk);
+                self.taps.all().for_each(|cursor| cursor.removed(range.start, &chunk));
+            }
         }
         for chunk in parts.into_iter().rev() {
             self.bytes += chunk.size();
@@ -280,7 +300,11 @@ impl Chunks {
                 let Some(chunk) = self.chunks.get(index) else { break };
                 let cut = surplus.min(chunk.len());
                 let kept = if left { cut..chunk.len() } else { 0..chunk.len() - cut };
-                self.change(index, |chunk| chunk.keep(kept));
+                if kept.is_empty() {
+                    self.remove(index);
+                } else {
+                    self.change(index, |chunk| chunk.keep(kept));
+                }
                 surplus -= cut;
             }
         }
@@ -348,6 +372,17 @@ impl List {
     /// Pushes an element onto the given end.
     pub fn push(&mut self, end: End, item: &[u8]) {
         self.push_within(Limits::current(), end, item);
+    }
+
+    /// Appends a long element without copying it, unless the list is tiered.
+    pub(crate) fn push_long(&mut self, item: Vec<u8>) {
+        if self.chunked().is_some() {
+            return self.push(End::Right, &item);
+        }
+        self.change(Limits::current(), |chunks| {
+            chunks.chunks.back_mut().into_iter().for_each(Packed::tighten);
+            chunks.add(chunks.chunks.len(), Packed::from_element(item));
+        });
     }
 
     pub(super) fn push_within(&mut self, limits: Limits, end: End, item: &[u8]) {
@@ -430,6 +465,11 @@ impl List {
         }
         self.change(limits, |chunks| {
             let Some((chunk, position)) = chunks.locate(index) else { return false };
+            if chunks.is_oversized(chunk) {
+                chunks.remove(chunk);
+                chunks.add(chunk, Packed::from_element(item.to_vec()));
+                return true;
+            }
             let replaced = chunks.change(chunk, |chunk| {
                 let (place, _) = chunk.places().nth(position)?;
                 chunk.replace(place, &Encoded::text(item));
@@ -451,6 +491,9 @@ impl List {
         let element = Encoded::text(item);
         self.change(limits, |chunks| match chunks.locate(index) {
             None => chunks.push(End::Right, &element),
+            Some((chunk, _)) if chunks.is_oversized(chunk) => {
+                chunks.add(chunk, Packed::from_element(item.to_vec()))
+            }
             Some((chunk, position)) => {
                 chunks.change(chunk, |chunk| {
                     let place = chunk.places().nth(position);
@@ -481,8 +524,8 @@ impl List {
                 rest -= 1;
                 let before = chunks.chunks.len();
                 let at = if from == End::Left { index } else { rest };
-                // A snapshot copies each chunk that is passed to `change`.
-                if !chunks.snapshots.any()
+                // Snapshots and traversals copy each chunk that is passed to `change`.
+                if !(chunks.snapshots.any() || chunks.taps.is_set())
                     || chunks.chunk(at).is_some_and(|chunk| chunk.find(&element).is_some())
                 {
                     chunks.change(at, |chunk| left -= chunk.remove_equal(from, left, &element));

@@ -58,6 +58,7 @@ pub use set::Set;
 pub use snapshot::Step;
 pub(crate) use snapshot::{Snapshot, StringSnapshot};
 pub use stream::Stream;
+pub(crate) use string::move_tail;
 pub use string::{LONG, Str};
 pub use text::Text;
 pub use traversal::{Element, ElementCursor, ReadMode, Sink, Tap};

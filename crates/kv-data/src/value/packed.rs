@@ -73,6 +73,19 @@ impl<'a> Iterator for Groups<'a> {
 pub(super) struct Packed(Box<[u8]>);
 
 impl Packed {
+    /// Creates a block with one element, in the element's own buffer.
+    pub(super) fn from_element(mut text: Vec<u8>) -> Self {
+        let element = Encoded::text(&text);
+        let mut prefix = Self::default();
+        prefix.splice(HEADER..HEADER, &[&[element.code | ABSENT << 4], element.head()]);
+        prefix.count(1);
+        // An integer has no body.
+        text.truncate(element.body.len());
+        text.reserve_exact(prefix.0.len());
+        text.splice(..0, prefix.0);
+        Self(text.into_boxed_slice())
+    }
+
     /// Returns the whole block, including spare capacity, without reading its memory.
     #[inline]
     pub(super) fn block(&self) -> &[u8] {

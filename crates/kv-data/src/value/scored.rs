@@ -273,6 +273,16 @@ impl Scored {
         Some(before)
     }
 
+    /// Like [`Scored::set`], but does not copy the name.
+    pub(super) fn set_long(&mut self, name: Vec<u8>, score: f64) {
+        self.remove(&name);
+        self.before(&name, Some(score));
+        let hash = self.index.hash(&name);
+        let id = self.members.add(Member { name: Name::Long(Box::new(name.into())), score });
+        self.index.insert_new(hash, Handle::new(hash, id));
+        self.tree.insert(is_before(&self.members, score, self.members.name(id)), Pair::new(score, id));
+    }
+
     /// Removes a member and returns its score.
     pub(super) fn remove(&mut self, name: &[u8]) -> Option<f64> {
         self.before(name, None);

@@ -137,6 +137,16 @@ impl Set {
         }
     }
 
+    /// Like [`Set::insert`] for a long member, which is not copied unless the set is tiered.
+    pub(crate) fn insert_long(&mut self, member: Vec<u8>) {
+        if !matches!(self.0, Form::Table(_)) {
+            self.grow(Limits::current(), &member, false);
+        }
+        if let Form::Table(members) = &mut self.0 {
+            members.set_long(member, Vec::new(), 0);
+        }
+    }
+
     /// Converts the set to the next encoding that can also hold `member`.
     fn grow(&mut self, limits: Limits, member: &[u8], may_pack: bool) {
         let longest = self.iter().map(|member| member.len()).fold(member.len(), usize::max);

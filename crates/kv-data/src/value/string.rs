@@ -13,6 +13,19 @@ const EMBEDDED_MAX: usize = 44;
 /// Strings of at least this length are shared with snapshots, which write them incrementally.
 pub const LONG: usize = 1024 * 1024;
 
+/// Like [`Vec::split_off`], but shrinks `buffer` during the copy, so that only about [`LONG`] bytes are in memory twice.
+pub(crate) fn move_tail(buffer: &mut Vec<u8>, at: usize) -> Vec<u8> {
+    // The pages of a large zeroed allocation take no memory until they are written.
+    let mut tail = vec![0; buffer.len().saturating_sub(at)];
+    for part in tail.rchunks_mut(LONG) {
+        part.copy_from_slice(buffer.drain(buffer.len() - part.len()..).as_slice());
+        if buffer.capacity() - buffer.len() >= LONG {
+            buffer.shrink_to_fit();
+        }
+    }
+    tail
+}
+
 #[derive(Clone, Debug)]
 enum Bytes {
     Own(Vec<u8>),

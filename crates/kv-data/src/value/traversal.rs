@@ -8,10 +8,10 @@
 //! A collection can have one tap per [`Reader`], so a snapshot and a slot migration can read it concurrently.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kv_disk::ReadError;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::packed::Packed;
 use super::{ModuleValue, Stream, Unreadable, Value};
@@ -361,8 +361,8 @@ pub(super) struct ListCursor {
     marks: VecDeque<u32>,
     /// Number of leading marks known to be 0.
     clear: usize,
-    /// Copies of chunks saved before they were modified, keyed by sequence number.
-    saved: BTreeMap<u32, Packed>,
+    /// The chunks that were modified or removed before they were emitted, keyed by sequence number.
+    saved: BTreeMap<u32, Arc<Packed>>,
     /// Sequence number of the next chunk to emit.
     next: u32,
 }
@@ -375,9 +375,14 @@ impl ListCursor {
 
     /// Saves a chunk that is about to change, unless it has already been emitted.
     pub(super) fn before(&mut self, index: usize, chunk: &Packed) {
+        self.save(index, || Arc::new(chunk.clone()));
+    }
+
+    fn save(&mut self, index: usize, chunk: impl FnOnce() -> Arc<Packed>) {
         if let Some(mark) = self.marks.get_mut(index).filter(|mark| **mark > 0) {
-            self.saved.insert(*mark - 1, chunk.clone());
+            let chunk = chunk();
             self.tap.lock().saved += chunk.size();
+            self.saved.insert(*mark - 1, chunk);
             *mark = 0;
         }
     }
@@ -388,10 +393,11 @@ impl ListCursor {
         self.clear += usize::from(index <= self.clear);
     }
 
-    /// Records that the chunks in `range` were removed. They must have been saved first.
-    pub(super) fn removed(&mut self, range: Range<usize>) {
-        self.clear -= range.end.min(self.clear).saturating_sub(range.start);
-        self.marks.drain(range);
+    /// Records that the chunk at `index` was removed, and keeps the chunk unless it has already been emitted.
+    pub(super) fn removed(&mut self, index: usize, chunk: &Arc<Packed>) {
+        self.save(index, || Arc::clone(chunk));
+        self.clear -= usize::from(index < self.clear);
+        self.marks.remove(index);
     }
 
     /// Emits the next chunk. Returns false if none remains.
@@ -417,6 +423,39 @@ impl ListCursor {
     }
 }
 
+/// A set of member names. Long names are stored as randomly seeded 128-bit hashes, so that they are not copied.
+#[derive(Debug)]
+struct NameSet {
+    short: HashSet<Box<[u8]>>,
+    long: HashSet<u128>,
+    seed: u64,
+}
+
+impl NameSet {
+    fn new() -> Self {
+        Self { short: HashSet::new(), long: HashSet::new(), seed: fastrand::u64(..) }
+    }
+
+    fn hash_if_long(&self, name: &[u8]) -> Option<u128> {
+        (name.len() >= super::LONG).then(|| xxh3_128_with_seed(name, self.seed))
+    }
+
+    fn contains(&self, name: &[u8]) -> bool {
+        self.hash_if_long(name).map_or_else(|| self.short.contains(name), |hash| self.long.contains(&hash))
+    }
+
+    /// Returns the memory that the name takes.
+    fn insert(&mut self, name: &[u8]) -> usize {
+        const ENTRY: usize = 2 * size_of::<Box<[u8]>>();
+        if let Some(hash) = self.hash_if_long(name) {
+            self.long.insert(hash);
+            return ENTRY;
+        }
+        self.short.insert(name.into());
+        ENTRY + name.len()
+    }
+}
+
 /// Traversal state for sorted sets, which are traversed in score order.
 #[derive(Debug)]
 pub(super) struct ScoreCursor {
@@ -425,12 +464,12 @@ pub(super) struct ScoreCursor {
     pub(super) last: Option<(f64, Box<[u8]>)>,
     /// Members added, changed or removed since the traversal started. Any that belonged to the original state
     /// were emitted before the change.
-    changed: HashSet<Box<[u8]>>,
+    changed: NameSet,
 }
 
 impl ScoreCursor {
     pub(super) fn new(tap: Tap) -> Self {
-        Self { tap, last: None, changed: HashSet::new() }
+        Self { tap, last: None, changed: NameSet::new() }
     }
 
     /// Called before a member is added, changed or removed. `score` is its current score, if it exists.
@@ -438,8 +477,7 @@ impl ScoreCursor {
         if self.changed.contains(member) {
             return;
         }
-        self.changed.insert(member.into());
-        self.tap.lock().saved += member.len() + 2 * size_of::<Box<[u8]>>();
+        self.tap.lock().saved += self.changed.insert(member);
         let is_ahead = |score: f64| {
             let last = self.last.as_ref().map(|(score, member)| (*score, &**member));
             last.is_none_or(|last| super::ZSet::order((score, member), last).is_gt())
@@ -452,7 +490,7 @@ impl ScoreCursor {
     pub(super) fn visit<'a>(&mut self, members: impl Iterator<Item = (f64, &'a [u8])>) {
         let mut last = None;
         let all = members.inspect(|member| last = Some(*member));
-        let fresh = all.filter(|(_, member)| !self.changed.contains(*member));
+        let fresh = all.filter(|(_, member)| !self.changed.contains(member));
         self.tap.visit(fresh.map(|(score, member)| Element::Scored(member, score)));
         let last = last.filter(|_| !self.tap.is_done());
         self.last = last.map(|(score, member)| (score, member.into())).or(self.last.take());

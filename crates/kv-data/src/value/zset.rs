@@ -134,14 +134,29 @@ impl ZSet {
                 insert(packed, member, score);
                 return None;
             }
+        }
+        self.large()?.set(member, score)
+    }
+
+    /// Like [`ZSet::set`] for a long member, which is not copied unless the sorted set is tiered.
+    pub(crate) fn set_long(&mut self, member: Vec<u8>, score: f64) {
+        match self.large() {
+            Some(Large::Whole(scored)) => scored.set_long(member, score + 0.0),
+            _ => _ = self.set(&member, score),
+        }
+    }
+
+    /// Converts the sorted set to the large encoding if necessary.
+    #[inline]
+    fn large(&mut self) -> Option<&mut Large<Scored>> {
+        if let Form::Packed(packed) = &self.0 {
             let mut scored = Box::<Large<Scored>>::default();
             for (name, score) in packed.pairs() {
                 scored.set(&name.text(), score.score());
             }
             self.0 = Form::Scored(scored);
         }
-        let Form::Scored(scored) = &mut self.0 else { return None };
-        scored.set(member, score)
+        if let Form::Scored(scored) = &mut self.0 { Some(scored) } else { None }
     }
 
     /// Removes a member and returns its score.

@@ -5,6 +5,7 @@ use kv_core::id::Epoch;
 
 use crate::persist::checksum::{self, Checksum, Parsed as Line};
 use crate::resp::{Limits, ParseError, Parsed, Request, RequestParser};
+use crate::value::LONG;
 
 /// Prefix of the line that gives the epoch of the following commands. Lines that start with `#` are
 /// annotations: Redis skips them, and they are not part of the replication stream.
@@ -168,21 +169,32 @@ impl Replay {
         apply: &mut impl FnMut(&[&[u8]]) -> Result<(), String>,
     ) -> Result<(), ReplayError> {
         self.buffer.extend_from_slice(bytes);
-        let buffer = std::mem::take(&mut self.buffer);
+        let mut buffer = std::mem::take(&mut self.buffer);
         let mut start = 0;
         let result = loop {
             match self.next(&buffer, start, apply) {
+                Ok(Some(end)) if end - start >= LONG => {
+                    // The following commands may need the memory of this one.
+                    self.discard(&mut buffer, end);
+                    buffer.shrink_to_fit();
+                    start = 0;
+                }
                 Ok(Some(end)) => start = end,
                 Ok(None) => break Ok(()),
                 Err(error) => break Err(error),
             }
         };
-        self.sum(&buffer, start);
-        self.summed = 0;
+        self.discard(&mut buffer, start);
         self.buffer = buffer;
-        self.buffer.drain(..start);
-        self.parser.dropped(start, &mut self.request);
         result
+    }
+
+    /// Removes the processed bytes before `end` from the buffer.
+    fn discard(&mut self, buffer: &mut Vec<u8>, end: usize) {
+        self.sum(buffer, end);
+        self.summed = 0;
+        buffer.drain(..end);
+        self.parser.dropped(end, &mut self.request);
     }
 
     /// Processes the item that begins at `start`. Returns where the item ends, or `None` if it is incomplete.
@@ -312,7 +324,7 @@ impl Replay {
         apply: &mut impl FnMut(&[&[u8]]) -> Result<(), String>,
     ) -> Result<(), ReplayError> {
         let Some(closed) = self.transaction.take() else { return Ok(()) };
-        for command in &closed.commands {
+        for command in closed.commands {
             let args: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
             apply(&args).map_err(ReplayError::Refused)?;
             self.commands += 1;

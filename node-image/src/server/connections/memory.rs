@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::client::Account;
 use crate::config::Tunables;
+use crate::keyspace::Urgency;
 use crate::server::storage::Storage;
 use crate::server::{Client, ClientKey, HANDSHAKE, Server};
 
@@ -120,17 +121,19 @@ impl Server {
     /// Like [`Self::reclaim_memory`]. A tiered node then also spills values until `bytes` are available.
     #[cold]
     pub(in crate::server) fn reclaim_memory_for(&mut self, bytes: usize) {
-        self.reclaim_memory();
+        self.reclaim_memory(bytes);
         self.with_tiering(|tiering, node| tiering.spill_until_available(node, bytes));
     }
 
     /// Frees memory for work that cannot be refused, such as a replicated write. The master had enough memory for the
-    /// write, so this frees what the master may not have held, including the clients with large buffers.
+    /// write, so this frees what the master may not have held, including the clients with large buffers, and up to
+    /// `bytes` of the deleted data that a snapshot retains.
     #[cold]
-    pub(in crate::server) fn reclaim_memory(&mut self) {
+    pub(in crate::server) fn reclaim_memory(&mut self, bytes: usize) {
         const LAZY_FREE_TIMEOUT: Duration = Duration::from_secs(1);
         let (before, began) = (kv_heap::HEAP.allocated(), Instant::now());
         self.storage.compaction.needs_reclaim = false;
+        self.keyspace.release_retained(bytes, Urgency::Immediate);
         for key in self
             .clients
             .keys_where(|client| client.account() == Account::Evictable && client.memory() > 2 * NEW)

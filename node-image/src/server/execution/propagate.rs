@@ -177,7 +177,7 @@ impl Server {
         {
             self.reclaim_memory_for(shortfall.needed);
         } else if self.storage.compaction.needs_reclaim {
-            self.reclaim_memory();
+            self.reclaim_memory(0);
         }
         if self.apply_transaction(key, args, bytes) {
             return true;
@@ -272,8 +272,10 @@ impl Server {
         }
         let mut is_forced = false;
         let result = loop {
-            if is_forced || self.storage.compaction.needs_reclaim {
-                self.reclaim_memory();
+            if is_forced {
+                self.reclaim_memory(budget::take_shortfall().map_or(0, |shortfall| shortfall.needed));
+            } else if self.storage.compaction.needs_reclaim {
+                self.reclaim_memory(0);
             }
             match self.run_data(Origin::Stream { db, is_forced }, (spec, handler), args) {
                 Err(error) if !is_forced && is_refusal(&error) => is_forced = true,

@@ -11,7 +11,7 @@ use crate::keyspace::{Keyspace, Page, Policy, ResidentEntry};
 use crate::page::entry::KEY_MAX;
 use crate::page::{Residence, Stub};
 use crate::rdb::record;
-use crate::value::{Value, ValueRef};
+use crate::value::{LONG, Value, ValueRef};
 
 /// Number of candidates per batch, and the maximum number of entries scanned to find them.
 const CANDIDATES: usize = 24;
@@ -48,7 +48,17 @@ pub struct Spilling {
     evictable: Oversized,
     record: Vec<u8>,
     /// Bytes of the memory budget that stay free while a snapshot is loading.
-    pub(crate) headroom: usize,
+    headroom: usize,
+    /// The headroom at the time when freed memory was last returned to the kernel.
+    purged_headroom: usize,
+}
+
+impl Spilling {
+    /// Leaves memory free during the rest of a load for reading a value of `bytes`, and for the two copies that
+    /// spilling it takes.
+    pub(crate) fn reserve_for(&mut self, bytes: usize) {
+        self.headroom = self.headroom.max(bytes.saturating_mul(3));
+    }
 }
 
 /// Values that are too large to spill. Because of their size, there are only a few.
@@ -215,6 +225,17 @@ impl Keyspace {
         Some(())
     }
 
+    /// The part of the memory budget that must stay free because of long records. Compaction and snapshots need two
+    /// copies of each record that they read, and unlike commands they cannot be refused.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn read_reserve(&self, budget: usize) -> usize {
+        /// Copies of up to this fraction of the budget fit in the rest of the container.
+        const SPARE_DIVISOR: usize = 16;
+        let longest = self.store().map_or(0, |store| store.longest_record());
+        (2 * longest).saturating_sub(LONG.max(budget / SPARE_DIVISOR)).min(budget / 4 * 3)
+    }
+
     /// Keeps the data within the memory budget while a snapshot is loading, blocking on the disk if
     /// necessary. `floor` is the memory usage below which nothing more could be spilled. Fails if disk writes
     /// fail while the data is far over budget.
@@ -222,8 +243,9 @@ impl Keyspace {
     pub fn spill_loaded(&mut self, state: &mut Spilling, floor: &mut usize, now: u64) -> Result<(), String> {
         let Some(budget) = self.tier.as_ref().and_then(|tier| tier.budget) else { return Ok(()) };
         self.chunks().into_iter().for_each(|chunks| chunks.forget_growth());
-        let headroom = state.headroom.max(LOAD_HEADROOM.min(budget / LOAD_HEADROOM_DIVISOR));
-        let target = budget - headroom.min(budget / 2);
+        let usual = LOAD_HEADROOM.min(budget / LOAD_HEADROOM_DIVISOR);
+        let headroom = state.headroom.max(usual).max(self.read_reserve(budget));
+        let target = budget - headroom.min(budget / 4 * 3);
         while self.used_memory() > target.max(*floor) {
             if let Some(Err(error)) = self.store().map(|store| store.wait(budget as u64 / 32)) {
                 return if self.used_memory() > budget + budget / 8 { Err(error) } else { Ok(()) };
@@ -231,6 +253,10 @@ impl Keyspace {
             if self.spill(state, budget, true, now) == Swept::Exhausted {
                 *floor = self.used_memory() + self.used_memory() / 32;
             }
+        }
+        if headroom > usual.max(state.purged_headroom).saturating_add(LONG) {
+            state.purged_headroom = headroom;
+            self.chunks().into_iter().for_each(|chunks| chunks.purge());
         }
         Ok(())
     }

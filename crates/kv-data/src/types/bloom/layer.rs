@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use super::scheme::{Hashes, Scheme};
-use crate::value::LONG;
 use crate::value::compaction::{Mover, Progress};
+use crate::value::move_tail;
 
 /// Block size in bytes. Clones of a filter share unmodified blocks.
 const BLOCK: usize = 16 * 1024;
@@ -47,11 +47,7 @@ impl Layer {
     fn from_buffer(mut bits: Vec<u8>, probes: u32, capacity: u64) -> Option<Self> {
         let mut layer = Self::empty(bits.len(), probes, capacity)?;
         for (index, block) in layer.blocks.iter_mut().enumerate().rev() {
-            *block = Arc::new(bits.get(index * BLOCK..)?.to_vec());
-            bits.truncate(index * BLOCK);
-            if bits.capacity() - bits.len() >= LONG {
-                bits.shrink_to_fit();
-            }
+            *block = Arc::new(move_tail(&mut bits, index * BLOCK));
         }
         Some(layer)
     }

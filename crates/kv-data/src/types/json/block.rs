@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::text::string_len;
 use crate::value::compaction::Mover;
+use crate::value::move_tail;
 
 /// The typical size of a block.
 pub(super) const BLOCK_BYTES: usize = 4096;
@@ -52,18 +53,40 @@ fn filter_bits(hash: u64, words: usize) -> (usize, u64) {
 
 impl Block {
     /// Divides text that starts at `depth` into blocks of similar size. The caller sets their offsets.
-    pub(super) fn divide(mut text: &[u8], mut depth: u8, blocks: &mut Vec<Self>) {
+    pub(super) fn divide(text: &[u8], depth: u8, blocks: &mut Vec<Self>) {
+        Self::summarize(text, depth, |mut block, part| {
+            *Arc::make_mut(&mut block.text) = part.to_vec();
+            blocks.push(block);
+        });
+    }
+
+    /// Like [`Block::divide`] for a whole document, but frees the buffer as it is copied.
+    pub(super) fn divide_buffer(mut text: Vec<u8>) -> Vec<Self> {
+        let (mut blocks, mut start) = (Vec::new(), 0);
+        Self::summarize(&text, 0, |block, part| {
+            blocks.push(Self { start, ..block });
+            start += part.len();
+        });
+        for block in blocks.iter_mut().rev() {
+            block.text = Arc::new(move_tail(&mut text, block.start));
+        }
+        blocks
+    }
+
+    /// Calls `visit` with each block, which has no text yet, and with the text that belongs in the block.
+    fn summarize(mut text: &[u8], mut depth: u8, mut visit: impl FnMut(Self, &[u8])) {
         let mut hashes = Vec::new();
         while !text.is_empty() {
             let size = if text.len() < BLOCK_BYTES * 3 / 2 { text.len() } else { BLOCK_BYTES };
-            let block = Self::first(text, size, &mut depth, &mut hashes);
-            text = text.get(block.text.len()..).unwrap_or_default();
-            blocks.push(block);
+            let (block, len) = Self::first(text, size, &mut depth, &mut hashes);
+            let (part, rest) = text.split_at(len.min(text.len()));
+            visit(block, part);
+            text = rest;
         }
     }
 
-    /// Returns a block of about `size` bytes from the start of `text`, and advances `depth` to its end.
-    fn first(text: &[u8], size: usize, depth: &mut u8, hashes: &mut Vec<u64>) -> Self {
+    /// Summarizes about `size` bytes at the start of `text`, and advances `depth` to their end. Also returns their length.
+    fn first(text: &[u8], size: usize, depth: &mut u8, hashes: &mut Vec<u64>) -> (Self, usize) {
         let (start_depth, mut min_depth, mut commas, mut at) = (*depth, *depth, 0, 0);
         hashes.clear();
         while let Some(byte) = text.get(at) {
@@ -99,8 +122,7 @@ impl Block {
         for (index, bits) in hashes.iter().map(|hash| filter_bits(*hash, words)) {
             names.get_mut(index).into_iter().for_each(|word| *word |= bits);
         }
-        let text = Arc::new(text.get(..at).unwrap_or(text).to_vec());
-        Self { text, start: 0, depth: start_depth, min_depth, commas, names }
+        (Self { text: Arc::default(), start: 0, depth: start_depth, min_depth, commas, names }, at)
     }
 
     pub(super) fn end(&self) -> usize {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::block::{BLOCK_BYTES, Block};
 use super::text::tokens;
+use crate::value::LONG;
 use crate::value::compaction::{Mover, Progress, Within};
 
 /// The canonical text of a JSON value. Clones of a long document share their blocks.
@@ -30,6 +31,11 @@ impl Document {
         let mut blocks = Vec::new();
         Block::divide(text, 0, &mut blocks);
         Self::from_blocks(blocks)
+    }
+
+    /// Like [`Document::new`], but the text is never in memory twice.
+    pub(super) fn from_buffer(text: Vec<u8>) -> Self {
+        if text.len() < LONG { Self::new(&text) } else { Self::from_blocks(Block::divide_buffer(text)) }
     }
 
     fn from_blocks(mut list: Vec<Block>) -> Self {

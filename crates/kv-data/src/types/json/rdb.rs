@@ -1,5 +1,7 @@
 //! Reads the encoding versions of the module type `ReJSON-RL`.
 
+use std::borrow::Cow;
+
 use super::document::Document;
 use super::limits::MAX_DEPTH;
 use super::number::Number;
@@ -44,7 +46,11 @@ pub(super) fn read(id: u64, source: &mut dyn ModuleReader) -> Result<Option<Docu
         source.bytes()?;
     }
     source.end()?;
-    Ok(text::parse(&json, &|_| Ok(())).ok().map(|value| Document::new(&value.text)))
+    Ok(match text::parse(&json, &|_| Ok(())).map(|value| value.text) {
+        Ok(Cow::Borrowed(_)) => Some(Document::from_buffer(json)),
+        Ok(Cow::Owned(canonical)) => Some(Document::from_buffer(canonical)),
+        Err(_) => None,
+    })
 }
 
 /// Appends a value of version 0 as JSON text. Returns whether the value is valid.

@@ -53,7 +53,7 @@ pub(super) fn parse<'a>(input: &'a [u8], allocate: &dyn Fn(usize) -> Result<()>)
                 }
                 name_hashes.push(xxh3_64(&last_string));
             }
-            [b'"', ..] if token.contains(&b'\\') => {
+            [b'"', ..] if !is_canonical_string(token) => {
                 allocate(2 * token.len().saturating_sub(longest_decoded))?;
                 longest_decoded = token.len().max(longest_decoded);
                 last_string = quote(&serde_json::from_slice::<String>(token)?).into();
@@ -78,6 +78,19 @@ pub(super) fn parse<'a>(input: &'a [u8], allocate: &dyn Fn(usize) -> Result<()>)
     }
     output.replace(end..end, b"")?;
     Ok(Canonical { text: output.text.into(), depth })
+}
+
+/// Whether a valid string token has only the escape sequences that [`quote`] writes.
+fn is_canonical_string(mut token: &[u8]) -> bool {
+    while let Some(at) = memchr::memchr(b'\\', token) {
+        token = match token.get(at + 1..).unwrap_or_default() {
+            [b'"' | b'\\' | b'b' | b'f' | b'n' | b'r' | b't', rest @ ..]
+            | [b'u', b'0', b'0', b'0', b'0'..=b'7' | b'b' | b'e' | b'f', rest @ ..]
+            | [b'u', b'0', b'0', b'1', b'0'..=b'9' | b'a'..=b'f', rest @ ..] => rest,
+            _ => return false,
+        };
+    }
+    true
 }
 
 /// Copies the input only as far as the last replacement.
@@ -215,4 +228,19 @@ pub(super) fn fingerprint<'a>(mut tokens: impl Iterator<Item = &'a [u8]>) -> u12
         }
     }
     next(&mut tokens).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_string_is_canonical_if_quoting_its_content_reproduces_it() {
+        let numeric = (0..0x120).flat_map(|code| [format!("u{code:04x}"), format!("u{code:04X}")]);
+        for escape in numeric.chain(r#""\/bfnrt"#.chars().map(String::from)) {
+            let token = format!(r#""\\/\{escape}u""#).into_bytes();
+            let requoted = quote(&serde_json::from_slice::<String>(&token).unwrap());
+            assert_eq!(is_canonical_string(&token), requoted == token, "{escape}");
+        }
+    }
 }

@@ -117,6 +117,7 @@ pub struct ChunkTable {
     reads: AtomicU64,
     /// See [`ChunkTable::set_memory_check`].
     is_memory_low: OnceLock<fn() -> bool>,
+    purge: OnceLock<fn()>,
 }
 
 thread_local! {
@@ -143,6 +144,7 @@ impl ChunkTable {
             grown: AtomicUsize::new(0),
             reads: AtomicU64::new(0),
             is_memory_low: OnceLock::new(),
+            purge: OnceLock::new(),
         })
     }
 
@@ -151,6 +153,17 @@ impl ChunkTable {
     #[doc(hidden)]
     pub fn set_memory_check(&self, is_memory_low: fn() -> bool) {
         self.is_memory_low.get_or_init(|| is_memory_low);
+    }
+
+    /// Sets the function that returns freed memory to the kernel.
+    #[doc(hidden)]
+    pub fn set_purge(&self, purge: fn()) {
+        self.purge.get_or_init(|| purge);
+    }
+
+    /// Makes the memory of spilled values available for a large allocation.
+    pub(crate) fn purge(&self) {
+        self.purge.get().into_iter().for_each(|purge| purge());
     }
 
     /// Enables or disables a test mode that splits every collection with a large encoding into tiny chunks.

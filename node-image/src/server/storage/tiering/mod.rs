@@ -80,6 +80,7 @@ impl Tiering {
         let store = Store::open(dir, move || for_store.wake())?;
         let parts = ChunkTable::new(Arc::clone(&store));
         parts.set_memory_check(crate::memory::budget::is_low_after_purge);
+        parts.set_purge(crate::memory::give_back);
         Ok(Self {
             parts,
             ownership: Ownership::new(Arc::clone(&store)),

@@ -32,6 +32,8 @@ pub(super) fn target(limit: u64) -> u64 {
 #[derive(Debug, Default)]
 pub(super) struct Room {
     spilling: Spilling,
+    /// The latest [`Keyspace::read_reserve`].
+    read_reserve: u64,
     /// The last sweep found almost nothing to spill.
     is_exhausted: bool,
     /// Lowest data memory usage since that sweep. Growth beyond it justifies another sweep.
@@ -108,7 +110,8 @@ impl Tiering {
 
     /// Called before a command. Spills values if background spilling has fallen behind.
     pub(super) fn spill_if_behind(&mut self, node: &mut Node<'_>) {
-        let is_behind = |limit: u64| node.used_memory() > target(limit) + limit / BEHIND_PART;
+        let is_behind =
+            |limit: u64| node.used_memory() + self.room.read_reserve > target(limit) + limit / BEHIND_PART;
         if node.limit.is_some_and(is_behind) {
             self.spill(node, false);
         }
@@ -126,6 +129,9 @@ impl Tiering {
         let Some(limit) = node.limit.filter(|_| node.keyspace.tier().is_some()) else {
             return (self.room.is_unfinished, self.room.awaits_disk) = (false, false);
         };
+        self.room.read_reserve =
+            if self.is_on { node.keyspace.read_reserve(limit as usize) as u64 } else { 0 };
+        let coming = coming + self.room.read_reserve;
         let mut used_at_round = u64::MAX;
         for step in 0.. {
             let (used, now) = (node.used_memory() + coming, node.clock.unix_ms);

@@ -1,0 +1,97 @@
+//! Loading and snapshots of an element that is larger than a full node's free memory.
+
+use std::io;
+
+use crate::shard::{FULL, MB, Shard};
+
+/// Comma-separated requests that create a value in `k`. `@` is the huge element.
+const VALUES: [&str; 10] = [
+    "SET k @",
+    "HSET k a 1 f @ b 2",
+    "HSET k a 1 f @, HEXPIRE k 9999 FIELDS 1 a",
+    "HSET k a 1 @ v b 2",
+    "RPUSH k a @ b",
+    "SADD k 1 @ b",
+    "ZADD k 1 a 2 @ 3 b",
+    "XADD k 1-1 f @",
+    "BF.RESERVE k 0.01 20000000, BF.ADD k a",
+    r#"SET k ["\n@",1], JSON.PARSE k"#,
+];
+
+fn run_all(shard: &Shard, requests: &str) -> io::Result<()> {
+    let (mut client, element) = (shard.client()?, "x".repeat(20 * MB));
+    for request in requests.split(", ") {
+        client.require(&request.replace('@', &element))?;
+    }
+    shard.sync()
+}
+
+/// Loads a value on a full node in every way. Returns a description of the step that failed.
+fn load(directives: &str, value: &str) -> Result<(), String> {
+    let Some(mut shard) = Shard::start(&format!("--auto-aof-rewrite-percentage 0 {directives}")) else {
+        return Ok(());
+    };
+    let failed = |step: &'static str| move |error| format!("{value} ({directives}): {step}: {error}");
+    // Database 1 is loaded last, when the least memory is free.
+    run_all(&shard, &format!("SELECT 1, {value}")).map_err(failed("write"))?;
+    let bytes = if directives.is_empty() { FULL } else { 2 * FULL };
+    shard.fill_to(bytes).and_then(|()| shard.sync()).map_err(failed("fill"))?;
+    let assert_complete = |shard: &Shard| {
+        for db in ["db0", "db1"] {
+            assert_eq!(shard.replica.info(db), shard.master.info(db), "{value}");
+        }
+    };
+    shard.restart_replica().map_err(failed("replay"))?;
+    assert_complete(&shard);
+    shard.rewrite_replica().and_then(|()| shard.restart_replica()).map_err(failed("load"))?;
+    assert_complete(&shard);
+    shard.resync().map_err(failed("resync"))?;
+    assert_complete(&shard);
+    Ok(())
+}
+
+fn load_every_type(directives: &str) {
+    let failures: Vec<_> = VALUES.into_iter().filter_map(|value| load(directives, value).err()).collect();
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn a_full_node_restarts_and_resyncs() {
+    load("", VALUES[1]).unwrap();
+}
+
+#[test]
+fn a_full_node_loads_every_type_at_scale() {
+    load_every_type("");
+}
+
+#[test]
+fn a_full_tiered_node_loads_every_type_at_scale() {
+    load_every_type("--kv-tiering yes");
+}
+
+#[test]
+fn a_resync_frees_the_old_data_before_it_reads_the_first_value() {
+    let Some(shard) = Shard::start("") else { return };
+    shard.fill_to(FULL).and_then(|()| shard.sync()).unwrap();
+    let () = shard.replica.run(&["REPLICAOF", "NO", "ONE"]).unwrap();
+    for request in ["FLUSHALL SYNC", "SETRANGE k 30000000 x"] {
+        shard.client().unwrap().require(request).unwrap();
+    }
+    shard.resync().unwrap();
+    assert_eq!(shard.replica.run::<usize>(&["STRLEN", "k"]).unwrap(), 30_000_001);
+}
+
+#[test]
+fn a_snapshot_does_not_copy_an_element_that_is_removed() {
+    for (value, usage, removal) in [
+        ("ZADD k 1 @", 54 * MB, "ZREMRANGEBYSCORE k 0 inf"),
+        ("RPUSH k a @ b", FULL, "LREM k 0 none, LINSERT k AFTER a c, LTRIM k 0 0"),
+        ("RPUSH k a @ b", FULL, "LSET k 1 c"),
+    ] {
+        let Some(shard) = Shard::start("") else { return };
+        run_all(&shard, value).and_then(|()| shard.fill_to(usage)).unwrap();
+        shard.sync().and_then(|()| shard.start_slow_snapshots()).unwrap();
+        run_all(&shard, removal).expect(removal);
+    }
+}
