@@ -190,10 +190,30 @@ fn without_a_container_limit_only_a_tiered_node_limits_its_commands() {
 fn the_proxy_refuses_a_subscription_that_exceeds_its_memory() {
     let Some(shard) = Shard::start("") else { return };
     let proxy = Proxy::start(&shard.master);
-    for command in ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"] {
+    for command in ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "UNSUBSCRIBE"] {
         let mut client = Client::connect(proxy.port).unwrap();
         let reply = client.run(&format!("{command} {}", "x".repeat(7 * MB))).unwrap();
         assert!(reply.starts_with("-OOM "), "{command}: {reply:.70}");
         assert_eq!(client.run(&format!("{command} {}", "x".repeat(MB))).unwrap(), "*3");
     }
+}
+
+#[test]
+fn the_proxy_counts_subscriptions_that_await_a_node() {
+    let Some(shard) = Shard::start("") else { return };
+    let proxy = Proxy::start(&shard.master);
+    shard.master.signal(rustix::process::Signal::STOP);
+    let (sender, replies) = std::sync::mpsc::channel();
+    std::thread::scope(|scope| {
+        // Each request fits in the budget, but the two together do not.
+        for _ in 0..2 {
+            scope.spawn(|| {
+                let mut client = Client::connect(proxy.port).unwrap();
+                sender.send(client.run(&format!("SUBSCRIBE {}", "x".repeat(3 * MB / 2)))).unwrap();
+            });
+        }
+        let first = replies.recv().unwrap();
+        shard.master.signal(rustix::process::Signal::CONT);
+        assert!(first.unwrap().starts_with("-OOM "));
+    });
 }

@@ -252,15 +252,17 @@ impl Serve<'_> {
         // Each name is stored and buffered once for the client, and once for every node that gets the subscription.
         let nodes = if kind == Kind::ShardChannel { 1 } else { self.hub.view.shards.len() };
         let bytes: usize = args.from(1).iter().map(|name| 2 * name.len() + OVERHEAD).sum();
-        if self.refuses_size(bytes.saturating_mul(1 + nodes)) {
+        let bytes = bytes.saturating_mul(1 + nodes);
+        if self.refuses_size(bytes) {
             return Ok(());
         }
+        let reservation = self.hub.shared.budget.account_for(bytes);
         let names = if kind == Kind::Monitor {
             vec![Vec::new()]
         } else {
             args.from(1).iter().map(|name| name.to_vec()).collect()
         };
-        self.wait(Wait::Subscriptions { kind, names, since: self.hub.now });
+        self.wait(Wait::Subscriptions { kind, names, since: self.hub.now, reservation });
         Ok(())
     }
 
@@ -385,6 +387,10 @@ impl Serve<'_> {
     pub fn unsubscribe(&mut self, args: Args<'_>) -> Result<(), Later> {
         self.alone()?;
         let kind = Kind::of(args);
+        // Each name is copied, and repeated in a reply that is then copied to the output.
+        if self.refuses_size(args.from(1).iter().map(|name| 3 * name.len() + OVERHEAD).sum()) {
+            return Ok(());
+        }
         let names: Vec<_> = match args.from(1) {
             [] => self.listening().confirmed.list(kind),
             names => names.iter().map(|name| name.to_vec()).collect(),

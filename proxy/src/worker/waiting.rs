@@ -11,6 +11,7 @@ use super::listening::Kind;
 use super::login::{is_login_refused, log_out};
 use super::serve::{Later, Serve};
 use super::tracking::Tracking;
+use crate::budget::Reservation;
 use crate::freshness::Micros;
 
 /// For this long, `WAIT` polls the nodes' offsets on every attempt.
@@ -22,7 +23,7 @@ pub(super) enum Wait {
     /// `WAIT`: until `count` replicas of each shard have everything that their master had at `since`.
     Replicas { count: i64, since: Micros, until: Option<Micros> },
     /// Until the nodes confirm these subscriptions.
-    Subscriptions { kind: Kind, names: Vec<Vec<u8>>, since: Micros },
+    Subscriptions { kind: Kind, names: Vec<Vec<u8>>, since: Micros, reservation: Reservation },
     /// Until the nodes accept the new tracking options. On failure, `earlier` is restored.
     Tracking { earlier: Option<Tracking>, since: Micros },
     /// Until subscribers have had time to resubscribe on a new master. The request is then retried.
@@ -54,9 +55,8 @@ impl Serve<'_> {
             Wait::Replicas { count, since, until } => {
                 (!self.count_replicas(count, since, until)).then_some(wait)
             }
-            Wait::Subscriptions { kind, names, since } => {
-                (!self.join(kind, &names, since)).then_some(Wait::Subscriptions { kind, names, since })
-            }
+            Wait::Subscriptions { kind, names, since, reservation } => (!self.join(kind, &names, since))
+                .then_some(Wait::Subscriptions { kind, names, since, reservation }),
             Wait::Tracking { mut earlier, since } => {
                 (!self.start_tracking(&mut earlier, since)).then_some(Wait::Tracking { earlier, since })
             }
