@@ -40,7 +40,8 @@ pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
 fn needs_vote(view: &View<'_>, step: &Step) -> bool {
     let Step::Do(Action::Accept { config: new, .. }, _) = step else { return false };
     view.config.is_none_or(|old| {
-        let is_bootstrap = old.voters().all(|voter| voter.id != new.master);
+        let is_bootstrap = old.voters().all(|voter| voter.id != new.master)
+            || old.members.iter().all(|member| view.reborn(member));
         is_bootstrap || voters::need_witness(view, old, new)
     })
 }

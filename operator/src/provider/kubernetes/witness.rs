@@ -148,6 +148,8 @@ impl Witness {
         vote: Vote,
     ) -> Result<(), WitnessError> {
         self.keep(client, cluster, shard, vote).await?;
+        // The next plan must see the vote, even if an earlier attempt stored it and the watch is lagging.
+        self.votes.lock().await.get_or_insert_default().insert(shard, vote);
         let Some(lease) = &self.lease else { return Ok(()) };
         let held = lease.confirm().await;
         let held = held.map_err(|source| apply::failed("get", "Lease", &lease.name, source))?;
@@ -184,10 +186,7 @@ impl Witness {
             let patch = json!({ "metadata": { "resourceVersion": version, "annotations": { VOTE: text } } });
             let params = PatchParams { field_manager: Some(names::MANAGER.into()), ..PatchParams::default() };
             match api.patch_metadata(&name, &params, &Patch::Merge(patch)).await {
-                Ok(_) => {
-                    self.votes.lock().await.get_or_insert_default().insert(shard, vote);
-                    return Ok(());
-                }
+                Ok(_) => return Ok(()),
                 Err(kube::Error::Api(status)) if status.code == 409 => {}
                 Err(source) => return Err(fail("annotate")(source).into()),
             }
