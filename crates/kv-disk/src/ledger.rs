@@ -51,6 +51,8 @@ pub(crate) struct Ledger {
     last: u32,
     live: u64,
     longest: usize,
+    /// Segments with a longer record are not compacted.
+    pub(crate) copy_limit: Option<usize>,
     pins: Vec<u64>,
     latest_pin: u64,
 }
@@ -171,7 +173,9 @@ impl Ledger {
     /// nothing.
     pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
         let may_go = |(number, account): &(&u32, &Account)| {
-            account.live > 0 && !account.is_damaged && self.open != Some(**number)
+            let longest = account.longest.min(account.live as usize);
+            let fits = self.copy_limit.is_none_or(|limit| longest <= limit);
+            account.live > 0 && fits && !account.is_damaged && self.open != Some(**number)
         };
         let mut sparse: Vec<_> = self.accounts.iter().filter(may_go).collect();
         let garbage_of = |account: &Account| account.len.saturating_sub(account.live);
@@ -192,5 +196,30 @@ impl Ledger {
         }
         victims.sort_unstable();
         victims
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_record_limits_compaction_until_it_is_released() {
+        const MB: usize = 1 << 20;
+        let mut ledger = Ledger::default();
+        let segment = ledger.begin(0).unwrap();
+        let [garbage, long, short] = [(0, MB), (2 * MB, 3 * MB), (6 * MB, 10)]
+            .map(|(offset, len)| Locator::new(segment, offset as u32, len, 0));
+        [garbage, long, short].into_iter().for_each(|record| ledger.append(record));
+        ledger.begin(0);
+        ledger.release(garbage);
+        assert_eq!(ledger.victims(10), [segment]);
+        ledger.copy_limit = Some(2 * MB);
+        assert!(ledger.victims(10).is_empty());
+        ledger.release(long);
+        assert_eq!((ledger.victims(10), ledger.longest()), (vec![segment], 3 * MB));
+        ledger.release(short);
+        ledger.take_dead(|_| false);
+        assert_eq!(ledger.longest(), 0);
     }
 }

@@ -210,6 +210,12 @@ impl Store {
         self.0.lock().ledger.victims(most)
     }
 
+    /// Excludes from [`Store::victims`] the segments that may have a live record of more than `bytes`.
+    #[doc(hidden)]
+    pub fn set_copy_limit(&self, bytes: Option<usize>) {
+        self.0.lock().ledger.copy_limit = bytes;
+    }
+
     /// Disk usage of all segments.
     #[must_use]
     pub fn space(&self) -> Space {

@@ -151,6 +151,10 @@ impl Bench {
             client.run(&request)?
         };
         self.shard.sync()?;
+        if way == DURING_SNAPSHOT {
+            // The master may refuse to rebuild the value during its snapshot. The replica cannot.
+            self.shard.client()?.require("CONFIG SET rdb-key-save-delay 0")?;
+        }
         let is_invalid =
             ["syntax", "wrong number", "unknown command"].iter().any(|text| reply.contains(text));
         if is_invalid && way == "direct alone" { Err(io::Error::other(reply)) } else { Ok(reply) }

@@ -3,6 +3,7 @@
 use std::io;
 
 use crate::shard::{FULL, MB, Shard};
+use crate::support::{Process, until};
 
 /// Comma-separated requests that create a value in `k`. `@` is the huge element.
 const VALUES: [&str; 10] = [
@@ -94,4 +95,40 @@ fn a_snapshot_does_not_copy_an_element_that_is_removed() {
         shard.sync().and_then(|()| shard.start_slow_snapshots()).unwrap();
         run_all(&shard, removal).expect(removal);
     }
+}
+
+#[test]
+fn long_elements_are_loaded_unchanged() {
+    let long: Vec<u8> = (0..3 * MB).map(|n| b'a' + (n % 23) as u8).collect();
+    let long = String::from_utf8(long).unwrap();
+    for master in [Process::node, Process::redis].map(|start| start(&["--repl-diskless-sync-delay", "0"])) {
+        let cases = [
+            ("RPUSH list 1 @ @2 b", "LRANGE list 0 -1"),
+            ("HSET hash a 1 f @ @ v b 2", "HMGET hash a f @ b"),
+            ("SADD set 1 @ b", "SORT_RO set ALPHA"),
+            ("ZADD zset 1 a 1 @ 1 b", "ZRANGE zset 0 -1 WITHSCORES"),
+            ("XADD stream 1-1 f @", "XRANGE stream - +"),
+        ];
+        let run = |node: &Process, request: &str| {
+            node.run::<redis::Value>(&request.replace('@', &long).split(' ').collect::<Vec<_>>()).unwrap()
+        };
+        cases.iter().for_each(|(write, _)| _ = run(&master, write));
+        let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
+        until("the replica is connected", || replica.info("master_link_status") == "up");
+        for (_, read) in cases {
+            assert!(run(&replica, read) == run(&master, read), "{read}");
+        }
+    }
+}
+
+#[test]
+fn a_long_json_document_is_loaded_unchanged() {
+    let node = Process::node(&[]);
+    let numbers: String = (0..400_000).map(|n| format!("{n},")).collect();
+    let document = format!(r#"{{"a":[{numbers}"\n{numbers}"],"b":1}}"#);
+    let () = node.run(&["JSON.SET", "k", "$", &document]).unwrap();
+    let payload: Vec<u8> = node.run(&["DUMP", "k"]).unwrap();
+    redis::cmd("RESTORE").arg("l").arg(0).arg(payload).exec(&mut node.connect()).unwrap();
+    assert!(node.run::<String>(&["JSON.GET", "l"]).unwrap() == document);
+    assert_eq!(node.run::<String>(&["JSON.GET", "l", "$.a[399999]"]).unwrap(), "[399999]");
 }

@@ -242,7 +242,8 @@ fn quicklist<R: BufRead>(
     for _ in 0..source.length()? {
         let container = if second { source.length()? } else { PACKED };
         source.string(text)?;
-        let read = match container {
+        let is_unpacked = container == PACKED && text.len() >= LONG && unpack_only_element(text, second);
+        let read = match if is_unpacked { PLAIN } else { container } {
             PLAIN => {
                 add(Entry::Buffer(text));
                 Some(())
@@ -256,4 +257,19 @@ fn quicklist<R: BufRead>(
         }
     }
     Ok(Some(()))
+}
+
+/// Reduces a packed list to its element, if it has just one. Redis gives a long element its own packed list.
+fn unpack_only_element(list: &mut Vec<u8>, is_listpack: bool) -> bool {
+    let (mut count, mut found) = (0, None);
+    let visit = |element: &[u8]| {
+        count += 1;
+        found =
+            element.first().and_then(|first| list.element_offset(first)).map(|start| (start, element.len()));
+    };
+    let read = if is_listpack { packed::listpack(list, visit) } else { packed::ziplist(list, visit) };
+    let Some((start, len)) = read.and(found).filter(|_| count == 1) else { return false };
+    list.truncate(start + len);
+    list.drain(..start);
+    true
 }

@@ -33,7 +33,7 @@ pub(super) fn target(limit: u64) -> u64 {
 pub(super) struct Room {
     spilling: Spilling,
     /// The latest [`Keyspace::read_reserve`].
-    read_reserve: u64,
+    pub(super) read_reserve: u64,
     /// The last sweep found almost nothing to spill.
     is_exhausted: bool,
     /// Lowest data memory usage since that sweep. Growth beyond it justifies another sweep.
@@ -131,7 +131,8 @@ impl Tiering {
         };
         self.room.read_reserve =
             if self.is_on { node.keyspace.read_reserve(limit as usize) as u64 } else { 0 };
-        let coming = coming + self.room.read_reserve;
+        let reserve = self.room.read_reserve;
+        let target = target(limit).saturating_sub(reserve);
         let mut used_at_round = u64::MAX;
         for step in 0.. {
             let (used, now) = (node.used_memory() + coming, node.clock.unix_ms);
@@ -141,9 +142,9 @@ impl Tiering {
             if room.is_exhausted {
                 let data = node.keyspace.used_memory() as u64;
                 room.exhausted_at = room.exhausted_at.min(data);
-                room.is_exhausted = used > target(limit) && data <= room.exhausted_at + limit / REGROWN_PART;
+                room.is_exhausted = used > target && data <= room.exhausted_at + limit / REGROWN_PART;
             }
-            if used <= target(limit) || (room.is_exhausted && !retries) {
+            if used <= target || (room.is_exhausted && !retries) {
                 return;
             }
             let allowance = if node.is_heap_crowded { 0 } else { limit / HEADROOM_PART };
@@ -152,7 +153,7 @@ impl Tiering {
             if may_write && room.is_crowded && !is_far {
                 (room.awaits_disk, may_write) = (used > limit - most_pending, false);
             } else if may_write && pending >= most_pending {
-                room.awaits_disk = used > limit - most_pending;
+                room.awaits_disk = used + reserve > limit - most_pending;
                 // Neither a script nor the upstream's stream can be paused.
                 let has_room = is_far && self.store.wait(most_pending / 2).is_ok();
                 if !has_room {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::volume::Volume;
 use super::{Node, Tiering};
 use crate::keyspace::tier::{Hand, Relocation};
+use crate::memory::budget;
 use crate::server::storage::rest::Rest;
 use crate::server::write_log::LogFile;
 use crate::{notice, warning};
@@ -186,6 +187,10 @@ impl Tiering {
         let will_be_freed = look.needs_rewrite || file.is_rewriting() || snapshots.is_walking;
         self.upkeep.next_look = self.written_to_volume(node) + volume.until_next_look();
         if self.upkeep.relocation.is_none() && self.room.write_error.is_none() && may_compact {
+            // Spilling cannot always free the read reserve, and copying a record takes twice its size.
+            let free =
+                (self.room.read_reserve > 0).then(|| budget::free_for_buffers(node.clock.instant)).flatten();
+            self.store.set_copy_limit(free.map(|free| (free / 5 * 2) as usize));
             self.upkeep.relocation = Relocation::begin(&self.store, memory as usize);
         }
         let is_under_way = will_be_freed || self.upkeep.relocation.is_some();
