@@ -202,13 +202,14 @@ fn the_proxy_refuses_a_subscription_that_exceeds_its_memory() {
 fn the_proxy_counts_subscriptions_that_await_a_node() {
     let Some(shard) = Shard::start("") else { return };
     let proxy = Proxy::start(&shard.master);
+    let mut clients = [(); 2].map(|()| Client::connect(proxy.port).unwrap());
+    clients.iter_mut().for_each(|client| _ = client.require("SUBSCRIBE c").unwrap());
     shard.master.signal(rustix::process::Signal::STOP);
     let (sender, replies) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         // Each request fits in the budget, but the two together do not.
-        for _ in 0..2 {
+        for client in &mut clients {
             scope.spawn(|| {
-                let mut client = Client::connect(proxy.port).unwrap();
                 sender.send(client.run(&format!("SUBSCRIBE {}", "x".repeat(3 * MB / 2)))).unwrap();
             });
         }

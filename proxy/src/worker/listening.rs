@@ -21,6 +21,7 @@ use super::client::Phase;
 use super::copies::Copies;
 use super::link::{Expect, Lane, LinkKey};
 use super::links::Unready;
+use super::memory::UNCHECKED;
 use super::serve::{Later, Serve};
 use super::waiting::Wait;
 use crate::freshness::Micros;
@@ -253,10 +254,12 @@ impl Serve<'_> {
         let nodes = if kind == Kind::ShardChannel { 1 } else { self.hub.view.shards.len() };
         let bytes: usize = args.from(1).iter().map(|name| 2 * name.len() + OVERHEAD).sum();
         let bytes = bytes.saturating_mul(1 + nodes);
-        if self.refuses_size(bytes) {
+        // Count first, so that two threads cannot claim the same free memory.
+        let reservation = self.hub.shared.budget.account_for(bytes);
+        if bytes > UNCHECKED && !self.hub.fits(0) {
+            self.refuse(self.hub.shortfall("request", bytes).to_string());
             return Ok(());
         }
-        let reservation = self.hub.shared.budget.account_for(bytes);
         let names = if kind == Kind::Monitor {
             vec![Vec::new()]
         } else {
