@@ -24,8 +24,16 @@ pub struct Shard {
 
 /// A numeric field of `INFO`.
 pub fn number(node: &Process, field: &str) -> io::Result<usize> {
-    let info = node.try_connect().and_then(|mut it| redis::cmd("INFO").query::<redis::InfoDict>(&mut it));
-    info.map_err(io::Error::other)?.get(field).ok_or_else(|| io::Error::other(format!("no {field}")))
+    info(node)?.get(field).ok_or_else(|| io::Error::other(format!("no {field}")))
+}
+
+/// Waits for a node that is busy with a long command, but fails if the node is down.
+fn info(node: &Process) -> io::Result<redis::InfoDict> {
+    let result = eventually("the node responds", || {
+        let result = node.try_connect().and_then(|mut it| redis::cmd("INFO").query(&mut it));
+        Some(result).filter(|result| !result.as_ref().is_err_and(redis::RedisError::is_timeout))
+    });
+    result.map_err(io::Error::other)
 }
 
 /// Waits until a numeric field of `INFO` is 0. Fails if the node is down.
@@ -102,12 +110,12 @@ impl Shard {
         let mut client = Client::connect(self.replica.port)?;
         client.require("REPLICAOF NO ONE")?;
         client.require(&format!("REPLICAOF 127.0.0.1 {}", self.master.port))?;
-        eventually("the replica is connected", || {
-            match self.replica.try_connect().and_then(|mut it| redis::cmd("INFO").query::<String>(&mut it)) {
-                Ok(info) if info.contains("master_link_status:down") => self.client().err().map(Err),
-                Ok(_) => Some(Ok(())),
-                Err(error) => Some(Err(io::Error::other(error))),
+        eventually("the replica is connected", || match info(&self.replica) {
+            Ok(info) if info.get("master_link_status") != Some("up".to_owned()) => {
+                self.client().err().map(Err)
             }
+            Ok(_) => Some(Ok(())),
+            Err(error) => Some(Err(error)),
         })
     }
 

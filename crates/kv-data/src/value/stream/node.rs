@@ -7,6 +7,7 @@
 //! Source: `streamAppendItem` in Redis.
 
 use super::StreamId;
+use crate::value::LONG;
 use crate::value::compaction::Mover;
 use crate::value::listpack::{self, Packed};
 use crate::value::{Limits, Text};
@@ -377,6 +378,10 @@ impl Node {
 
     pub(super) fn compact(&mut self, mover: &mut Mover<'_>) {
         let (size, needed) = (self.bytes.capacity(), self.bytes.len());
+        if needed >= LONG {
+            // There may be no memory for a copy, and the unused pages of such a large buffer are not resident.
+            return;
+        }
         if size > needed + needed / 8 {
             self.bytes = self.bytes.clone();
             mover.shrank(size, needed);

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 
 use super::node::{Gone, Node};
 use super::{Group, Limits, Marks, Stream, StreamId, Trim};
-use crate::value::listpack;
+use crate::value::compaction::Mover;
+use crate::value::{LONG, listpack};
 
 fn id(ms: u64) -> StreamId {
     StreamId { ms, seq: 0 }
@@ -213,4 +214,14 @@ proptest! {
         stream.trim(Trim::Len(0), false, 0);
         prop_assert_eq!(stream.memory(), Stream::default().memory());
     }
+}
+
+#[test]
+fn defragmentation_does_not_copy_a_long_block() {
+    let fields: [&[u8]; 2] = [b"f", &vec![b'x'; LONG]];
+    let mut node = Node::new(&fields);
+    node.push(id(1), id(1), &fields);
+    let address = node.bytes().as_ptr();
+    node.compact(&mut Mover::new(&|_| false, usize::MAX));
+    assert_eq!(node.bytes().as_ptr(), address);
 }
