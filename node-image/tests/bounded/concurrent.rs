@@ -205,16 +205,19 @@ fn the_proxy_counts_subscriptions_that_await_a_node() {
     let mut clients = [(); 2].map(|()| Client::connect(proxy.port).unwrap());
     clients.iter_mut().for_each(|client| _ = client.require("SUBSCRIBE c").unwrap());
     shard.master.signal(rustix::process::Signal::STOP);
+    let request = format!("SUBSCRIBE {}", "x".repeat(3 * MB / 2));
     let (sender, replies) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         // Each request fits in the budget, but the two together do not.
         for client in &mut clients {
             scope.spawn(|| {
-                sender.send(client.run(&format!("SUBSCRIBE {}", "x".repeat(3 * MB / 2)))).unwrap();
+                sender.send(client.run(&request)).unwrap();
             });
         }
         let first = replies.recv().unwrap();
         shard.master.signal(rustix::process::Signal::CONT);
         assert!(first.unwrap().starts_with("-OOM "));
     });
+    drop(clients);
+    until("one request is accepted", || Client::connect(proxy.port).unwrap().run(&request).unwrap() == "*3");
 }

@@ -254,12 +254,14 @@ impl Serve<'_> {
         let nodes = if kind == Kind::ShardChannel { 1 } else { self.hub.view.shards.len() };
         let bytes: usize = args.from(1).iter().map(|name| 2 * name.len() + OVERHEAD).sum();
         let bytes = bytes.saturating_mul(1 + nodes);
-        // Count first, so that two threads cannot claim the same free memory.
-        let reservation = self.hub.shared.budget.account_for(bytes);
-        if bytes > UNCHECKED && !self.hub.fits(0) {
+        self.hub.report_memory();
+        let budget = &self.hub.shared.budget;
+        let reservation =
+            if bytes > UNCHECKED { budget.reserve(bytes) } else { Some(budget.account_for(bytes)) };
+        let Some(reservation) = reservation else {
             self.refuse(self.hub.shortfall("request", bytes).to_string());
             return Ok(());
-        }
+        };
         let names = if kind == Kind::Monitor {
             vec![Vec::new()]
         } else {
@@ -390,8 +392,12 @@ impl Serve<'_> {
     pub fn unsubscribe(&mut self, args: Args<'_>) -> Result<(), Later> {
         self.alone()?;
         let kind = Kind::of(args);
-        // Each name is copied, and repeated in a reply that is then copied to the output.
-        if self.refuses_size(args.from(1).iter().map(|name| 3 * name.len() + OVERHEAD).sum()) {
+        // Each name is copied, and repeated in a reply that is then copied to the output. Ending a subscription
+        // frees memory, so that is always allowed.
+        let confirmed = &self.listening().confirmed;
+        let unknown = args.from(1).iter().filter(|name| !confirmed.has(kind, name));
+        let bytes = unknown.map(|name| 3 * name.len() + OVERHEAD).sum();
+        if self.refuses_size(bytes) {
             return Ok(());
         }
         let names: Vec<_> = match args.from(1) {
