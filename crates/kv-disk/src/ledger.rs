@@ -17,6 +17,9 @@ const GARBAGE_PART: u64 = 6;
 /// addition to the originals.
 const COPIED_PART: u64 = 12;
 
+/// Records of at least this many bytes are tracked, because reading them takes significant memory.
+const LONG: usize = 512 * 1024;
+
 /// Disk usage of all segments, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
@@ -33,14 +36,20 @@ struct Account {
     len: u64,
     live: u64,
     references: usize,
-    /// The size of the longest record that has been referenced. A pin can keep it readable after its release.
-    longest: usize,
+    /// The size of the record for each reference to a long record.
+    long: Vec<usize>,
     /// The latest pin number at the time a record was last released.
     died: u64,
     /// Whether the AOF may refer to this segment.
     is_kept: bool,
     /// Whether the segment has an unreadable record, which cannot be copied.
     is_damaged: bool,
+}
+
+impl Account {
+    fn longest(&self) -> usize {
+        self.long.iter().copied().max().unwrap_or(0)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -50,7 +59,9 @@ pub(crate) struct Ledger {
     open: Option<u32>,
     last: u32,
     live: u64,
+    /// The size of the longest long record that may be read, and the latest pin when that size was last released.
     longest: usize,
+    longest_died: Option<u64>,
     /// Segments with a longer record are not compacted.
     pub(crate) copy_limit: Option<usize>,
     pins: Vec<u64>,
@@ -93,8 +104,10 @@ impl Ledger {
         let Some(account) = account else { return false };
         account.live += locator.extent();
         account.references += 1;
-        account.longest = account.longest.max(locator.size());
-        self.longest = self.longest.max(locator.size());
+        if locator.size() >= LONG {
+            account.long.push(locator.size());
+            self.longest = self.longest.max(locator.size());
+        }
         self.live += locator.extent();
         true
     }
@@ -108,6 +121,14 @@ impl Ledger {
         account.live = account.live.saturating_sub(locator.extent());
         account.references = account.references.saturating_sub(1);
         account.died = self.latest_pin;
+        if locator.size() >= LONG
+            && let Some(index) = account.long.iter().position(|size| *size == locator.size())
+        {
+            account.long.swap_remove(index);
+            if locator.size() == self.longest {
+                self.longest_died = Some(self.latest_pin);
+            }
+        }
         self.live = self.live.saturating_sub(locator.extent());
     }
 
@@ -154,11 +175,12 @@ impl Ledger {
     /// Removes the segments that are no longer needed and not `busy`, and returns their numbers.
     pub(crate) fn take_dead(&mut self, busy: impl Fn(u32) -> bool) -> Vec<u32> {
         let oldest = self.pins.first().copied().unwrap_or(u64::MAX);
+        if self.longest_died.take_if(|died| *died < oldest).is_some() {
+            self.longest = self.accounts.values().map(Account::longest).max().unwrap_or(0);
+        }
         let is_dead = |account: &Account| account.live == 0 && account.died < oldest && !account.is_kept;
         let dead = self.accounts.extract_if(.., |number, account| is_dead(account) && !busy(*number));
-        let numbers = dead.map(|(number, _)| number).collect();
-        self.longest = self.accounts.values().map(|account| account.longest).max().unwrap_or(0);
-        numbers
+        dead.map(|(number, _)| number).collect()
     }
 
     pub(crate) fn space(&self) -> Space {
@@ -173,8 +195,7 @@ impl Ledger {
     /// nothing.
     pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
         let may_go = |(number, account): &(&u32, &Account)| {
-            let longest = account.longest.min(account.live as usize);
-            let fits = self.copy_limit.is_none_or(|limit| longest <= limit);
+            let fits = self.copy_limit.is_none_or(|limit| account.longest() <= limit);
             account.live > 0 && fits && !account.is_damaged && self.open != Some(**number)
         };
         let mut sparse: Vec<_> = self.accounts.iter().filter(may_go).collect();
@@ -216,9 +237,11 @@ mod tests {
         assert_eq!(ledger.victims(10), [segment]);
         ledger.copy_limit = Some(2 * MB);
         assert!(ledger.victims(10).is_empty());
+        let pin = ledger.pin();
         ledger.release(long);
+        ledger.take_dead(|_| false);
         assert_eq!((ledger.victims(10), ledger.longest()), (vec![segment], 3 * MB));
-        ledger.release(short);
+        ledger.unpin(pin);
         ledger.take_dead(|_| false);
         assert_eq!(ledger.longest(), 0);
     }

@@ -210,7 +210,7 @@ impl Store {
         self.0.lock().ledger.victims(most)
     }
 
-    /// Excludes from [`Store::victims`] the segments that may have a live record of more than `bytes`.
+    /// Excludes from [`Store::victims`] the segments that have a live record of more than `bytes`.
     #[doc(hidden)]
     pub fn set_copy_limit(&self, bytes: Option<usize>) {
         self.0.lock().ledger.copy_limit = bytes;
@@ -229,7 +229,7 @@ impl Store {
         (state.ledger.live(), state.appended - state.synced)
     }
 
-    /// An upper bound on the size of any record that may still be read.
+    /// The size of the longest record that may still be read, or 0 if all records are short.
     #[must_use]
     #[doc(hidden)]
     pub fn longest_record(&self) -> usize {

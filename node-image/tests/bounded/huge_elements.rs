@@ -132,3 +132,16 @@ fn a_long_json_document_is_loaded_unchanged() {
     assert!(node.run::<String>(&["JSON.GET", "l"]).unwrap() == document);
     assert_eq!(node.run::<String>(&["JSON.GET", "l", "$.a[399999]"]).unwrap(), "[399999]");
 }
+
+#[test]
+fn a_tiered_node_with_a_full_volume_keeps_memory_to_read_its_longest_record_at_scale() {
+    let Some(shard) = Shard::start("--kv-tiering yes --kv-tiering-volume-size 400mb") else { return };
+    run_all(&shard, "HSET k f @").unwrap();
+    let mut client = shard.client().unwrap();
+    let refusal = (0..).find_map(|n| client.require(&format!("SETRANGE {n} 60000 x")).err()).unwrap();
+    assert!(refusal.to_string().contains("OOM"), "{refusal}");
+    let replica = Process::node(&["--replicaof", "127.0.0.1", &shard.master.port_text()]);
+    until("a new replica has all keys", || {
+        replica.run::<usize>(&["DBSIZE"]) == Ok(shard.master.run(&["DBSIZE"]).unwrap())
+    });
+}

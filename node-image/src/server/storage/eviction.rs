@@ -54,6 +54,12 @@ impl Storage {
         let max = tunables.maxmemory;
         self.compaction.ceiling.or((max > 0).then_some(max))
     }
+
+    /// The memory usage above which `maxmemory-policy` applies.
+    #[inline]
+    fn write_limit(&self, tunables: &Tunables) -> Option<u64> {
+        self.memory_limit(tunables).map(|limit| limit.saturating_sub(self.withheld_memory()))
+    }
 }
 
 impl Eviction {
@@ -88,7 +94,7 @@ impl Server {
 
     #[inline(always)]
     pub(super) fn is_over_maxmemory(&self) -> bool {
-        self.storage.memory_limit(&self.tunables).is_some_and(|limit| self.footprint().counted() > limit)
+        self.storage.write_limit(&self.tunables).is_some_and(|limit| self.footprint().counted() > limit)
     }
 
     /// Tracks the time spent above `maxmemory`.
@@ -134,7 +140,7 @@ impl Server {
         }
         let Some(policy) = self.tunables.eviction_policy else { return };
         let (limit, mut counted) =
-            (self.storage.memory_limit(&self.tunables).unwrap_or(u64::MAX), self.footprint().counted());
+            (self.storage.write_limit(&self.tunables).unwrap_or(u64::MAX), self.footprint().counted());
         if counted + next.map_or(0, |write| write.bytes()) <= limit
             || !self.may_originate()
             || self.replication.site.is_standby()
@@ -198,7 +204,7 @@ impl Server {
                 self.storage.can_spill()
             };
             // The memory check in this loop may have changed the limit.
-            let limit = self.storage.memory_limit(&self.tunables).unwrap_or(u64::MAX);
+            let limit = self.storage.write_limit(&self.tunables).unwrap_or(u64::MAX);
             let (counted, eviction) = (self.footprint().counted(), &mut self.storage.eviction);
             if counted <= limit || can_spill {
                 eviction.reached = counted;

@@ -140,6 +140,12 @@ impl Storage {
         self.tiering().is_some_and(Tiering::is_relocating)
     }
 
+    /// See [`Tiering::withheld_memory`].
+    #[inline]
+    pub(in crate::server::storage) fn withheld_memory(&self) -> u64 {
+        self.tiering().map_or(0, Tiering::withheld_memory)
+    }
+
     pub(in crate::server) fn has_disk_for(&self, log: &Log, bytes: u64) -> bool {
         self.tiering().is_none_or(|tiering| tiering.has_disk_for(log.file(), bytes))
     }

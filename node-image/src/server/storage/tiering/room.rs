@@ -97,6 +97,11 @@ impl Tiering {
         !room.is_exhausted && (may_write || room.is_unfinished)
     }
 
+    /// Memory that writes must leave free, because a full volume keeps spilling from restoring the read reserve.
+    pub(super) fn withheld_memory(&self) -> u64 {
+        if self.room.is_disk_full { self.room.read_reserve } else { 0 }
+    }
+
     /// Evicts a value that is too large to spill, if memory is full of such values. Otherwise, thousands of cold keys
     /// would be evicted for each oversized value.
     pub(super) fn evict_oversized(
