@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::support::content::of_stream;
+use crate::support::group::Group;
 use crate::support::pair::Pair;
 use crate::support::wire::Wire;
 use crate::support::{Process, Run, eventually, until};
@@ -499,4 +500,18 @@ fn large_values_move_in_parts_whatever_the_limits_of_the_target_are() {
     assert!(dumps(&pair.nodes[1]) == before, "what has arrived differs");
     let memory: u64 = pair.nodes[1].run(&["MEMORY", "USAGE", "{x}text"]).unwrap();
     assert!(memory < 4_700_000, "the string takes {memory} bytes");
+}
+
+#[test]
+fn a_node_without_free_memory_can_give_away_ordinary_values() {
+    let mut pair = Pair::new();
+    let source = &pair.nodes[0];
+    (0..800).for_each(|n| source.run(&["SETRANGE", &low(n), "30000", "x"]).unwrap());
+    // The node counts its existing memory against this limit, but the kernel does not.
+    let Some(group) = Group::with_memory(source.resident()) else { return };
+    group.take(source);
+    until("the node knows its limit", || source.info("kv_container_free") != "-1");
+    pair.move_slots(&low_slots());
+    assert_eq!(pair.nodes[1].report().keys, 800);
+    drop(pair);
 }

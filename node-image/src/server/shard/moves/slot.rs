@@ -491,6 +491,10 @@ fn check_copy(keyspace: &Keyspace, (db, key): &Name) -> Result<(), CopyError> {
         // The record and the decoded value.
         Some(Stored::Cold(stub)) => 2 * stub.locator.size(),
     };
+    if bytes <= budget::LARGE_REQUEST {
+        // Refusing ordinary values would keep a full node from ever giving away its data.
+        return Ok(());
+    }
     budget::check_incoming(bytes, 0).map_err(|shortfall| CopyError::Memory(logged(key), shortfall))
 }
 
