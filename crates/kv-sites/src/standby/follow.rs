@@ -156,7 +156,8 @@ impl Follower {
             }
             drop(permit);
             self.link.problems.note(Component::Stream(source.shard), None);
-            let is_at_end = length < PIECE;
+            // An interrupted spool can end inside a command, and is only discarded by a read past its end.
+            let is_at_end = length < PIECE && !self.source.is_interrupted();
             if is_at_end {
                 sleep(if length > 0 { PAUSES.0 } else { PAUSES.1 }).await;
             }

@@ -180,7 +180,11 @@ impl Source {
 
     /// Like [`PeerMaster::read`].
     pub(super) async fn read(&mut self, at: (&str, u64), kept: u64, confirmed: u64) -> Result<Pieces> {
-        self.spooler.take_if(|spooler| at.1 >= lock(&spooler.spool).end);
+        self.spooler.take_if(|spooler| {
+            let spool = lock(&spooler.spool);
+            // The status of an interrupted spool is outdated, and may promise earlier bytes that the master has dropped.
+            at.1 >= spool.end || (at.1 < spool.start() && spooler.task.is_finished())
+        });
         let Some(spooler) = self.spooler.as_ref().filter(|spooler| at.1 >= lock(&spooler.spool).start())
         else {
             return fetch(&mut self.master, at, kept, confirmed).await;

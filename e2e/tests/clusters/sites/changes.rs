@@ -150,6 +150,53 @@ async fn an_outage_beyond_the_backlog_leads_to_a_copy() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -> Result<()> {
+    let mut sites = pair([ONE, ONE], Duration::from_millis(30), async |_| Ok(())).await?;
+    let [eu, us] = &mut sites;
+    let exceed_backlog = async || {
+        eu.line.cut(true);
+        for _ in 0..100 {
+            eu.run(&["SET", "k", &"x".repeat(1 << 20)]).await;
+        }
+        eu.run(&["DEL", "k"]).await;
+        eu.line.cut(false);
+    };
+
+    // A copy writes some slots, and then waits for memory.
+    us.change(|spec| spec["config"] = json!({"maxmemory": "4mb"})).await?;
+    until("maxmemory", async || {
+        us.ask::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
+    })
+    .await;
+    eu.line.cut(true);
+    for key in 0..200 {
+        eu.run(&["SETRANGE", &key.to_string(), "40000", "x"]).await;
+    }
+    exceed_backlog().await;
+    us.says("NoRoomForData", "").await?;
+
+    // Only the first of these writes reach the spool.
+    eu.line.cut(true);
+    let incompressible: String = std::iter::repeat_with(fastrand::alphanumeric).take(100_001).collect();
+    for _ in 0..400 {
+        eu.run(&["PUBLISH", "c", &incompressible]).await;
+    }
+    let before = eu.line.bytes();
+    eu.line.cut(false);
+    until("spooling", async || eu.line.bytes() > before + (6 << 20)).await;
+    exceed_backlog().await;
+    until("the interruption", async || us.link_log().contains("stopped spooling")).await;
+
+    // The copy times out, and the next one starts.
+    let log = eu.local.dir().join("nodes/eu-0-0/node.log");
+    let snapshots = || std::fs::read_to_string(&log).unwrap().matches("a snapshot for the standby").count();
+    until("another copy", async || snapshots() > 2).await;
+    us.change(|spec| spec["config"] = json!({})).await?;
+    until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(200)).await;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn module_values_reach_a_standby_by_copy_and_by_stream() -> Result<()> {
     if example_type::is_unavailable() {
         return Ok(());
