@@ -96,7 +96,7 @@ impl Shard {
     /// Restarts the replica as a standalone node, and waits until it has loaded its files.
     pub fn restart_replica(&mut self) -> io::Result<()> {
         self.replica.stop();
-        self.groups[1].start(&mut self.replica);
+        self.replica.spawn_again_in(&self.groups[1]);
         eventually("the replica has loaded its files", || {
             if !self.replica.is_running() {
                 return Some(Err(io::Error::other("the replica has exited")));

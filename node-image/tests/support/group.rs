@@ -38,13 +38,6 @@ impl Group {
         self.0.join("cgroup.procs")
     }
 
-    /// Starts a stopped process inside the cgroup, so that loading its files counts. Does not wait for it.
-    pub fn start(&self, process: &mut Process) {
-        let list = self.process_list().display().to_string();
-        let shell = ["-c", r#"echo $$ >"$0" && exec "$@""#, &list, &process.program].map(str::to_owned);
-        process.child = super::spawn("sh", &[&shell[..], &process.args].concat(), &process.dir);
-    }
-
     /// Moves a process into the cgroup. Only its subsequent allocations count.
     pub fn take(&self, process: &Process) {
         std::fs::write(self.process_list(), process.pid().to_string()).unwrap();

@@ -154,6 +154,13 @@ impl Process {
         self.spawn_again();
     }
 
+    /// Like [`Self::spawn_again`], inside a cgroup.
+    pub fn spawn_again_in(&mut self, group: &group::Group) {
+        let list = group.process_list().display().to_string();
+        let shell = ["-c", r#"echo $$ >"$0" && exec "$@""#, &list, &self.program].map(str::to_owned);
+        self.child = spawn("sh", &[&shell[..], &self.args].concat(), &self.dir);
+    }
+
     pub fn restart(&mut self) {
         self.spawn_again();
         assert!(self.wait_until_up(), "its port was taken meanwhile");
