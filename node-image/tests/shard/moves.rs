@@ -504,14 +504,16 @@ fn large_values_move_in_parts_whatever_the_limits_of_the_target_are() {
 
 #[test]
 fn a_node_without_free_memory_can_give_away_ordinary_values() {
+    const LIMIT: u64 = 96 << 20;
+    let Some(group) = Group::with_memory(LIMIT) else { return };
     let mut pair = Pair::new();
     let source = &pair.nodes[0];
-    (0..800).for_each(|n| source.run(&["SETRANGE", &low(n), "30000", "x"]).unwrap());
-    // The node counts its existing memory against this limit, but the kernel does not.
-    let Some(group) = Group::with_memory(source.resident()) else { return };
     group.take(source);
-    until("the node knows its limit", || source.info("kv_container_free") != "-1");
+    (0..100).for_each(|n| source.run(&["SETRANGE", &low(n), "30000", "x"]).unwrap());
+    let free = || source.info("kv_container_free").parse::<u64>().ok();
+    // Less than half of the node's reserve of 6 MiB remains.
+    group.set_limit(LIMIT - eventually("the node knows its limit", free) + (5 << 19));
+    until("the node knows its new limit", || free() < Some(6 << 20));
     pair.move_slots(&low_slots());
-    assert_eq!(pair.nodes[1].report().keys, 800);
-    drop(pair);
+    assert_eq!(pair.nodes[1].report().keys, 100);
 }

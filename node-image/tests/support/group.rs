@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::{Process, until};
 
-/// A dedicated cgroup, removed on drop once its processes have exited.
-pub struct Group(PathBuf);
+/// A dedicated cgroup, removed on drop once its processes have exited. The fields are its directory and its limit file.
+pub struct Group(PathBuf, &'static str);
 
 impl Group {
     /// Creates a cgroup whose processes are OOM-killed if they use more than `bytes` in total.
@@ -18,7 +18,7 @@ impl Group {
         // cgroup v1 and v2.
         let ways = [("/sys/fs/cgroup/memory", "memory.limit_in_bytes"), ("/sys/fs/cgroup", "memory.max")];
         let (top, limit) = ways.into_iter().find(|(top, _)| Path::new(top).exists())?;
-        let group = Self(Path::new(top).join(name));
+        let group = Self(Path::new(top).join(name), limit);
         let made = std::fs::create_dir(&group.0)
             .and_then(|()| std::fs::File::options().write(true).open(group.0.join(limit)))
             .and_then(|mut file| write!(file, "{bytes}"));
@@ -31,6 +31,11 @@ impl Group {
             return None;
         }
         Some(group)
+    }
+
+    #[allow(dead_code)] // the proxy's tests share this file
+    pub fn set_limit(&self, bytes: u64) {
+        std::fs::write(self.0.join(self.1), bytes.to_string()).unwrap();
     }
 
     /// The file to which a process writes its ID to join the cgroup.

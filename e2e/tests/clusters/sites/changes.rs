@@ -151,6 +151,7 @@ async fn an_outage_beyond_the_backlog_leads_to_a_copy() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -> Result<()> {
+    const SLOT_0: &str = "{06S}";
     let mut sites = pair([ONE, ONE], Duration::from_millis(30), async |_| Ok(())).await?;
     let [eu, us] = &mut sites;
     let exceed_backlog = async || {
@@ -169,6 +170,7 @@ async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -
     })
     .await;
     eu.line.cut(true);
+    eu.run(&["SET", SLOT_0, "1"]).await;
     for key in 0..200 {
         eu.run(&["SETRANGE", &key.to_string(), "40000", "x"]).await;
     }
@@ -178,7 +180,12 @@ async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -
     // Only the first of these writes reach the spool.
     eu.line.cut(true);
     let incompressible: String = std::iter::repeat_with(fastrand::alphanumeric).take(100_001).collect();
-    for _ in 0..400 {
+    for n in 0..400 {
+        match n {
+            0 => eu.run(&["DEL", SLOT_0]).await,
+            10 | 20 => eu.run(&["SETRANGE", &format!("{SLOT_0}{n}"), "5000000", "x"]).await,
+            _ => {}
+        }
         eu.run(&["PUBLISH", "c", &incompressible]).await;
     }
     let before = eu.line.bytes();
@@ -187,12 +194,10 @@ async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -
     exceed_backlog().await;
     until("the interruption", async || us.link_log().contains("stopped spooling")).await;
 
-    // The copy times out, and the next one starts.
-    let log = eu.local.dir().join("nodes/eu-0-0/node.log");
-    let snapshots = || std::fs::read_to_string(&log).unwrap().matches("a snapshot for the standby").count();
-    until("another copy", async || snapshots() > 2).await;
+    // The copy times out, and the standby applies the spool as far as its memory allows.
+    until("the deletion", async || us.ask(0, &["EXISTS", SLOT_0]).await == Ok(0)).await;
     us.change(|spec| spec["config"] = json!({})).await?;
-    until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(200)).await;
+    until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(202)).await;
     Ok(())
 }
 
