@@ -59,8 +59,9 @@ pub(crate) struct Ledger {
     open: Option<u32>,
     last: u32,
     live: u64,
-    /// The size of the longest long record that may be read, and the latest pin when that size was last released.
+    /// The size of the longest long record that may be read.
     longest: usize,
+    /// If set, `longest` is recomputed once this pin and all earlier ones are gone.
     longest_died: Option<u64>,
     /// Segments with a longer record are not compacted.
     pub(crate) copy_limit: Option<usize>,
@@ -125,7 +126,8 @@ impl Ledger {
             && let Some(index) = account.long.iter().position(|size| *size == locator.size())
         {
             account.long.swap_remove(index);
-            if locator.size() == self.longest {
+            // A pin may still read this record after the longest one has become unreadable.
+            if locator.size() == self.longest || self.longest_died.is_some() {
                 self.longest_died = Some(self.latest_pin);
             }
         }
@@ -241,6 +243,23 @@ mod tests {
         ledger.release(long);
         ledger.take_dead(|_| false);
         assert_eq!((ledger.victims(10), ledger.longest()), (vec![segment], 3 * MB));
+        ledger.unpin(pin);
+        ledger.take_dead(|_| false);
+        assert_eq!(ledger.longest(), 0);
+    }
+
+    #[test]
+    fn a_pinned_record_still_counts_after_a_longer_one_is_gone() {
+        let mut ledger = Ledger::default();
+        let segment = ledger.begin(0).unwrap();
+        let [longer, pinned] =
+            [(0, 3 << 20), (4 << 20, 2 << 20)].map(|(offset, len)| Locator::new(segment, offset, len, 0));
+        [longer, pinned].into_iter().for_each(|record| ledger.append(record));
+        ledger.release(longer);
+        let pin = ledger.pin();
+        ledger.release(pinned);
+        ledger.take_dead(|_| false);
+        assert!(ledger.longest() >= pinned.size());
         ledger.unpin(pin);
         ledger.take_dead(|_| false);
         assert_eq!(ledger.longest(), 0);
