@@ -57,7 +57,7 @@ impl Storage {
 
     /// The memory usage above which `maxmemory-policy` applies.
     #[inline]
-    fn write_limit(&self, tunables: &Tunables) -> Option<u64> {
+    pub(in crate::server) fn write_limit(&self, tunables: &Tunables) -> Option<u64> {
         self.memory_limit(tunables).map(|limit| limit.saturating_sub(self.withheld_memory()))
     }
 }

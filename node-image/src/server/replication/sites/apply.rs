@@ -127,7 +127,7 @@ impl Server {
         self.make_room(None);
         let most = self
             .storage
-            .memory_limit(&self.tunables)
+            .write_limit(&self.tunables)
             .map_or(u64::MAX, |limit| limit.saturating_add(limit / PART_BEYOND));
         self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
     }
