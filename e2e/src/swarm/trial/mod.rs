@@ -137,7 +137,7 @@ impl Trial<'_> {
             self.verify().await?;
         }
         for round in &self.plan.rounds {
-            if !upgrade::allows_mixed_versions(*round) {
+            if !upgrade::allows_mixed_versions(self.plan, *round) {
                 self.finish_upgrade().await?;
             }
             self.note(&format!("{round:?}"));

@@ -1,15 +1,18 @@
 //! Upgrades a cluster that an earlier release has created, so that rounds run with mixed versions.
 
-use super::{Feature, LIMITS, Result, Round, Trial};
+use super::{Feature, LIMITS, Plan, Result, Round, Trial};
 use crate::cluster::Programs;
 use crate::swarm::client::{Client, Route};
 use crate::swarm::failure::{Failure, eventually, pending};
 
 /// Whether a round can run before all nodes are upgraded. Slots do not migrate between versions, and earlier
 /// releases lack some operations or can be OOM-killed when they are full.
-pub(super) fn allows_mixed_versions(round: Round) -> bool {
+pub(super) fn allows_mixed_versions(plan: &Plan, round: Round) -> bool {
     use Feature::*;
+    // A 0.2.0 master copies a whole slot in memory to send it to another active-active site.
+    let copies_huge_key = round.change == Some(ActiveActive) && plan.features.contains(&HugeKey);
     !round.fills
+        && !copies_huge_key
         && round.fault != Some(Flush)
         && !matches!(round.change, Some(Resharding | Autoscaling | Regrouping | StorageChange))
 }
