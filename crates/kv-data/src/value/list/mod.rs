@@ -1,27 +1,20 @@
 //! Lists.
 
-use std::collections::VecDeque;
+mod chunks;
+
 use std::ops::Range;
-use std::sync::Arc;
 
 use either::Either;
 
+pub(super) use self::chunks::Chunks;
+use self::chunks::{has_room, push};
 use super::Text;
 use super::chunked::Chunked;
 use super::compaction::{Mover, Progress, Within};
 use super::element::Encoded;
 use super::limits::Limits;
 use super::packed::Packed;
-use super::snapshot::{ItemCursor, Snapshots};
-use super::traversal::{ListCursor, Reader, Tap, Tapped};
-
-/// Size in bytes at which a chunk stops accepting elements. Operations within a chunk take linear time, so
-/// this is lower than the size limit for small lists.
-const CHUNK_BYTES: usize = 1024;
-
-/// A list with at least this many chunks allocates its first and last chunks at full size, so that pushes and
-/// pops do not reallocate.
-const MANY_CHUNKS: usize = 32;
+use super::traversal::{ListCursor, Reader, Tap};
 
 /// An end of a list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,273 +35,10 @@ enum Form {
     Many(Box<Chunks>),
 }
 
-/// A list of more than one chunk. No chunk is empty.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Chunks {
-    chunks: VecDeque<Packed>,
-    len: usize,
-    /// Total size of the chunks in bytes.
-    bytes: usize,
-    /// Whether the list has exceeded the small-list limit.
-    is_large: bool,
-    taps: Tapped<ListCursor>,
-    pub(super) snapshots: Snapshots<ItemCursor>,
-    /// The tiered representation. If set, it holds all elements.
-    chunked: Option<Box<Chunked>>,
-}
-
-impl Drop for Chunks {
-    fn drop(&mut self) {
-        if self.snapshots.any() {
-            std::mem::take(&mut self.snapshots).keep(self.bytes, std::mem::take(self));
-        }
-    }
-}
-
 /// Whether a list with this many elements and bytes is within the limits divided by `part`.
 fn is_small(limits: Limits, len: usize, bytes: usize, part: usize) -> bool {
     let (most, most_bytes) = limits.list();
     len <= most / part && bytes <= most_bytes / part
-}
-
-fn has_room(chunk: &Packed, element: &Encoded<'_>) -> bool {
-    chunk.len() == 0 || chunk.size() + element.size() < CHUNK_BYTES
-}
-
-fn push(chunk: &mut Packed, end: End, element: &Encoded<'_>) {
-    match end {
-        End::Left => chunk.push_front(element),
-        End::Right => chunk.push_back(element),
-    }
-}
-
-/// Packs `texts` into as few chunks as possible.
-fn chunks<'a>(texts: impl Iterator<Item = Text<'a>>) -> Vec<Packed> {
-    let mut chunks: Vec<Packed> = Vec::new();
-    for text in texts {
-        let element = Encoded::text(&text);
-        match chunks.last_mut().filter(|chunk| has_room(chunk, &element)) {
-            Some(chunk) => chunk.push_back(&element),
-            None => {
-                let mut chunk = Packed::default();
-                chunk.push_back(&element);
-                chunks.push(chunk);
-            }
-        }
-    }
-    chunks
-}
-
-impl From<Packed> for Chunks {
-    fn from(chunk: Packed) -> Self {
-        let (len, bytes) = (chunk.len(), chunk.size());
-        let chunks = Some(chunk).filter(|chunk| chunk.len() > 0).into_iter().collect();
-        let mut many = Self::default();
-        (many.chunks, many.len, many.bytes) = (chunks, len, bytes);
-        many
-    }
-}
-
-impl Snapshots<ItemCursor> {
-    #[inline]
-    fn before_write(&mut self, index: usize, chunk: &Packed) {
-        if self.any() {
-            self.update(|cursor, saved| cursor.before_write(index, chunk, saved));
-        }
-    }
-
-    fn shift(&mut self, index: usize, change: isize) {
-        if self.any() {
-            self.update(|cursor, _| {
-                cursor.shift(index, change);
-                Ok(())
-            });
-        }
-    }
-}
-
-impl Chunks {
-    pub(super) fn chunk(&self, index: usize) -> Option<&Packed> {
-        self.chunks.get(index)
-    }
-
-    /// Takes the only chunk of a small list. Returns `None` if the list must keep the multi-chunk
-    /// representation.
-    fn only(&mut self) -> Option<Packed> {
-        let is_one = !self.is_large
-            && self.chunks.len() <= 1
-            && self.taps.all().next().is_none()
-            && !self.snapshots.any();
-        let mut only = is_one.then(|| self.chunks.pop_front().unwrap_or_default())?;
-        only.tighten();
-        Some(only)
-    }
-
-    fn push(&mut self, end: End, element: &Encoded<'_>) {
-        let last = match end {
-            End::Left => 0,
-            End::Right => self.chunks.len().saturating_sub(1),
-        };
-        self.len += 1;
-        self.widen(last);
-        if let Some(chunk) = self.chunks.get_mut(last).filter(|chunk| has_room(chunk, element)) {
-            self.taps.all().for_each(|cursor| cursor.before(last, chunk));
-            self.snapshots.before_write(last, chunk);
-            self.bytes -= chunk.size();
-            push(chunk, end, element);
-            self.bytes += chunk.size();
-            return;
-        }
-        self.chunks.get_mut(last).into_iter().for_each(Packed::tighten);
-        let mut chunk = Packed::default();
-        push(&mut chunk, end, element);
-        self.bytes += chunk.size();
-        let index = if end == End::Left { 0 } else { self.chunks.len() };
-        self.insert(index, chunk);
-    }
-
-    /// Reserves spare capacity in an end chunk for repeated pushes and pops. Skips chunks with a few large
-    /// elements, which would not benefit.
-    fn widen(&mut self, index: usize) {
-        let is_long = self.chunks.len() >= MANY_CHUNKS;
-        if let Some(chunk) =
-            self.chunks.get_mut(index).filter(|chunk| is_long && chunk.size() < chunk.len() * CHUNK_BYTES / 4)
-        {
-            chunk.widen(CHUNK_BYTES);
-        }
-    }
-
-    fn insert(&mut self, index: usize, chunk: Packed) {
-        self.chunks.insert(index, chunk);
-        self.taps.all().for_each(|cursor| cursor.added(index));
-        self.snapshots.shift(index, 1);
-    }
-
-    fn pop(&mut self, end: End) -> Option<Box<[u8]>> {
-        let index = if end == End::Left { 0 } else { self.chunks.len().checked_sub(1)? };
-        if self.is_oversized(index) {
-            let text = self.chunk(index)?.first()?.1.text().into();
-            self.remove(index);
-            return Some(text);
-        }
-        self.widen(index);
-        self.change(index, |chunk| {
-            let (place, item) = if end == End::Left { chunk.first()? } else { chunk.last()? };
-            let text = item.text().into();
-            chunk.remove(place);
-            Some(text)
-        })?
-    }
-
-    /// Returns the chunk that holds the element at `index`, and the position within that chunk. Searches from
-    /// the nearer end.
-    pub(super) fn locate(&self, index: usize) -> Option<(usize, usize)> {
-        if index < self.len / 2 {
-            let mut left = index;
-            for (chunk, packed) in self.chunks.iter().enumerate() {
-                if left < packed.len() {
-                    return Some((chunk, left));
-                }
-                left -= packed.len();
-            }
-            return None;
-        }
-        let mut end = self.len;
-        for (chunk, packed) in self.chunks.iter().enumerate().rev() {
-            end = end.checked_sub(packed.len())?;
-            if index >= end {
-                return (index < self.len).then_some((chunk, index - end));
-            }
-        }
-        None
-    }
-
-    /// Changes a chunk, and updates the totals. The chunk is split if it becomes far too large, and removed if it
-    /// becomes empty.
-    fn change<R>(&mut self, index: usize, change: impl FnOnce(&mut Packed) -> R) -> Option<R> {
-        let chunk = self.chunks.get_mut(index)?;
-        self.taps.all().for_each(|cursor| cursor.before(index, chunk));
-        self.snapshots.before_write(index, chunk);
-        self.len -= chunk.len();
-        self.bytes -= chunk.size();
-        let result = change(chunk);
-        self.len += chunk.len();
-        self.bytes += chunk.size();
-        if chunk.len() == 0 {
-            self.replace(index..index + 1, Vec::new());
-        } else if chunk.size() > 2 * CHUNK_BYTES && chunk.len() > 1 {
-            let parts = chunks(chunk.items().map(|item| item.text()));
-            self.replace(index..index + 1, parts);
-        } else if chunk.size() < CHUNK_BYTES / 4 {
-            self.merge(index);
-        }
-        Some(result)
-    }
-
-    /// Removes a whole chunk. Unlike [`Chunks::change`], this does not copy the chunk for a traversal.
-    fn remove(&mut self, index: usize) {
-        self.len -= self.chunks.get(index).map_or(0, Packed::len);
-        self.replace(index..index + 1, Vec::new());
-    }
-
-    /// Whether a chunk consists of one element that is too long to share a chunk.
-    fn is_oversized(&self, index: usize) -> bool {
-        self.chunks.get(index).is_some_and(|chunk| chunk.size() > 2 * CHUNK_BYTES && chunk.len() == 1)
-    }
-
-    /// Inserts a chunk of new elements.
-    fn add(&mut self, index: usize, chunk: Packed) {
-        self.len += chunk.len();
-        self.replace(index..index, vec![chunk]);
-    }
-
-    fn replace(&mut self, range: Range<usize>, parts: Vec<Packed>) {
-        for chunk in self.chunks.drain(range.clone()) {
-            self.snapshots.before_write(range.start, &chunk);
-            self.snapshots.shift(range.start, -1);
-            self.bytes -= chunk.size();
-            if self.taps.is_set() {
-                let chunk = Arc::new(chunk);
-                self.taps.all().for_each(|cursor| cursor.removed(range.start, &chunk));
-            }
-        }
-        for chunk in parts.into_iter().rev() {
-            self.bytes += chunk.size();
-            self.insert(range.start, chunk);
-        }
-    }
-
-    /// Merges a chunk with the next one if both are small. The first and last chunks are never merged,
-    /// because they usually grow again.
-    fn merge(&mut self, index: usize) {
-        let size = |index: usize| self.chunks.get(index).map_or(CHUNK_BYTES, Packed::size);
-        if index == 0 || index + 2 >= self.chunks.len() || size(index) + size(index + 1) > CHUNK_BYTES / 2 {
-            return;
-        }
-        let both = self.chunks.range(index..index + 2).flat_map(Packed::items);
-        let parts = chunks(both.map(|item| item.text()));
-        self.replace(index..index + 2, parts);
-    }
-
-    /// Removes all elements outside a range of positions.
-    fn keep(&mut self, range: Range<usize>) {
-        let end = range.end.min(self.len);
-        for (from, mut surplus) in [(End::Right, self.len - end), (End::Left, range.start.min(end))] {
-            while surplus > 0 {
-                let left = from == End::Left;
-                let index = if left { 0 } else { self.chunks.len().saturating_sub(1) };
-                let Some(chunk) = self.chunks.get(index) else { break };
-                let cut = surplus.min(chunk.len());
-                let kept = if left { cut..chunk.len() } else { 0..chunk.len() - cut };
-                if kept.is_empty() {
-                    self.remove(index);
-                } else {
-                    self.change(index, |chunk| chunk.keep(kept));
-                }
-                surplus -= cut;
-            }
-        }
-    }
 }
 
 impl Default for List {
@@ -720,6 +450,9 @@ impl List {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
+    use super::chunks::MANY_CHUNKS;
     use super::*;
 
     #[test]
