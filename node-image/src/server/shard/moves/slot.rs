@@ -481,21 +481,21 @@ fn logged(key: &[u8]) -> String {
 
 /// Checks that there is memory for a copy of a key's value.
 fn check_copy(keyspace: &Keyspace, (db, key): &Name) -> Result<(), CopyError> {
-    let (size, copies) = match keyspace
+    let bytes = match keyspace
         .peek_entry(any_time(*db), key)
         .filter(|entry| !is_small(entry))
         .map(|entry| entry.value)
     {
         None => return Ok(()),
-        Some(Stored::Resident(value)) => (value.memory(), 1),
+        Some(Stored::Resident(value)) => value.memory(),
         // The record and the decoded value.
-        Some(Stored::Cold(stub)) => (stub.locator.size(), 2),
+        Some(Stored::Cold(stub)) => 2 * stub.locator.size(),
     };
-    if size <= budget::LARGE_REQUEST {
+    if bytes <= budget::LARGE_REQUEST {
         // Refusing ordinary values would keep a full node from ever giving away its data.
         return Ok(());
     }
-    budget::check_incoming(copies * size, 0).map_err(|shortfall| CopyError::Memory(logged(key), shortfall))
+    budget::check_incoming(bytes, 0).map_err(|shortfall| CopyError::Memory(logged(key), shortfall))
 }
 
 /// Sends a key's current value in a single step, or a deletion if the key no longer exists.
