@@ -1,7 +1,8 @@
-//! Restarts at the sites of a primary and standby pair.
+//! Restarts and full memory at the sites of a primary and standby pair.
 
 use kv_core::id::Epoch;
-use kv_core::sites::{Order, Place, Record, Restarts, SiteRole, Stage, Status};
+use kv_core::key_groups::KeyGroups;
+use kv_core::sites::{Batch, Order, Place, Position, Record, Restarts, SiteRole, Stage, Status};
 use kv_core::slot::{SlotSet, key_slot};
 use serde::de::DeserializeOwned;
 
@@ -9,7 +10,7 @@ use crate::link::Master;
 use crate::nodes::run;
 use crate::support::pair::Pair;
 use crate::support::shard::accept;
-use crate::support::{Process, eventually, until};
+use crate::support::{Process, eventually, tiering, until};
 
 fn configure(node: &Process, primary: &str) {
     let directives = serde_json::json!({"kv-site": "eu", "kv-site-primary": primary});
@@ -115,4 +116,34 @@ fn a_loss_at_the_primary_is_still_evident_after_another_restart_and_a_slot_migra
         pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
         assert_eq!(shows_loss(Master(&pair.nodes[1], 1)), is_lost, "{before}");
     }
+}
+
+#[test]
+fn a_standby_with_a_full_volume_keeps_memory_to_read_its_longest_record() {
+    const MAXMEMORY: u64 = 16 << 20;
+    const RECORD: u64 = 6_000_000;
+    let directives = format!("--kv-tiering yes --kv-tiering-all-cold yes --maxmemory {MAXMEMORY}");
+    let pair = Pair::with(&directives.split(' ').collect::<Vec<_>>());
+    let (node, master) = (&pair.nodes[0], Master(&pair.nodes[0], 0));
+    configure(node, "eu");
+    enter(master, 1, SiteRole::Primary);
+    node.run::<()>(&["SETRANGE", "k", &RECORD.to_string(), "x"]).unwrap();
+    tiering::until_all_cold(node);
+    let full_standby = serde_json::json!({
+        "kv-site": "eu", "kv-site-primary": "us", "kv-tiering-all-cold": "no", "kv-tiering-volume-size": "1mb"
+    });
+    node.control(&["CONFIG", &full_standby.to_string()]).unwrap();
+    enter(master, 2, SiteRole::Standby);
+    let apply = |key: usize| {
+        let from = ask::<Status>(master, "SITESYNC STATUS").record.unwrap().places;
+        let (slots, to, groups) = (SlotSet::all(), Position::default(), KeyGroups::default());
+        let batch =
+            serde_json::to_vec(&Batch { epoch: 2, groups, slots, from, to, replaces: false }).unwrap();
+        let write = redis::cmd("SETRANGE").arg(key).arg(60_000).arg("x").get_packed_command();
+        master.ask::<()>("KV SITE APPLY", &[&batch, &write])
+    };
+    let refusal = (0..1000).find_map(|key| apply(key).err()).unwrap().to_string();
+    assert!(refusal.contains("to read the largest value on disk"), "{refusal}");
+    let used = tiering::number(node, "used_memory");
+    assert!(used + RECORD < MAXMEMORY, "{used} bytes are in use");
 }

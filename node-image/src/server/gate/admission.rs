@@ -465,7 +465,13 @@ impl Server {
                 "{refusal} Until all sites are upgraded, an active-active site evicts only non-numeric strings."
             ));
         }
-        refusal
+        match self.storage.withheld_memory() {
+            0 => refusal,
+            bytes => CommandError::text(format!(
+                "{refusal} The volume is full, and {bytes} bytes stay free to read the largest value on disk. \
+                 Enlarge the volume, or delete data."
+            )),
+        }
     }
 
     /// Whether this replica's data is too old for reads.

@@ -7,7 +7,6 @@ use crate::command::{Args, CommandError, CommandResult, Flags, table};
 use crate::keyspace::Keyspace;
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
-use crate::server::gate::verdict::out_of_memory;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Clock, PauseReason, Server};
 use crate::warning;
@@ -86,7 +85,7 @@ impl Server {
         let commands = commands(bytes)?;
         if self.is_full_for_sites() && commands.iter().any(may_grow) && !shrinks(&self.keyspace, batch, bytes)
         {
-            return Err(out_of_memory());
+            return Err(self.memory_refusal());
         }
         if self.shard.moves.is_exporting()
             && commands.iter().any(|(words, _)| spans_slots(&self.keyspace, Args::new(words)))

@@ -142,7 +142,7 @@ impl Storage {
 
     /// See [`Tiering::withheld_memory`].
     #[inline]
-    pub(in crate::server::storage) fn withheld_memory(&self) -> u64 {
+    pub(in crate::server) fn withheld_memory(&self) -> u64 {
         self.tiering().map_or(0, Tiering::withheld_memory)
     }
 
