@@ -171,6 +171,12 @@ pub(crate) fn container_limit() -> Option<usize> {
     usize::try_from(for_commands(Gauge::recent(Instant::now()))?.limit).ok()
 }
 
+/// The maximum length of a new key's name, or `None` if commands are unlimited. Loading and snapshots make up to three
+/// copies of a name without a check, and those must fit in half of the reserve.
+pub(crate) fn max_key_name() -> Option<usize> {
+    container_limit().map(|limit| reserve(limit as u64) as usize / 6)
+}
+
 /// The size of a background job's buffer, which is `usual` unless the container is small. Several jobs can run at the
 /// same time on a full node, and their buffers must fit in the reserve together.
 pub(crate) fn buffer_size(usual: usize) -> usize {

@@ -62,6 +62,22 @@ fn a_full_node_restarts_and_resyncs() {
 }
 
 #[test]
+fn a_key_name_is_limited_to_what_a_full_node_can_load() {
+    let longest = "n".repeat(MB);
+    load("", &format!("SET {longest} v")).unwrap();
+    let Some(shard) = Shard::start("") else { return };
+    let mut client = shard.client().unwrap();
+    client.require("SET k v").unwrap();
+    let script = format!("EVAL return(redis.call('SET',ARGV[1]:rep({}),'v')) 0 n", MB + 1);
+    for request in ["SET @ v", "RENAME k @", "MSET a 1 @ 2", "RPUSH @ v", "JSON.SET @ $ 1", &script] {
+        let reply = client.run(&request.replace('@', &format!("{longest}n"))).unwrap();
+        assert!(reply.contains("exceeds the maximum of 1048576 bytes"), "{request}: {reply:.200}");
+    }
+    assert_eq!(client.run("DBSIZE").unwrap(), ":1");
+    assert_eq!(client.run(&format!("DEL {longest}n")).unwrap(), ":0");
+}
+
+#[test]
 fn a_full_node_loads_every_type_at_scale() {
     load_every_type("");
 }

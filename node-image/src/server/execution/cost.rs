@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
+use kv_data::command::row::KeyFlags;
 use kv_data::resp::Shortfall;
 
 use super::run::discard_reply;
-use crate::command::{Args, CommandSpec, Flags, Group, Handler};
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Group, Handler, table};
 use crate::memory::budget;
 use crate::server::Client;
 use crate::server::write_log::Log;
@@ -47,6 +48,22 @@ pub(super) fn argument_cost(log: &Log, spec: &CommandSpec, args: Args<'_>) -> us
 /// Checks that there is memory for [`argument_cost`].
 pub(super) fn check_arguments(log: &Log, spec: &CommandSpec, args: Args<'_>) -> Result<(), Shortfall> {
     budget::check_incoming(argument_cost(log, spec, args), 0)
+}
+
+/// Refuses a write that could create a key whose name is too long to load on a full node. For a command with
+/// subcommands, `spec` is that of the subcommand.
+pub(super) fn check_key_names(spec: &CommandSpec, args: Args<'_>) -> CommandResult {
+    let Some(max) = budget::max_key_name() else { return Ok(()) };
+    let creates = KeyFlags::OW | KeyFlags::INSERT | KeyFlags::UPDATE;
+    let written =
+        table::details(spec).keys(spec.keys, args).filter(|(_, access)| access.flags.intersects(creates));
+    match written.map(|(at, _)| args.at(at).len()).find(|length| *length > max) {
+        None => Ok(()),
+        Some(length) => Err(CommandError::text(format!(
+            "ERR a key name of {length} bytes exceeds the maximum of {max} bytes under the node's memory limit. \
+             Use a shorter name, or raise the limit"
+        ))),
+    }
 }
 
 /// Limits the reply of a server command to the available memory.

@@ -3,7 +3,7 @@
 use kv_data::types::bloom::info::Form;
 
 use super::Execution;
-use super::cost::{ReplyLimit, check_arguments};
+use super::cost::{ReplyLimit, check_arguments, check_key_names};
 use super::run::Origin;
 use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, KeySpec, as_asked};
 use crate::config::Tunables;
@@ -133,7 +133,7 @@ impl Server {
         is_done
     }
 
-    /// Like [`Server::dispatch`], but rejects a request if there is no memory to copy its arguments.
+    /// Like [`Server::dispatch`], but rejects a request if its arguments or key names are too large for the memory limit.
     #[cold]
     pub(in crate::server) fn dispatch_large(
         &mut self,
@@ -142,15 +142,16 @@ impl Server {
         args: &[&[u8]],
     ) -> bool {
         let is_budgeted = self.clients.get(key).is_some_and(crate::server::Client::is_budgeted);
-        if let Some(spec) = spec
-            && is_budgeted
-            && let Err(shortfall) = check_arguments(&self.log, spec, Args::new(args))
-            && matches!(
-                self.check(key, as_asked(spec, Args::new(args)), Args::new(args)),
-                Verdict::Run | Verdict::Queue
-            )
-        {
-            return self.carry_out(key, spec, Args::new(args), Verdict::Refuse(shortfall.into()));
+        if let Some(spec) = spec.filter(|_| is_budgeted) {
+            let args = Args::new(args);
+            let asked = as_asked(spec, args);
+            let fits =
+                check_key_names(asked, args).and_then(|()| Ok(check_arguments(&self.log, spec, args)?));
+            if let Err(error) = fits
+                && matches!(self.check(key, asked, args), Verdict::Run | Verdict::Queue)
+            {
+                return self.carry_out(key, spec, args, Verdict::Refuse(error));
+            }
         }
         self.dispatch(key, spec, args)
     }

@@ -9,7 +9,7 @@ use kv_core::slot::Slot;
 
 use super::Execution;
 use super::busy::{Busy, overdue_script};
-use super::cost::{argument_cost, command_bytes};
+use super::cost::{argument_cost, check_key_names, command_bytes};
 use super::shortfall::after_writes;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
@@ -544,6 +544,7 @@ impl Run<'_> {
         if writes {
             let total = self.written_bytes + command_bytes(args);
             if budget::is_check_due(self.written_bytes, total) {
+                check_key_names(asked, args)?;
                 // A replica buffers all of the script's writes before it applies them.
                 let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
                 budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
