@@ -27,11 +27,20 @@ enum Shape {
     HugeElement,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Memory {
+    Full,
+    HalfFull,
+    /// Full, with tiering.
+    Tiered,
+    /// At `maxmemory`, so that a large request evicts keys. Only the filler keys can be evicted.
+    Cache,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Setup {
     shape: Shape,
-    is_tiered: bool,
-    is_full: bool,
+    memory: Memory,
 }
 
 /// A section of `commands.txt`.
@@ -76,12 +85,16 @@ struct Bench {
 
 impl Bench {
     fn start(setup: Setup) -> Option<Self> {
-        let shard = Shard::start(if setup.is_tiered { "--kv-tiering yes" } else { "" })?;
+        let shard = Shard::start(match setup.memory {
+            Memory::Full | Memory::HalfFull => "",
+            Memory::Tiered => "--kv-tiering yes",
+            Memory::Cache => "--maxmemory-policy volatile-lru",
+        })?;
         Some(Self { proxy: Proxy::start(&shard.master), shard, setup, size: None })
     }
 
     fn usage(&self) -> usize {
-        if self.setup.is_full { FULL } else { HALF_FULL }
+        if self.setup.memory == Memory::HalfFull { HALF_FULL } else { FULL }
     }
 
     /// The number of keys, and the size of `k`.
@@ -107,12 +120,12 @@ impl Bench {
         let (now, is_writable) = (self.measure()?, client.run("SET none 1 XX")? == "$-1");
         let is_similar = |size: [usize; 2]| size.iter().zip(now).all(|(was, is)| was.abs_diff(is) <= was / 8);
         if is_writable && self.size.is_some_and(is_similar) {
-            return Ok(());
+            return if self.setup.memory == Memory::Cache { self.shard.fill_cache() } else { Ok(()) };
         }
         client.require("FLUSHALL SYNC")?;
         client.require("SCRIPT FLUSH")?;
         // Only values can be spilled, so keys must fit in memory. So must a JSON document.
-        let can_spill = self.setup.is_tiered && !matches!(&*section.name, "keys" | "json");
+        let can_spill = self.setup.memory == Memory::Tiered && !matches!(&*section.name, "keys" | "json");
         let (count, batch, padding) = match self.setup.shape {
             Shape::TinyElements => (400_000, 2000, 0),
             Shape::MediumElements => (if can_spill { LIMIT } else { VALUE } / 10_000, 10, 10_000),
@@ -127,7 +140,10 @@ impl Bench {
                 crate::support::eventually(builder, || Some(client.require(&request)).filter(is_final))?;
             }
         }
-        self.shard.fill_to(self.usage())?;
+        match self.setup.memory {
+            Memory::Cache => self.shard.fill_cache()?,
+            _ => self.shard.fill_to(self.usage())?,
+        }
         self.size = Some(self.measure()?);
         Ok(())
     }
@@ -224,29 +240,49 @@ fn every_command_has_a_case() {
 
 #[test]
 fn the_most_demanding_commands_kill_no_process() {
-    let failures =
-        failures(Setup { shape: Shape::MediumElements, is_tiered: false, is_full: true }, &WAYS[..4], true);
+    let failures = failures(Setup { shape: Shape::MediumElements, memory: Memory::Full }, &WAYS[..4], true);
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
 #[test]
 fn no_command_kills_a_process_at_scale() {
     let mut all = Vec::new();
-    for (is_tiered, is_full) in [(false, true), (false, false), (true, true)] {
+    for memory in [Memory::Full, Memory::HalfFull, Memory::Tiered] {
         for shape in [Shape::MediumElements, Shape::HugeElement, Shape::TinyElements] {
-            all.extend(failures(Setup { shape, is_tiered, is_full }, &WAYS, false));
+            all.extend(failures(Setup { shape, memory }, &WAYS, false));
         }
     }
     assert!(all.is_empty(), "{all:#?}");
 }
 
 #[test]
+fn no_command_kills_a_full_cache_at_scale() {
+    // The eviction policy makes no difference to the proxy.
+    let failures = failures(Setup { shape: Shape::MediumElements, memory: Memory::Cache }, &WAYS[..3], false);
+    assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn a_full_cache_stores_or_refuses_a_large_write_of_any_size() {
+    let Some(shard) = Shard::start("--maxmemory-policy allkeys-lru") else { return };
+    let mut client = shard.client().unwrap();
+    for megabytes in [1, 2, 3, 4, 6, 8, 10] {
+        for template in ["SET k# @", "HSET h# f @", "EVAL return(redis.call('SET',KEYS[1],ARGV[1])) 1 s# @"] {
+            shard.fill_cache().unwrap();
+            let case = template.replace('#', &megabytes.to_string());
+            let reply = client.run(&case.replace('@', &"x".repeat(megabytes * MB))).expect(&case);
+            let is_refused = reply.starts_with("-OOM this request needs");
+            assert!(!reply.starts_with('-') || (is_refused && megabytes > 1), "{case}: {reply}");
+        }
+    }
+    shard.fill_cache().unwrap();
+    assert!(client.run(&format!("SET {} v", "n".repeat(2 * MB))).unwrap().contains("key name is too long"));
+}
+
+#[test]
 fn snapshots_survive_every_command_on_a_huge_element_at_scale() {
-    let setups = [(false, true), (false, false), (true, true)].map(|(is_tiered, is_full)| Setup {
-        shape: Shape::HugeElement,
-        is_tiered,
-        is_full,
-    });
+    let setups = [Memory::Full, Memory::HalfFull, Memory::Tiered]
+        .map(|memory| Setup { shape: Shape::HugeElement, memory });
     let all = setups.map(|setup| failures(setup, &[DURING_SNAPSHOT], false)).concat();
     assert!(all.is_empty(), "{all:#?}");
 }

@@ -71,10 +71,12 @@ fn a_key_name_is_limited_to_what_a_full_node_can_load() {
     let script = format!("EVAL return(redis.call('SET',ARGV[1]:rep({}),'v')) 0 n", MB + 1);
     for request in ["SET @ v", "RENAME k @", "MSET a 1 @ 2", "RPUSH @ v", "JSON.SET @ $ 1", &script] {
         let reply = client.run(&request.replace('@', &format!("{longest}n"))).unwrap();
-        assert!(reply.contains("exceeds the maximum of 1048576 bytes"), "{request}: {reply:.200}");
+        assert!(reply.contains("the maximum is 1048576 bytes"), "{request}: {reply:.200}");
     }
     assert_eq!(client.run("DBSIZE").unwrap(), ":1");
     assert_eq!(client.run(&format!("DEL {longest}n")).unwrap(), ":0");
+    let read = format!("EVAL return(redis.call('EXISTS',KEYS[1])) 1 {longest}n");
+    assert_eq!(client.run(&read).unwrap(), ":0");
 }
 
 #[test]

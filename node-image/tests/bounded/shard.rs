@@ -82,6 +82,18 @@ impl Shard {
             .try_for_each(|n| client.run(&format!("SETRANGE filler:{n} {} x", STRING - 1)).map(drop))
     }
 
+    /// Adds strings with a TTL until the master evicts a key.
+    pub fn fill_cache(&self) -> io::Result<()> {
+        let (mut client, evicted) = (self.client()?, number(&self.master, "evicted_keys")?);
+        let value = "x".repeat(60 << 10);
+        while number(&self.master, "evicted_keys")? == evicted {
+            for _ in 0..8 {
+                client.run(&format!("SET filler:{} {value} EX 9999", fastrand::u64(..)))?;
+            }
+        }
+        self.sync()
+    }
+
     /// Starts snapshots on both nodes that make almost no progress.
     pub fn start_slow_snapshots(&self) -> io::Result<()> {
         [&self.master, &self.replica].into_iter().try_for_each(|node| start_rewrite(node, 1_000_000))

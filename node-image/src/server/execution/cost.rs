@@ -7,6 +7,7 @@ use kv_data::resp::Shortfall;
 
 use super::run::discard_reply;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Group, Handler, table};
+use crate::keyspace::{At, Keyspace};
 use crate::memory::budget;
 use crate::server::Client;
 use crate::server::write_log::Log;
@@ -52,16 +53,24 @@ pub(super) fn check_arguments(log: &Log, spec: &CommandSpec, args: Args<'_>) -> 
 
 /// Refuses a write that could create a key whose name is too long to load on a full node. For a command with
 /// subcommands, `spec` is that of the subcommand.
-pub(super) fn check_key_names(spec: &CommandSpec, args: Args<'_>) -> CommandResult {
-    let Some(max) = budget::max_key_name() else { return Ok(()) };
+pub(super) fn check_key_names(
+    keyspace: &Keyspace,
+    db: usize,
+    spec: &CommandSpec,
+    args: Args<'_>,
+) -> CommandResult {
+    let Some(max) = budget::max_key_name().filter(|_| spec.flags.contains(Flags::WRITE)) else {
+        return Ok(());
+    };
     let creates = KeyFlags::OW | KeyFlags::INSERT | KeyFlags::UPDATE;
     let written =
         table::details(spec).keys(spec.keys, args).filter(|(_, access)| access.flags.intersects(creates));
-    match written.map(|(at, _)| args.at(at).len()).find(|length| *length > max) {
+    let is_new = |name: &[u8]| keyspace.peek_entry(At { db, now: 0 }, name).is_none();
+    match written.map(|(at, _)| args.at(at)).find(|name| name.len() > max && is_new(name)) {
         None => Ok(()),
-        Some(length) => Err(CommandError::text(format!(
-            "ERR a key name of {length} bytes exceeds the maximum of {max} bytes under the node's memory limit. \
-             Use a shorter name, or raise the limit"
+        Some(name) => Err(CommandError::text(format!(
+            "ERR key name is too long ({} bytes). Under this node's memory limit, the maximum is {max} bytes",
+            name.len()
         ))),
     }
 }

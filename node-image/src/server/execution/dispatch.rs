@@ -141,19 +141,25 @@ impl Server {
         spec: Option<&'static CommandSpec>,
         args: &[&[u8]],
     ) -> bool {
-        let is_budgeted = self.clients.get(key).is_some_and(crate::server::Client::is_budgeted);
-        if let Some(spec) = spec.filter(|_| is_budgeted) {
-            let args = Args::new(args);
-            let asked = as_asked(spec, args);
-            let fits =
-                check_key_names(asked, args).and_then(|()| Ok(check_arguments(&self.log, spec, args)?));
-            if let Err(error) = fits
-                && matches!(self.check(key, asked, args), Verdict::Run | Verdict::Queue)
-            {
-                return self.carry_out(key, spec, args, Verdict::Refuse(error));
-            }
+        let client = self.clients.get(key).filter(|client| client.is_budgeted());
+        let Some((spec, db)) = spec.zip(client.map(|client| client.db)) else {
+            return self.dispatch(key, spec, args);
+        };
+        // The request's own buffer can put a full cache above `maxmemory`, and evicting keys may also make it fit.
+        if self.storage.memory_limit(&self.tunables).is_some() {
+            self.make_room(None);
         }
-        self.dispatch(key, spec, args)
+        let request = Args::new(args);
+        let asked = as_asked(spec, request);
+        let fits = check_key_names(&self.keyspace, db, asked, request)
+            .and_then(|()| Ok(check_arguments(&self.log, spec, request)?));
+        let Err(error) = fits else { return self.dispatch(key, Some(spec), args) };
+        // Other outcomes, such as a redirect or a missing permission, take precedence.
+        let verdict = match self.check(key, asked, request) {
+            Verdict::Run | Verdict::Queue => Verdict::Refuse(error),
+            other => other,
+        };
+        self.carry_out(key, asked, request, verdict)
     }
 
     /// Acts on the admission verdict for a request. Returns false if the request is held.

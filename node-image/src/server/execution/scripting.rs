@@ -544,7 +544,8 @@ impl Run<'_> {
         if writes {
             let total = self.written_bytes + command_bytes(args);
             if budget::is_check_due(self.written_bytes, total) {
-                check_key_names(asked, args)?;
+                let db = server.clients.get(self.key).map_or(0, |client| client.db);
+                check_key_names(&server.keyspace, db, asked, args)?;
                 // A replica buffers all of the script's writes before it applies them.
                 let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
                 budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
