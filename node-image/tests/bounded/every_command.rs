@@ -280,6 +280,31 @@ fn a_full_cache_stores_or_refuses_a_large_write_of_any_size() {
 }
 
 #[test]
+fn many_small_writes_in_one_script_or_transaction_kill_no_process() {
+    const WRITES: [&str; 2] = ["SETRANGE new:# 59999 x", "COPY source new:#"];
+    for (write, is_script) in WRITES.into_iter().flat_map(|write| [(write, true), (write, false)]) {
+        let Some(mut shard) = Shard::start("--maxmemory-policy volatile-lru") else { return };
+        let mut client = shard.client().unwrap();
+        client.require("SETRANGE source 59999 x").unwrap();
+        shard.fill_cache().unwrap();
+        if is_script {
+            let arguments = write.replace(' ', "','").replace('#', "'..i..'");
+            let script = format!("for\ti=1,1000\tdo\tredis.call('{arguments}')end");
+            let reply = client.run(&format!("EVAL {script} 0")).expect(write);
+            assert!(reply.contains("the script failed after writing"), "{write}: {reply}");
+        } else {
+            client.require("MULTI").unwrap();
+            (0..1000).for_each(|n| _ = client.require(&write.replace('#', &n.to_string())).unwrap());
+            assert_eq!(client.run("EXEC").expect(write), "*1000");
+        }
+        shard.sync().expect(write);
+        assert_eq!(client.run("EXISTS new:20").unwrap(), ":1", "{write}");
+        assert_eq!(client.run("EXISTS new:999").unwrap(), ":0", "{write}");
+        shard.restart_replica().expect(write);
+    }
+}
+
+#[test]
 fn snapshots_survive_every_command_on_a_huge_element_at_scale() {
     let setups = [Memory::Full, Memory::HalfFull, Memory::Tiered]
         .map(|memory| Setup { shape: Shape::HugeElement, memory });

@@ -75,6 +75,38 @@ pub(super) fn check_key_names(
     }
 }
 
+/// Checks the memory budget as a transaction or script allocates memory. Its commands may each be too small for a check
+/// of their own, and nothing evicts keys or enforces `maxmemory` between them.
+pub(super) struct Growth {
+    /// The values of [`kv_heap::Heap::grown`] at the start, and at the last check that passed.
+    start: u64,
+    checked: u64,
+}
+
+impl Growth {
+    #[inline]
+    pub(super) fn start() -> Self {
+        let start = kv_heap::HEAP.grown();
+        Self { start, checked: start }
+    }
+
+    /// Call this before each command. Commands that cannot add data always pass, and so does everything in an ordinary,
+    /// small transaction.
+    #[inline]
+    pub(super) fn check(&mut self, spec: &CommandSpec) -> Result<(), Shortfall> {
+        const CHECK_EVERY: u64 = 512 << 10;
+        /// The most that a command allocates without a check of its own.
+        const UNCHECKED: usize = 64 << 10;
+        let grown = kv_heap::HEAP.grown();
+        if grown - self.checked >= CHECK_EVERY && (spec.flags.contains(Flags::DENYOOM) || spec.runs_script())
+        {
+            budget::check_incoming(UNCHECKED, (grown - self.start) as usize)?;
+            self.checked = grown;
+        }
+        Ok(())
+    }
+}
+
 /// Limits the reply of a server command to the available memory.
 pub(super) struct ReplyLimit {
     start: usize,

@@ -9,7 +9,7 @@ use kv_core::slot::Slot;
 
 use super::Execution;
 use super::busy::{Busy, overdue_script};
-use super::cost::{argument_cost, check_key_names, command_bytes};
+use super::cost::{Growth, argument_cost, check_key_names, command_bytes};
 use super::shortfall::after_writes;
 use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
@@ -137,6 +137,7 @@ struct Run<'a> {
     changed: bool,
     /// The total size of the commands that may have added data.
     written_bytes: usize,
+    growth: Growth,
     /// The replication offset when the script started.
     start_offset: u64,
     /// The slot that the script is restricted to, once known.
@@ -306,6 +307,7 @@ impl Server {
                 wrote: false,
                 changed: false,
                 written_bytes: 0,
+                growth: Growth::start(),
                 slot: None,
                 refusal: None,
                 wrong_site,
@@ -550,6 +552,7 @@ impl Run<'_> {
                 let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
                 budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
             }
+            self.growth.check(asked)?;
             self.written_bytes = total;
         }
         self.wrote |= writes;

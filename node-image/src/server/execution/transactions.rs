@@ -5,7 +5,7 @@ use std::collections::btree_map::Entry;
 
 use kv_core::key_groups::advice::Way;
 
-use super::cost::{ARGUMENT_OVERHEAD, command_bytes, write_copies};
+use super::cost::{ARGUMENT_OVERHEAD, Growth, command_bytes, write_copies};
 use super::incoming::Incoming;
 use super::run::discard_reply;
 use super::shortfall::{Progress, Refusal, discarded};
@@ -459,6 +459,7 @@ impl Server {
         self.clients.set_executing(key, true);
         let before = self.log.offset();
         let (mut progress, mut outcome) = (Progress::default(), Ok(()));
+        let mut growth = self.clients.get(key).is_some_and(Client::is_budgeted).then(Growth::start);
         self.atomically(|server| {
             for queued in open.queued {
                 let args = queued.args();
@@ -471,6 +472,7 @@ impl Server {
                 let result = progress
                     .check(queued.spec, args)
                     .and_then(|()| server.authorizer().permit(key, (queued.spec, args), Moment::Exec))
+                    .and_then(|()| Ok(growth.as_mut().map_or(Ok(()), |growth| growth.check(queued.spec))?))
                     .inspect_err(|error| server.refuse(key, error))
                     .and_then(|()| server.run_command(key, queued.spec, args));
                 if server.execution.confinement.end_command() {
