@@ -450,7 +450,9 @@ impl World {
 
 #[test]
 fn chunked_merges_converge_despite_writes_and_faults() {
-    let (from, count) = (number("FROM").unwrap_or(0), number("SEEDS").unwrap_or(300));
+    // These worlds are much slower than those of the other simulations, which read the same variable.
+    let count = number("SEEDS").map_or(0, |seeds| seeds / 10).max(300);
+    let from = number("FROM").unwrap_or(0);
     let (mut tally, mut failed) = (BTreeMap::new(), Vec::new());
     for seed in number("WORLD").map_or(from..from + count, |seed| seed..seed + 1) {
         let mut world = World::new(seed);
