@@ -305,6 +305,23 @@ fn many_small_writes_in_one_script_or_transaction_kill_no_process() {
 }
 
 #[test]
+fn the_replies_to_many_small_writes_in_one_transaction_kill_no_process() {
+    const ENTRIES: usize = 1100;
+    let Some(shard) = Shard::start("--auto-aof-rewrite-percentage 0") else { return };
+    let (mut client, add) = (shard.client().unwrap(), format!("XADD k * f {}", "x".repeat(50_000)));
+    client.require("XGROUP CREATE k g 0 MKSTREAM").unwrap();
+    (0..ENTRIES).for_each(|_| _ = client.require(&add).unwrap());
+    client.require("MULTI").unwrap();
+    (0..ENTRIES).for_each(|_| _ = client.require("XREADGROUP GROUP g c COUNT 1 STREAMS k >").unwrap());
+    // The node may disconnect a client with this much unread output.
+    _ = client.run("EXEC");
+    shard.sync().unwrap();
+    let (delivered, ..): (usize, String, String, redis::Value) =
+        shard.master.run(&["XPENDING", "k", "g"]).unwrap();
+    assert!((1..ENTRIES).contains(&delivered), "{delivered} entries were delivered");
+}
+
+#[test]
 fn snapshots_survive_every_command_on_a_huge_element_at_scale() {
     let setups = [Memory::Full, Memory::HalfFull, Memory::Tiered]
         .map(|memory| Setup { shape: Shape::HugeElement, memory });

@@ -90,16 +90,15 @@ impl Growth {
         Self { start, checked: start }
     }
 
-    /// Call this before each command. Commands that cannot add data always pass, and so does everything in an ordinary,
-    /// small transaction.
+    /// Call this before each command. Reads pass, because their replies have their own check. The budget is not consulted
+    /// until the heap has grown substantially, so that small transactions stay atomic on a full node.
     #[inline]
     pub(super) fn check(&mut self, spec: &CommandSpec) -> Result<(), Shortfall> {
         const CHECK_EVERY: u64 = 512 << 10;
         /// The most that a command allocates without a check of its own.
         const UNCHECKED: usize = 64 << 10;
         let grown = kv_heap::HEAP.grown();
-        if grown - self.checked >= CHECK_EVERY && (spec.flags.contains(Flags::DENYOOM) || spec.runs_script())
-        {
+        if grown - self.checked >= CHECK_EVERY && (spec.flags.contains(Flags::WRITE) || spec.runs_script()) {
             budget::check_incoming(UNCHECKED, (grown - self.start) as usize)?;
             self.checked = grown;
         }
