@@ -306,9 +306,9 @@ fn many_small_writes_in_one_script_or_transaction_kill_no_process() {
 
 #[test]
 fn the_replies_to_many_small_writes_in_one_transaction_kill_no_process() {
-    const ENTRIES: usize = 1100;
+    const ENTRIES: usize = 2200;
     let Some(shard) = Shard::start("--auto-aof-rewrite-percentage 0") else { return };
-    let (mut client, add) = (shard.client().unwrap(), format!("XADD k * f {}", "x".repeat(50_000)));
+    let (mut client, add) = (shard.client().unwrap(), format!("XADD k * f {}", "x".repeat(30_000)));
     client.require("XGROUP CREATE k g 0 MKSTREAM").unwrap();
     (0..ENTRIES).for_each(|_| _ = client.require(&add).unwrap());
     client.require("MULTI").unwrap();

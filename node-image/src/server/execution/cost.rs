@@ -92,14 +92,17 @@ impl Growth {
 
     /// Call this before each command. Reads pass, because their replies have their own check. The budget is not consulted
     /// until the heap has grown substantially, so that small transactions stay atomic on a full node.
+    ///
+    /// `reply` is the length of the reply so far. It counts separately, because filling a buffer's spare capacity takes
+    /// memory without growing the heap.
     #[inline]
-    pub(super) fn check(&mut self, spec: &CommandSpec) -> Result<(), Shortfall> {
+    pub(super) fn check(&mut self, spec: &CommandSpec, reply: usize) -> Result<(), Shortfall> {
         const CHECK_EVERY: u64 = 512 << 10;
-        /// The most that a command allocates without a check of its own.
-        const UNCHECKED: usize = 64 << 10;
-        let grown = kv_heap::HEAP.grown();
-        if grown - self.checked >= CHECK_EVERY && (spec.flags.contains(Flags::WRITE) || spec.runs_script()) {
-            budget::check_incoming(UNCHECKED, (grown - self.start) as usize)?;
+        let grown = kv_heap::HEAP.grown() + reply as u64;
+        if grown.saturating_sub(self.checked) >= CHECK_EVERY
+            && (spec.flags.contains(Flags::WRITE) || spec.runs_script())
+        {
+            budget::check_incoming(CHECK_EVERY as usize, (grown - self.start) as usize)?;
             self.checked = grown;
         }
         Ok(())

@@ -552,7 +552,7 @@ impl Run<'_> {
                 let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
                 budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
             }
-            self.growth.check(asked)?;
+            self.growth.check(asked, 0)?;
             self.written_bytes = total;
         }
         self.wrote |= writes;

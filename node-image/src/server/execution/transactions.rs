@@ -469,10 +469,13 @@ impl Server {
                 }
                 server.execution.confinement.begin_command(std::mem::take(&mut may_move));
                 let (dirty, reply_start) = (server.stats.dirty, written(server));
+                let reply = reply_start.saturating_sub(start);
                 let result = progress
                     .check(queued.spec, args)
                     .and_then(|()| server.authorizer().permit(key, (queued.spec, args), Moment::Exec))
-                    .and_then(|()| Ok(growth.as_mut().map_or(Ok(()), |growth| growth.check(queued.spec))?))
+                    .and_then(|()| {
+                        Ok(growth.as_mut().map_or(Ok(()), |growth| growth.check(queued.spec, reply))?)
+                    })
                     .inspect_err(|error| server.refuse(key, error))
                     .and_then(|()| server.run_command(key, queued.spec, args));
                 if server.execution.confinement.end_command() {
