@@ -509,12 +509,11 @@ fn a_node_without_free_memory_can_give_away_ordinary_values() {
     let mut pair = Pair::new();
     let source = &pair.nodes[0];
     group.take(source);
-    // The kernel enforces the limit below, so all values together must fit in the remaining memory.
-    (0..10).for_each(|n| source.run(&["SETRANGE", &low(n), "30000", "x"]).unwrap());
+    (0..100).for_each(|n| source.run(&["SETRANGE", &low(n), "30000", "x"]).unwrap());
     let free = || source.info("kv_container_free").parse::<u64>().ok();
     // Less than half of the node's reserve of 6 MiB remains.
     group.set_limit(LIMIT - eventually("the node knows its limit", free) + (5 << 19));
     until("the node knows its new limit", || free() < Some(6 << 20));
     pair.move_slots(&low_slots());
-    assert_eq!(pair.nodes[1].report().keys, 10);
+    assert_eq!(pair.nodes[1].report().keys, 100);
 }

@@ -16,7 +16,7 @@ use kv_data::transfer::{Batch, Large, push_updates};
 use super::databases::{hold_id, push_change, push_mark};
 use super::pace::Pace;
 use super::slot::SlotCopy;
-use super::throttle::{BufferLimits, Throttle};
+use super::throttle::{BufferLimits, MAX_WINDOW, Throttle};
 use super::watchers::Watchers;
 use super::{COPIED, Direction, Moves, Partner, SLICE, State};
 use crate::command::{Args, CommandError, CommandResult, table};
@@ -30,9 +30,6 @@ use crate::server::replication::Replication;
 use crate::server::shard::groups::check_regrouped;
 use crate::server::{ClientKey, Clients, Clock, Kind, Pauses, Refusal, Server, Stats};
 use crate::{notice, warning};
-
-/// Copying pauses while more than this many bytes are queued for the target.
-const AHEAD: usize = 1024 * 1024;
 
 /// Writes can be paused for the handover once at most this many bytes are queued.
 const LITTLE: usize = 256 * 1024;
@@ -252,7 +249,11 @@ impl Export {
     fn is_due(&self, pending: usize, pace: &Pace, now: Instant) -> bool {
         let is_time = SAVING.of(self.keys) <= now.saturating_duration_since(self.began);
         let awaits_disk = self.begun.as_ref().is_some_and(SlotCopy::awaits_disk);
-        !self.copied && !awaits_disk && pending < AHEAD && is_time && (pace.lets(now) || self.is_urgent())
+        !self.copied
+            && !awaits_disk
+            && pending < self.throttle.window()
+            && is_time
+            && (pace.lets(now) || self.is_urgent())
     }
 
     /// Forwards a change to keys in a slot. Does nothing if copying of that slot has not started.
@@ -519,6 +520,7 @@ impl Server {
         let Some(client) = self.clients.get_mut(export.client) else { return };
         let mut batch = Batch::new(self.keyspace.tracking(), now);
         let slice = if export.is_urgent() { URGENT_SLICE } else { SLICE };
+        export.throttle.set_free_memory(budget::free_for_buffers(began));
         while export.is_due(client.pending(), pace, began) && began.elapsed() < slice {
             let before = client.output.len();
             export.step(&mut self.keyspace, &mut batch, &mut client.output);
@@ -574,7 +576,7 @@ impl Server {
         let Some(client) = self.clients.get_mut(export.client) else { return };
         let before = client.output.len();
         let size: usize = args.all().iter().map(|word| word.len()).sum();
-        if size > AHEAD && slot <= export.next {
+        if size > MAX_WINDOW && slot <= export.next {
             export.largest = export.largest.max(size);
             if budget::check_incoming(size, 0).is_err() {
                 let name = export.name.clone();
@@ -588,7 +590,7 @@ impl Server {
         pace.sent(client.output.len().saturating_sub(before), self.clock.instant);
         export.throttle.note_forwarded(client.output.len().saturating_sub(before));
         let most = match (export.to, usize::try_from(self.tunables.replica_output.hard)) {
-            (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * AHEAD, export.limits.fail),
+            (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * MAX_WINDOW, export.limits.fail),
             _ => export.limits.fail,
         };
         let queued = export.large().map(Large::kept).or(export.begun.as_ref().map(SlotCopy::buffered));
