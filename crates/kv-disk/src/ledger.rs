@@ -192,13 +192,21 @@ impl Ledger {
         Space { live: self.live, files: all().map(|account| account.len).sum(), kept }
     }
 
+    fn can_copy(&self, account: &Account) -> bool {
+        !account.is_damaged && self.copy_limit.is_none_or(|limit| account.longest() <= limit)
+    }
+
+    pub(crate) fn unreclaimable(&self) -> u64 {
+        let skipped = self.accounts.values().filter(|account| account.live > 0 && !self.can_copy(account));
+        skipped.map(|account| account.len.saturating_sub(account.live)).sum()
+    }
+
     /// Returns the segments to compact, in ascending order, or none if there is little garbage. Unless only
     /// one is returned, they hold at most `most` records in total, because partly copying a segment frees
     /// nothing.
     pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
         let may_go = |(number, account): &(&u32, &Account)| {
-            let fits = self.copy_limit.is_none_or(|limit| account.longest() <= limit);
-            account.live > 0 && fits && !account.is_damaged && self.open != Some(**number)
+            account.live > 0 && self.can_copy(account) && self.open != Some(**number)
         };
         let mut sparse: Vec<_> = self.accounts.iter().filter(may_go).collect();
         let garbage_of = |account: &Account| account.len.saturating_sub(account.live);
@@ -236,9 +244,10 @@ mod tests {
         [garbage, long, short].into_iter().for_each(|record| ledger.append(record));
         ledger.begin(0);
         ledger.release(garbage);
-        assert_eq!(ledger.victims(10), [segment]);
+        assert_eq!((ledger.victims(10), ledger.unreclaimable()), (vec![segment], 0));
         ledger.copy_limit = Some(2 * MB);
         assert!(ledger.victims(10).is_empty());
+        assert_eq!(ledger.unreclaimable(), ledger.space().files - ledger.space().live);
         let pin = ledger.pin();
         ledger.release(long);
         ledger.take_dead(|_| false);

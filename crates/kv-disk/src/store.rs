@@ -216,6 +216,13 @@ impl Store {
         self.0.lock().ledger.copy_limit = bytes;
     }
 
+    /// The bytes of garbage in the segments that compaction skips, because they are damaged or exceed the copy limit.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unreclaimable(&self) -> u64 {
+        self.0.lock().ledger.unreclaimable()
+    }
+
     /// Disk usage of all segments.
     #[must_use]
     pub fn space(&self) -> Space {

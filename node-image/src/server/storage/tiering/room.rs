@@ -72,7 +72,8 @@ impl Tiering {
     pub(super) fn volume(&self, node: &Node<'_>) -> Volume {
         let (space, file) = (self.store.space(), node.log.file());
         // Compaction leaves behind garbage of up to a sixth of the live size.
-        let garbage = space.files.saturating_sub(space.kept + space.live + space.live / 6);
+        let garbage =
+            space.files.saturating_sub(space.kept + space.live + space.live / 6 + self.store.unreclaimable());
         let (size, taken) = (self.room.volume, space.files + file.size());
         let volume = Volume { size, taken, garbage, ..Volume::default() };
         if !file.is_open() {
