@@ -142,7 +142,7 @@ impl Server {
         args: &[&[u8]],
     ) -> bool {
         let client = self.clients.get(key).filter(|client| client.is_budgeted());
-        let Some((spec, db)) = spec.zip(client.map(|client| client.db)) else {
+        let Some((spec, db)) = spec.zip(client.map(|client| client.next_db())) else {
             return self.dispatch(key, spec, args);
         };
         // The request's own buffer can put a full cache above `maxmemory`, and evicting keys may also make it fit.

@@ -39,6 +39,11 @@ impl Client {
         self.session.as_ref()?.transaction.as_ref()
     }
 
+    /// The database in which the client's next command will run, after any `SELECT` that its transaction has queued.
+    pub(in crate::server) fn next_db(&self) -> usize {
+        self.open_transaction().and_then(Transaction::selected).unwrap_or(self.db)
+    }
+
     /// Whether the client has a subscription that `user` is not allowed to have.
     fn hears_more_than(&self, user: &acl::User) -> bool {
         let Some(session) = &self.session else { return false };
@@ -110,8 +115,7 @@ pub(crate) fn request_of<'a>(
     spec: &'a CommandSpec,
     args: Args<'a>,
 ) -> Request<'a> {
-    let db = client.open_transaction().and_then(Transaction::selected).unwrap_or(client.db);
-    Request { spec, args, db, databases: settings.databases }
+    Request { spec, args, db: client.next_db(), databases: settings.databases }
 }
 
 /// Enforces permissions and records denials in `ACL LOG`.
