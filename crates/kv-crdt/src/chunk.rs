@@ -220,7 +220,9 @@ impl Absent {
     #[must_use]
     pub fn latest_since(&self, seen: &Context, most: usize) -> Self {
         let mut missed = self.tombstones.iter().rev().copied().filter(|it| !seen.covers(it.dot()));
-        let (tombstones, mut forgotten) = (missed.by_ref().take(most).collect(), self.forgotten.clone());
+        let (mut tombstones, mut forgotten) =
+            (Vec::from_iter(missed.by_ref().take(most)), self.forgotten.clone());
+        tombstones.reverse();
         missed.for_each(|it| forgotten.add(it.dot()));
         Self { evicted: self.evicted.clone(), forgotten, tombstones }.since(seen)
     }

@@ -26,7 +26,7 @@ pub struct Absent {
     pub evicted: Context,
     /// Covers the dots of all purged tombstones.
     pub forgotten: Context,
-    /// The remaining tombstones, unordered.
+    /// The remaining tombstones, in the order in which they were added.
     pub tombstones: Vec<Tombstone>,
 }
 
@@ -64,16 +64,22 @@ pub enum Cause {
     Expired,
     /// This write removed all elements that its site had received, but did not delete the key.
     Emptied,
+    /// This write set or removed the TTL of a key that was then evicted.
+    TtlChanged,
+    /// This write removed some elements of a collection. A site that has evicted the collection has no other trace of it.
+    Shrunk,
 }
 
 impl Cause {
-    const fn hash(self, key: u32) -> u32 {
+    pub(crate) const fn hash(self, key: u32) -> u32 {
         match self {
             Self::Deleted | Self::Replaced => key,
             Self::Changed => key ^ 0x5555_5555,
             Self::Outdated => key ^ 0x0f0f_0f0f,
             Self::Expired => key ^ 0x3333_3333,
             Self::Emptied => key ^ 0x00ff_00ff,
+            Self::TtlChanged => key ^ 0x0000_ffff,
+            Self::Shrunk => key ^ 0x6969_6969,
         }
     }
 }
@@ -84,11 +90,12 @@ fn flush_hash(db: Option<usize>) -> u32 {
 }
 
 /// The key hashes of all tombstones that concern a key.
-pub(crate) fn hashes_of(db: usize, key: &[u8]) -> [u32; 7] {
+pub(crate) fn hashes_of(db: usize, key: &[u8]) -> [u32; 9] {
     let key = hash_of(db, key);
-    let [changed, outdated, expired, emptied] =
-        [Cause::Changed, Cause::Outdated, Cause::Expired, Cause::Emptied].map(|it| it.hash(key));
-    [key, changed, outdated, expired, emptied, flush_hash(Some(db)), flush_hash(None)]
+    let [changed, outdated, expired, emptied, ttl, shrunk] =
+        [Cause::Changed, Cause::Outdated, Cause::Expired, Cause::Emptied, Cause::TtlChanged, Cause::Shrunk]
+            .map(|it| it.hash(key));
+    [key, changed, outdated, expired, emptied, ttl, shrunk, flush_hash(Some(db)), flush_hash(None)]
 }
 
 impl Tombstone {
@@ -162,6 +169,19 @@ impl Absent {
         self.tombstones.push(Tombstone::new(Dot { time, ..dot }, cause.hash(hash_of(db, key))));
     }
 
+    /// Records a [`Cause::Shrunk`] write. It replaces a recent tombstone for the same key and writer, so that a busy queue does not
+    /// displace the other tombstones.
+    #[doc(hidden)]
+    pub fn add_shrinking(&mut self, dot: Dot, db: usize, key: &[u8]) {
+        const RECENT: usize = 32;
+        let same = (Cause::Shrunk.hash(hash_of(db, key)), dot.origin);
+        let mut recent = self.tombstones.iter().enumerate().rev().take(RECENT);
+        if let Some((index, _)) = recent.find(|(_, it)| (it.key, it.origin) == same && it.dot() < dot) {
+            self.tombstones.remove(index);
+        }
+        self.add_cause(Cause::Shrunk, dot, db, key);
+    }
+
     /// Records since when the collection that the write `dot` has emptied had existed. The age is stored in place of the key
     /// hash, in a second tombstone with that dot.
     #[doc(hidden)]
@@ -189,7 +209,12 @@ impl Absent {
     pub fn was_deleted_last(&self, db: usize, key: &[u8]) -> bool {
         let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MOST_SEARCHED));
         let (changed, emptied) = (Cause::Changed.hash(key), Cause::Emptied.hash(key));
-        let last = recent.filter(|it| [key, changed, emptied].contains(&it.key)).max_by_key(|it| it.dot());
+        let mut of_key = recent.filter(|it| [key, changed, emptied].contains(&it.key)).peekable();
+        // The evicted writes can be older than a concurrent deletion, so their dots do not say which came last.
+        if of_key.peek().is_some_and(|it| it.key == changed) {
+            return false;
+        }
+        let last = of_key.max_by_key(|it| it.dot());
         last.filter(|it| it.dot().time >= self.forgotten.latest())
             .is_some_and(|it| (it.is_deletion() && it.key == key) || it.key == emptied)
     }
@@ -207,7 +232,7 @@ impl Absent {
     #[doc(hidden)]
     #[must_use]
     pub fn has_expired_after(&self, time: u64, db: usize, key: &[u8]) -> bool {
-        let [deleted, _, _, expired, _, flushed, all_flushed] = hashes_of(db, key);
+        let [deleted, _, _, expired, .., flushed, all_flushed] = hashes_of(db, key);
         let later = || self.tombstones.iter().rev().take(MOST_SEARCHED).filter(|it| it.dot().time > time);
         later().any(|it| it.key == expired)
             && !later().any(|it| [deleted, flushed, all_flushed].contains(&it.key))
@@ -409,7 +434,7 @@ impl<'c> Merge<'c> {
         // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
         let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
         let unknown = match (doubt.may_evict, is_creation) {
-            (true, _) => changed.max(self.learnt.forgotten.latest()),
+            (true, _) => changed.max(missed(Cause::Shrunk)).max(self.learnt.forgotten.latest()),
             (false, true) => missed(Cause::Changed),
             (false, false) => 0,
         };
@@ -443,7 +468,7 @@ impl<'c> Merge<'c> {
     /// The times of the latest missed writes to a key, or 0, in the order deleted (or replaced or flushed),
     /// changed (or emptied), outdated and expired.
     fn missed(&self, db: usize, key: &[u8]) -> [u64; 4] {
-        let [deleted, changed, outdated, expired, emptied, flushed, all_flushed] =
+        let [deleted, changed, outdated, expired, emptied, .., flushed, all_flushed] =
             hashes_of(db, key).map(|hash| self.missed.get(&hash).copied().unwrap_or(0));
         [deleted.max(flushed).max(all_flushed), changed.max(emptied), outdated, expired]
     }

@@ -31,6 +31,8 @@ pub mod note;
 mod number;
 pub mod protocol;
 mod register;
+#[doc(hidden)]
+pub mod skipped;
 mod string;
 
 pub use codec::{Malformed, Reader, Wire};

@@ -31,6 +31,7 @@ pub(super) struct Arrivals {
 #[derive(Default)]
 struct Arrival {
     was_missing: bool,
+    had_value: bool,
     had_creation: bool,
     /// The first of the key's [`bases`].
     base: Option<Dot>,
@@ -135,6 +136,7 @@ impl Arrivals {
             let had_creation = lifetime.creations().next().is_some();
             Arrival {
                 was_missing,
+                had_value: header.whole.winner().is_some(),
                 had_creation,
                 base: bases(header).next(),
                 start,
@@ -211,7 +213,7 @@ impl Arrivals {
         let header = name.header(ctx.keyspace).0;
         let absent = ctx.keyspace.active().and_then(|active| active.absent(slot));
         if let Some(value) = header.whole.winner() {
-            let may_have_lost = arrival.was_missing
+            let may_have_lost = !arrival.had_value
                 && absent.is_some_and(|it| it.may_have_evicted_after(value.dot, name.db, name.key));
             return may_have_lost && site.evict_key(ctx.keyspace, policy, name.db, name.key);
         }

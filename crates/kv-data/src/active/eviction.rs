@@ -1,7 +1,7 @@
 //! Evicts keys from the local site only. See [`kv_crdt::Absent`] for the rules.
 
 use kv_core::slot::Slot;
-use kv_crdt::lifetime::{Record, rank};
+use kv_crdt::lifetime::{Record, rank, written};
 use kv_crdt::{Atom, Cause, Change, Context, Delta, Place, Update, Wire, is_evictable};
 
 use super::copy::removal;
@@ -39,6 +39,10 @@ pub(super) fn finish(keyspace: &mut Keyspace, slot: Slot, name: Name<'_>, header
             absent.add_cause(cause, atom.dot, db, key);
         }
         header.seen.last_dots().iter().for_each(|dot| absent.add_cause(Cause::Changed, *dot, db, key));
+        // A TTL that was merely written again changes nothing for the other sites.
+        for (atom, _) in header.lifetime().ttl_writes().filter(|(atom, _)| written(atom) == atom.dot) {
+            absent.add_cause(Cause::TtlChanged, atom.dot, db, key);
+        }
     });
 }
 

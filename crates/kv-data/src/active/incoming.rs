@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use kv_core::slot::Slot;
+use kv_crdt::skipped::SkippedWrites;
 use kv_crdt::{Admission, Delta, Merge, SlotCopy, Update, Wire};
 
 use super::arrivals::Arrivals;
@@ -129,6 +130,25 @@ fn check_ready(is_ready: bool) -> CommandResult {
     if is_ready { Ok(()) } else { Err(CommandError::text(busy)) }
 }
 
+/// Evicts the keys that a merge has left out of date, if this site has an eviction policy that allows it.
+pub(super) fn evict_outdated<'k>(
+    target: &mut dyn Target,
+    skipped: &SkippedWrites,
+    names: impl Iterator<Item = Name<'k>>,
+) {
+    let Some(policy) = target.site().0.policy.filter(|_| is_upgraded(target.keyspace())) else { return };
+    for name in names {
+        let mut is_evicted = false;
+        if skipped.affect(name.db, name.key, name.header(target.keyspace()).0.lifetime()) {
+            target
+                .write(&mut |site, ctx| is_evicted = site.evict_key(ctx.keyspace, policy, name.db, name.key));
+        }
+        if is_evicted {
+            target.note_eviction(name.db, name.key);
+        }
+    }
+}
+
 /// Merges a slot copy, and returns whether it contained anything new. The resulting updates must be replicated as
 /// one transaction.
 ///
@@ -150,5 +170,11 @@ pub fn receive_copy(target: &mut dyn Target, copy: &SlotCopy<'_>) -> Result<bool
     updates.iter().for_each(|(key, update)| arrivals.add_update(target.keyspace(), key, update));
     updates.iter().try_for_each(|(key, update)| target.apply(key, update))?;
     arrivals.settle(target);
+    if let Some(skipped) = SkippedWrites::of(copy, &own) {
+        let keyspace = target.keyspace();
+        let of_db = |db| keyspace.iter_slot(db, copy.slot).map(move |it| (db, it.key.to_vec()));
+        let keys: Vec<_> = (0..keyspace.databases()).flat_map(of_db).collect();
+        evict_outdated(target, &skipped, keys.iter().map(|(db, key)| Name { db: *db, key }));
+    }
     Ok(true)
 }

@@ -105,8 +105,8 @@ impl<'k> Key<'k> {
         if cause == Some(Cause::Expired) {
             self.note_outdated(keyspace);
         }
-        let is_element = |change: &Change<'_>| !matches!(change.place.kind, Kind::Whole | Kind::Expiry);
         let changes_elements = delta.changes.iter().any(is_element);
+        let is_shrinking = keyspace.has_eviction_policy() && shrinks(&delta);
         let clashes = self.header.kinds().count().max(1);
         if let Some(clear) = &delta.clear {
             self.clear(keyspace, clear);
@@ -143,6 +143,8 @@ impl<'k> Key<'k> {
                         absent.add_age(span.last, since);
                     }
                 });
+            } else if is_shrinking && active.is_upgraded {
+                active.add_absent(self.slot, |absent| absent.add_shrinking(span.last, db, key));
             }
         }
     }
@@ -456,6 +458,20 @@ pub(super) fn tombstone(delta: &Delta<'_>) -> Option<Cause> {
         Some(Note::Cleanup) => None,
         _ => (delta.is_removal() && !delta.changes.iter().any(adds_record)).then_some(Cause::Deleted),
     }
+}
+
+fn is_element(change: &Change<'_>) -> bool {
+    !matches!(change.place.kind, Kind::Whole | Kind::Expiry)
+}
+
+/// Whether a write removes elements without replacing them. The losers of a conflict do not count, because every site
+/// removes those itself.
+fn shrinks(delta: &Delta<'_>) -> bool {
+    if delta.note() == Some(Note::Cleanup) {
+        return delta.clear.is_some();
+    }
+    let mut elements = delta.changes.iter().filter(|change| is_element(change));
+    elements.any(|change| !change.removes.is_empty() && change.adds.iter().all(|atom| atom.reset().is_some()))
 }
 
 fn last_value(change: &Change<'_>) -> Option<Dot> {

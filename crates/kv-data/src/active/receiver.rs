@@ -2,12 +2,13 @@
 
 use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, Location, Request, Staging, pending_update};
+use kv_crdt::skipped::SkippedWrites;
 use kv_crdt::{Absent, Clear, Context, Delta, Dot, Kind, Malformed, SlotCopy, Update, Wire};
 
 use super::apply::check;
 use super::arrivals::Arrivals;
 use super::copy::{Patch, Walk};
-use super::incoming::{Target, prepare_forwarded, prepare_merge};
+use super::incoming::{Target, evict_outdated, prepare_forwarded, prepare_merge};
 use super::join::{Join, Joined};
 use super::stored::{Name, shared};
 use super::{Updates, context, interrupted, is_upgraded, pending, staging};
@@ -111,6 +112,9 @@ impl Receiver {
             self.clear_replaced(target, Name::of(at), kinds, &chunk.copy)?;
         }
         self.join(target, &own, chunk)?;
+        if let Some(skipped) = SkippedWrites::of(&chunk.copy, &own) {
+            evict_outdated(target, &skipped, keys().map(|(at, _)| Name::of(at)));
+        }
         // Corrections are local writes, which extend the context.
         own = context(target.keyspace(), self.slot);
 

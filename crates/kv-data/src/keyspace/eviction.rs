@@ -75,6 +75,16 @@ impl Keyspace {
         !is_spared && self.evict_at(policy, (db, key), address, place)
     }
 
+    /// An active-active site with an eviction policy also keeps tombstones for removed elements.
+    #[doc(hidden)]
+    pub fn set_has_eviction_policy(&mut self, has_policy: bool) {
+        self.accesses.has_eviction_policy = has_policy;
+    }
+
+    pub(crate) fn has_eviction_policy(&self) -> bool {
+        self.accesses.has_eviction_policy
+    }
+
     fn evict_at(
         &mut self,
         policy: Policy,

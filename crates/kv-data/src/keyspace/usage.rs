@@ -21,6 +21,8 @@ pub(super) struct Accesses {
     counted: Option<[u64; 2]>,
     /// Whether new keys are likely to [replace a neighbor](Keyspace::evict_neighbor).
     pub is_evicting: bool,
+    /// See [`Keyspace::set_has_eviction_policy`].
+    pub has_eviction_policy: bool,
     pub history: History,
     pub estimator: Option<Box<Estimator>>,
     pub estimates: HitEstimates,

@@ -1,5 +1,7 @@
 //! Sequences that random worlds reach too rarely.
 
+use kv_data::keyspace::Policy;
+
 use crate::master::Master;
 
 const START: u64 = 1_800_000_000_000;
@@ -251,5 +253,99 @@ fn the_later_increments_of_an_extended_counter_do_not_replace_it_after_tombstone
         let values =
             pair.sites.each_mut().map(|master| master.run(&format!("hget {KEY} f")).expect("a hash"));
         assert_eq!(values, [["12"]; 2], "{transfer:?}, home: {home}");
+    }
+}
+
+#[test]
+fn a_cache_drops_a_key_whose_later_write_another_cache_has_evicted() {
+    // The first command reaches the other site only if the flag is set.
+    let cases = [
+        (("set", "old"), false, ("set", "new")),
+        (("sadd", "a"), false, ("sadd", "b")),
+        (("set", "value"), true, ("pexpire", "100")),
+        (("sadd", "a"), true, ("pexpire", "100")),
+    ];
+    for (case @ (first, is_shared, second), evicts) in
+        cases.into_iter().flat_map(|it| [(it, true), (it, false)])
+    {
+        for transfer in [Transfer::Merge, Transfer::Chunks] {
+            let mut pair = Pair::new([evicts, true]);
+            pair.at(0).run(0, first.0, first.1);
+            if is_shared {
+                pair.send_to(1, Transfer::Stream);
+            }
+            assert!(pair.at(10).run(1, second.0, second.1).sites[1].evict(KEY));
+            let exists = pair.send_to(0, transfer).sites[0].run(&format!("exists {KEY}")).expect("a number");
+            assert_eq!(exists, [if evicts { "0" } else { "1" }], "{case:?}, {transfer:?}, evicts: {evicts}");
+        }
+    }
+}
+
+#[test]
+fn a_cache_keeps_a_key_that_it_wrote_after_the_write_that_another_cache_has_evicted() {
+    for transfer in TRANSFERS {
+        for (command, arguments) in [("set", "value"), ("pexpire", "100")] {
+            let mut pair = Pair::new([true; 2]);
+            pair.at(0).run(0, "set", "value").send_to(1, Transfer::Stream);
+            assert!(pair.at(10).run(1, command, arguments).sites[1].evict(KEY));
+            pair.at(20).run(0, command, arguments).exchange(transfer);
+            assert_eq!(
+                pair.sites[0].run(&format!("get {KEY}")).expect("a string"),
+                ["value"],
+                "{command}, {transfer:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_removed_member_does_not_survive_a_resync_from_a_third_cache_that_had_evicted_the_set() {
+    for (transfer, is_chunked) in TRANSFERS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let (mut pair, mut third) = (Pair::with_set("a b", [true; 2]), Master::new(2, 2, true, true));
+        third.now = START;
+        third.merge(&pair.sites[0]);
+        assert!(pair.sites[1].evict(KEY));
+        pair.at(10).run(0, "srem", "a").send_to(1, transfer);
+        if is_chunked {
+            third.merge_in_chunks(&mut pair.sites[1], 1)
+        } else {
+            third.merge(&pair.sites[1])
+        }
+        assert_eq!(
+            third.run(&format!("exists {KEY}")).expect("a number"),
+            ["0"],
+            "{transfer:?}, chunked: {is_chunked}"
+        );
+    }
+}
+
+#[test]
+fn a_cache_keeps_one_tombstone_for_many_removals_from_one_collection() {
+    let mut pair = Pair::with_set("a", [true; 2]);
+    for _ in 0..100 {
+        pair.run(0, "sadd", "job").run(0, "srem", "job");
+    }
+    assert_eq!(pair.sites[0].copy().absent.tombstones.len(), 1);
+}
+
+#[test]
+fn a_volatile_policy_spares_a_key_without_a_ttl_whose_later_value_another_cache_has_evicted() {
+    for transfer in [Transfer::Merge, Transfer::Chunks] {
+        let mut pair = Pair::new([true; 2]);
+        pair.sites[0].site.policy = Policy::named("volatile-lru");
+        assert!(pair.at(0).run(0, "set", "old").at(10).run(1, "set", "new").sites[1].evict(KEY));
+        pair.send_to(0, transfer);
+        assert_eq!(pair.sites[0].run(&format!("get {KEY}")).expect("a string"), ["old"], "{transfer:?}");
+    }
+}
+
+#[test]
+fn a_concurrent_deletion_does_not_make_a_late_member_pass_for_the_whole_evicted_set() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::new([true; 2]);
+        pair.at(0).run(0, "sadd", "a").at(10).run(1, "sadd", "x").run(1, "del", "");
+        assert!(pair.send_to(1, Transfer::Stream).sites[1].evict(KEY));
+        pair.at(20).run(0, "sadd", "b").send_to(1, transfer);
+        assert_eq!(pair.sites[1].run(&format!("exists {KEY}")).expect("a number"), ["0"], "{transfer:?}");
     }
 }

@@ -80,6 +80,7 @@ impl Master {
     /// Returns the reply that `work` has written.
     fn with(&mut self, obeys: bool, work: &mut dyn FnMut(&mut Site, &mut Ctx<'_>)) -> Vec<u8> {
         let mut reply = Vec::new();
+        self.keyspace.set_has_eviction_policy(self.site.policy.is_some());
         self.keyspace.set_expiry_mode(if obeys { ExpiryMode::Ignore } else { ExpiryMode::Hide });
         let ctx = &mut Ctx {
             keyspace: &mut self.keyspace,

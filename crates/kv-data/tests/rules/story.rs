@@ -57,6 +57,7 @@ struct Generation {
     is_evicted: bool,
     /// Whether a site that lacked the key has added an element and removed it again.
     is_emptied: bool,
+    is_extended_by_peer: bool,
     /// Whether the home site had evicted an earlier generation, and so could not know when that one expired.
     follows_eviction: bool,
     /// Whether the home site has set a TTL after another site had removed it. A write that a site makes after that
@@ -180,6 +181,7 @@ impl Story {
                 let time = self.extend(world, site, now);
                 current.last_expiry = current.last_expiry.max(time);
                 current.home_expiry = if site == current.home { time } else { current.home_expiry };
+                current.is_extended_by_peer |= site != current.home;
             }
             _ => {}
         }
@@ -255,8 +257,10 @@ impl Story {
         let has_expired = world.sites.iter().any(|master| master.has_expired(&self.key, created));
         current.is_evicted |= world.sites.iter().any(|master| master.has_evicted(&self.key, current.started));
         // A cache drops a key if it cannot tell whether a site has changed it before evicting it.
-        let may_have_changed =
-            world.has_forgotten || current.is_emptied || current.from_all != current.from_home;
+        let may_have_changed = world.has_forgotten
+            || current.is_emptied
+            || current.is_extended_by_peer
+            || current.from_all != current.from_home;
         let is_rescued_elsewhere = world.sites.len() > 2 && is_rescued_by_peer;
         let is_in_doubt = has_expired && current.is_evicted && world.has_forgotten;
         let is_skipped = current.is_evicted && world.sites[current.home].may_lack_writes;

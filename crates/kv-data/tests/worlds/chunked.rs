@@ -10,7 +10,7 @@ use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::{Chunk, Request, Staging};
 use kv_crdt::lifetime::Record;
 use kv_crdt::note::Note;
-use kv_crdt::{Admission, Atom, Clear, Context, Delta, Dot, Kind, SlotCopy, Update, Wire};
+use kv_crdt::{Atom, Clear, Context, Delta, Dot, Kind, SlotCopy, Update, Wire};
 use kv_data::active::{self, Migration, Receiver, Sender, Target};
 use kv_data::command::{Args, CommandResult, Ctx, ROWS};
 use kv_data::keyspace::{Keyspace, Policy};
@@ -240,27 +240,31 @@ impl World {
     }
 
     fn sweep(&mut self, site: usize) {
-        let site = &mut self.sites[site];
         let all = SlotSet::all();
-        let swept =
-            site.node.with(self.now, false, |site, ctx| _ = site.sweep_resets(ctx, &all, 0, usize::MAX));
-        site.record(swept.0);
+        let (updates, _) = self.sites[site].node.with(self.now, false, |site, ctx| {
+            site.sweep_resets(ctx, &all, 0, usize::MAX);
+            site.sweep_losers(ctx, &all, usize::MAX);
+            site.sweep_expiries(ctx, &all, usize::MAX);
+        });
+        self.enter(&updates);
+        self.sites[site].record(updates);
     }
 
     fn follow(&mut self, site: usize, peer: usize) {
         let position = self.positions.entry((site, peer)).or_default();
         let [site, peer] = self.sites.get_disjoint_mut([site, peer]).expect("two sites");
+        let mut all = Vec::new();
         for transaction in peer.stream.iter().skip(*position).take(self.random.usize(1..12)) {
-            let mut applied = Vec::new();
+            let mut target = Transaction(&mut site.node, Vec::new());
             for (key, update) in transaction.iter().filter(|(_, update)| Update::route(update).is_some()) {
-                if site.node.admit(*key, update) == Admission::Apply {
-                    site.node.apply(*key, update, 1);
-                    applied.push((*key, update.clone()));
-                }
+                active::receive(&mut target, KEYS[*key], update).expect("a valid update");
             }
-            site.record(applied);
+            let updates = target.1;
+            site.record(updates.clone());
+            all.extend(updates);
             *position += 1;
         }
+        self.enter(&all);
     }
 
     /// Moves one message of a site's merge, or starts a merge from `peer`.
@@ -311,8 +315,12 @@ impl World {
         let copy = self.sites[peer].node.copy(SLOT, self.sites[site].node.context(SLOT));
         if let Some(copy) = copy.filter(|_| !self.is_unfinished(peer)) {
             self.interrupt(site);
-            let updates = self.sites[site].node.merge(&SlotCopy::decode(&copy).expect("a copy"));
-            self.sites[site].apply(updates);
+            let mut target = Transaction(&mut self.sites[site].node, Vec::new());
+            active::receive_copy(&mut target, &SlotCopy::decode(&copy).expect("a copy"))
+                .expect("a valid copy");
+            let updates = target.1;
+            self.enter(&updates);
+            self.sites[site].record(updates);
         }
     }
 
@@ -446,6 +454,20 @@ impl World {
             }
         }
     }
+
+    /// Caches may lack a key, but those that have it must agree. Collections and counters are exempt, because a write to an
+    /// evicted one starts from an empty key.
+    fn check_cached_strings(&mut self) {
+        for key in KEYS_OF_SLOT.into_iter().filter(|_| self.is_upgraded && !self.loses_writes) {
+            let mut atoms = self.added.iter().filter(|it| it.0 == key && it.1 != Kind::Expiry);
+            if atoms.all(|(_, kind, atom)| *kind == Kind::Whole && atom.count().is_none() && !atom.is_dump())
+            {
+                let values =
+                    BTreeSet::from_iter(self.sites.iter_mut().filter_map(|it| it.node.read("get", key, &[])));
+                assert!(values.len() <= 1, "the caches have different values for key {key}");
+            }
+        }
+    }
 }
 
 #[test]
@@ -460,6 +482,7 @@ fn chunked_merges_converge_despite_writes_and_faults() {
             (0..world.random.usize(30..400)).for_each(|_| world.step());
             world.heal();
             world.check();
+            world.check_cached_strings();
         }));
         failed.extend(outcome.is_err().then_some(seed));
         world.tally.into_iter().for_each(|(event, count)| *tally.entry(event).or_insert(0) += count);

@@ -42,6 +42,7 @@ impl Node {
         work: impl FnOnce(&mut active::Site, &mut Ctx<'_>),
     ) -> (Updates, Vec<u8>) {
         let mut reply = Vec::new();
+        self.keyspace.set_has_eviction_policy(self.site.policy.is_some());
         self.keyspace.set_expiry_mode(if obeys { ExpiryMode::Ignore } else { ExpiryMode::Hide });
         let ctx = &mut Ctx {
             keyspace: &mut self.keyspace,

@@ -241,6 +241,7 @@ impl Server {
         self.keyspace.set_lazily(self.tunables.lazily);
         self.keyspace.set_dialect(self.tunables.dialect);
         self.keyspace.tune(self.tunables.data);
+        self.keyspace.set_has_eviction_policy(self.tunables.eviction_policy.is_some());
         self.replication.active.writer.policy = self.tunables.eviction_policy;
         self.storage.eviction.pool = crate::keyspace::Pool::default();
         let memory = (self.footprint().counted(), self.storage.is_tiered());

@@ -283,6 +283,7 @@ impl Server {
                 self.keyspace = loaded.keyspace.grouped_by(self.keyspace.groups());
                 self.keyspace.set_dialect(self.tunables.dialect);
                 self.keyspace.tune(self.tunables.data);
+                self.keyspace.set_has_eviction_policy(self.tunables.eviction_policy.is_some());
                 if self.storage.loading.is_some()
                     && let Some(ownership) = self.storage.value_ownership()
                 {
