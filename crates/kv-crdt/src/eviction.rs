@@ -64,7 +64,7 @@ pub enum Cause {
     Expired,
     /// This write removed all elements that its site had received, but did not delete the key.
     Emptied,
-    /// This write set or removed the TTL of a key that was then evicted.
+    /// This write gave an expiry time to a key that was then evicted.
     TtlChanged,
     /// This write removed some elements of a collection. A site that has evicted the collection has no other trace of it.
     Shrunk,
@@ -355,6 +355,8 @@ pub struct Doubt {
     pub complete_since: u64,
     /// Whether the receiver may drop the key if it cannot tell whether the key has changed.
     pub may_evict: bool,
+    /// Whether the receiver's policy spares this key because it has no TTL.
+    pub is_spared: bool,
 }
 
 /// Pairs each key hash with the tombstones of the same dot that may be [ages](Absent::add_age), sorted by hash and dot.
@@ -406,7 +408,12 @@ impl<'c> Merge<'c> {
     /// is in the copy, or was evicted, or was itself removed.
     pub fn removes(&mut self, db: usize, key: &[u8], kind: Kind, atom: &Atom<'_>) -> bool {
         let complete_since = if kind == Kind::Expiry { u64::MAX } else { 0 };
-        self.removes_despite(Doubt { complete_since, may_evict: true }, (db, key), kind, atom)
+        self.removes_despite(
+            Doubt { complete_since, may_evict: true, is_spared: false },
+            (db, key),
+            kind,
+            atom,
+        )
     }
 
     /// Like [`Merge::removes`], for a sender that evicts all types.
@@ -433,8 +440,9 @@ impl<'c> Merge<'c> {
         let missed = |cause: Cause| self.missed.get(&cause.hash(hash)).copied().unwrap_or(0);
         // A site that keeps a key although it has missed a change must not vouch for the key's completeness.
         let is_creation = kind == Kind::Expiry && matches!(Record::of(atom), Some(Record::Creation { .. }));
+        let shrunk = if doubt.is_spared { 0 } else { missed(Cause::Shrunk) };
         let unknown = match (doubt.may_evict, is_creation) {
-            (true, _) => changed.max(missed(Cause::Shrunk)).max(self.learnt.forgotten.latest()),
+            (true, _) => changed.max(shrunk).max(self.learnt.forgotten.latest()),
             (false, true) => missed(Cause::Changed),
             (false, false) => 0,
         };

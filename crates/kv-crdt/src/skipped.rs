@@ -12,15 +12,16 @@ use crate::{Cause, Context, Dot, SlotCopy};
 /// The writes that the receiver of a copy has missed, and that the sender may have evicted. They can include deletions,
 /// whose tombstones look the same.
 #[derive(Debug)]
-pub struct SkippedWrites {
+pub struct SkippedWrites<'c> {
+    copy: &'c SlotCopy<'c>,
     /// The latest write, by key hash.
     latest: BTreeMap<u32, Dot>,
 }
 
-impl SkippedWrites {
+impl<'c> SkippedWrites<'c> {
     /// `own` is the receiver's context before the merge. Returns `None` if the merge skips no known write.
     #[must_use]
-    pub fn of(copy: &SlotCopy<'_>, own: &Context) -> Option<Self> {
+    pub fn of(copy: &'c SlotCopy<'c>, own: &Context) -> Option<Self> {
         let is_skipped = |dot| {
             !own.covers(dot) && copy.absent.evicted.covers(dot) && copy.live.binary_search(&dot).is_err()
         };
@@ -29,7 +30,7 @@ impl SkippedWrites {
             let dot = latest.entry(tombstone.key).or_default();
             *dot = tombstone.dot().max(*dot);
         }
-        (!latest.is_empty()).then_some(Self { latest })
+        (!latest.is_empty()).then_some(Self { copy, latest })
     }
 
     /// Whether a skipped write may have changed the value or the TTL that a key has after the merge.
@@ -44,5 +45,16 @@ impl SkippedWrites {
         is_after(Cause::Replaced, start)
             || is_after(Cause::Changed, rewritten)
             || is_after(Cause::TtlChanged, last_ttl.unwrap_or(start))
+    }
+
+    /// Whether a skipped write gave a TTL to a key that has no TTL write here. The sender must have had the same key and
+    /// dropped it, so that a hash collision cannot select a key that is meant to persist.
+    #[must_use]
+    pub fn add_first_ttl(&self, db: usize, key: &[u8], lifetime: Lifetime<'_, '_, '_>) -> bool {
+        let created = || lifetime.creations().map(|(dot, _)| dot).max();
+        let base = lifetime.whole.winner().map(|atom| atom.dot).or_else(created);
+        let ttl = self.latest.get(&Cause::TtlChanged.hash(hash_of(db, key)));
+        lifetime.ttl_writes().next().is_none()
+            && base.zip(ttl).is_some_and(|(base, ttl)| *ttl > base && self.copy.lacks(base))
     }
 }

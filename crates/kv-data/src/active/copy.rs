@@ -13,7 +13,7 @@ use super::join::{Join, Joined};
 use super::stored::{Name, fill, kind_of, parse, shared, shown};
 use super::{Updates, absent, context, pending, staging};
 use crate::command::CommandError;
-use crate::keyspace::{Keyspace, Layer};
+use crate::keyspace::{Keyspace, Layer, Policy};
 use crate::transfer::CHUNK;
 
 /// Maximum number of changes per update. Also the approximate number of elements visited per [`Walk`] step.
@@ -227,20 +227,20 @@ pub fn copy_size(keyspace: &Keyspace, slot: Slot, base: &Context) -> usize {
 /// If the copy comes from a site with different key groups or more databases, or contains an undecodable
 /// value.
 pub fn merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> Result<Updates, CommandError> {
-    merge_at(keyspace, copy, true)
+    merge_at(keyspace, copy, Some(Policy::ANY))
 }
 
-/// Like [`merge`]. `evicts` says whether this site has an eviction policy.
+/// Like [`merge`], at a site with this eviction policy.
 pub(super) fn merge_at(
     keyspace: &Keyspace,
     copy: &SlotCopy<'_>,
-    evicts: bool,
+    policy: Option<Policy>,
 ) -> Result<Updates, CommandError> {
     let (mut own, mut out) = (context(keyspace, copy.slot), Updates::default());
     if !copy.fits(&own) || own.covers_all(&copy.context) {
         return Ok(out);
     }
-    let (mut walk, mut join) = (Walk::default(), Join::new(keyspace, copy, &own, evicts));
+    let (mut walk, mut join) = (Walk::default(), Join::new(keyspace, copy, &own, policy));
     while walk.step(keyspace, copy.slot, |_, name, place, register| join.visit(name, &place, &register)) {}
     let Joined { changes, learnt, mut unshared } = join.finish(&[])?;
     // The tombstones go first, because they decide which of the arriving keys are hidden.
@@ -268,7 +268,7 @@ pub fn grows_by_merge(keyspace: &Keyspace, copy: &SlotCopy<'_>) -> bool {
         key.len() + place.name.len() + Dot::BYTES + atom.bytes().len()
     };
     let own = context(keyspace, copy.slot);
-    let (mut walk, mut join, mut removed) = (Walk::default(), Join::new(keyspace, copy, &own, false), 0);
+    let (mut walk, mut join, mut removed) = (Walk::default(), Join::new(keyspace, copy, &own, None), 0);
     let mut show = |_, name: Name<'_>, place: Place<'_>, register: Register<'_>| {
         let mut goes = |atom: &Atom<'_>| join.removes(name, place.kind, atom);
         if register.atoms().iter().any(&mut goes) {

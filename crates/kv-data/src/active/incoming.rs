@@ -15,7 +15,7 @@ use super::expiry::{Preparation, Records, before_delta, before_merge};
 use super::stored::{Name, is_primary_only};
 use super::{Site, admit, context, is_upgraded};
 use crate::command::{CommandError, CommandResult, Ctx};
-use crate::keyspace::{Keyspace, Layer};
+use crate::keyspace::{Keyspace, Layer, Policy};
 
 /// The master that receives another site's data.
 pub trait Target {
@@ -133,13 +133,16 @@ fn check_ready(is_ready: bool) -> CommandResult {
 /// Evicts the keys that a merge has left out of date, if this site has an eviction policy that allows it.
 pub(super) fn evict_outdated<'k>(
     target: &mut dyn Target,
-    skipped: &SkippedWrites,
+    skipped: &SkippedWrites<'_>,
     names: impl Iterator<Item = Name<'k>>,
 ) {
     let Some(policy) = target.site().0.policy.filter(|_| is_upgraded(target.keyspace())) else { return };
     for name in names {
-        let mut is_evicted = false;
-        if skipped.affect(name.db, name.key, name.header(target.keyspace()).0.lifetime()) {
+        let (header, mut is_evicted) = (name.header(target.keyspace()).0, false);
+        if skipped.affect(name.db, name.key, header.lifetime()) {
+            // A `volatile-*` policy would otherwise keep the key forever.
+            let has_missed_ttl = skipped.add_first_ttl(name.db, name.key, header.lifetime());
+            let policy = if has_missed_ttl { Policy::ANY } else { policy };
             target
                 .write(&mut |site, ctx| is_evicted = site.evict_key(ctx.keyspace, policy, name.db, name.key));
         }
@@ -165,7 +168,7 @@ pub fn receive_copy(target: &mut dyn Target, copy: &SlotCopy<'_>) -> Result<bool
     };
     let keys: Vec<_> = (0..keyspace.databases()).flat_map(may_have_ttl).collect();
     prepare_merge(target, copy, keys.iter().map(|(db, key)| Name { db: *db, key }), &mut Deleted::new())?;
-    let updates = super::copy::merge_at(target.keyspace(), copy, target.site().0.policy.is_some())?;
+    let updates = super::copy::merge_at(target.keyspace(), copy, target.site().0.policy)?;
     let mut arrivals = Arrivals::new(target, true);
     updates.iter().for_each(|(key, update)| arrivals.add_update(target.keyspace(), key, update));
     updates.iter().try_for_each(|(key, update)| target.apply(key, update))?;

@@ -14,7 +14,7 @@ use super::copy::removal;
 use super::stored::Name;
 use super::{deferred, is_upgraded};
 use crate::command::CommandError;
-use crate::keyspace::Keyspace;
+use crate::keyspace::{Keyspace, Policy};
 
 /// One change per register, by database, key and place. A replaced atom is removed by the change that adds its
 /// successor, so that the key never disappears and no false conflict is recorded.
@@ -22,7 +22,7 @@ type Changes = BTreeMap<(usize, Vec<u8>, Place<'static>), Change<'static>>;
 
 pub(super) struct Join<'c> {
     keyspace: &'c Keyspace,
-    evicts: bool,
+    policy: Option<Policy>,
     /// The earliest creation record of each key among the copy's atoms, if the sender has evicted any key.
     created: BTreeMap<(usize, &'c [u8]), u64>,
     /// The keys and writers of the increments among the copy's atoms, under the same condition.
@@ -44,12 +44,12 @@ pub(super) struct Joined {
 }
 
 impl<'c> Join<'c> {
-    /// `evicts` says whether this site has an eviction policy.
+    /// `policy` is this site's eviction policy.
     pub(super) fn new(
         keyspace: &'c Keyspace,
         copy: &'c SlotCopy<'c>,
         own: &'c Context,
-        evicts: bool,
+        policy: Option<Policy>,
     ) -> Self {
         let (mut created, mut counted) = (BTreeMap::new(), BTreeSet::new());
         for it in copy.missing.iter().filter(|_| !copy.absent.evicted.is_empty()) {
@@ -65,7 +65,7 @@ impl<'c> Join<'c> {
         let (changes, uncovered) = Default::default();
         Self {
             keyspace,
-            evicts,
+            policy,
             created,
             counted,
             copy,
@@ -94,8 +94,9 @@ impl<'c> Join<'c> {
         let shared = starts.filter(|(dot, _)| copy.live.binary_search(dot).is_ok()).map(|(_, since)| since);
         let complete_since =
             shared.chain(self.created.get(&(name.db, name.key)).copied()).min().unwrap_or(u64::MAX);
+        let is_spared = self.policy.is_some_and(|it| it.volatile) && header.lifetime().expiry() == 0;
         self.merge.removes_despite(
-            Doubt { complete_since, may_evict: self.evicts },
+            Doubt { complete_since, may_evict: self.policy.is_some(), is_spared },
             (name.db, name.key),
             kind,
             atom,

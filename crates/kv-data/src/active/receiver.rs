@@ -228,7 +228,7 @@ impl Receiver {
 
     fn join(&mut self, target: &mut dyn Target, own: &Context, chunk: &Chunk<'_>) -> CommandResult {
         let keyspace = target.keyspace();
-        let mut join = Join::new(keyspace, &chunk.copy, own, target.site().0.policy.is_some());
+        let mut join = Join::new(keyspace, &chunk.copy, own, target.site().0.policy);
         for (at, _) in &chunk.scope {
             for (place, register) in Name::of(at).registers(keyspace, &at.place) {
                 join.visit(Name::of(at), &place, &register);

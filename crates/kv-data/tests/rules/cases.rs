@@ -349,3 +349,32 @@ fn a_concurrent_deletion_does_not_make_a_late_member_pass_for_the_whole_evicted_
         assert_eq!(pair.sites[1].run(&format!("exists {KEY}")).expect("a number"), ["0"], "{transfer:?}");
     }
 }
+
+#[test]
+fn a_volatile_policy_drops_a_key_that_has_missed_its_first_ttl_unless_the_ttl_was_removed_again() {
+    for (command, arguments) in [("set", "value"), ("incr", ""), ("sadd", "a")] {
+        for (transfer, is_persisted) in
+            [Transfer::Merge, Transfer::Chunks].into_iter().flat_map(|it| [(it, false), (it, true)])
+        {
+            let mut pair = Pair::new([true; 2]);
+            pair.sites[0].site.policy = Policy::named("volatile-lru");
+            pair.at(0).run(1, command, arguments).send_to(0, Transfer::Stream).run(1, "pexpire", "100");
+            if is_persisted {
+                pair.run(1, "persist", "");
+            }
+            assert!(pair.sites[1].evict(KEY));
+            let exists = pair.send_to(0, transfer).sites[0].run(&format!("exists {KEY}")).expect("a number");
+            assert_eq!(exists == ["1"], is_persisted, "{command}, {transfer:?}");
+        }
+    }
+}
+
+#[test]
+fn a_volatile_policy_spares_a_set_without_a_ttl_that_has_missed_a_removal() {
+    let (mut pair, mut third) = (Pair::with_set("a b", [true; 2]), Master::new(2, 2, true, true));
+    (third.now, third.site.policy) = (START, Policy::named("volatile-lru"));
+    assert!(pair.sites[1].evict(KEY));
+    third.merge(&pair.at(10).run(0, "persist", "").sites[0]);
+    third.merge(&pair.run(0, "srem", "a").send_to(1, Transfer::Stream).sites[1]);
+    assert_eq!(third.run(&format!("sismember {KEY} b")).expect("a number"), ["1"]);
+}
