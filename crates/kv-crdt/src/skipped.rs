@@ -48,7 +48,7 @@ impl<'c> SkippedWrites<'c> {
     }
 
     /// Whether a skipped write gave a TTL to a key that has no TTL write here. The sender must have had the same key and
-    /// dropped it, so that a hash collision cannot select a key that is meant to persist.
+    /// dropped it, so a hash collision can select only a key that the sender has evicted too.
     #[must_use]
     pub fn add_first_ttl(&self, db: usize, key: &[u8], lifetime: Lifetime<'_, '_, '_>) -> bool {
         let created = || lifetime.creations().map(|(dot, _)| dot).max();

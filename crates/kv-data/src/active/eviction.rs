@@ -1,7 +1,7 @@
 //! Evicts keys from the local site only. See [`kv_crdt::Absent`] for the rules.
 
 use kv_core::slot::Slot;
-use kv_crdt::lifetime::{Record, expire_at, rank, written};
+use kv_crdt::lifetime::{Record, rank, written};
 use kv_crdt::{Atom, Cause, Change, Context, Delta, Place, Update, Wire, is_evictable};
 
 use super::copy::removal;
@@ -32,7 +32,7 @@ pub(super) fn finish(keyspace: &mut Keyspace, slot: Slot, name: Name<'_>, header
         return keyspace.active_mut().add_absent(slot, |absent| absent.add_eviction(atoms, db, key));
     }
     let is_overwrite = |atom: &Atom<'_>| atom.is_value() && rank(atom) == atom.dot;
-    let may_shorten_ttl = |atom: &Atom<'_>| written(atom) == atom.dot && expire_at(atom) != Some(0);
+    let may_shorten_ttl = |atom: &Atom<'_>| written(atom) == atom.dot && header.lifetime().expiry() != 0;
     keyspace.active_mut().add_absent(slot, |absent| {
         absent.evicted.join(atoms);
         for atom in header.whole.atoms() {

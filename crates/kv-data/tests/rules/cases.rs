@@ -378,3 +378,15 @@ fn a_volatile_policy_spares_a_set_without_a_ttl_that_has_missed_a_removal() {
     third.merge(&pair.run(0, "srem", "a").send_to(1, Transfer::Stream).sites[1]);
     assert_eq!(third.run(&format!("sismember {KEY} b")).expect("a number"), ["1"]);
 }
+
+#[test]
+fn a_volatile_policy_spares_a_value_that_has_won_against_a_concurrent_ttl() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::new([true; 2]);
+        pair.sites[0].site.policy = Policy::named("volatile-lru");
+        pair.at(0).run(0, "set", "old").send_to(1, Transfer::Stream).at(10).run(0, "set", "new");
+        assert!(pair.at(20).run(1, "pexpire", "100").send_to(1, Transfer::Stream).sites[1].evict(KEY));
+        pair.send_to(0, transfer);
+        assert_eq!(pair.sites[0].run(&format!("get {KEY}")).expect("a string"), ["new"], "{transfer:?}");
+    }
+}
