@@ -29,7 +29,7 @@
 //! | `KV SITE BEGIN uid shard term id slot` | `OK`; starts the chunked merge `id` |
 //! | `KV SITE REQUEST uid shard term id` | the next request for `SITESYNC CHUNK` |
 //! | `KV SITE CHUNK uid shard term id chunk` | whether the merge is complete; an empty chunk ends the merge |
-//! | `KV SITE HEARD uid shard term heard` | `OK`; see [`Heard`] |
+//! | `KV SITE HEARD uid shard term heard` | the Unix time of the last merge that needed purged tombstones, if any, or `OK` from release 0.2.0; see [`Heard`] |
 //! | `KV SITE RELEASE uid shard` | the node's writer ID, which it stops using; sent to the former master in a switchover |
 //! | `KV SITE ADOPT uid shard released` | whether the node has all writes of that ID, and will continue to use it |
 //! | `KV SITE FUNCTIONS uid shard term payload` | `OK`; the libraries are replaced |

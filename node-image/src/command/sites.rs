@@ -188,6 +188,7 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
             json(&released.is_some_and(|it| writer_id::adopt(&mut server.keyspace, &server.log, &it)))?
         }
         (b"convert", 6) => json(&Conversion(server).start(parse(args.at(5), "flag")?)?)?,
+        (b"heard", 7) => json(&server.note_heard(args.text(5)?, parse(args.at(6), "heard")?)?)?,
         (b"wanted", 7) => server.wanted(args.text(5)?, &parse(args.at(6), "slots")?)?,
         (b"large", 7) => json(&MergeTarget(server).large(args.text(5)?, &parse(args.at(6), "slots")?)?)?,
         (b"request", 7) => MergeTarget(server).request(args.text(5)?, unsigned(args, 6)?)?,
@@ -205,7 +206,6 @@ fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
         (b"begin", 8) => {
             MergeTarget(server).begin(args.text(5)?, unsigned(args, 6)?, parse(args.at(7), "slot")?)?
         }
-        (b"heard", 7) => server.note_heard(args.text(5)?, parse(args.at(6), "heard")?)?,
         (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,
         (b"apply", 7) => server.apply_batch(&parse(args.at(5), "batch")?, args.at(6))?,

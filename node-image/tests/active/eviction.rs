@@ -154,6 +154,71 @@ fn a_merge_drops_an_evicted_key_only_if_it_has_missed_a_tombstone_that_is_forgot
 }
 
 #[test]
+fn a_merge_reports_purged_tombstones_only_if_a_key_needed_them() {
+    for (create, during_outage, is_reported) in [
+        ("SET k v EX 1000", "EXPIRE k 2000", true),
+        ("SET k v EX 1000", "PERSIST k", true),
+        ("HSET k f v; EXPIRE k 1000", "EXPIRE k 2000", true),
+        ("INCR k; EXPIRE k 1000", "EXPIRE k 2000", true),
+        ("SET k v", "SET {k}new v EX 1000", false),
+        ("HSET k f v; SET {k}kept v EX 1000", "HSET k g w", false),
+    ] {
+        for is_purged in [false, true] {
+            let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+            sites[0].run(create);
+            heal(&mut sites, false);
+            sites[1].run(during_outage);
+            sites[0].run("DEL k");
+            if is_purged {
+                forget_tombstones(&mut sites[0].keyspace, 0, 0);
+            }
+            heal(&mut sites, true);
+            let reported = sites.map(|site| site.writer.uncertain_merge_ms.is_some());
+            assert_eq!(reported, [false, is_reported && is_purged], "{create}; {during_outage}");
+        }
+    }
+}
+
+#[test]
+fn purged_tombstones_of_other_keys_do_not_put_a_known_deletion_in_doubt() {
+    let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+    sites[0].run("SET k v; EXPIRE k 1000; SET {k}other v");
+    heal(&mut sites, false);
+    sites[0].run("DEL {k}other");
+    forget_tombstones(&mut sites[0].keyspace, 0, 0);
+    sites[0].run("DEL k");
+    send(&mut sites, 1, true);
+    assert_eq!((sites[1].run("GET k").as_str(), sites[1].writer.uncertain_merge_ms), ("$-1", None));
+}
+
+#[test]
+fn purged_tombstones_of_evicted_keys_are_reported_unless_the_receiver_may_evict_them() {
+    for (policy, is_reported) in [("noeviction", true), ("volatile-lru", true), ("allkeys-lru", false)] {
+        let mut sites = [Site::new(0, 1), Site::new(1, 2)];
+        sites[1].writer.policy = Policy::named(policy);
+        sites[0].run("SET k v");
+        heal(&mut sites, false);
+        assert!(sites[0].evict(b"k"));
+        sites[0].run("DEL k");
+        forget_tombstones(&mut sites[0].keyspace, 0, 0);
+        send(&mut sites, 1, true);
+        assert_eq!(sites[1].writer.uncertain_merge_ms.is_some(), is_reported, "{policy}");
+    }
+}
+
+#[test]
+fn purged_tombstones_are_reported_for_a_collection_from_an_earlier_release() {
+    let mut sites = [Site::before_upgrade(0, 1), Site::before_upgrade(1, 2)];
+    sites[0].run("HSET k f v; EXPIRE k 1000");
+    heal(&mut sites, false);
+    sites[1].run("EXPIRE k 2000");
+    sites[0].run("DEL k");
+    forget_tombstones(&mut sites[0].keyspace, 0, 0);
+    send(&mut sites, 1, true);
+    assert!(sites[1].writer.uncertain_merge_ms.is_some());
+}
+
+#[test]
 fn a_site_that_drops_a_value_in_doubt_still_tells_a_third_what_that_has_replaced() {
     let mut sites = [0, 1, 2].map(|number| Site::new(number, number as u64));
     sites[0].run("SET k dead");

@@ -102,6 +102,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("SiteDiscards", "A former primary discarded writes that the promoted site never received."),
             ("ClockSkew", "Another site's clock differs from this site's by more than 2 seconds."),
             ("EvictionDiffers", "Another active-active site has an eviction policy, and this site has none."),
+            (
+                "TombstonesPurged",
+                "An active-active resync may have needed purged tombstones, so keys may have returned or lost data.",
+            ),
             ("OtherOperator", "This operator ignores the cluster because another operator manages it."),
             ("DirectivesWithoutEffect", "Some directives in `spec.config` have no effect."),
             ("KeyWithoutValue", "The applied manifest has a key without a value."),

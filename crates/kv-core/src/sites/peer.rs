@@ -54,6 +54,9 @@ pub struct PeerObservations {
     /// The active-active peers that have an eviction policy, if this site has none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub evicting: Vec<String>,
+    /// The Unix time of a recent resync that may have needed tombstones which an active-active peer had purged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uncertain_merge_ms: Option<u64>,
 }
 
 /// Returns the peer's key groups if they differ only in whether they match hash tags, and this is the site

@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 
 use kv_core::slot::Slot;
 use kv_crdt::skipped::SkippedWrites;
-use kv_crdt::{Admission, Delta, Merge, SlotCopy, Update, Wire};
+use kv_crdt::{Admission, Context, Delta, Merge, SlotCopy, Update, Wire};
 
 use super::arrivals::Arrivals;
-use super::expiry::{Preparation, Records, before_delta, before_merge};
+use super::expiry::{Preparation, Records, bases, before_delta, before_merge};
 use super::stored::{Name, is_primary_only};
 use super::{Site, admit, context, is_upgraded};
 use crate::command::{CommandError, CommandResult, Ctx};
@@ -130,6 +130,46 @@ fn check_ready(is_ready: bool) -> CommandResult {
     if is_ready { Ok(()) } else { Err(CommandError::text(busy)) }
 }
 
+/// Whether a tombstone that the sender of `copy` has purged could change the result for one of these keys. Under an
+/// `allkeys-*` policy, a key without TTL writes does not count, because the merge can only evict it.
+pub(super) fn needs_purged_tombstones<'k>(
+    target: &dyn Target,
+    (copy, own): (&SlotCopy<'_>, &Context),
+    mut names: impl Iterator<Item = Name<'k>>,
+) -> bool {
+    let missed = copy.absent.forgotten.last_dots().iter().filter(|dot| !own.covers(**dot));
+    let Some(purged) = missed.map(|dot| dot.time).max() else { return false };
+    let merge = Merge::new(copy, own);
+    let evicts_any_key = target.site().0.policy.is_some_and(|policy| !policy.volatile);
+    names.any(|name| {
+        let header = name.header(target.keyspace()).0;
+        let lifetime = header.lifetime();
+        let has_ttl_writes = lifetime.ttl_writes().next().is_some();
+        let is_unexplained = |time| merge.expired(name.db, name.key, time).is_some();
+        let is_ambiguous =
+            |dot| own.covers(dot) && (has_ttl_writes || (!evicts_any_key && copy.absent.evicted.covers(dot)));
+        if bases(&header).next().is_none() {
+            // No atom shows whether the sender has removed such a key, for example one from an earlier release.
+            return header.kinds().next().is_some()
+                && is_unexplained(lifetime.since())
+                && header.all_dots().last_dots().iter().copied().any(is_ambiguous);
+        }
+        // A rescued key has new dots, so only a tombstone could show that the sender has deleted it.
+        let rescued = lifetime.rescues().filter(|dot| own.covers(*dot)).map(|_| lifetime.since());
+        let removed = bases(&header).filter(|dot| copy.lacks(*dot) && is_ambiguous(*dot)).map(|dot| dot.time);
+        rescued.chain(removed).any(|time| time < purged && is_unexplained(time))
+    })
+}
+
+pub(super) fn note_uncertain_merge(target: &mut dyn Target) {
+    target.write(&mut |site, ctx| site.uncertain_merge_ms = Some(ctx.now));
+}
+
+fn names_in_slot(keyspace: &Keyspace, slot: Slot) -> impl Iterator<Item = Name<'_>> {
+    (0..keyspace.databases())
+        .flat_map(move |db| keyspace.iter_slot(db, slot).map(move |entry| Name { db, key: entry.key }))
+}
+
 /// Evicts the keys that a merge has left out of date, if this site has an eviction policy that allows it.
 pub(super) fn evict_outdated<'k>(
     target: &mut dyn Target,
@@ -167,6 +207,9 @@ pub fn receive_copy(target: &mut dyn Target, copy: &SlotCopy<'_>) -> Result<bool
         entries.filter(|it| it.expire_at != 0 || it.dot().is_none()).map(move |it| (db, it.key.to_vec()))
     };
     let keys: Vec<_> = (0..keyspace.databases()).flat_map(may_have_ttl).collect();
+    if needs_purged_tombstones(target, (copy, &own), names_in_slot(keyspace, copy.slot)) {
+        note_uncertain_merge(target);
+    }
     prepare_merge(target, copy, keys.iter().map(|(db, key)| Name { db: *db, key }), &mut Deleted::new())?;
     let updates = super::copy::merge_at(target.keyspace(), copy, target.site().0.policy)?;
     let mut arrivals = Arrivals::new(target, true);
@@ -174,9 +217,8 @@ pub fn receive_copy(target: &mut dyn Target, copy: &SlotCopy<'_>) -> Result<bool
     updates.iter().try_for_each(|(key, update)| target.apply(key, update))?;
     arrivals.settle(target);
     if let Some(skipped) = SkippedWrites::of(copy, &own) {
-        let keyspace = target.keyspace();
-        let of_db = |db| keyspace.iter_slot(db, copy.slot).map(move |it| (db, it.key.to_vec()));
-        let keys: Vec<_> = (0..keyspace.databases()).flat_map(of_db).collect();
+        let keys: Vec<_> =
+            names_in_slot(target.keyspace(), copy.slot).map(|it| (it.db, it.key.to_vec())).collect();
         evict_outdated(target, &skipped, keys.iter().map(|(db, key)| Name { db: *db, key }));
     }
     Ok(true)

@@ -88,6 +88,9 @@ pub struct Site {
     /// Whether some site may not have received this site's earlier expirations yet.
     #[doc(hidden)]
     pub is_catching_up: bool,
+    /// The Unix time of the last merge that needed tombstones which its sender had purged.
+    #[doc(hidden)]
+    pub uncertain_merge_ms: Option<u64>,
     conversion: conversion::Conversion,
     rescues: Vec<rescue::Job>,
     resets: upkeep::Cursor,

@@ -8,7 +8,9 @@ use kv_crdt::{Absent, Clear, Context, Delta, Dot, Kind, Malformed, SlotCopy, Upd
 use super::apply::check;
 use super::arrivals::Arrivals;
 use super::copy::{Patch, Walk};
-use super::incoming::{Target, evict_outdated, prepare_forwarded, prepare_merge};
+use super::incoming::{
+    Target, evict_outdated, needs_purged_tombstones, note_uncertain_merge, prepare_forwarded, prepare_merge,
+};
 use super::join::{Join, Joined};
 use super::stored::{Name, shared};
 use super::{Updates, context, interrupted, is_upgraded, pending, staging};
@@ -103,6 +105,9 @@ impl Receiver {
         self.extend_pending(target, &chunk.pending)?;
         chunk.scope.iter().try_for_each(|(at, _)| self.check_key(target.keyspace(), at.db, &at.key))?;
         let keys = || chunk.scope.iter().filter(|(at, _)| at.is_key_level());
+        if needs_purged_tombstones(target, (&chunk.copy, &own), keys().map(|(at, _)| Name::of(at))) {
+            note_uncertain_merge(target);
+        }
         prepare_merge(target, &chunk.copy, keys().map(|(at, _)| Name::of(at)), &mut self.deleted)?;
         for (key, update) in &chunk.updates {
             self.apply_forwarded(target, &own, key, update)?;

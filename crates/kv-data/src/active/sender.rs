@@ -161,16 +161,16 @@ impl Sender {
             return Err(interrupted());
         }
         (self.base, self.sequence) = (request.base, self.sequence + 1);
-        let tombstones = keyspace
-            .active()
-            .and_then(|active| active.absent(self.slot))
-            .map_or(&[][..], |it| &it.tombstones);
-        let has_missed_deletion = !request.probes.is_empty()
-            && tombstones.iter().any(|it| it.is_deletion() && !self.base.covers(it.dot()));
+        let absent = keyspace.active().and_then(|active| active.absent(self.slot));
+        let may_have_missed_deletion = !request.probes.is_empty()
+            && absent.is_some_and(|absent| {
+                !self.base.covers_all(&absent.forgotten)
+                    || absent.tombstones.iter().any(|it| it.is_deletion() && !self.base.covers(it.dot()))
+            });
         for (at, dots) in request.probes {
             self.check_location(keyspace, &at)?;
             // The receiver must apply a deletion or flush to a rescued key, even if both sites have the same atoms.
-            if has_missed_deletion
+            if may_have_missed_deletion
                 && at.is_key_level()
                 && Name::of(&at).header(keyspace).0.lifetime().rescues().next().is_some()
             {

@@ -124,6 +124,26 @@ fn emptying_a_later_key_spares_the_extended_key_even_after_tombstones_are_purged
 }
 
 #[test]
+fn a_rescued_key_that_survives_a_purged_deletion_is_reported() {
+    for transfer in [Transfer::Merge, Transfer::Chunks] {
+        let mut pair = Pair::with_extended_set("a");
+        pair.send_to(0, Transfer::Stream).at(300).run(1, "del", "").sites[1].forget_tombstones();
+        pair.send_to(1, transfer).send_to(0, transfer);
+        assert!(pair.sites[0].site.uncertain_merge_ms.is_some(), "{transfer:?}");
+    }
+}
+
+#[test]
+fn a_new_site_needs_no_purged_tombstones() {
+    for transfer in [Transfer::Merge, Transfer::Chunks] {
+        let mut pair = Pair::new([true, false]);
+        pair.at(0).run(0, "sadd", "a b").run(0, "pexpire", "100").evict_other(0).sites[0].forget_tombstones();
+        assert_eq!(pair.heal(transfer), ["a b"; 2], "{transfer:?}");
+        assert_eq!(pair.sites.map(|master| master.site.uncertain_merge_ms), [None; 2], "{transfer:?}");
+    }
+}
+
+#[test]
 fn emptying_a_later_key_spares_the_extended_key_during_a_one_way_outage() {
     for transfer in TRANSFERS {
         let mut pair = Pair::with_extended_set("a b");

@@ -262,7 +262,7 @@ impl Story {
             || current.is_extended_by_peer
             || current.from_all != current.from_home;
         let is_rescued_elsewhere = world.sites.len() > 2 && is_rescued_by_peer;
-        let is_in_doubt = has_expired && current.is_evicted && world.has_forgotten;
+        let is_in_doubt = has_expired && current.is_evicted && world.has_reported_purge();
         let is_skipped = current.is_evicted && world.sites[current.home].may_lack_writes;
         // A flush can also remove an older write that its site received later, and then evicted or expired.
         let is_flushed = current.predates_flush && (current.is_evicted || has_expired);
@@ -316,7 +316,7 @@ impl Story {
                     has_expired && (world.sites.len() > 2 || is_rescued_by_peer || current.is_evicted),
                     "exception: a rescued key has survived a deletion",
                 ),
-                (world.has_forgotten, "exception: a deleted key has survived purged tombstones"),
+                (world.has_reported_purge(), "exception: a deleted key has survived purged tombstones"),
             ];
             world.check_unless(current.deleted.is_none() || !is_back, &exceptions, DELETED, details)?;
             let is_whole = numbers & first != 0 || self.kind == Type::String;

@@ -121,6 +121,11 @@ impl World {
         self.evicts(0) && !self.evicts(self.sites.len() - 1)
     }
 
+    /// Whether some site has reported a merge that needed purged tombstones.
+    pub fn has_reported_purge(&self) -> bool {
+        self.has_forgotten && self.sites.iter().any(|master| master.site.uncertain_merge_ms.is_some())
+    }
+
     pub fn command(&mut self, site: usize, line: &str) -> Vec<String> {
         self.trace(&(site, line));
         self.sites[site].run(line).expect("a command that succeeds")

@@ -49,6 +49,9 @@ const PERIODS: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 /// How often to send replication progress to the local masters.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// How long to report a resync that needed purged tombstones, in milliseconds.
+const UNCERTAIN_MERGE_REPORT_MS: u64 = 24 * 3600 * 1000;
+
 /// The progress of each shard of a peer site.
 type SiteProgress = Arc<Mutex<BTreeMap<u16, Progress>>>;
 
@@ -139,7 +142,7 @@ async fn poll_local(
     let (problems, mut told) = (Problems::default(), Instant::now());
     // The newest point reached for each peer. Lag is measured from there.
     let mut newest = BTreeMap::new();
-    let mut is_lossless = false;
+    let (mut is_lossless, mut uncertain_merge_ms) = (false, None);
     loop {
         let own: Arc<[State]> = masters.ask(&problems).await.into();
         publish.send_replace(Arc::clone(&own));
@@ -182,8 +185,9 @@ async fn poll_local(
                 sources.iter().map(|source| unix_ms().saturating_add_signed(source.link.clock_skew().1));
             let progress =
                 protocol::Progress { heard, are_upgraded, all_evict, earliest_clock_ms: clocks.min() };
-            let failure = tell(&mut masters, &own, &progress).await.err();
-            problems.note(Component::Orders, failure.as_ref());
+            let replies = tell(&mut masters, &own, &progress).await;
+            uncertain_merge_ms = replies.iter().flatten().copied().fold(uncertain_merge_ms, Option::max);
+            problems.note(Component::Orders, replies.iter().find_map(|reply| reply.as_ref().err()));
         }
         let conflicts = Some(own.iter().map(|master| master.conflicts).sum());
         let report = SiteReport { problem: problems.first(), peers, conflicts, ..SiteReport::default() };
@@ -193,7 +197,10 @@ async fn poll_local(
         }
         let evicting = sources.iter().filter(|source| is_lossless && source.may_evict.load(Relaxed));
         let evicting = evicting.map(|source| source.name().clone()).collect();
-        let observations = PeerObservations { clock_skew_ms, evicting, ..PeerObservations::default() };
+        uncertain_merge_ms = uncertain_merge_ms
+            .filter(|&time_ms| unix_ms().saturating_sub(time_ms) < UNCERTAIN_MERGE_REPORT_MS);
+        let observations =
+            PeerObservations { clock_skew_ms, evicting, uncertain_merge_ms, ..PeerObservations::default() };
         reports.send_replace(Some((report, observations)));
         sleep(PERIODS.0).await;
     }
@@ -216,14 +223,22 @@ async fn convert(masters: &mut LocalMasters, own: &[State], are_peers_empty: boo
     outcome
 }
 
-async fn tell(masters: &mut LocalMasters, own: &[State], heard: &protocol::Progress) -> Result<()> {
+/// Sends the replication progress. Each master replies with the time of its last merge that needed purged tombstones.
+async fn tell(
+    masters: &mut LocalMasters,
+    own: &[State],
+    heard: &protocol::Progress,
+) -> Vec<Result<Option<u64>>> {
     let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
         let mut command =
             command(master, "HEARD", own.iter().find(|one| one.status.shard == *shard && one.is_active)?);
         command.bytes(&json(heard));
-        Some(async move { master.offer(&command, 0, |_, _| Ok(())).await })
+        // Release 0.2.0 replies with `OK`, which is not JSON.
+        Some(async move {
+            master.offer(&command, 0, |_, reply| Ok(serde_json::from_slice(reply.value().bytes()).ok())).await
+        })
     });
-    join_all(telling).await.into_iter().collect()
+    join_all(telling).await
 }
 
 /// Polls a peer site, manages its followers, and imports its users and libraries.

@@ -236,7 +236,7 @@ impl Rounds {
             data,
             clock_skew_ms: [self.link.clock_skew()].into(),
             key_groups: groups_to_adopt(own, peer),
-            evicting: Vec::new(),
+            ..PeerObservations::default()
         };
         self.reports.send_replace(Some((report, observations)));
     }

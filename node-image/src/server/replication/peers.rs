@@ -274,13 +274,13 @@ impl Server {
         Ok(())
     }
 
-    /// `KV SITE HEARD`.
-    pub(crate) fn note_heard(&mut self, term: &str, progress: Progress) -> CommandResult {
+    /// `KV SITE HEARD`. Returns [`Site::uncertain_merge_ms`].
+    pub(crate) fn note_heard(&mut self, term: &str, progress: Progress) -> Result<Option<u64>, CommandError> {
         self.check_term(term)?;
         self.replication.active.peers_progress.update(progress, self.clock);
         self.review_upgrade();
         self.mark_caught_up();
-        Ok(())
+        Ok(self.replication.active.writer.uncertain_merge_ms)
     }
 
     /// `KV SITE FUNCTIONS`.

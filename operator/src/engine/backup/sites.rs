@@ -34,9 +34,11 @@ fn step(milliseconds: u64) -> u64 {
     STEPS.into_iter().rfind(|step| step * 1000 <= milliseconds).unwrap_or(0) * 1000
 }
 
-/// Like [`gist`]. Omits clock skew below the first step.
+/// Like [`gist`]. Omits clock skew below the first step, and rounds the time of a resync down to the hour.
 pub(super) fn gist_of_peers(peers: &PeerObservations) -> PeerObservations {
+    const HOUR_MS: u64 = 3600 * 1000;
     let mut gist = peers.clone();
+    gist.uncertain_merge_ms = peers.uncertain_merge_ms.map(|time_ms| time_ms - time_ms % HOUR_MS);
     gist.clock_skew_ms.retain(|_, skew| {
         *skew = skew.signum() * step(skew.unsigned_abs()).cast_signed();
         *skew != 0
@@ -175,7 +177,16 @@ fn warnings(peers: &PeerObservations) -> impl Iterator<Item = (&'static str, Str
         );
         ("EvictionDiffers", text)
     });
-    peers.clock_skew_ms.iter().map(|skew| ("ClockSkew", clock_skew(skew))).chain(evicting)
+    let purged = peers.uncertain_merge_ms.map(|hour_ms| {
+        let text = format!(
+            "a resync in the hour from {} may have needed tombstones that a peer had purged, so deleted keys may have \
+             returned, and keys that the peer expired or evicted may be missing or incomplete (repeat important \
+             deletions from the outage)",
+            moment(hour_ms)
+        );
+        ("TombstonesPurged", text)
+    });
+    peers.clock_skew_ms.iter().map(|skew| ("ClockSkew", clock_skew(skew))).chain(evicting).chain(purged)
 }
 
 fn clock_skew((peer, skew_ms): (&String, &i64)) -> String {
@@ -513,6 +524,18 @@ mod tests {
             [1500, -70_000, -80_000, 0].map(&mut look),
             [(false, 0), (true, 1), (true, 0), (false, 0)]
         );
+    }
+
+    #[test]
+    fn purged_tombstones_emit_at_most_one_event_per_hour() {
+        let mut in_sync = InSync::default();
+        let look = |uncertain_merge_ms| {
+            let peers = Some(gist_of_peers(&PeerObservations { uncertain_merge_ms, ..Default::default() }));
+            let heard = PollResult::Report(Box::new(Report { peers, ..Report::default() }));
+            let (_, events) = in_sync.look(&heard, aged(&standby(0), 0), &sites("eu"));
+            events.iter().filter(|event| event.warning && event.reason == "TombstonesPurged").count()
+        };
+        assert_eq!([None, Some(1000), Some(9000), Some(3_601_000), None].map(look), [0, 1, 0, 1, 0]);
     }
 
     #[test]
