@@ -40,7 +40,7 @@ spec:
   - expression: >-
       variables.spec.?resources.?limits.?memory.hasValue() || has(variables.bounds.memory)
       || string(variables.spec.?config.?maxmemory.orValue('0')) != '0'
-    message: "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory"
+    message: "nodes have no memory limit, so they can fill their hosts and be evicted: set spec.resources.limits.memory"
   - expression: >-
       variables.spec.?storage.?volume.hasValue() || has(variables.spec.source) || has(variables.spec.restore)
       || string(variables.spec.?config[?'maxmemory-policy'].orValue('noeviction')).lowerAscii().startsWith('allkeys-')

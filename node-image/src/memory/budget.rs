@@ -166,6 +166,11 @@ pub(crate) fn container_free(resident: u64) -> Option<u64> {
     Gauge::periodic(resident).container().map(|memory| memory.free)
 }
 
+/// Like [`container_free`], for the host of a process without a container limit.
+pub(crate) fn host_free(resident: u64) -> Option<u64> {
+    Gauge::periodic(resident).host_free()
+}
+
 /// The limit in bytes that applies to commands.
 pub(crate) fn container_limit() -> Option<usize> {
     usize::try_from(for_commands(Gauge::recent(Instant::now()))?.limit).ok()

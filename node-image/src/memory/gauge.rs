@@ -26,6 +26,8 @@ pub(super) struct Gauge {
     pub(super) resident: u64,
     /// The container's limit, and the resident size at which the process reaches that limit.
     bounds: Option<(u64, u64)>,
+    /// Without a container limit, the resident size at which the host runs out of memory and swap.
+    host_capacity: Option<u64>,
     read_at: Instant,
     /// The value of `HEAP.grown()` at `read_at`.
     grown: u64,
@@ -45,8 +47,10 @@ impl Gauge {
         let container = kv_cgroup::memory(Path::new("/"));
         let resident = super::resident().anonymous;
         let bounds = container.map(|memory| (memory.limit, memory.free + resident));
-        Self { resident, bounds, read_at: Instant::now(), grown: HEAP.grown(), due: 0, is_purged: false }
-            .store()
+        let host = container.is_none().then(super::host::read).flatten();
+        let host_capacity = host.map(|host| host.available + host.free_swap + resident);
+        let (read_at, grown) = (Instant::now(), HEAP.grown());
+        Self { resident, bounds, host_capacity, read_at, grown, due: 0, is_purged: false }.store()
     }
 
     fn store(self) -> Self {
@@ -62,7 +66,7 @@ impl Gauge {
     /// Returns the reading for a periodic check that has just measured `resident`.
     pub(super) fn periodic(resident: u64) -> Self {
         let is_valid = |gauge: &Self| {
-            let free = gauge.container().map_or(u64::MAX, |memory| memory.free);
+            let free = gauge.container().map(|memory| memory.free).or(gauge.host_free()).unwrap_or(u64::MAX);
             gauge.read_at.elapsed() < PERIODIC_TTL
                 && HEAP.grown() - gauge.grown < (free / 2).clamp(1 << 20, PERIODIC_GROWTH)
         };
@@ -85,6 +89,11 @@ impl Gauge {
         }
         super::give_back();
         Self { is_purged: true, ..Self::read() }.store()
+    }
+
+    /// The host's free memory and swap, or `None` if the container has a limit.
+    pub(super) fn host_free(self) -> Option<u64> {
+        self.host_capacity.map(|capacity| capacity.saturating_sub(self.resident))
     }
 
     /// The container's memory, or `None` if it has no limit.

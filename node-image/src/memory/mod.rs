@@ -2,6 +2,7 @@
 
 pub(crate) mod budget;
 mod gauge;
+mod host;
 mod release;
 mod reservation;
 mod spare;
@@ -49,16 +50,11 @@ pub(crate) fn free_in_container() -> Option<u64> {
 /// cgroup limits. Returns `None` if the OS does not report this.
 #[must_use]
 pub fn free() -> Option<u64> {
-    machine(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default())
+    host::read()
+        .map(|host| host.available)
         .into_iter()
         .chain(Gauge::read().container().map(|memory| memory.free.saturating_sub(reservation::total())))
         .min()
-}
-
-/// The host's available memory.
-fn machine(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    line.split_ascii_whitespace().next()?.parse::<u64>().ok().map(|kilobytes| kilobytes * 1024)
 }
 
 /// Releases freed memory to the OS. This is slow, and blocks other threads for part of the time.
@@ -100,7 +96,5 @@ mod tests {
     #[test]
     fn the_machine_has_memory_left() {
         assert!(free().is_some_and(|free| free > 0));
-        assert_eq!(machine("MemTotal: 8 kB\nMemAvailable:   4 kB\n"), Some(4096));
-        assert_eq!(machine("MemTotal: 8 kB\n"), None);
     }
 }

@@ -22,6 +22,8 @@ pub(crate) struct Reading {
     pub(crate) maxmemory: u64,
     /// Free memory in the container, or `None` if it has no limit.
     pub(crate) free: Option<u64>,
+    /// Free memory on the host, or `None` if the container has a limit.
+    pub(crate) host_free: Option<u64>,
     /// Whether there have been no recent writes, which makes even small memory savings worthwhile.
     pub(crate) is_calm: bool,
     /// Memory is temporarily held by a snapshot, a slot migration or values awaiting lazy freeing.
@@ -41,14 +43,16 @@ impl Reading {
 
     /// Whether memory is close to a limit, in which case defragmentation must keep up with writes.
     pub(crate) fn is_tight(&self) -> bool {
-        (1..self.resident).contains(&self.maxmemory) || self.free.is_some_and(|free| free < self.used / 2)
+        (1..self.resident).contains(&self.maxmemory)
+            || self.free_and_reserve().is_some_and(|(free, _)| free < self.used / 2)
     }
 
     /// The amount of waste that triggers defragmentation. Up to three times as much can accumulate before a
     /// pass completes.
     pub(crate) fn tolerance(&self) -> u64 {
+        let free = self.free_and_reserve().map_or(u64::MAX, |(free, _)| free);
         let usual = match self.is_tight() {
-            true => (self.used / 40).min(self.free.unwrap_or(u64::MAX) / 4).max(MB),
+            true => (self.used / 40).min(free / 4).max(MB),
             false => (self.used / 8).max(8 * MB),
         };
         if self.is_calm { usual.min((self.used / 128).max(MB / 2)) } else { usual }
@@ -57,6 +61,14 @@ impl Reading {
     /// Container memory to keep free for upcoming commands and defragmentation.
     fn reserve(&self, free: u64) -> u64 {
         reserve(self.resident + free)
+    }
+
+    /// The free memory that limits the data, and the part of it that must stay free. If no limit is configured, the node
+    /// leaves a tenth of the memory that it could get from the host, so a small node is unaffected by a busy host.
+    fn free_and_reserve(&self) -> Option<(u64, u64)> {
+        let on_host = self.host_free.filter(|_| self.maxmemory == 0 && self.allocated > 0);
+        let in_container = self.free.map(|free| (free, self.reserve(free)));
+        in_container.or(on_host.map(|free| (free, (self.resident + free) / 10)))
     }
 
     /// The cap on total client buffer memory, if the container is nearly full.
@@ -109,7 +121,7 @@ pub(crate) struct Waste {
     /// The low-water marks of fragmentation and uncounted memory since the last unproductive defragmentation.
     holes: i64,
     uncounted: i64,
-    /// Peak counted memory since the container became nearly full.
+    /// Peak counted memory since the container or host became nearly full.
     most: u64,
     /// The amount deducted from `maxmemory` to compensate for persistent waste.
     excess: u64,
@@ -163,17 +175,17 @@ impl Waste {
         self.excess = if now.has_transients { self.excess.min(excess) } else { excess };
         let by_waste = (self.excess > 0 && now.allocated > 0).then(|| now.maxmemory - self.excess);
         let maxmemory = if now.maxmemory == 0 { u64::MAX } else { now.maxmemory };
-        let little = now.free.filter(|free| *free < 4 * now.reserve(*free));
+        let little = now.free_and_reserve().filter(|(free, reserve)| *free < 4 * reserve);
         self.most = if little.is_some() { self.most.max(counted) } else { 0 };
-        let by_container = little.map(|free| {
+        let by_free_memory = little.map(|(free, reserve)| {
             // Eviction turns counted memory into reclaimable waste, and defragmentation turns that into free
             // memory, so this sum is invariant.
             let room = counted + self.reclaimable(now) + free + for_replicas;
             // Losing more than half of the data's memory indicates a malfunction, which should not evict
             // every key.
-            room.saturating_sub(now.reserve(free)).max(self.most / 2)
+            room.saturating_sub(reserve).max(self.most / 2)
         });
-        by_waste.into_iter().chain(by_container).min().filter(|ceiling| *ceiling < maxmemory)
+        by_waste.into_iter().chain(by_free_memory).min().filter(|ceiling| *ceiling < maxmemory)
     }
 }
 
@@ -188,6 +200,7 @@ mod tests {
             used: used * MB,
             maxmemory: 400 * MB,
             free: None,
+            host_free: None,
             is_calm: false,
             has_transients: false,
         }
@@ -256,6 +269,21 @@ mod tests {
             assert_eq!(waste.ceiling(&Reading { has_transients, ..now }, now.used, 0), Some(350 * MB));
         }
         assert_eq!(ceiling(Reading { maxmemory: 0, ..reading(900, 890, 400) }), None);
+    }
+
+    #[test]
+    fn a_node_without_any_limit_leaves_a_tenth_of_what_the_host_could_give_it() {
+        let on_host = |resident: u64, free: u64| Reading {
+            host_free: Some(free * MB),
+            maxmemory: 0,
+            ..reading(resident, resident, resident)
+        };
+        let ceiling = |now: Reading| settled(&now).ceiling(&now, now.used, 0).map(|bytes| bytes / MB);
+        assert_eq!(ceiling(on_host(500, 500)), None);
+        assert_eq!([ceiling(on_host(700, 300)), ceiling(on_host(950, 50))], [Some(900); 2]);
+        assert!(3 * on_host(900, 100).tolerance() < 100 * MB, "fragmentation must fit in the reserve");
+        assert_eq!(ceiling(on_host(20, 50)), None, "a small node on a busy host");
+        assert_eq!(ceiling(Reading { maxmemory: 990 * MB, ..on_host(950, 50) }), None);
     }
 
     #[test]

@@ -20,6 +20,7 @@ mod eviction;
 mod expiry;
 mod field_expiry;
 mod hit_rates;
+mod host_memory;
 mod interop;
 mod io_threads;
 mod json;

@@ -157,8 +157,13 @@ impl Process {
     /// Like [`Self::spawn_again`], inside a cgroup.
     pub fn spawn_again_in(&mut self, group: &group::Group) {
         let list = group.process_list().display().to_string();
-        let shell = ["-c", r#"echo $$ >"$0" && exec "$@""#, &list, &self.program].map(str::to_owned);
-        self.child = spawn("sh", &[&shell[..], &self.args].concat(), &self.dir);
+        self.spawn_again_through("sh", &["-c", r#"echo $$ >"$0" && exec "$@""#, &list]);
+    }
+
+    /// Like [`Self::spawn_again`], but passes the command line to `wrapper` after `args`.
+    pub fn spawn_again_through(&mut self, wrapper: &str, args: &[&str]) {
+        let first = args.iter().map(ToString::to_string).chain([self.program.clone()]);
+        self.child = spawn(wrapper, &Vec::from_iter(first.chain(self.args.clone())), &self.dir);
     }
 
     pub fn restart(&mut self) {

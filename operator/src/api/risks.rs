@@ -32,7 +32,7 @@ impl KvCluster {
         });
         let is_limited = memory::is_limited(spec) || (policy.memory.is_some() && !policy.only_recommends);
         let no_limit = (!is_limited).then(|| {
-            let message = "nodes have no memory limit, so they grow until they are OOM-killed: set spec.resources.limits.memory";
+            let message = "nodes have no memory limit, so they can fill their hosts and be evicted: set spec.resources.limits.memory";
             ("NoMemoryLimit", message.to_owned())
         });
         // A volatile-* policy never evicts keys without a TTL, so applications may rely on them.

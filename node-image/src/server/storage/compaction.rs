@@ -182,6 +182,7 @@ impl Compaction {
             used,
             maxmemory,
             free: self.container_free,
+            host_free: budget::host_free(resident),
             is_calm,
             has_transients,
         };
