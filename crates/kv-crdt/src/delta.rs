@@ -95,7 +95,7 @@ pub struct Edit<'a> {
 /// by [`Context::span`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The time of the origin's previous dot in the slot; 0 if there is none.
+    /// The time up to which the slot had the origin's dots before the write; 0 if it had none.
     pub after: u64,
     /// The last dot of the write.
     pub last: Dot,

@@ -3,10 +3,11 @@
 use smallvec::SmallVec;
 
 use crate::Span;
+use crate::floor::{Prefix, is_floor};
 
 /// A random writer ID that a master uses for one term. A successor may be missing the master's last writes,
 /// so it must pick a new ID, except in a switchover. So must the master itself if it gets back a slot that may
-/// have lost its writes on another shard.
+/// have lost its writes on another shard. IDs whose lower 16 bits are all set are reserved.
 pub type Origin = u32;
 
 /// A hybrid timestamp is the Unix time in milliseconds followed by a counter with this many bits.
@@ -75,9 +76,11 @@ impl Clock {
     }
 }
 
-/// A version vector: for each origin, all its dots up to a time.
+/// A version vector: for each origin, all its dots up to a time. One entry, a *floor*, can replace the old entries of a
+/// site's origins.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
+    /// Sorted by origin. No entry is covered by a floor.
     last: SmallVec<[Dot; 2]>,
     /// Lower bound on the time of all dots added since the last [local write](Context::add_own).
     new_from: u64,
@@ -92,11 +95,16 @@ impl PartialEq for Context {
 impl Eq for Context {}
 
 impl Context {
-    /// The time of the latest dot from `origin`, or 0 if there is none.
+    /// The time up to which the context has the dots of `origin`, or 0 if it has none.
     #[inline]
     #[must_use]
     pub fn time_of(&self, origin: Origin) -> u64 {
-        self.find(origin).ok().and_then(|index| self.last.get(index)).map_or(0, |dot| dot.time)
+        self.entry(origin).or_else(|| self.entry(Prefix::of(origin).floor())).unwrap_or(0)
+    }
+
+    #[inline]
+    fn entry(&self, origin: Origin) -> Option<u64> {
+        Some(self.last.get(self.find(origin).ok()?)?.time)
     }
 
     #[inline]
@@ -125,12 +133,23 @@ impl Context {
                 Some(last) if last.time < dot.time => *last = dot,
                 _ => return,
             },
+            Err(_) if self.entry(Prefix::of(dot.origin).floor()).is_some_and(|it| dot.time <= it) => return,
             Err(index) => {
                 self.last.reserve_exact(1);
                 self.last.insert(index, dot);
             }
         }
         self.new_from = self.new_from.min(dot.time);
+        if is_floor(dot.origin) {
+            self.drop_covered(dot);
+        }
+    }
+
+    #[cold]
+    fn drop_covered(&mut self, floor: Dot) {
+        let prefix = Prefix::of(floor.origin);
+        self.last.retain(|dot| Prefix::of(dot.origin) != prefix || *dot >= floor);
+        self.last.shrink_to_fit();
     }
 
     /// Adds the last dot of a local write. The next [`Context::span`] omits the dependencies that this write
@@ -146,9 +165,11 @@ impl Context {
     #[inline(always)]
     #[must_use]
     pub fn span(&self, last: Dot) -> Span {
-        let after = self.time_of(last.origin);
-        // The origin's previous write already listed the older dependencies.
-        let from = if after == 0 { 0 } else { self.new_from };
+        let (after, from) = match self.entry(last.origin) {
+            // The origin's previous write already listed the older dependencies.
+            Some(after) => (after, self.new_from),
+            None => (self.time_of(last.origin), 0),
+        };
         let mut span = Span { after, last, needs: Self::default() };
         for dot in self.last.iter().filter(|dot| dot.origin != last.origin && dot.time >= from) {
             span.needs.last.push(*dot);
@@ -161,7 +182,16 @@ impl Context {
         other.last.iter().for_each(|dot| self.add(*dot));
     }
 
-    /// The last dot of each origin, in the order of the origins.
+    /// The dots that both contexts contain.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn intersection(&self, other: &Self) -> Self {
+        let common =
+            |&Dot { origin, .. }| Dot { time: self.time_of(origin).min(other.time_of(origin)), origin };
+        self.last.iter().chain(&other.last).map(common).filter(|dot| dot.time > 0).collect()
+    }
+
+    /// The floors and the last dot of each other origin, in the order of the origins.
     #[inline]
     #[must_use]
     pub fn last_dots(&self) -> &[Dot] {

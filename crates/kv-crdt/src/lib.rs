@@ -25,6 +25,8 @@ mod delta;
 mod dot;
 mod eviction;
 #[doc(hidden)]
+pub mod floor;
+#[doc(hidden)]
 pub mod lifetime;
 #[doc(hidden)]
 pub mod note;

@@ -12,6 +12,7 @@ mod large;
 mod link;
 mod nodes;
 mod random;
+mod retirement;
 mod rules;
 mod site;
 mod standby;

@@ -1,5 +1,5 @@
-//! Passes the writer ID of an active-active master to its successor in a switchover. Each new ID permanently adds
-//! metadata to every slot at all sites.
+//! Passes the writer ID of an active-active master to its successor in a switchover. Each new ID adds
+//! metadata to every slot and counter that it writes, at all sites.
 
 use std::time::Duration;
 

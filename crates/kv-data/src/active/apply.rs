@@ -67,7 +67,7 @@ pub fn admit(keyspace: &Keyspace, key: &[u8], update: &[u8]) -> Result<Admission
         Update::Delta(delta) => delta,
     };
     check(keyspace, delta.db)?;
-    if keyspace.groups().slot(key) != delta.slot {
+    if keyspace.groups().slot(key) != delta.slot && delta.floor().is_none() {
         return Err(Malformed);
     }
     let lacks_base =
@@ -93,6 +93,7 @@ pub fn apply(ctx: &mut Ctx<'_>, key: &[u8], update: &[u8]) -> CommandResult {
     let Ok(update) = Update::decode(update) else { return staging::apply(ctx, key, update) };
     let active = ctx.keyspace.active_mut();
     match update {
+        Update::Delta(delta) if let Some(floor) = delta.floor() => active.raise_floor(delta.slot, floor),
         Update::Delta(delta) => match (delta.pending(), delta.note().filter(|_| delta.span.is_none())) {
             (Some(pending), _) => active.set_pending(delta.slot, pending),
             (_, Some(Note::Upgraded(is_upgraded))) => active.is_upgraded = is_upgraded,

@@ -48,7 +48,7 @@ impl Site {
             ));
         }
         let active = ctx.keyspace.active_mut();
-        let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
+        let origin = active.writer(self.prefix, ctx.random);
         for each in (0..ctx.keyspace.databases()).filter(|each| db.is_none_or(|db| db == *each)) {
             self.delete_shared_counters(ctx, each, origin);
         }

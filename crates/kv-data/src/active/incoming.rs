@@ -68,6 +68,9 @@ pub fn receive(target: &mut dyn Target, key: &[u8], update: &[u8]) -> Result<Adm
         return Ok(admission);
     }
     let Update::Delta(delta) = Update::decode(update)? else { return Ok(Admission::Behind) };
+    if delta.floor().is_some() {
+        return target.apply(key, update).map(|()| Admission::Apply);
+    }
     let (name, (site, clock)) = (Name { db: delta.db, key }, target.site());
     let mut header = name.header(target.keyspace()).0;
     if (is_upgraded(target.keyspace()) || delta.note().is_some())

@@ -23,6 +23,7 @@ mod remainder;
 mod removal;
 mod removed;
 mod rescue;
+mod retirement;
 mod sender;
 mod staging;
 mod stored;
@@ -37,6 +38,7 @@ pub use copy::{Walk, copy, grows_by_merge, merge, purge};
 pub use eviction::{forget_tombstones, may_have_lost, tombstones_memory};
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::pending_update;
+use kv_crdt::floor::Prefix;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
 #[doc(hidden)]
@@ -77,6 +79,10 @@ pub struct Site {
     /// The [ID](kv_crdt::lifetime::site_id) of this site.
     #[doc(hidden)]
     pub id: u32,
+    /// The prefix for a new writer ID, which allows retiring that ID later. A prefix leaves only 16 random bits, so set it only
+    /// if the slots list the IDs that are already in use.
+    #[doc(hidden)]
+    pub prefix: Option<Prefix>,
     #[doc(hidden)]
     pub policy: Option<Policy>,
     /// Whether some peer may have no eviction policy.
@@ -98,6 +104,7 @@ pub struct Site {
     /// For whole values and for elements.
     losers: [upkeep::Cursor; 2],
     removed: Option<removed::Cursor>,
+    next_to_retire: Slot,
 }
 
 /// Encoded updates, each with its key.
@@ -228,7 +235,8 @@ pub fn replace_origin(keyspace: &mut Keyspace, origin: Option<Origin>) -> Option
     std::mem::replace(&mut keyspace.active_mut().origin, origin)
 }
 
-/// Memory used by the slots' metadata other than tombstones, in bytes. It grows with the number of writer IDs.
+/// Memory used by the slots' metadata other than tombstones, in bytes. It grows with the number of writer IDs
+/// that have not been retired.
 #[doc(hidden)]
 #[must_use]
 pub fn slots_memory(keyspace: &Keyspace) -> usize {

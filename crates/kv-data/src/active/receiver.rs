@@ -3,7 +3,7 @@
 use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, Location, Request, Staging, pending_update};
 use kv_crdt::skipped::SkippedWrites;
-use kv_crdt::{Absent, Clear, Context, Delta, Dot, Kind, Malformed, SlotCopy, Update, Wire};
+use kv_crdt::{Absent, Clear, Context, Delta, Kind, Malformed, SlotCopy, Update, Wire};
 
 use super::apply::check;
 use super::arrivals::Arrivals;
@@ -264,9 +264,7 @@ impl Receiver {
         if removed > 0 || !learnt.tombstones.is_empty() {
             // Some of the removals may be evictions, and tombstones decide which of the arriving keys are hidden. The
             // rest of the metadata is added with the last chunk.
-            let covered = |dot: &Dot| Dot { time: dot.time.min(own.time_of(dot.origin)), ..*dot };
-            learnt.evicted =
-                learnt.evicted.last_dots().iter().map(covered).filter(|dot| dot.time > 0).collect();
+            learnt.evicted = learnt.evicted.intersection(own);
             self.add_absent(target, learnt)?;
         }
         let mut arrivals = Arrivals::new(target, true);

@@ -41,7 +41,7 @@ impl Site {
         let mut is_covered = true;
         let is_written = ctx.effects.dirty() > 0
             && ctx.keyspace.stamp(name.db, name.key, position, |active, slot, entry| {
-                let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
+                let origin = active.writer(self.prefix, ctx.random);
                 let dot = active.clock.next(origin, now);
                 let span =
                     &active.context(slot).map_or_else(|| Context::default().span(dot), |it| it.span(dot));

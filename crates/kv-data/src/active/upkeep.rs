@@ -176,12 +176,12 @@ impl Site {
     /// Returns the updates that end an interrupted merge that no site has resumed. The slot may now be the only
     /// one with the merged changes, so its context gets a new dot, which makes the other sites merge from it.
     #[doc(hidden)]
-    pub fn abandon_merge(ctx: &mut Ctx<'_>, slot: Slot, is_owned: bool) -> Updates {
+    pub fn abandon_merge(&self, ctx: &mut Ctx<'_>, slot: Slot, is_owned: bool) -> Updates {
         let (mut own, mut out) = (context(ctx.keyspace, slot), Updates::default());
         staging::discard(ctx.keyspace, slot, &mut out);
         if is_owned && !own.covers_all(&pending(ctx.keyspace, slot)) {
             let active = ctx.keyspace.active_mut();
-            let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
+            let origin = active.writer(self.prefix, ctx.random);
             own.add(active.clock.next(origin, ctx.now));
             out.push(b"", |out| Update::Context(slot, own).write(out));
         }
@@ -196,7 +196,7 @@ impl Site {
         } else {
             name.element(ctx.keyspace, &place)
         };
-        let origin = *ctx.keyspace.active_mut().origin.get_or_insert_with(|| ctx.random.u32(..));
+        let origin = ctx.keyspace.active_mut().writer(self.prefix, ctx.random);
         let (context, mut count) = (context(ctx.keyspace, key.slot), 0);
         key.is_done = true;
         key.note = is_upgraded(ctx.keyspace).then_some(Note::Cleanup);

@@ -410,7 +410,7 @@ impl Site {
         build: impl for<'a> FnOnce(&'a Keyspace, &Key<'_>, &mut Dots, &mut Delta<'a>, &'a &'x ()),
     ) {
         let active = ctx.keyspace.active_mut();
-        let origin = *active.origin.get_or_insert_with(|| ctx.random.u32(..));
+        let origin = active.writer(self.prefix, ctx.random);
         let mut dots = Dots {
             clock: active.clock,
             origin,

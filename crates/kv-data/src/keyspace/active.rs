@@ -9,6 +9,7 @@ use std::sync::Weak;
 
 use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::chunk::Location;
+use kv_crdt::floor::{Prefix, is_floor};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 
@@ -145,6 +146,10 @@ impl Active {
         Some(&self.absent(slot)?.evicted).filter(|evicted| !evicted.is_empty())
     }
 
+    pub(crate) fn has_floors(&self) -> bool {
+        self.slots.iter().any(|known| known.context.has_floor())
+    }
+
     /// Serializes every slot that was ever written as [`StoredSlots`], without building an intermediate copy
     /// of all tombstones.
     pub(crate) fn write_slots(&self, out: &mut Vec<u8>) {
@@ -207,6 +212,40 @@ impl Active {
             }
             self.memory += size_of_val(context.last_dots());
         }
+    }
+
+    /// Returns this node's writer ID. Chooses one if there is none, with `prefix` if that is given.
+    #[inline]
+    pub(crate) fn writer(&mut self, prefix: Option<Prefix>, random: &mut fastrand::Rng) -> Origin {
+        self.origin.unwrap_or_else(|| self.choose_writer(prefix, random))
+    }
+
+    #[cold]
+    fn choose_writer(&mut self, prefix: Option<Prefix>, random: &mut fastrand::Rng) -> Origin {
+        // An ID from before the upgrade could be retired immediately after it, which would prevent a rollback.
+        let mut prefix = prefix.filter(|_| self.is_upgraded);
+        loop {
+            let number = random.u32(..);
+            let origin = prefix.map_or(number, |prefix| prefix.with(number));
+            let mut contexts = self.slots.iter().map(|known| &known.context).chain(self.pending.values());
+            let is_used = contexts.any(|context| context.last_dots().iter().any(|dot| dot.origin == origin));
+            if !is_used && !is_floor(origin) {
+                return *self.origin.insert(origin);
+            }
+            // Give up on the prefix eventually, in case all of its IDs are in use.
+            prefix = prefix.filter(|_| random.u8(..) != 0);
+        }
+    }
+
+    /// Applies a [retirement](kv_crdt::floor). The eviction metadata follows with the previous floor, which the other sites
+    /// have by now.
+    pub(crate) fn raise_floor(&mut self, slot: Slot, floor: Dot) {
+        self.clock.observe(floor.time);
+        self.change(slot, |known| {
+            let previous = Dot { time: known.context.time_of(floor.origin), ..floor };
+            known.absent.iter_mut().for_each(|absent| absent.retire(previous));
+            known.context.add(floor);
+        });
     }
 
     pub(crate) fn add_absent(&mut self, slot: Slot, add: impl FnOnce(&mut Absent)) {

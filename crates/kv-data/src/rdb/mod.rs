@@ -103,6 +103,8 @@ mod opcode {
     pub const CONTEXTS: u8 = 227;
     /// Our extension for active-active sites: the write ID (dot) of the next key.
     pub const DOT: u8 = 228;
+    /// Like [`CONTEXTS`], if writer IDs have been retired. Release 0.2.0 rejects this opcode instead of misreading the vectors.
+    pub const CONTEXTS_WITH_FLOORS: u8 = 229;
     /// Redis dialect only.
     pub const HASH_TEMPLATES: u8 = 242;
     /// Redis dialect only.

@@ -243,7 +243,7 @@ fn read_items<R: BufRead>(
                 }
                 aux.left_out = aux.left_out.saturating_add(1);
             }
-            opcode::CONTEXTS => {
+            opcode::CONTEXTS | opcode::CONTEXTS_WITH_FLOORS => {
                 source.string(&mut text)?;
                 let (databases, contexts) =
                     Wire::decode(&text).map_err(|_| source.corrupt("the slot contexts are invalid"))?;

@@ -252,7 +252,11 @@ impl RdbWriter {
         let mut writer = Self::new(aux, keyspace.tracking())
             .in_dialect(keyspace.dialect(), keyspace.has_expiring_fields());
         if let Some(active) = keyspace.active() {
-            writer.out.bytes.push(opcode::CONTEXTS);
+            writer.out.bytes.push(if active.has_floors() {
+                opcode::CONTEXTS_WITH_FLOORS
+            } else {
+                opcode::CONTEXTS
+            });
             let mut slots = keyspace.databases().encode();
             active.write_slots(&mut slots);
             writer.out.plain_string(&slots);

@@ -1,5 +1,7 @@
 //! Sequences that random worlds reach too rarely.
 
+use kv_crdt::SlotCopy;
+use kv_crdt::floor::Prefix;
 use kv_data::keyspace::Policy;
 
 use crate::master::Master;
@@ -29,6 +31,23 @@ impl Pair {
         let mut pair = Self { sites, read: [0; 2] };
         pair.sites[1].site.has_lossless_peer = !evicts[0];
         pair
+    }
+
+    /// Sites whose writer IDs can be retired.
+    fn with_prefixes(evicts: [bool; 2]) -> Self {
+        let mut pair = Self::new(evicts);
+        for (master, uid) in pair.sites.iter_mut().zip(["first", "second"]) {
+            master.site.prefix = Some(Prefix::of_cluster(uid));
+        }
+        pair
+    }
+
+    /// Retires a site's writer IDs, and replaces its master.
+    fn retire(&mut self, site: usize) -> &mut Self {
+        assert!(self.sites[site].retire_writers());
+        self.sites[site].commit();
+        self.sites[site].fail_over();
+        self
     }
 
     /// Both sites have a set with these members, which expires after 100 ms.
@@ -408,5 +427,39 @@ fn a_volatile_policy_spares_a_value_that_has_won_against_a_concurrent_ttl() {
         assert!(pair.at(20).run(1, "pexpire", "100").send_to(1, Transfer::Stream).sites[1].evict(KEY));
         pair.send_to(0, transfer);
         assert_eq!(pair.sites[0].run(&format!("get {KEY}")).expect("a string"), ["new"], "{transfer:?}");
+    }
+}
+
+#[test]
+fn the_metadata_of_a_cache_does_not_grow_with_its_failovers() {
+    let mut pair = Pair::with_prefixes([true; 2]);
+    for round in 0..50 {
+        pair.at(10 * round).run(0, "set", "value").age(0).at(10 * round + 5).retire(0);
+    }
+    for master in &pair.exchange(Transfer::Stream).sites {
+        let SlotCopy { context, absent, .. } = master.copy();
+        let entries = [context, absent.evicted, absent.forgotten].map(|it| it.last_dots().len());
+        assert!(entries.iter().all(|count| *count <= 2), "{entries:?}");
+    }
+}
+
+#[test]
+fn a_resync_that_delivers_a_retirement_needs_no_purged_tombstones() {
+    for transfer in [Transfer::Merge, Transfer::Chunks] {
+        let mut pair = Pair::with_prefixes([true; 2]);
+        pair.at(0).run(0, "set", "value px 10000").send_to(1, Transfer::Stream);
+        assert!(pair.sites[0].evict(KEY));
+        pair.at(10).age(0).at(20).retire(0).send_to(1, transfer);
+        assert_eq!(pair.sites[1].run(&format!("get {KEY}")).expect("a string"), ["value"], "{transfer:?}");
+        assert_eq!(pair.sites[1].site.uncertain_merge_ms, None, "{transfer:?}");
+    }
+}
+
+#[test]
+fn a_site_that_joins_after_a_retirement_keeps_its_older_data() {
+    for transfer in TRANSFERS {
+        let mut pair = Pair::with_prefixes([false; 2]);
+        pair.at(0).run(1, "sadd", "a").at(10).run(0, "sadd", "b").at(20).retire(0);
+        assert_eq!(pair.heal(transfer), ["a b", "a b"], "{transfer:?}");
     }
 }

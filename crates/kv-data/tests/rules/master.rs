@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::slot::{Slot, SlotSet};
+use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
+use kv_crdt::floor::Retirable;
 use kv_crdt::lifetime::written;
 use kv_crdt::note::Note;
 use kv_crdt::{Admission, Context, Delta, Kind, Origin, SlotCopy, Update, Wire};
@@ -178,6 +179,16 @@ impl Master {
 
     pub fn forget_tombstones(&mut self) {
         active::forget_tombstones(&mut self.keyspace, 0, 0);
+    }
+
+    /// Retires this site's writer IDs, and returns whether there were any. Failovers lose no writes here, so this is always safe.
+    pub fn retire_writers(&mut self) -> bool {
+        let (Some(prefix), mut count) = (self.site.prefix, 0) else { return false };
+        self.with(false, &mut |site, ctx| {
+            let retirable = Retirable { prefix, before_ms: ctx.now, min_ids: 1 };
+            count = site.retire_writers(ctx, &SlotSet::all(), retirable, SLOT_COUNT.into());
+        });
+        count > 0
     }
 
     pub fn context(&self) -> Context {

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use fastrand::Rng;
 use kv_crdt::Kind;
+use kv_crdt::floor::Prefix;
 
 use crate::master::Master;
 use crate::queue::Queue;
@@ -15,7 +16,7 @@ pub const LOSER_KEPT: &str = "a value that has lost a conflict stays in memory";
 const RESTLESS: &str = "the sites never stop writing";
 
 /// The events that must occur often enough to give meaningful coverage.
-pub const EVENTS: [&str; 10] = [
+pub const EVENTS: [&str; 11] = [
     "expiration",
     "eviction",
     "later generation",
@@ -24,6 +25,7 @@ pub const EVENTS: [&str; 10] = [
     "purged tombstones",
     "days apart",
     "failover",
+    "retirement",
     "flush",
     "new primary",
 ];
@@ -62,6 +64,9 @@ impl World {
             (0..count).map(|id| Master::new(random.u64(..), id, id < evicting, is_upgraded)).collect();
         sites.iter_mut().skip(1).for_each(|master| master.site.primary = Some("first".into()));
         sites.iter_mut().take(evicting).for_each(|master| master.site.has_lossless_peer = evicting < count);
+        for (id, master) in sites.iter_mut().enumerate().filter(|_| seed % 2 == 1) {
+            master.site.prefix = Some(Prefix::of_cluster(&id.to_string()));
+        }
         let pairs = (0..count).flat_map(|site| (0..count).map(move |peer| (site, peer)));
         let links = pairs.filter(|(site, peer)| site != peer).map(|pair| (pair, (0, true))).collect();
         let (deletes, forgets) = (random.u8(..3) == 0, random.u8(..4) == 0);
@@ -212,6 +217,7 @@ impl World {
                 self.trace(&site);
                 self.count("flush");
             }
+            98.. if self.sites[site].retire_writers() => self.count("retirement"),
             _ => {}
         }
         Ok(())

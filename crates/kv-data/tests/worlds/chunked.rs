@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
-use kv_core::slot::{Slot, SlotSet};
+use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::chunk::{Chunk, Request, Staging};
+use kv_crdt::floor::{Prefix, Retirable};
 use kv_crdt::lifetime::Record;
 use kv_crdt::note::Note;
 use kv_crdt::{Atom, Clear, Context, Delta, Dot, Kind, SlotCopy, Update, Wire};
@@ -139,6 +140,7 @@ struct World {
     loses_writes: bool,
     evicts: bool,
     is_upgraded: bool,
+    retires_writers: bool,
     added: Vec<(Key, Kind, Atom<'static>)>,
     removed: BTreeSet<Dot>,
     clears: Vec<(Key, Clear)>,
@@ -159,6 +161,7 @@ impl World {
             loses_writes: random.u8(..3) == 0,
             evicts: random.u8(..5) == 0,
             is_upgraded: random.u8(..4) > 0,
+            retires_writers: seed % 2 == 1,
             random,
             ..Self::default()
         };
@@ -174,6 +177,8 @@ impl World {
     fn step(&mut self) {
         let site = self.random.usize(..self.sites.len());
         let peer = (site + self.random.usize(1..self.sites.len())) % self.sites.len();
+        self.sites[site].node.site.prefix =
+            self.retires_writers.then(|| Prefix::of_cluster(&site.to_string()));
         match self.random.u8(..100) {
             0..22 => _ = self.write(site),
             22..30 => self.follow(site, peer),
@@ -188,6 +193,7 @@ impl World {
                 let updates = self.sites[site].node.evict(KEYS_OF_SLOT[self.random.usize(..2)]);
                 self.sites[site].record(updates);
             }
+            44..50 if self.retires_writers => self.retire(site),
             _ => (0..self.random.u8(1..6)).for_each(|_| self.merge_step(site, peer)),
         }
         let site = &self.sites[site];
@@ -247,6 +253,28 @@ impl World {
             site.sweep_expiries(ctx, &all, usize::MAX);
         });
         self.enter(&updates);
+        self.sites[site].record(updates);
+    }
+
+    /// Retires writer IDs, unless a write that this site has lost could still reach it.
+    fn retire(&mut self, site: usize) {
+        let own = self.sites[site].node.context(SLOT);
+        let has_no_more = |other: usize| {
+            let Site { node, incoming, .. } = &self.sites[other];
+            own.covers_all(&node.context(SLOT)) && incoming.is_none() && !self.is_unfinished(other)
+        };
+        if self.loses_writes && !(0..self.sites.len()).all(has_no_more) {
+            return;
+        }
+        // A master that loses the floor must not write below it, so the floor then stays behind the slowest clock.
+        let before_ms = self.now + if self.loses_writes { 0 } else { self.random.u64(..80) };
+        let (updates, _) = self.sites[site].node.with(self.now, false, |site, ctx| {
+            let retirable = Retirable { prefix: site.prefix.expect("a prefix"), before_ms, min_ids: 1 };
+            site.retire_writers(ctx, &SlotSet::all(), retirable, SLOT_COUNT.into());
+        });
+        if !updates.is_empty() {
+            self.count("retirement");
+        }
         self.sites[site].record(updates);
     }
 
@@ -335,9 +363,8 @@ impl World {
         self.interrupt(site);
         if self.is_unfinished(site) {
             let (site, mut updates) = (&mut self.sites[site], Vec::new());
-            site.node.with(self.now, false, |_, ctx| {
-                updates = listed(&active::Site::abandon_merge(ctx, SLOT, true))
-            });
+            site.node
+                .with(self.now, false, |site, ctx| updates = listed(&site.abandon_merge(ctx, SLOT, true)));
             site.apply(updates);
             self.count("abandoned merge");
         }
@@ -489,5 +516,5 @@ fn chunked_merges_converge_despite_writes_and_faults() {
     }
     assert!(failed.is_empty(), "replay with WORLD=N, N one of {failed:?}");
     println!("{tally:?}");
-    assert!(number("WORLD").is_some() || tally.len() == 6, "some situations never occurred");
+    assert!(number("WORLD").is_some() || tally.len() == 7, "some situations never occurred");
 }

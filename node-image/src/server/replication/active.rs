@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use kv_core::directive::Settings;
 use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
 use kv_core::slot::SlotSet;
+use kv_crdt::floor::{Prefix, Retirable};
 use kv_crdt::lifetime::site_id;
 use kv_crdt::note::Note;
 use kv_crdt::protocol::COMMAND;
@@ -54,6 +55,14 @@ const URGENT_SWEEP_TIME: Duration = Duration::from_millis(25);
 /// Time budget per cycle for writing the removal records of large deleted collections, and for rewriting large
 /// collections that another site has expired.
 const RESET_TIME: Duration = Duration::from_millis(10);
+
+/// How long a writer ID must have been unused before it is retired, in milliseconds. Release 0.2.0 does not understand
+/// floors, so this is also the minimum time for a rollback.
+const RETIREMENT_AGE_MS: u64 = 7 * 24 * 3600 * 1000;
+
+/// The number of old writer IDs at which a slot retires them, and the number of slots checked per cycle.
+const MIN_RETIRED_IDS: usize = 4;
+const RETIREMENT_SLOTS: usize = 512;
 
 /// A node's view of the active-active sites.
 #[derive(Debug, Default)]
@@ -132,7 +141,19 @@ impl ActiveActive {
     }
 
     fn review_caught_up(&mut self, keyspace: &Keyspace, routing: &Routing) {
-        self.writer.awaits_peers = !self.peers.is_empty() && slots_to_catch_up(keyspace, routing).is_some();
+        let is_behind = slots_to_catch_up(keyspace, routing).is_some();
+        self.writer.awaits_peers = !self.peers.is_empty() && is_behind;
+        // Otherwise, this shard may have lost its data, and other sites may have writer IDs that it does not know.
+        let knows_writers = !is_behind && (self.writer.awaits_primary || !self.peers.is_empty());
+        self.writer.prefix = own_prefix(routing).filter(|_| knows_writers);
+    }
+
+    /// The writer IDs for which this master has all writes that any site has. A site without peers retires nothing, because
+    /// it cannot check that.
+    fn retirable(&self, routing: &Routing, now: u64) -> Option<Retirable> {
+        let prefix = own_prefix(routing).filter(|_| !self.peers.is_empty())?;
+        let before_ms = self.heard_ms(now).min(now).checked_sub(RETIREMENT_AGE_MS)?;
+        Some(Retirable { prefix, before_ms, min_ids: MIN_RETIRED_IDS })
     }
 
     /// The error for the first write of a script that names a command that only the primary site may run.
@@ -189,6 +210,10 @@ impl Replication {
 /// Whether all connected replicas understand the updates of the current release.
 pub(super) fn are_replicas_upgraded(clients: &Clients) -> bool {
     clients.feeds().all(|(replica, _)| replica.can_stage)
+}
+
+fn own_prefix(routing: &Routing) -> Option<Prefix> {
+    Some(Prefix::of_cluster(&routing.config()?.uid.0))
 }
 
 /// The slots of this shard, unless they have all [caught up](kv_crdt::Update::CaughtUp).
@@ -378,8 +403,14 @@ impl Server {
             unfinished = SlotSet::default(); // an arriving slot is not owned yet, but must keep its state
         }
         for slot in self.replication.active.merges.expire(&unfinished, self.clock.instant) {
-            let updates = self.upkeep(|_, ctx, own| Site::abandon_merge(ctx, slot, own.contains(slot)));
+            let updates = self.upkeep(|site, ctx, own| site.abandon_merge(ctx, slot, own.contains(slot)));
             self.take_updates(Cause::Expiry, &updates.unwrap_or_default());
+        }
+        if !self.is_moving()
+            && are_replicas_upgraded(&self.clients)
+            && let Some(retirable) = self.replication.active.retirable(&self.routing, self.clock.unix_ms)
+        {
+            self.upkeep(|site, ctx, slots| site.retire_writers(ctx, slots, retirable, RETIREMENT_SLOTS));
         }
         let began = Instant::now();
         while began.elapsed() < RESET_TIME && self.upkeep(Site::reset_removed) == Some(true) {}

@@ -1,5 +1,5 @@
-//! Hands an active-active master's writer ID (origin) to its successor in a switchover. Every ID stays in the metadata of
-//! all slots forever, so a rolling update must not create new ones.
+//! Hands an active-active master's writer ID (origin) to its successor in a switchover. Every ID adds metadata to the
+//! slots and counters that it writes, so a rolling update should not create new ones.
 //!
 //! Dots stay unique because a node releases its ID only once, and the successor has every write made with the ID. If
 //! either step fails, the successor picks a new ID.
