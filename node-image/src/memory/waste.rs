@@ -106,9 +106,12 @@ impl Reading {
         self.free.is_some_and(|free| free < (self.reserve(free) / 3).min(most))
     }
 
-    /// Whether the container is too full to add any data, even if keys could be evicted.
+    /// Whether the container or host is too full to add any data, even if keys could be evicted or the data comes from
+    /// another site.
     pub(crate) fn is_exhausted(&self) -> bool {
-        self.free.is_some_and(|free| free < (self.reserve(free) / 4).min(8 * MB))
+        // Other processes also allocate on a host, so it needs a larger margin.
+        let max_margin = if self.free.is_some() { 8 * MB } else { u64::MAX };
+        self.free_and_reserve().is_some_and(|(free, reserve)| free < (reserve / 4).min(max_margin))
     }
 }
 
@@ -282,6 +285,7 @@ mod tests {
         assert_eq!(ceiling(on_host(500, 500)), None);
         assert_eq!([ceiling(on_host(700, 300)), ceiling(on_host(950, 50))], [Some(900); 2]);
         assert!(3 * on_host(900, 100).tolerance() < 100 * MB, "fragmentation must fit in the reserve");
+        assert!(!on_host(950, 50).is_exhausted() && on_host(980, 20).is_exhausted());
         assert_eq!(ceiling(on_host(20, 50)), None, "a small node on a busy host");
         assert_eq!(ceiling(Reading { maxmemory: 990 * MB, ..on_host(950, 50) }), None);
     }
