@@ -22,9 +22,10 @@ fn on_full_host(args: &[&str]) -> Option<Process> {
     let can_mount = Command::new("unshare").args(&args).arg("true").status().is_ok_and(|it| it.success());
     if !can_mount || kv_cgroup::memory(std::path::Path::new("/")).is_some() {
         let test = std::thread::current().name().unwrap_or_default().to_owned();
+        let text =
+            format!("\nNOT RUN: {test}: it needs a mount namespace, and a cgroup without a memory limit\n");
         // Bypass the test harness's output capture.
-        let reason = "it needs a mount namespace, and a cgroup without a memory limit";
-        writeln!(std::io::stderr(), "\nNOT RUN: {test}: {reason}").unwrap();
+        std::io::stderr().write_all(text.as_bytes()).unwrap();
         return None;
     }
     node.kill();
