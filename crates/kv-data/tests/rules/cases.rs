@@ -42,11 +42,9 @@ impl Pair {
         pair
     }
 
-    /// Retires a site's writer IDs, and replaces its master.
     fn retire(&mut self, site: usize) -> &mut Self {
         assert!(self.sites[site].retire_writers());
         self.sites[site].commit();
-        self.sites[site].fail_over();
         self
     }
 
@@ -434,6 +432,7 @@ fn a_volatile_policy_spares_a_value_that_has_won_against_a_concurrent_ttl() {
 fn the_metadata_of_a_cache_does_not_grow_with_its_failovers() {
     let mut pair = Pair::with_prefixes([true; 2]);
     for round in 0..50 {
+        pair.sites[0].fail_over();
         pair.at(10 * round).run(0, "set", "value").age(0).at(10 * round + 5).retire(0);
     }
     for master in &pair.exchange(Transfer::Stream).sites {
