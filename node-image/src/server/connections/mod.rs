@@ -2,6 +2,7 @@
 //! sockets and client buffers, but not command semantics.
 
 pub(super) mod accept;
+mod batch;
 pub(super) mod client;
 pub(super) mod clients;
 pub(crate) mod combined;
@@ -36,7 +37,7 @@ pub(crate) struct Connections {
     port: u16,
     read_buffer: Vec<u8>,
     gathered: Vec<(ClientKey, std::ops::Range<usize>)>,
-    batch: input::Batch,
+    batch: batch::Batch,
     pub(super) streaming: streaming::Streaming,
     /// Clients that were sent a redirect but may not understand it.
     misdirected: Vec<ClientKey>,
