@@ -462,3 +462,24 @@ fn a_site_that_joins_after_a_retirement_keeps_its_older_data() {
         assert_eq!(pair.heal(transfer), ["a b", "a b"], "{transfer:?}");
     }
 }
+
+#[test]
+fn the_retirement_of_many_writer_ids_is_split_into_small_transactions() {
+    let mut pair = Pair::with_prefixes([false; 2]);
+    let site = &mut pair.sites[0];
+    for _ in 0..40 {
+        site.fail_over();
+        (0..200).for_each(|key| _ = site.run(&format!("set {key} value")));
+        site.commit();
+    }
+    site.now += 10;
+    site.stream.clear();
+    while site.retire_writers() {
+        site.commit();
+    }
+    let sizes =
+        site.stream.iter().map(|transaction| transaction.iter().map(|(_, update)| update.len()).sum());
+    let sizes: Vec<usize> = sizes.collect();
+    assert!(sizes.len() > 1 && sizes.iter().all(|size| *size < 80 << 10), "{sizes:?}");
+    assert_eq!(site.stream.iter().flatten().count(), 200);
+}
