@@ -48,6 +48,12 @@ spec:
       nodes have no volumes, so a shard loses its data if its nodes stop together:
       set spec.storage.volume, or an allkeys-* maxmemory-policy if the data is a cache
   - expression: >-
+      variables.spec.?sites.?mode.orValue('') != 'ActiveActive' || variables.replicas > 0
+      || variables.spec.?storage.?volume.hasValue()
+    message: >-
+      an active-active shard without a replica or a volume starts empty after every restart, which adds permanent metadata
+      at all sites: add a replica, or set spec.storage.volume
+  - expression: >-
       oldObject == null || !dyn(oldObject).spec.?service.?external.hasValue() || !variables.spec.?service.?external.hasValue()
       || dyn(oldObject).spec.service.external.type == variables.spec.service.external.type
     message: >-

@@ -189,7 +189,15 @@ async fn kubectl_warns_of_risky_specs() -> Result<()> {
     let limit = json!({"limits": {"memory": "1Gi"}});
     let without_volumes =
         |policy| json!({"resources": limit, "storage": {}, "config": {"maxmemory-policy": policy}});
+    let active_cache = |replicas: u8| {
+        let mut fields = without_volumes("allkeys-lru");
+        fields["sites"] = json!({"mode": "ActiveActive", "self": "eu", "primary": "eu", "peers": []});
+        fields["replicasPerShard"] = replicas.into();
+        fields
+    };
     let cases = [
+        (active_cache(0), Some("starts empty after every restart")),
+        (active_cache(1), None),
         (json!({}), Some("no memory limit")),
         (json!({"config": {"maxmemory": 0}}), Some("no memory limit")),
         (json!({"config": {"maxmemory": "1gb"}}), None),

@@ -18,7 +18,7 @@ const FIXED: &str = "cannot be changed with spec.sites.mode ActiveActive";
 const FIXED_MODE: &str = "cannot be changed to or from ActiveActive after creation: create another KvCluster. To run a site on \
      its own, set `peers: []`";
 
-fn sites(spec: &KvClusterSpec) -> Option<&Sites> {
+pub(super) fn sites(spec: &KvClusterSpec) -> Option<&Sites> {
     spec.sites.as_ref().filter(|sites| sites.mode == Mode::ActiveActive)
 }
 

@@ -3,7 +3,7 @@
 
 use kv_core::plan::Problem;
 
-use super::{AcknowledgeMode, KvCluster, memory};
+use super::{AcknowledgeMode, KvCluster, active_active, memory};
 
 impl KvCluster {
     /// Returns the risks of the spec, the most serious first.
@@ -45,8 +45,17 @@ impl KvCluster {
                            spec.storage.volume, or an allkeys-* maxmemory-policy if the data is a cache";
             ("NoVolumes", message.to_owned())
         });
+        let is_active = active_active::sites(spec).is_some();
+        let restarts_empty = (is_active && replicas == 0 && self.volume().is_none()).then(|| {
+            let message = "an active-active shard without a replica or a volume starts empty after every restart, which adds \
+                           permanent metadata at all sites: add a replica, or set spec.storage.volume";
+            ("ShardsRestartEmpty", message.to_owned())
+        });
         let mistakes = self.likely_mistakes().into_iter().map(|message| ("LikelyMistake", message));
-        let risks = [without_volumes, quorum, no_limit, only_in_memory].into_iter().flatten().chain(mistakes);
+        let risks = [without_volumes, quorum, no_limit, only_in_memory, restarts_empty]
+            .into_iter()
+            .flatten()
+            .chain(mistakes);
         risks.map(|(reason, message)| Problem { reason: reason.to_owned(), message }).collect()
     }
 }
@@ -60,7 +69,12 @@ mod tests {
         let volume = "storage: {volume: {size: 4Gi}}";
         let limit = format!("{volume}, resources: {{limits: {{memory: 1Gi}}}}");
         let quorum = "replication: {acknowledge: {mode: Quorum}}";
-        let cases: [(String, &[&str]); 11] = [
+        let sites = "sites: {mode: ActiveActive, self: eu, primary: eu, peers: []}";
+        let active_cache = format!("config: {{maxmemory: 1gb, maxmemory-policy: allkeys-lru}}, {sites}");
+        let cases: [(String, &[&str]); 14] = [
+            (active_cache.clone(), &[]),
+            (format!("{active_cache}, replicasPerShard: 0"), &["ShardsRestartEmpty"]),
+            (format!("{active_cache}, replicasPerShard: 0, {volume}"), &[]),
             ("config: {maxmemory: 0}".into(), &["NoMemoryLimit", "NoVolumes"]),
             ("config: {maxmemory: 1gb}".into(), &["NoVolumes"]),
             ("config: {maxmemory: 1gb, maxmemory-policy: noeviction}".into(), &["NoVolumes"]),

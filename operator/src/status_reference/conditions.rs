@@ -98,6 +98,7 @@ pub(super) const SECTIONS: &[Section] = &[
                 "NoVolumes",
                 "The cluster has no volumes, and no `allkeys-*` policy that would mark it as a cache.",
             ),
+            ("ShardsRestartEmpty", "The shards of an active-active site have neither replicas nor volumes."),
             (
                 "LikelyMistake",
                 "A volume size is below 1Mi, a key group prefix contains `*`, or a backup retention in minutes looks like months.",
