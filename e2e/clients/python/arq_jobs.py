@@ -23,7 +23,7 @@ async def answer(context: dict[str, Any], number: int) -> int:
 async def use(number: int) -> None:
     worker.supervise()
     options = {"_job_id": f"answer-{number}", "_defer_by": None if number % 10 else 0.1}
-    # arq treats a failed WATCH as a duplicate job, even if a slot migration caused the failure.
+    # arq treats a failed WATCH as a duplicate job, even if a crash caused the failure.
     job = await pool.enqueue_job("answer", number, **options) or await pool.enqueue_job("answer", number, **options)
     if job is None:
         raise RuntimeError("the job was not taken")

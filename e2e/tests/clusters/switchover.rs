@@ -1,10 +1,13 @@
 //! User-requested switchovers add latency, but cause no client errors.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
+use redis::{RedisResult, cmd, pipe};
 use serde_json::json;
 
 const SHARDS: usize = 2;
@@ -50,6 +53,43 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
     );
     assert!(report.tally().only_redirected(), "{report}");
     assert!(report.verdict.clean(), "{report}");
+    Ok(())
+}
+
+/// Creates keys with `WATCH`, as arq does for its jobs, until `stop` is set. Returns how many transactions were aborted.
+fn create_watched_keys(address: &str, prefix: usize, stop: &AtomicBool) -> RedisResult<usize> {
+    /// A client that a busy host stalls for longer may miss the master's deadline.
+    const PROMPT: Duration = Duration::from_millis(100);
+    let connection = &mut redis::Client::open(format!("redis://{address}"))?.get_connection()?;
+    let mut aborted = 0;
+    for key in (0_u64..).map(|number| format!("{prefix}:{number}")).take_while(|_| !stop.load(Relaxed)) {
+        cmd("WATCH").arg(&key).exec(connection)?;
+        let watched = Instant::now();
+        assert!(!cmd("EXISTS").arg(&key).query::<bool>(connection)?);
+        let is_prompt = watched.elapsed() < PROMPT;
+        let replies: Option<(String,)> = pipe().atomic().set(&key, 1).query(connection)?;
+        aborted += usize::from(replies.is_none() && is_prompt);
+        std::thread::sleep(Duration::from_millis(2));
+    }
+    Ok(aborted)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_switchover_aborts_no_watched_transaction() -> Result<()> {
+    let local = Local::up(&patient_manifest("shop", 1, 1, &json!({"proxy": {}}))).await?;
+    let size = Size { shards: 1, nodes: 2 };
+    scenario::settled(&local, size).await?;
+    let (address, stop) = (local.proxy().await?, Arc::new(AtomicBool::new(false)));
+    let clients = [0, 1, 2, 3].map(|prefix| {
+        let (address, stop) = (address.clone(), Arc::clone(&stop));
+        std::thread::spawn(move || create_watched_keys(&address, prefix, &stop))
+    });
+    for _ in 0..scenario::short_or_long(3, 20) {
+        local.switchover(0, None).await?;
+        scenario::settled(&local, size).await?;
+    }
+    stop.store(true, Relaxed);
+    assert_eq!(clients.map(|client| client.join().unwrap().unwrap()), [0; 4]);
     Ok(())
 }
 

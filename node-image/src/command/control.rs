@@ -214,12 +214,16 @@ fn ping(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn pause(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
+/// The duration of the write pause that `KV PAUSE` requests. Fails if this node is not the master of the given epoch.
+pub(crate) fn requested_pause(server: &Server, args: Args<'_>) -> Result<Duration, CommandError> {
     /// Upper bound on a write pause, regardless of the requested duration.
     const LONGEST: u64 = 10_000;
     present_target(server, args)?;
-    let milliseconds = unsigned(args, 5)?;
-    let deadline = server.clock.instant + Duration::from_millis(milliseconds.min(LONGEST));
+    Ok(Duration::from_millis(unsigned(args, 5)?.min(LONGEST)))
+}
+
+fn pause(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
+    let deadline = server.clock.instant + requested_pause(server, args)?;
     server.pauses.begin(PauseReason::Switchover, PauseScope::Stream, Some(deadline), server.clock.instant);
     Ok(())
 }

@@ -41,6 +41,7 @@ pub use kv_data::command::{
 };
 
 pub(crate) use admin::shared::restore as restore_shared_directives;
+pub(crate) use control::requested_pause;
 pub use functions::change as change_libraries;
 pub use handler::{CommandSpec, Handler};
 pub use registry::complete_tables;

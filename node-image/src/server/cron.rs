@@ -32,6 +32,7 @@ impl Server {
             || self.storage.compaction.has_job()
             || self.storage.is_relocating()
             || self.replication.slowdown.holds_writes
+            || self.gate.switchover.is_some()
     }
 
     /// Advances incremental background work.
@@ -50,6 +51,7 @@ impl Server {
         self.step_compaction();
         self.expire_slice();
         self.step_moves();
+        self.step_switchover();
         if self.shard.has_group_work(&self.keyspace) {
             self.shard.step_groups(&mut self.keyspace, &self.log, &self.routing, self.clock);
         }

@@ -272,6 +272,44 @@ fn a_pause_holds_writes_and_ends_in_a_redirect_or_by_itself() {
 }
 
 #[test]
+fn a_pause_waits_for_a_watched_transaction() {
+    let (a, _b) = shard();
+    let (mut client, mut operator) = (Wire::connect(&a), Wire::connect(&a));
+    assert_eq!(operator.run("AUTH kv-operator secret"), "+OK");
+    // On a slow host, the wait may time out before the transaction arrives.
+    until("a transaction runs between the request and the pause", || {
+        assert_eq!(client.run("WATCH job"), "+OK");
+        operator.send(&["KV", "PAUSE", "uid", "0", "1", "100"]);
+        until("the request has arrived", || a.info("blocked_clients") == "1" || !operator.is_silent());
+        let was_waiting = operator.is_silent();
+        assert_eq!(["MULTI", "SET job 1", "EXEC"].map(|line| client.run(line))[2], "*[+OK]");
+        let offset = a.report().offset;
+        let report = operator.read().replace('\\', "");
+        assert!(report.contains(r#""paused":true"#), "{report}");
+        was_waiting && report.contains(&format!(r#""offset":{offset},"#))
+    });
+}
+
+#[test]
+fn a_watch_that_never_ends_does_not_block_a_switchover_and_new_ones_begin_at_the_successor() {
+    let (a, b) = shard();
+    let (mut idle, mut late) = (Wire::connect(&a), Wire::connect(&a));
+    assert_eq!(idle.run("WATCH job"), "+OK");
+    let report = a.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
+    assert!(report.paused);
+    late.send(&["WATCH", "job"]);
+    until("the watch is held", || a.info("blocked_clients") == "1");
+    until("the replica has caught up", || b.report().offset == report.offset);
+    for node in [&a, &b] {
+        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
+    }
+    let second = config(2, &b, &[&a]);
+    accept(&b, &second).unwrap();
+    accept(&a, &second).unwrap();
+    assert!(late.read().starts_with("-MOVED "));
+}
+
+#[test]
 fn a_pause_holds_a_transaction_as_a_whole() {
     let (a, b) = shard();
     let (mut writer, mut reader) = (Wire::connect(&a), Wire::connect(&a));

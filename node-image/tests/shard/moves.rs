@@ -374,6 +374,14 @@ fn watched_transactions_end_before_their_slots_leave_and_new_ones_begin_at_the_t
 }
 
 #[test]
+fn a_successful_migration_logs_no_failure() {
+    let mut pair = Pair::new();
+    pair.move_slots(&low_slots());
+    until("the export has ended", || pair.nodes[0].report().export.is_none());
+    assert!(!pair.nodes[0].log().contains("has stopped"), "{}", pair.nodes[0].log());
+}
+
+#[test]
 fn a_client_that_watches_for_ever_stops_neither_a_move_nor_other_watchers() {
     let pair = Pair::new();
     let [mut idle, mut late] = [(); 2].map(|()| Wire::connect(&pair.nodes[0]));

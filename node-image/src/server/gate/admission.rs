@@ -83,6 +83,9 @@ fn route_to_parent(pauses: &Pauses, upstream: Option<&ParentLink>, client: &Clie
 impl Server {
     /// Decides whether a client's command may run now. Permission denials are recorded in `ACL LOG`.
     pub(in crate::server) fn check(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) -> Verdict {
+        if spec.name == "kv" && self.holds_pause(key, args) {
+            return Verdict::Hold;
+        }
         let Some(client) = self.clients.get(key) else { return Verdict::Hold };
         if self.gate.is_cut_off() && client.user.is_peer() {
             return Verdict::Hold;
@@ -441,11 +444,14 @@ impl Server {
             && self.routing.may_write()
     }
 
-    /// Whether a non-write command must wait: `WATCH` at the end of a slot migration, or a message from
+    /// Whether a non-write command must wait: `WATCH` in a switchover or at the end of a slot migration, or a message from
     /// another node (`KV PUBLISH`, `CLUSTER KV-PUBLISH`) while nothing can be appended to the stream.
     fn holds_command(&self, client: &Client, spec: &CommandSpec, args: Args<'_>) -> bool {
         let is_message = match spec.name {
-            "watch" => return self.shard.moves.holds_watch(&self.keyspace, &self.routing, client, args),
+            "watch" => {
+                return self.holds_watch(client)
+                    || self.shard.moves.holds_watch(&self.keyspace, &self.routing, client, args);
+            }
             "kv" => args.is(1, "publish"),
             "cluster" => args.is(1, "kv-publish"),
             _ => false,

@@ -10,6 +10,7 @@ mod publishers;
 mod resume;
 pub(crate) mod rights;
 pub(super) mod verdict;
+pub(super) mod watchers;
 
 use std::time::Instant;
 
@@ -22,6 +23,8 @@ pub(crate) struct Gate {
     pub(crate) durability: durability::Durability,
     /// Replies waiting for a published message to reach the other masters.
     pub(super) publishers: publishers::Publishers,
+    /// The transactions that a requested switchover is waiting for.
+    pub(super) switchover: Option<watchers::Watchers>,
 }
 
 impl Gate {

@@ -162,6 +162,7 @@ impl Server {
                 is_behind_service,
             );
         }
+        self.gate.switchover = None;
         self.resume(PauseReason::Switchover);
     }
 

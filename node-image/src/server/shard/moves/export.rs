@@ -17,7 +17,6 @@ use super::databases::{hold_id, push_change, push_mark};
 use super::pace::Pace;
 use super::slot::SlotCopy;
 use super::throttle::{BufferLimits, MAX_WINDOW, Throttle};
-use super::watchers::Watchers;
 use super::{COPIED, Direction, Moves, Partner, SLICE, State};
 use crate::command::{Args, CommandError, CommandResult, table};
 use crate::config::Config;
@@ -26,6 +25,7 @@ use crate::memory::budget;
 use crate::persist::rdb::pace::SAVING;
 use crate::replication::random_hex;
 use crate::resp::encode;
+use crate::server::gate::watchers::Watchers;
 use crate::server::replication::Replication;
 use crate::server::shard::groups::check_regrouped;
 use crate::server::{ClientKey, Clients, Clock, Kind, Pauses, Refusal, Server, Stats};
@@ -610,8 +610,10 @@ impl Server {
         self.shard.moves.update_pause(&mut self.pauses, self.clock.instant);
         export.begun.iter_mut().for_each(|begun| begun.give_up(&mut self.keyspace));
         self.clients.doom(export.client);
+        // After the handover, the target closes the connection, or requests the slots again if it needs them.
+        let is_handed_over = export.hold.as_ref().is_some_and(|hold| hold.given);
         // In an unmanaged cluster, a closed connection does not determine the migration's outcome.
-        if !self.unmanaged.orders.note_broken_export(name, why, self.clock.instant) {
+        if !self.unmanaged.orders.note_broken_export(name, why, self.clock.instant) && !is_handed_over {
             warning!("The export of slots {} to {} has stopped: {why}", export.slots, export.to);
             self.shard.moves.note_end(name, State::Failed, why, self.clock);
         }
