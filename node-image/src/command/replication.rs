@@ -1,5 +1,7 @@
 //! Replication commands: REPLICAOF, PSYNC, REPLCONF, ROLE, WAIT.
 
+use std::num::NonZeroU64;
+
 use kv_core::control::REPLICATION_USER;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 
@@ -174,18 +176,22 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             }
             b"ack" => {
                 feed.acknowledge(u64::try_from(args.integer(index + 1)?).unwrap_or(0), now);
+                let mut host_limit = None;
                 for index in (index + 2..args.len().saturating_sub(1)).step_by(2) {
                     let number = u64::try_from(args.integer(index + 1)?).unwrap_or(0);
                     if args.is(index, "fack") {
                         feed.synced = number;
                     } else if args.is(index, "kv-epoch") {
                         feed.acked_epoch = Epoch(number);
+                    } else if args.is(index, crate::server::HOST_LIMIT) && feed.node.is_some() {
+                        host_limit = NonZeroU64::new(number);
                     }
                 }
                 for index in (index + 2..args.len().saturating_sub(1)).step_by(2) {
                     server.hear_use(args.at(index), u64::try_from(args.integer(index + 1)?).unwrap_or(0));
                 }
                 if let Some(client) = server.clients.get_mut(key) {
+                    client.host_limit = host_limit;
                     client.keeps_warm =
                         (index + 2..args.len()).step_by(2).any(|index| args.is(index, crate::server::WARM));
                 }

@@ -11,12 +11,12 @@ use std::time::Instant;
 
 use kv_cgroup::Memory;
 use kv_data::resp::Shortfall;
-use kv_heap::MAPPED_FROM;
+use kv_heap::{HEAP, MAPPED_FROM};
 
 use super::gauge::Gauge;
 use super::reservation;
 pub(crate) use super::reservation::{Account, Reservation};
-use super::waste::reserve;
+use super::waste::{Reading, reserve};
 
 /// Requests up to this size are covered by the reserve, and are not checked.
 pub(crate) const LARGE_REQUEST: usize = 128 << 10;
@@ -169,6 +169,16 @@ pub(crate) fn container_free(resident: u64) -> Option<u64> {
 /// Like [`container_free`], for the host of a process without a container limit.
 pub(crate) fn host_free(resident: u64) -> Option<u64> {
     Gauge::periodic(resident).host_free()
+}
+
+/// Whether a node without a limit has [exhausted](Reading::is_exhausted) its host. Works on any thread.
+pub(crate) fn is_host_exhausted() -> bool {
+    if DERIVED_LIMIT.load(Relaxed) > 0 {
+        return false;
+    }
+    let gauge = Gauge::recent(Instant::now()).before_allocating(0);
+    let (resident, allocated) = (gauge.resident, HEAP.allocated());
+    Reading { resident, allocated, host_free: gauge.host_free(), ..Reading::default() }.is_exhausted()
 }
 
 /// The limit in bytes that applies to commands.

@@ -4,6 +4,7 @@
 //! The data thread receives a socket that carries the replication stream and, after a full resync, a complete
 //! new keyspace. Until then, it keeps serving its existing data.
 
+use std::cell::Cell;
 use std::io::{self, BufRead, Read};
 use std::net::{IpAddr, Shutdown, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -483,7 +484,10 @@ impl Handshake {
         prepare: impl FnOnce(&rdb::AuxFields) -> io::Result<()>,
     ) -> io::Result<rdb::LoadedSnapshot> {
         let head = self.line()?;
-        let mut input = Counted { input: self.connection.reader(), read: &progress.read };
+        // `prepare` may free the old data, so memory is not checked before that.
+        let next_check = &Cell::new(u64::MAX);
+        let prepare = |aux: &rdb::AuxFields| prepare(aux).inspect(|()| next_check.set(0));
+        let mut input = Counted { input: self.connection.reader(), read: &progress.read, next_check };
         if let Some(mark) = head.strip_prefix("$EOF:") {
             let loaded = rdb::load_prepared(&mut input, empty, prepare).map_err(io::Error::other)?;
             let mut end = vec![0; mark.len()];
@@ -505,14 +509,29 @@ impl Handshake {
     }
 }
 
-/// A reader that counts the bytes consumed.
+/// A reader of a snapshot that counts the bytes consumed, and fails before the data exhausts the host's memory.
 struct Counted<'a, R> {
     input: R,
     read: &'a AtomicU64,
+    /// The count at which to check the memory again.
+    next_check: &'a Cell<u64>,
+}
+
+impl<R> Counted<'_, R> {
+    fn check_memory(&self) -> io::Result<()> {
+        const INTERVAL: u64 = 64 << 10;
+        let read = self.read.load(Ordering::Relaxed);
+        if read >= self.next_check.get() {
+            self.next_check.set(read + INTERVAL);
+            room::check_host()?;
+        }
+        Ok(())
+    }
 }
 
 impl<R: BufRead> Read for Counted<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.check_memory()?;
         let count = self.input.read(buffer)?;
         self.read.fetch_add(count as u64, Ordering::Relaxed);
         Ok(count)
@@ -521,6 +540,7 @@ impl<R: BufRead> Read for Counted<'_, R> {
 
 impl<R: BufRead> BufRead for Counted<'_, R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        self.check_memory()?;
         self.input.fill_buf()
     }
 

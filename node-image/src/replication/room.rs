@@ -46,6 +46,16 @@ pub(super) fn make(
     Ok(())
 }
 
+/// Fails if a node without a memory limit must stop loading a snapshot, because it would be OOM-killed.
+pub(super) fn check_host() -> io::Result<()> {
+    if memory::budget::is_host_exhausted() {
+        let text =
+            "this host has too little memory for the data; move the node to a larger host, or add shards";
+        return Err(io::Error::other(text));
+    }
+    Ok(())
+}
+
 /// Channel for handing over the old data to be freed.
 pub type Taker = Sender<Keyspace>;
 

@@ -58,6 +58,7 @@ pub(crate) use shard::moves::{
 };
 pub(crate) use shard::routing::Route;
 pub use shard::routing::{EndpointType, Refusal, Routing};
+pub(crate) use storage::compaction::HOST_LIMIT;
 pub use storage::loading::{LoadError, Loading};
 pub use storage::persistence;
 pub(crate) use storage::tiering::WARM;

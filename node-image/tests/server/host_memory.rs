@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::process::Command;
 
+use crate::support::shard::{accept, config, streaming, tell_map};
 use crate::support::{Process, Run as _, until};
 
 const MOUNT: [&str; 5] =
@@ -13,9 +14,8 @@ fn set_available(node: &Process, megabytes: u64) {
         .unwrap();
 }
 
-/// Starts a node whose host always has 4 MB available, so the node reaches its limit at a size of 36 MB.
-fn on_full_host(args: &[&str]) -> Option<Process> {
-    let mut node = Process::node(args);
+/// Restarts a node on a host that always has 4 MB available, so the node reaches its limit at a size of 36 MB.
+fn on_full_host(mut node: Process) -> Option<Process> {
     set_available(&node, 4);
     let file = node.dir.path().join("meminfo").display().to_string();
     let args = [&MOUNT[..], &[&file]].concat();
@@ -47,11 +47,11 @@ fn used_megabytes(node: &Process) -> u64 {
 
 #[test]
 fn writes_are_rejected_until_the_host_has_free_memory_again() {
-    let Some(node) = on_full_host(&[]) else { return };
+    let Some(node) = on_full_host(Process::node(&[])) else { return };
     // The node may stop early until it reads the file again, because a real host would have had less memory left.
     until("the node is full", || {
         let error = fill(&node).unwrap_err().to_string();
-        assert!(error.contains("OOM") && error.contains("the host is almost out of memory"), "{error}");
+        assert!(error.contains("OOM") && error.contains("is almost out of memory"), "{error}");
         used_megabytes(&node) >= 20
     });
     assert!(used_megabytes(&node) < 50, "{}", used_megabytes(&node));
@@ -63,13 +63,48 @@ fn writes_are_rejected_until_the_host_has_free_memory_again() {
 
 #[test]
 fn a_cache_evicts_keys_instead() {
-    let Some(node) = on_full_host(&["--maxmemory-policy", "allkeys-lru"]) else { return };
+    let Some(node) = on_full_host(Process::node(&["--maxmemory-policy", "allkeys-lru"])) else { return };
     fill(&node).unwrap();
     assert!(node.info("evicted_keys") != "0" && used_megabytes(&node) < 50, "{}", used_megabytes(&node));
 }
 
 #[test]
 fn maxmemory_overrides_the_limit_of_the_host() {
-    let Some(node) = on_full_host(&["--maxmemory", "200mb"]) else { return };
+    let Some(node) = on_full_host(Process::node(&["--maxmemory", "200mb"])) else { return };
     fill(&node).unwrap();
+}
+
+#[test]
+fn the_host_of_a_cascading_replica_limits_the_master() {
+    let Some(small) = on_full_host(Process::managed("s-0-2", &[])) else { return };
+    let (master, middle) = (Process::managed("s-0-0", &[]), Process::managed("s-0-1", &[]));
+    let (mut chain, nodes) = (config(1, &master, &[&middle, &small]), [&master, &middle, &small]);
+    chain.members[2].parent = Some(middle.report().id);
+    for node in nodes {
+        accept(node, &chain).unwrap();
+    }
+    tell_map(&nodes, &chain);
+    until("the replicas are in sync", || streaming(&middle) && streaming(&small));
+    let value = "x".repeat(10 << 20);
+    master.run::<()>(&["SET", "first", &value]).unwrap();
+    until("the master has a limit", || master.info("kv_memory_limit") != "0");
+    let error = fill(&master).unwrap_err().to_string();
+    assert!(error.contains("OOM") && error.contains("or of a replica is almost out of memory"), "{error}");
+    assert!(used_megabytes(&master) < 50, "{}", used_megabytes(&master));
+    set_available(&small, 1000);
+    until("the limit is lifted", || master.info("kv_memory_limit") == "0");
+    fill(&master).unwrap();
+}
+
+#[test]
+fn a_full_resync_stops_before_it_exhausts_the_host_and_is_retried() {
+    let Some(replica) = on_full_host(Process::node(&[])) else { return };
+    let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
+    fill(&master).unwrap();
+    set_available(&replica, 1);
+    replica.run::<()>(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
+    until("the resync fails", || replica.log().contains("this host has too little memory"));
+    assert_eq!(replica.run::<usize>(&["DBSIZE"]), Ok(0));
+    set_available(&replica, 1000);
+    until("the data arrives", || replica.run::<usize>(&["DBSIZE"]) == Ok(5000));
 }

@@ -5,6 +5,7 @@ mod held;
 mod kind;
 
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
@@ -171,6 +172,8 @@ pub struct Client {
     pub(crate) rest: Option<Box<super::streaming::StreamedReply>>,
     /// The client is a replica that asked to be told which keys are read.
     pub(crate) keeps_warm: bool,
+    /// The client is a replica in this shard whose host has memory for only this many bytes of data.
+    pub(crate) host_limit: Option<NonZeroU64>,
     /// `CLIENT IMPORT-SOURCE`: under `import-mode` the client sees keys that have expired.
     pub import_source: bool,
     /// `CLIENT REPLY`: which replies the client gets.
@@ -278,6 +281,7 @@ impl Client {
             fetching: Default::default(),
             rest: None,
             keeps_warm: false,
+            host_limit: None,
             import_source: false,
             replies: Replies::Sent,
             most_reply: usize::MAX,

@@ -472,12 +472,10 @@ impl Server {
             ));
         }
         match self.storage.withheld_memory() {
-            0 if self.tunables.maxmemory == 0 && self.storage.compaction.container_free().is_none() => {
-                CommandError::text(format!(
-                    "{refusal} No limit is set, and the host is almost out of memory. Delete data, add shards, \
-                     or set a memory limit or maxmemory."
-                ))
-            }
+            0 if self.storage.compaction.is_unlimited(&self.tunables) => CommandError::text(format!(
+                "{refusal} No limit is set, and the host of this node or of a replica is almost out of memory. \
+                     Delete data, add shards, or set a memory limit or maxmemory."
+            )),
             0 => refusal,
             bytes => CommandError::text(format!(
                 "{refusal} The volume is full, and {bytes} bytes stay free to read the largest value on disk. \

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
 use crate::replication::{Attach, Feed, Outcome, ParentLink, Peer, Stage, Target};
-use crate::server::{Clients, Event, Kind, Routing, Server, Stats, User, WARM};
+use crate::server::{Clients, Event, HOST_LIMIT, Kind, Routing, Server, Stats, User, WARM};
 use crate::tls::{Identity, Socket};
 use crate::{notice, verbose, warning};
 
@@ -423,10 +423,14 @@ impl Server {
         let synced = self.log.file().synced().map(|synced| synced.to_string());
         let managed = self.replication.link.as_ref().is_some_and(|link| link.parent.is_some());
         let epoch = self.routing.config().filter(|_| managed).map(|config| config.epoch.to_string());
+        let limit = self.storage.compaction.host_limit(&self.tunables).filter(|_| managed);
+        let limit = limit.map(|bytes| bytes.to_string());
         if let Some(client) = self.clients.get_mut(key) {
             let text = offset.to_string();
             let mut words: Vec<&[u8]> = vec![b"REPLCONF", b"ACK", text.as_bytes()];
-            for (name, value) in [(&b"FACK"[..], &synced), (b"KV-EPOCH", &epoch)] {
+            for (name, value) in
+                [(&b"FACK"[..], &synced), (b"KV-EPOCH", &epoch), (HOST_LIMIT.as_bytes(), &limit)]
+            {
                 if let Some(value) = value {
                     words.extend([name, value.as_bytes()]);
                 }

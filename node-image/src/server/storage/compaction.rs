@@ -18,6 +18,9 @@ use crate::server::counters::Counters;
 use crate::server::write_log::Log;
 use crate::server::{Clients, Clock, Server, Stats};
 
+/// The field of `REPLCONF ACK` in which a replica reports its [host limit](Compaction::host_limit).
+pub(crate) const HOST_LIMIT: &str = "KV-HOST-LIMIT";
+
 /// Bytes of data visited between clock checks.
 const STEP: usize = 128 * 1024;
 /// Defragmentation time slice per tick.
@@ -97,6 +100,17 @@ impl Compaction {
         self.container_free
     }
 
+    /// Whether the node has neither a container limit nor `maxmemory`.
+    pub(crate) fn is_unlimited(&self, tunables: &Tunables) -> bool {
+        tunables.maxmemory == 0 && self.container_free.is_none()
+    }
+
+    /// For a node without a limit, how much data its host and those of its replicas can hold. Returns `None` while they
+    /// have plenty of memory.
+    pub(in crate::server) fn host_limit(&self, tunables: &Tunables) -> Option<u64> {
+        self.ceiling.filter(|_| self.is_unlimited(tunables))
+    }
+
     /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
     #[cold]
     fn check(&mut self, node: &mut Context<'_>) {
@@ -120,6 +134,11 @@ impl Compaction {
             node.footprint().for_replicas(),
         );
         self.ceiling = self.waste.ceiling(&now, counted, for_replicas);
+        if self.is_unlimited(node.tunables) {
+            // Replicas cannot reject writes, so the smallest host limits the whole shard.
+            let of_replicas = node.clients.feeds().filter_map(|(client, _)| client.host_limit);
+            self.ceiling = of_replicas.map(u64::from).chain(self.ceiling).min();
+        }
         self.grown = HEAP.grown();
         let interval = if self.job.is_some() { 0 } else { now.tolerance() / 8 };
         self.due = if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(STEP as u64, 4 << 20) };

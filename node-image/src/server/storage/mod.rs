@@ -1,7 +1,7 @@
 //! Data maintenance: saving and loading snapshots, eviction, expiration, defragmentation and tiering. This
 //! module schedules the work; the file handling is in `persist/`.
 
-mod compaction;
+pub(super) mod compaction;
 pub(super) mod damage;
 pub(super) mod eviction;
 mod expiry;
