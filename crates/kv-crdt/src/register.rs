@@ -214,19 +214,23 @@ impl<'a> Register<'a> {
             Some(winner) => Amount::parse(winner.bytes())?,
             None => Amount::default(),
         };
+        // A long-lived counter has a subtotal for every past master, so each one must be checked without a full scan.
+        let writer = |atom: &Atom<'_>| atom.reset().map_or(atom.dot, |reset| reset.of).origin;
+        let mut by_writer: SmallVec<[&Atom<'_>; 8]> = self.0.iter().collect();
+        by_writer.sort_by_key(|atom| writer(atom));
+        let atoms_of = |origin: Origin| {
+            let first = by_writer.partition_point(|atom| writer(atom) < origin);
+            by_writer.iter().skip(first).copied().take_while(move |atom| writer(atom) == origin)
+        };
         // After an interrupted merge, a subtotal can be present together with the write that replaced it. A later
         // run does not replace it: its origin may have evicted the counter.
-        let is_current = |atom: &&Atom<'_>| {
-            let run = |atom: &Atom<'_>| atom.count().map(|count| count.run);
-            let mut later = self.0.iter().rev().take_while(|other| other.dot > atom.dot);
-            !later.any(|other| {
-                other.dot.origin == atom.dot.origin && (other.is_value() || run(other) == run(atom))
-            })
+        let is_current = |(dot, count): &(Dot, &Count)| {
+            let mut later = atoms_of(dot.origin).filter(|other| other.dot > *dot);
+            !later.any(|other| other.is_value() || other.count().is_some_and(|other| other.run == count.run))
         };
-        let counts = self.0.iter().filter(is_current).filter_map(|atom| Some((atom.dot, atom.count()?)));
+        let counts = self.0.iter().filter_map(|atom| Some((atom.dot, atom.count()?))).filter(is_current);
         Some(counts.fold(base, |sum, (dot, count)| {
-            let resets = self.0.iter().filter_map(Atom::reset);
-            let of_run = resets.filter(|reset| (reset.of.origin, reset.run) == (dot.origin, count.run));
+            let of_run = atoms_of(dot.origin).filter_map(Atom::reset).filter(|reset| reset.run == count.run);
             // A site keeps an outdated subtotal if another site has evicted its successor.
             let last = of_run.max_by_key(|reset| reset.of);
             let removed = last.map(|reset| if reset.of > dot { count.total } else { reset.total });
