@@ -58,17 +58,16 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
 
 /// Creates keys with `WATCH`, as arq does for its jobs, until `stop` is set. Returns how many transactions were aborted.
 fn create_watched_keys(address: &str, prefix: usize, stop: &AtomicBool) -> RedisResult<usize> {
-    /// A client that a busy host stalls for longer may miss the master's deadline.
-    const PROMPT: Duration = Duration::from_millis(100);
+    /// How long the master waits. On a busy host, a transaction may take longer, and is then not counted.
+    const TIMEOUT: Duration = Duration::from_millis(250);
     let connection = &mut redis::Client::open(format!("redis://{address}"))?.get_connection()?;
     let mut aborted = 0;
     for key in (0_u64..).map(|number| format!("{prefix}:{number}")).take_while(|_| !stop.load(Relaxed)) {
+        let began = Instant::now();
         cmd("WATCH").arg(&key).exec(connection)?;
-        let watched = Instant::now();
         assert!(!cmd("EXISTS").arg(&key).query::<bool>(connection)?);
-        let is_prompt = watched.elapsed() < PROMPT;
         let replies: Option<(String,)> = pipe().atomic().set(&key, 1).query(connection)?;
-        aborted += usize::from(replies.is_none() && is_prompt);
+        aborted += usize::from(replies.is_none() && began.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_millis(2));
     }
     Ok(aborted)

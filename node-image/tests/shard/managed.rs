@@ -274,18 +274,21 @@ fn a_pause_holds_writes_and_ends_in_a_redirect_or_by_itself() {
 #[test]
 fn a_pause_waits_for_a_watched_transaction() {
     let (a, _b) = shard();
-    let (mut client, mut operator) = (Wire::connect(&a), Wire::connect(&a));
+    let [mut client, mut late, mut operator] = [(); 3].map(|()| Wire::connect(&a));
     assert_eq!(operator.run("AUTH kv-operator secret"), "+OK");
     // On a slow host, the wait may time out before the transaction arrives.
-    until("a transaction runs between the request and the pause", || {
+    until("the transaction runs between the request and the pause", || {
         assert_eq!(client.run("WATCH job"), "+OK");
         operator.send(&["KV", "PAUSE", "uid", "0", "1", "100"]);
         until("the request has arrived", || a.info("blocked_clients") == "1" || !operator.is_silent());
+        late.send(&["WATCH", "other"]);
+        until("the new watch is held", || a.info("blocked_clients") == "2" || !operator.is_silent());
         let was_waiting = operator.is_silent();
         assert_eq!(["MULTI", "SET job 1", "EXEC"].map(|line| client.run(line))[2], "*[+OK]");
         let offset = a.report().offset;
         let report = operator.read().replace('\\', "");
         assert!(report.contains(r#""paused":true"#), "{report}");
+        assert_eq!([late.read(), late.run("UNWATCH")], ["+OK"; 2]);
         was_waiting && report.contains(&format!(r#""offset":{offset},"#))
     });
 }
