@@ -183,7 +183,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                         feed.synced = number;
                     } else if args.is(index, "kv-epoch") {
                         feed.acked_epoch = Epoch(number);
-                    } else if args.is(index, crate::server::HOST_LIMIT) && feed.node.is_some() {
+                    } else if args.is(index, crate::server::HOST_LIMIT) {
                         host_limit = NonZeroU64::new(number);
                     }
                 }

@@ -58,9 +58,9 @@ pub(crate) use shard::moves::{
 };
 pub(crate) use shard::routing::Route;
 pub use shard::routing::{EndpointType, Refusal, Routing};
-pub(crate) use storage::compaction::HOST_LIMIT;
 pub use storage::loading::{LoadError, Loading};
 pub use storage::persistence;
+pub(crate) use storage::replica_limit::HOST_LIMIT;
 pub(crate) use storage::tiering::WARM;
 pub(crate) use write_log::Cause;
 

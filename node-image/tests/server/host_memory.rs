@@ -3,7 +3,9 @@
 use std::io::Write as _;
 use std::process::Command;
 
-use crate::support::shard::{accept, config, streaming, tell_map};
+use rustix::process::Signal;
+
+use crate::support::shard::{accept, config, long_lease, streaming, tell_map};
 use crate::support::{Process, Run as _, until};
 
 const MOUNT: [&str; 5] =
@@ -51,7 +53,7 @@ fn writes_are_rejected_until_the_host_has_free_memory_again() {
     // The node may stop early until it reads the file again, because a real host would have had less memory left.
     until("the node is full", || {
         let error = fill(&node).unwrap_err().to_string();
-        assert!(error.contains("OOM") && error.contains("is almost out of memory"), "{error}");
+        assert!(error.contains("OOM") && error.contains("the host is almost out of memory"), "{error}");
         used_megabytes(&node) >= 20
     });
     assert!(used_megabytes(&node) < 50, "{}", used_megabytes(&node));
@@ -89,11 +91,38 @@ fn the_host_of_a_cascading_replica_limits_the_master() {
     master.run::<()>(&["SET", "first", &value]).unwrap();
     until("the master has a limit", || master.info("kv_memory_limit") != "0");
     let error = fill(&master).unwrap_err().to_string();
-    assert!(error.contains("OOM") && error.contains("or of a replica is almost out of memory"), "{error}");
+    assert!(error.contains("OOM") && error.contains("the host of s-0-1, or of a node"), "{error}");
     assert!(used_megabytes(&master) < 50, "{}", used_megabytes(&master));
+    assert!(master.log().contains("The host of s-0-1"));
     set_available(&small, 1000);
     until("the limit is lifted", || master.info("kv_memory_limit") == "0");
     fill(&master).unwrap();
+}
+
+#[test]
+fn a_shortage_on_the_host_of_a_replica_evicts_no_keys_and_an_unresponsive_replica_sets_no_limit() {
+    let Some(replica) = on_full_host(Process::managed("s-0-1", &[])) else { return };
+    set_available(&replica, 1000);
+    let master = Process::managed("s-0-0", &["--maxmemory-policy", "allkeys-lru"]);
+    let (mut pair, nodes) = (config(1, &master, &[&replica]), [&master, &replica]);
+    long_lease(&mut pair);
+    for node in nodes {
+        accept(node, &pair).unwrap();
+    }
+    tell_map(&nodes, &pair);
+    until("the replica is in sync", || streaming(&replica));
+    until("the master has no limit", || master.info("kv_memory_limit") == "0");
+    fill(&master).unwrap();
+    until("the replica has the data", || replica.report().offset == master.report().offset);
+    set_available(&replica, 1);
+    until("the master has a limit", || master.info("kv_memory_limit") != "0");
+    master.run::<()>(&["SET", "small", "value"]).unwrap();
+    let limit: u64 = master.info("kv_memory_limit").parse().unwrap();
+    assert!(limit >= 100_000_000, "{limit}");
+    assert!(master.run::<usize>(&["DBSIZE"]).unwrap() > 4900);
+    replica.signal(Signal::STOP);
+    until("the limit is lifted", || master.info("kv_memory_limit") == "0");
+    assert_eq!(master.info("connected_slaves"), "1");
 }
 
 #[test]

@@ -172,7 +172,7 @@ pub struct Client {
     pub(crate) rest: Option<Box<super::streaming::StreamedReply>>,
     /// The client is a replica that asked to be told which keys are read.
     pub(crate) keeps_warm: bool,
-    /// The client is a replica in this shard whose host has memory for only this many bytes of data.
+    /// The client is a replica whose host has memory for only this many bytes of data.
     pub(crate) host_limit: Option<NonZeroU64>,
     /// `CLIENT IMPORT-SOURCE`: under `import-mode` the client sees keys that have expired.
     pub import_source: bool,

@@ -472,9 +472,13 @@ impl Server {
             ));
         }
         match self.storage.withheld_memory() {
+            0 if let Some((replica, _)) = self.limiting_replica() => CommandError::text(format!(
+                "{refusal} No limit is set, and the host of {replica}, or of a node that replicates from it, is almost out of \
+                 memory. Move that node to a larger host, delete data, or add shards."
+            )),
             0 if self.storage.compaction.is_unlimited(&self.tunables) => CommandError::text(format!(
-                "{refusal} No limit is set, and the host of this node or of a replica is almost out of memory. \
-                     Delete data, add shards, or set a memory limit or maxmemory."
+                "{refusal} No limit is set, and the host is almost out of memory. Delete data, add shards, or set a memory \
+                 limit or maxmemory."
             )),
             0 => refusal,
             bytes => CommandError::text(format!(

@@ -9,6 +9,7 @@ use kv_core::control::LinkState;
 use kv_heap::{HEAP, Plan};
 
 use super::footprint::Footprint;
+use super::replica_limit::ReplicaLimit;
 use super::rest::Rest;
 use super::tiering::Tiering;
 use crate::config::Tunables;
@@ -17,9 +18,6 @@ use crate::memory::{self, Reading, SpareBuffers, Waste, budget};
 use crate::server::counters::Counters;
 use crate::server::write_log::Log;
 use crate::server::{Clients, Clock, Server, Stats};
-
-/// The field of `REPLCONF ACK` in which a replica reports its [host limit](Compaction::host_limit).
-pub(crate) const HOST_LIMIT: &str = "KV-HOST-LIMIT";
 
 /// Bytes of data visited between clock checks.
 const STEP: usize = 128 * 1024;
@@ -76,6 +74,7 @@ pub(crate) struct Compaction {
     free_before_snapshot: Option<u64>,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
+    replica_limit: Option<ReplicaLimit>,
     /// See [`Reading::is_crowded`].
     pub(super) is_crowded: bool,
     /// See [`Reading::is_exhausted`].
@@ -134,11 +133,11 @@ impl Compaction {
             node.footprint().for_replicas(),
         );
         self.ceiling = self.waste.ceiling(&now, counted, for_replicas);
-        if self.is_unlimited(node.tunables) {
-            // Replicas cannot reject writes, so the smallest host limits the whole shard.
-            let of_replicas = node.clients.feeds().filter_map(|(client, _)| client.host_limit);
-            self.ceiling = of_replicas.map(u64::from).chain(self.ceiling).min();
-        }
+        self.replica_limit = ReplicaLimit::current(node.clients, node.clock, self.replica_limit, counted)
+            .filter(|limit| {
+                self.is_unlimited(node.tunables) && self.ceiling.is_none_or(|own| limit.bytes < own)
+            });
+        self.ceiling = self.replica_limit.map(|limit| limit.bytes).or(self.ceiling);
         self.grown = HEAP.grown();
         let interval = if self.job.is_some() { 0 } else { now.tolerance() / 8 };
         self.due = if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(STEP as u64, 4 << 20) };
@@ -345,7 +344,20 @@ impl Server {
     pub(in crate::server) fn tend_memory(&mut self) {
         let urgency = keyspace::Urgency::Immediate;
         self.storage.limit_retained(&mut self.keyspace, (&self.clients, &self.log), &self.tunables, urgency);
+        let was_limited = self.storage.compaction.replica_limit.is_some();
         self.with_compaction(Compaction::check);
+        if !was_limited && let Some((replica, bytes)) = self.limiting_replica() {
+            crate::warning!(
+                "The host of {replica}, or of a node that replicates from it, limits the data to {bytes} bytes. Move that node \
+                 to a larger host, or set a memory limit"
+            );
+        }
+    }
+
+    /// The name of the replica whose report determines the memory limit, and that limit.
+    pub(in crate::server) fn limiting_replica(&self) -> Option<(&str, u64)> {
+        let limit = self.storage.compaction.replica_limit?;
+        Some((&self.routing.config()?.member(limit.replica)?.name, limit.bytes))
     }
 
     /// Runs one tick's worth of purging or defragmentation.

@@ -1,7 +1,7 @@
 //! Data maintenance: saving and loading snapshots, eviction, expiration, defragmentation and tiering. This
 //! module schedules the work; the file handling is in `persist/`.
 
-pub(super) mod compaction;
+mod compaction;
 pub(super) mod damage;
 pub(super) mod eviction;
 mod expiry;
@@ -12,6 +12,7 @@ pub(super) mod loading;
 mod local_keys;
 mod missed_tiering;
 pub mod persistence;
+pub(super) mod replica_limit;
 mod rest;
 mod retention;
 pub(super) mod shortage;

@@ -124,10 +124,12 @@ impl Server {
     /// Whether memory is too full to accept writes from another site.
     pub(in crate::server) fn is_full_for_sites(&mut self) -> bool {
         self.make_room(None);
+        // The host of a replica has only a tenth of its memory left at the limit.
+        let part = if self.limiting_replica().is_some() { 4 * PART_BEYOND } else { PART_BEYOND };
         let most = self
             .storage
             .write_limit(&self.tunables)
-            .map_or(u64::MAX, |limit| limit.saturating_add(limit / PART_BEYOND));
+            .map_or(u64::MAX, |limit| limit.saturating_add(limit / part));
         self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
     }
 }
