@@ -74,7 +74,7 @@ pub(crate) struct Compaction {
     free_before_snapshot: Option<u64>,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
-    replica_limit: Option<ReplicaLimit>,
+    pub(in crate::server) replica_limit: Option<ReplicaLimit>,
     /// See [`Reading::is_crowded`].
     pub(super) is_crowded: bool,
     /// See [`Reading::is_exhausted`].
@@ -107,7 +107,8 @@ impl Compaction {
     /// For a node without a limit, how much data its host and those of its replicas can hold. Returns `None` while they
     /// have plenty of memory.
     pub(in crate::server) fn host_limit(&self, tunables: &Tunables) -> Option<u64> {
-        self.ceiling.filter(|_| self.is_unlimited(tunables))
+        let of_replica = self.replica_limit.map(|limit| limit.reported);
+        self.ceiling.into_iter().chain(of_replica).min().filter(|_| self.is_unlimited(tunables))
     }
 
     /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
@@ -134,10 +135,8 @@ impl Compaction {
         );
         self.ceiling = self.waste.ceiling(&now, counted, for_replicas);
         self.replica_limit = ReplicaLimit::current(node.clients, node.clock, self.replica_limit, counted)
-            .filter(|limit| {
-                self.is_unlimited(node.tunables) && self.ceiling.is_none_or(|own| limit.bytes < own)
-            });
-        self.ceiling = self.replica_limit.map(|limit| limit.bytes).or(self.ceiling);
+            .filter(|_| self.is_unlimited(node.tunables));
+        self.ceiling = self.replica_limit.map(ReplicaLimit::bytes).into_iter().chain(self.ceiling).min();
         self.grown = HEAP.grown();
         let interval = if self.job.is_some() { 0 } else { now.tolerance() / 8 };
         self.due = if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(STEP as u64, 4 << 20) };
@@ -356,8 +355,9 @@ impl Server {
 
     /// The name of the replica whose report determines the memory limit, and that limit.
     pub(in crate::server) fn limiting_replica(&self) -> Option<(&str, u64)> {
-        let limit = self.storage.compaction.replica_limit?;
-        Some((&self.routing.config()?.member(limit.replica)?.name, limit.bytes))
+        let compaction = &self.storage.compaction;
+        let limit = compaction.replica_limit.filter(|limit| compaction.ceiling == Some(limit.bytes()))?;
+        Some((&self.routing.config()?.member(limit.replica)?.name, limit.bytes()))
     }
 
     /// Runs one tick's worth of purging or defragmentation.

@@ -7,6 +7,7 @@ use crate::command::{Args, CommandError, CommandResult, Flags, table};
 use crate::keyspace::Keyspace;
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
+use crate::server::storage::replica_limit::ReplicaLimit;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Clock, PauseReason, Server};
 use crate::warning;
@@ -124,12 +125,10 @@ impl Server {
     /// Whether memory is too full to accept writes from another site.
     pub(in crate::server) fn is_full_for_sites(&mut self) -> bool {
         self.make_room(None);
-        // The host of a replica has only a tenth of its memory left at the limit.
-        let part = if self.limiting_replica().is_some() { 4 * PART_BEYOND } else { PART_BEYOND };
-        let most = self
-            .storage
-            .write_limit(&self.tunables)
-            .map_or(u64::MAX, |limit| limit.saturating_add(limit / part));
+        let own =
+            self.storage.write_limit(&self.tunables).map(|limit| limit.saturating_add(limit / PART_BEYOND));
+        let of_replica = self.storage.compaction.replica_limit.map(ReplicaLimit::for_sites);
+        let most = own.into_iter().chain(of_replica).min().unwrap_or(u64::MAX);
         self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
     }
 }
