@@ -12,7 +12,6 @@ use kv_data::active::{self, Receiver, Site, Target};
 
 use super::merges::{MESSAGE_BYTES, needs_chunks};
 use super::reader::Purpose;
-use super::sites::PART_BEYOND;
 use crate::command::{Args, CommandError, CommandResult, Ctx, change_libraries};
 use crate::keyspace::Keyspace;
 use crate::memory::budget;
@@ -404,7 +403,7 @@ impl Target for MergeTarget<'_> {
         let available = match server.storage.memory_limit(&server.tunables) {
             _ if server.is_full_for_sites() => 0,
             Some(limit) if server.tunables.eviction_policy.is_none() => {
-                limit.saturating_add(limit / PART_BEYOND).saturating_sub(server.footprint().counted())
+                server.limit_for_sites(limit).saturating_sub(server.footprint().counted())
             }
             _ => u64::MAX,
         };

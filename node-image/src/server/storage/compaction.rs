@@ -134,7 +134,8 @@ impl Compaction {
             node.footprint().for_replicas(),
         );
         self.ceiling = self.waste.ceiling(&now, counted, for_replicas);
-        self.replica_limit = ReplicaLimit::current(node.clients, node.clock, self.replica_limit, counted)
+        let cached = if node.tunables.eviction_policy.is_some() { counted } else { 0 };
+        self.replica_limit = ReplicaLimit::current(node.clients, node.clock, self.replica_limit, cached)
             .filter(|_| self.is_unlimited(node.tunables));
         self.ceiling = self.replica_limit.map(ReplicaLimit::bytes).into_iter().chain(self.ceiling).min();
         self.grown = HEAP.grown();
@@ -343,13 +344,14 @@ impl Server {
     pub(in crate::server) fn tend_memory(&mut self) {
         let urgency = keyspace::Urgency::Immediate;
         self.storage.limit_retained(&mut self.keyspace, (&self.clients, &self.log), &self.tunables, urgency);
-        let was_limited = self.storage.compaction.replica_limit.is_some();
         self.with_compaction(Compaction::check);
-        if !was_limited && let Some((replica, bytes)) = self.limiting_replica() {
+        let is_logged = self.storage.compaction.replica_limit.is_some_and(|limit| limit.is_logged);
+        if !is_logged && let Some((replica, bytes)) = self.limiting_replica() {
             crate::warning!(
                 "The host of {replica}, or of a node that replicates from it, limits the data to {bytes} bytes. Move that node \
                  to a larger host, or set a memory limit"
             );
+            self.storage.compaction.replica_limit.iter_mut().for_each(|limit| limit.is_logged = true);
         }
     }
 

@@ -15,17 +15,18 @@ const MAX_REPORT_AGE_MS: u64 = 3000;
 pub(in crate::server) struct ReplicaLimit {
     pub(super) replica: NodeId,
     pub(super) reported: u64,
-    /// The largest size that the data has reached within the limit.
+    /// The largest size that a cache has recently had within the limit.
     peak: u64,
+    pub(super) is_logged: bool,
 }
 
 impl ReplicaLimit {
-    /// Returns the current limit for a node with `counted` bytes of data.
+    /// Returns the current limit for a node with `cached` bytes of data under an eviction policy.
     pub(super) fn current(
         clients: &Clients,
         clock: Clock,
         previous: Option<Self>,
-        counted: u64,
+        cached: u64,
     ) -> Option<Self> {
         let responsive =
             clients.feeds().filter(|(_, feed)| clock.millis_since(feed.acked_at) <= MAX_REPORT_AGE_MS);
@@ -34,17 +35,19 @@ impl ReplicaLimit {
         Some(Self {
             replica,
             reported: reported.get(),
-            peak: previous.map_or(counted, |it| it.next_peak(counted)),
+            peak: previous.map_or(cached, |it| it.next_peak(cached)),
+            is_logged: previous.is_some_and(|it| it.is_logged),
         })
     }
 
-    /// The size dips after every large write to a cache, so the peak is forgotten only once most of the data is gone.
-    fn next_peak(self, counted: u64) -> u64 {
-        if counted < self.peak / 2 { counted } else { counted.clamp(self.peak, self.bytes()) }
+    /// A cache's size dips after every large write, which must not lower the peak. A larger drop returns memory to the host,
+    /// where other processes may take it.
+    fn next_peak(self, cached: u64) -> u64 {
+        if cached < self.peak - self.peak / 16 { cached } else { cached.clamp(self.peak, self.bytes()) }
     }
 
-    /// The limit for clients' writes. It stops the data from growing but does not shrink it, so that another process on a
-    /// replica's host cannot make a cache evict its keys.
+    /// The limit for clients' writes. A cache keeps its size, so that another process on a replica's host cannot make it
+    /// evict its keys.
     pub(super) fn bytes(self) -> u64 {
         self.reported.max(self.peak)
     }
@@ -60,15 +63,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_stays_at_the_size_that_the_data_had_when_the_host_filled_up() {
-        let mut limit = ReplicaLimit { replica: "0".repeat(40).parse().unwrap(), reported: 960, peak: 0 };
-        let mut step = |reported, counted| {
-            limit = ReplicaLimit { reported, peak: limit.next_peak(counted), ..limit };
+    fn a_cache_keeps_the_size_that_it_had_when_the_host_filled_up() {
+        let replica = "0".repeat(40).parse().unwrap();
+        let mut limit = ReplicaLimit { replica, reported: 960, peak: 0, is_logged: false };
+        let mut step = |reported, cached| {
+            limit = ReplicaLimit { reported, peak: limit.next_peak(cached), ..limit };
             (limit.bytes(), limit.for_sites())
         };
         assert_eq!(step(960, 600), (960, 990));
         assert_eq!(step(320, 800), (800, 800), "another process has taken the memory");
-        assert_eq!([700, 900, 700].map(|counted| step(320, counted)), [(800, 800); 3]);
+        assert_eq!([770, 900, 770].map(|cached| step(320, cached)), [(800, 800); 3]);
+        assert_eq!(step(320, 700), (700, 700), "clients have deleted keys");
         assert_eq!(step(320, 10), (320, 330), "the data was flushed");
     }
 }

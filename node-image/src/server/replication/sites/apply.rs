@@ -14,7 +14,7 @@ use crate::warning;
 
 /// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
 /// keys, and its primary site may be full.
-pub(in crate::server) const PART_BEYOND: u64 = 8;
+const PART_BEYOND: u64 = 8;
 
 /// Batches wait while a responsive replica lags by more than this many bytes.
 const MAX_REPLICA_LAG: u64 = 8 << 20;
@@ -125,10 +125,14 @@ impl Server {
     /// Whether memory is too full to accept writes from another site.
     pub(in crate::server) fn is_full_for_sites(&mut self) -> bool {
         self.make_room(None);
-        let own =
-            self.storage.write_limit(&self.tunables).map(|limit| limit.saturating_add(limit / PART_BEYOND));
-        let of_replica = self.storage.compaction.replica_limit.map(ReplicaLimit::for_sites);
-        let most = own.into_iter().chain(of_replica).min().unwrap_or(u64::MAX);
+        let most =
+            self.storage.write_limit(&self.tunables).map_or(u64::MAX, |limit| self.limit_for_sites(limit));
         self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
+    }
+
+    /// The size up to which a node with this memory limit accepts data from other sites.
+    pub(in crate::server) fn limit_for_sites(&self, limit: u64) -> u64 {
+        let of_replica = self.storage.compaction.replica_limit.map_or(u64::MAX, ReplicaLimit::for_sites);
+        limit.saturating_add(limit / PART_BEYOND).min(of_replica)
     }
 }

@@ -13,7 +13,7 @@ use kv_core::sites::{
 use kv_core::slot::SlotSet;
 use kv_data::transfer::effects;
 
-pub(in crate::server) use self::apply::{PART_BEYOND, commands, has_lagging_replica};
+pub(in crate::server) use self::apply::{commands, has_lagging_replica};
 use super::reader::{Purpose, Reader};
 use super::site_batches::StagedBatches;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
