@@ -51,7 +51,9 @@ impl Server {
         self.step_compaction();
         self.expire_slice();
         self.step_moves();
-        self.step_switchover();
+        if self.gate.step_switchover(&self.clients, &self.keyspace, &mut self.pauses, self.clock.instant) {
+            self.retry_held();
+        }
         if self.shard.has_group_work(&self.keyspace) {
             self.shard.step_groups(&mut self.keyspace, &self.log, &self.routing, self.clock);
         }

@@ -7,6 +7,7 @@ use kv_core::control::DataState;
 use super::durability::Prospect;
 use super::rights::{Moment, Objection, objection};
 use super::verdict::{Verdict, cluster_down, not_logged_in, out_of_memory};
+use super::watchers::new_pause;
 use crate::acl::{Denial, Reason};
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, KeySpec};
 use crate::config::Tunables;
@@ -83,7 +84,10 @@ fn route_to_parent(pauses: &Pauses, upstream: Option<&ParentLink>, client: &Clie
 impl Server {
     /// Decides whether a client's command may run now. Permission denials are recorded in `ACL LOG`.
     pub(in crate::server) fn check(&mut self, key: ClientKey, spec: &CommandSpec, args: Args<'_>) -> Verdict {
-        if spec.name == "kv" && self.holds_pause(key, args) {
+        if spec.name == "kv"
+            && let Some(pause) = new_pause(self, key, args)
+            && self.gate.holds_pause(&self.clients, &self.keyspace, pause, self.clock.instant)
+        {
             return Verdict::Hold;
         }
         let Some(client) = self.clients.get(key) else { return Verdict::Hold };
@@ -449,7 +453,7 @@ impl Server {
     fn holds_command(&self, client: &Client, spec: &CommandSpec, args: Args<'_>) -> bool {
         let is_message = match spec.name {
             "watch" => {
-                return self.holds_watch(client)
+                return self.gate.holds_watch(&self.pauses, client)
                     || self.shard.moves.holds_watch(&self.keyspace, &self.routing, client, args);
             }
             "kv" => args.is(1, "publish"),
@@ -472,10 +476,12 @@ impl Server {
             ));
         }
         match self.storage.withheld_memory() {
-            0 if let Some((replica, _)) = self.limiting_replica() => CommandError::text(format!(
-                "{refusal} No limit is set, and the host of {replica}, or of a node that replicates from it, is almost out of \
+            0 if let Some((replica, _)) = self.storage.compaction.limiting_replica(&self.routing) => {
+                CommandError::text(format!(
+                    "{refusal} No limit is set, and the host of {replica}, or of a node that replicates from it, is almost out of \
                  memory. Move that node to a larger host, delete data, or add shards."
-            )),
+                ))
+            }
             0 if self.storage.compaction.is_unlimited(&self.tunables) => CommandError::text(format!(
                 "{refusal} No limit is set, and the host is almost out of memory. Delete data, add shards, or set a memory \
                  limit or maxmemory."

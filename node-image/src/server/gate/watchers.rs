@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use kv_core::slot::SlotSet;
 
+use super::Gate;
 use crate::command::{Args, requested_pause};
 use crate::keyspace::Keyspace;
-use crate::server::{Client, ClientKey, Clients, PauseReason, PauseScope, Server, User};
+use crate::server::{Client, ClientKey, Clients, PauseReason, PauseScope, Pauses, Server, User};
 
 /// How long a switchover waits for transactions. The proposer gets no reply meanwhile, so this must be well below its
 /// request timeout and the shortest `downAfter`.
@@ -52,40 +53,54 @@ pub(in crate::server) fn is_watching(keyspace: &Keyspace, client: &Client, slots
     keys.any(|key| slots.contains(keyspace.groups().slot(key)))
 }
 
-impl Server {
-    /// Whether this `KV` command is a `KV PAUSE` that must wait for transactions. Its reply promises that writes are paused.
-    pub(super) fn holds_pause(&mut self, key: ClientKey, args: Args<'_>) -> bool {
-        let is_operator = self.clients.get(key).is_some_and(|client| client.user == User::Operator);
-        let is_request = is_operator && args.len() == 6 && args.is(1, "pause") && !self.gate.is_cut_off();
-        if !is_request || self.pauses.has(PauseReason::Switchover) {
-            return false;
+/// If this `KV` command is a valid `KV PAUSE` that would start a pause, returns the duration.
+pub(super) fn new_pause(server: &Server, key: ClientKey, args: Args<'_>) -> Option<Duration> {
+    let is_operator = server.clients.get(key).is_some_and(|client| client.user == User::Operator);
+    let is_request = is_operator && args.len() == 6 && args.is(1, "pause") && !server.gate.is_cut_off();
+    if is_request && !server.pauses.has(PauseReason::Switchover) {
+        requested_pause(server, args).ok()
+    } else {
+        None
+    }
+}
+
+impl Gate {
+    /// Whether `KV PAUSE` must wait for transactions. Its reply promises that writes are paused.
+    pub(super) fn holds_pause(
+        &mut self,
+        clients: &Clients,
+        keyspace: &Keyspace,
+        pause: Duration,
+        now: Instant,
+    ) -> bool {
+        if self.switchover.is_none() {
+            let watchers = Watchers::new(clients, keyspace, SlotSet::all(), now + SWITCHOVER_TIMEOUT, pause);
+            self.switchover = Some(watchers).filter(|it| !it.are_done(clients, keyspace, now));
         }
-        let Ok(pause) = requested_pause(self, args) else { return false };
-        if self.gate.switchover.is_none() {
-            let (now, deadline) = (self.clock.instant, self.clock.instant + SWITCHOVER_TIMEOUT);
-            let watchers = Watchers::new(&self.clients, &self.keyspace, SlotSet::all(), deadline, pause);
-            self.gate.switchover =
-                Some(watchers).filter(|it| !it.are_done(&self.clients, &self.keyspace, now));
-        }
-        self.gate.switchover.is_some()
+        self.switchover.is_some()
     }
 
     /// Whether a `WATCH` must wait for the outcome of a switchover. A client may add keys to its existing watch.
     #[cold]
-    pub(super) fn holds_watch(&self, client: &Client) -> bool {
-        (self.gate.switchover.is_some() || self.pauses.has(PauseReason::Switchover))
+    pub(super) fn holds_watch(&self, pauses: &Pauses, client: &Client) -> bool {
+        (self.switchover.is_some() || pauses.has(PauseReason::Switchover))
             && client.session.as_ref().is_none_or(|session| session.watched() == 0)
     }
 
-    /// Starts the write pause of a switchover once the transactions have finished or timed out.
+    /// Starts the write pause of a switchover once the transactions have finished or timed out. Returns whether it did, in
+    /// which case held requests must be retried.
     #[inline]
-    pub(in crate::server) fn step_switchover(&mut self) {
-        let now = self.clock.instant;
-        if let Some(watchers) =
-            self.gate.switchover.take_if(|it| it.are_done(&self.clients, &self.keyspace, now))
-        {
-            self.pauses.begin(PauseReason::Switchover, PauseScope::Stream, Some(now + watchers.pause), now);
-            self.retry_held();
-        }
+    pub(in crate::server) fn step_switchover(
+        &mut self,
+        clients: &Clients,
+        keyspace: &Keyspace,
+        pauses: &mut Pauses,
+        now: Instant,
+    ) -> bool {
+        let Some(watchers) = self.switchover.take_if(|it| it.are_done(clients, keyspace, now)) else {
+            return false;
+        };
+        pauses.begin(PauseReason::Switchover, PauseScope::Stream, Some(now + watchers.pause), now);
+        true
     }
 }

@@ -403,7 +403,7 @@ impl Target for MergeTarget<'_> {
         let available = match server.storage.memory_limit(&server.tunables) {
             _ if server.is_full_for_sites() => 0,
             Some(limit) if server.tunables.eviction_policy.is_none() => {
-                server.limit_for_sites(limit).saturating_sub(server.footprint().counted())
+                server.storage.compaction.limit_for_sites(limit).saturating_sub(server.footprint().counted())
             }
             _ => u64::MAX,
         };

@@ -17,7 +17,7 @@ use crate::keyspace::{self, Keyspace};
 use crate::memory::{self, Reading, SpareBuffers, Waste, budget};
 use crate::server::counters::Counters;
 use crate::server::write_log::Log;
-use crate::server::{Clients, Clock, Server, Stats};
+use crate::server::{Clients, Clock, Routing, Server, Stats};
 
 /// Bytes of data visited between clock checks.
 const STEP: usize = 128 * 1024;
@@ -32,6 +32,10 @@ const LONGEST: Duration = Duration::from_millis(20);
 /// Minimum idle time before a spare stream buffer is freed. It is long enough to cover an fsync and its
 /// acknowledgement.
 const SPARED: Duration = Duration::from_secs(2);
+
+/// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
+/// keys, and its primary site may be full.
+const PART_BEYOND: u64 = 8;
 
 enum Job {
     /// `gained` is the result of the preceding defragmentation pass, if any.
@@ -74,7 +78,7 @@ pub(crate) struct Compaction {
     free_before_snapshot: Option<u64>,
     /// A limit below `maxmemory`; see [`Waste::ceiling`].
     pub(crate) ceiling: Option<u64>,
-    pub(in crate::server) replica_limit: Option<ReplicaLimit>,
+    replica_limit: Option<ReplicaLimit>,
     /// See [`Reading::is_crowded`].
     pub(super) is_crowded: bool,
     /// See [`Reading::is_exhausted`].
@@ -109,6 +113,30 @@ impl Compaction {
     pub(in crate::server) fn host_limit(&self, tunables: &Tunables) -> Option<u64> {
         let of_replica = self.replica_limit.map(|limit| limit.reported);
         self.ceiling.into_iter().chain(of_replica).min().filter(|_| self.is_unlimited(tunables))
+    }
+
+    /// The name of the replica whose report determines the memory limit, and that limit.
+    pub(in crate::server) fn limiting_replica<'a>(&self, routing: &'a Routing) -> Option<(&'a str, u64)> {
+        let limit = self.replica_limit.filter(|limit| self.ceiling == Some(limit.bytes()))?;
+        Some((&routing.config()?.member(limit.replica)?.name, limit.bytes()))
+    }
+
+    fn log_replica_limit(&mut self, routing: &Routing) {
+        if let Some((replica, bytes)) = self.limiting_replica(routing)
+            && let Some(limit) = self.replica_limit.as_mut().filter(|limit| !limit.is_logged)
+        {
+            limit.is_logged = true;
+            crate::warning!(
+                "The host of {replica}, or of a node that replicates from it, limits the data to {bytes} bytes. Move that node \
+                 to a larger host, or set a memory limit"
+            );
+        }
+    }
+
+    /// The size up to which a node with this memory limit accepts data from other sites.
+    pub(in crate::server) fn limit_for_sites(&self, limit: u64) -> u64 {
+        let of_replica = self.replica_limit.map_or(u64::MAX, ReplicaLimit::for_sites);
+        limit.saturating_add(limit / PART_BEYOND).min(of_replica)
     }
 
     /// Checks memory usage, starts or accelerates any work that is due, and updates the limits.
@@ -345,21 +373,7 @@ impl Server {
         let urgency = keyspace::Urgency::Immediate;
         self.storage.limit_retained(&mut self.keyspace, (&self.clients, &self.log), &self.tunables, urgency);
         self.with_compaction(Compaction::check);
-        let is_logged = self.storage.compaction.replica_limit.is_some_and(|limit| limit.is_logged);
-        if !is_logged && let Some((replica, bytes)) = self.limiting_replica() {
-            crate::warning!(
-                "The host of {replica}, or of a node that replicates from it, limits the data to {bytes} bytes. Move that node \
-                 to a larger host, or set a memory limit"
-            );
-            self.storage.compaction.replica_limit.iter_mut().for_each(|limit| limit.is_logged = true);
-        }
-    }
-
-    /// The name of the replica whose report determines the memory limit, and that limit.
-    pub(in crate::server) fn limiting_replica(&self) -> Option<(&str, u64)> {
-        let compaction = &self.storage.compaction;
-        let limit = compaction.replica_limit.filter(|limit| compaction.ceiling == Some(limit.bytes()))?;
-        Some((&self.routing.config()?.member(limit.replica)?.name, limit.bytes()))
+        self.storage.compaction.log_replica_limit(&self.routing);
     }
 
     /// Runs one tick's worth of purging or defragmentation.

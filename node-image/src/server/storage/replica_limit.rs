@@ -12,7 +12,7 @@ const MAX_REPORT_AGE_MS: u64 = 3000;
 
 /// The lowest limit that a replica has reported.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::server) struct ReplicaLimit {
+pub(super) struct ReplicaLimit {
     pub(super) replica: NodeId,
     pub(super) reported: u64,
     /// The largest size that a cache has recently had within the limit.
@@ -53,7 +53,7 @@ impl ReplicaLimit {
     }
 
     /// The limit for writes from other sites. The replica's host has a tenth of its memory left at the reported size.
-    pub(in crate::server) fn for_sites(self) -> u64 {
+    pub(super) fn for_sites(self) -> u64 {
         self.bytes().max(self.reported.saturating_add(self.reported / 32))
     }
 }

@@ -7,14 +7,9 @@ use crate::command::{Args, CommandError, CommandResult, Flags, table};
 use crate::keyspace::Keyspace;
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
-use crate::server::storage::replica_limit::ReplicaLimit;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Clock, PauseReason, Server};
 use crate::warning;
-
-/// Divisor of `maxmemory` that gives the amount by which a standby may exceed that limit. A standby does not evict
-/// keys, and its primary site may be full.
-const PART_BEYOND: u64 = 8;
 
 /// Batches wait while a responsive replica lags by more than this many bytes.
 const MAX_REPLICA_LAG: u64 = 8 << 20;
@@ -125,14 +120,10 @@ impl Server {
     /// Whether memory is too full to accept writes from another site.
     pub(in crate::server) fn is_full_for_sites(&mut self) -> bool {
         self.make_room(None);
-        let most =
-            self.storage.write_limit(&self.tunables).map_or(u64::MAX, |limit| self.limit_for_sites(limit));
+        let most = self
+            .storage
+            .write_limit(&self.tunables)
+            .map_or(u64::MAX, |limit| self.storage.compaction.limit_for_sites(limit));
         self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
-    }
-
-    /// The size up to which a node with this memory limit accepts data from other sites.
-    pub(in crate::server) fn limit_for_sites(&self, limit: u64) -> u64 {
-        let of_replica = self.storage.compaction.replica_limit.map_or(u64::MAX, ReplicaLimit::for_sites);
-        limit.saturating_add(limit / PART_BEYOND).min(of_replica)
     }
 }
