@@ -67,11 +67,11 @@ async fn memory_doubles_and_halves_without_a_restart() -> Result<()> {
     has_memory(&kind, 192).await?;
     // This needs the higher limit, and leaves more page cache behind than the lower one allows.
     tiering::fill(&kind, master, 6000).await?;
-    kind.ask(
-        master,
-        &["EVAL", "for key = 1000, 5999 do redis.call('DEL', 'cold:' .. key) end return 1", "0"],
-    )
-    .await?;
+    // On a slow host, a single script could run long enough for the clients to get BUSY.
+    let delete = "for key = ARGV[1], ARGV[1] + 999 do redis.call('DEL', 'cold:' .. key) end return 1";
+    for first in ["1000", "2000", "3000", "4000", "5000"] {
+        kind.ask(master, &["EVAL", delete, "0", first]).await?;
+    }
     clients.go_on("192Mi").await?;
 
     kind.apply(&with_memory(96)).await?;
