@@ -40,7 +40,6 @@ mod snapshots;
 mod stopping;
 mod streamed_replies;
 mod streams;
-mod structure;
 #[path = "../support/mod.rs"]
 mod support;
 mod tiering;
