@@ -16,7 +16,7 @@ use std::time::Duration;
 use kv_core::control::NodeReport;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::opinion::Trouble;
-use kv_core::terms::TermHistory;
+use kv_core::pulse::ReportExtension;
 
 #[expect(deprecated)]
 pub use crate::compat::deprecated::PeerPlace as Place;
@@ -67,8 +67,8 @@ pub struct Answer {
     pub epoch: Epoch,
     /// The peer's report, or the reason why there is none.
     pub report: Result<Box<NodeReport>, Trouble>,
-    /// The term history from the peer's report.
-    pub(crate) terms: TermHistory,
+    /// The newer fields of the peer's report.
+    pub(crate) extension: Box<ReportExtension>,
     /// Dropped with the result, which signals that the data thread has consumed it.
     _untaken: Arc<()>,
 }
@@ -119,14 +119,21 @@ fn ask_on(id: NodeId, mut target: Target, news: &mpsc::Receiver<Target>, tell: &
         let mut pause = UNTAKEN;
         if Arc::strong_count(&untaken) == 1 {
             let (asked_ms, outcome) = ask(&mut connection, &target);
-            let (report, terms) = match outcome {
-                Ok((report, terms)) => (Ok(report), terms),
-                Err(trouble) => (Err(trouble), TermHistory::default()),
+            let (report, extension) = match outcome {
+                Ok((report, extension)) => (Ok(report), extension),
+                Err(trouble) => (Err(trouble), Box::default()),
             };
             let behind = report.as_ref().is_ok_and(|report| is_behind(report, target.epoch));
             pause = if behind { soon.min(target.interval) } else { target.interval };
             soon = if behind { pause * 2 } else { SOON };
-            tell(Answer { id, asked_ms, epoch: target.epoch, report, terms, _untaken: Arc::clone(&untaken) });
+            tell(Answer {
+                id,
+                asked_ms,
+                epoch: target.epoch,
+                report,
+                extension,
+                _untaken: Arc::clone(&untaken),
+            });
         }
         match news.recv_timeout(pause) {
             Ok(new) => {
@@ -166,12 +173,12 @@ fn ask(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Pon
     (asked_ms, answer.map_err(|error| trouble(&error)))
 }
 
-type Pong = (Box<NodeReport>, TermHistory);
+type Pong = (Box<NodeReport>, Box<ReportExtension>);
 
 fn ping(connection: &mut Connection, target: &Target) -> Result<Pong, OutsideError> {
     let (shard, me, epoch) = (target.shard.to_string(), target.me.to_string(), target.epoch.to_string());
     let json = connection.call(&["KV", "PING", &target.uid.0, &shard, &me, &epoch])?;
-    Ok((serde_json::from_slice(&json)?, kv_core::pulse::ReportExtension::read(&json).terms))
+    Ok((serde_json::from_slice(&json)?, Box::new(ReportExtension::read(&json))))
 }
 
 /// Whether the node replied, but with an error or something unexpected.

@@ -17,6 +17,7 @@ use kv_core::rebalance::Rebalance;
 use kv_core::shard::{Member, ShardConfig};
 use kv_core::source::Sources;
 use kv_core::spec::PlannerSpec;
+use kv_core::stop::StopRecord;
 
 use crate::clock::Clock;
 use crate::outside::{Address, Connection, OutsideError, connect};
@@ -66,29 +67,48 @@ pub fn start(
     proposal: Proposal,
     tell: impl FnOnce(Proposed, Option<Box<Election>>) + Send + 'static,
 ) -> io::Result<()> {
-    start_with(proposal, false, tell)
+    start_with(proposal, Stored::default(), tell)
 }
 
-/// Like [`start`]. `files` means that the nodes persist their data, in which case an empty node is not
-/// elected after the data has been lost.
+/// What the proposer knows about the data on the nodes' volumes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stored {
+    /// Whether the nodes persist their data, in which case an empty node is not elected after the data has
+    /// been lost.
+    pub has_files: bool,
+    pub stop: Option<StopRecord>,
+}
+
+/// Like [`start`], but protects the data on the nodes' volumes.
 pub(crate) fn start_with(
     proposal: Proposal,
-    files: bool,
+    stored: Stored,
     tell: impl FnOnce(Proposed, Option<Box<Election>>) + Send + 'static,
 ) -> io::Result<()> {
     thread::Builder::new().name("kv-propose".into()).spawn(move || {
         let mut record = Record::new(&proposal);
-        let outcome = elect(&proposal, files, &mut record);
+        let outcome = elect(&proposal, stored, &mut record);
         tell(outcome, record.elected.map(Box::new));
     })?;
     Ok(())
 }
 
-fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
+fn elect(proposal: &Proposal, stored: Stored, record: &mut Record) -> Proposed {
+    let files = stored.has_files;
     let node = |(id, address): (&NodeId, &Address)| {
         let silent = proposal.silent_ms.get(id).is_some_and(|silent| *silent >= SILENT_MS);
         let patience = if silent { LITTLE_PATIENCE } else { PATIENCE };
-        (*id, Node { address: address.clone(), patience, connection: None, report: None, gave_up: false })
+        (
+            *id,
+            Node {
+                address: address.clone(),
+                patience,
+                connection: None,
+                report: None,
+                stop: None,
+                gave_up: false,
+            },
+        )
     };
     let mut nodes: BTreeMap<NodeId, Node> = proposal.addresses.iter().map(node).collect();
     let mut config = proposal.config.clone();
@@ -100,7 +120,11 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
         report_all(&mut nodes);
         config = newest(config, &nodes);
         record.look(&config, &nodes);
-        match plan_failover(&spec(&config), &observed(&config, proposal, &nodes), config.shard) {
+        if files && rounds == 0 && has_just_reconnected(&config, proposal, &nodes) {
+            return last;
+        }
+        let stop = nodes.values().map(|node| node.stop).fold(stored.stop, Ord::max);
+        match plan_failover(&spec(&config, stop), &observed(&config, proposal, &nodes), config.shard) {
             None | Some(Step::Nothing) => return last,
             Some(Step::Wait(reason)) if reason.is_pressing() => thread::sleep(MOMENT),
             Some(Step::Wait(reason)) => return Proposed::Waits(reason.to_string()),
@@ -132,6 +156,14 @@ fn elect(proposal: &Proposal, files: bool, record: &mut Record) -> Proposed {
         }
     }
     last
+}
+
+/// Whether the master is unreachable, and another voter responds for the first time after an outage. The master
+/// may have been shut down meanwhile, so the operator gets time to deliver its stop record.
+fn has_just_reconnected(config: &ShardConfig, proposal: &Proposal, nodes: &BTreeMap<NodeId, Node>) -> bool {
+    let responds = |id: &NodeId| nodes.get(id).is_some_and(|node| node.report.is_some());
+    let mut were_down = proposal.silent_ms.iter().filter(|(_, ms)| **ms >= config.failover.down_after_ms);
+    !responds(&config.master) && were_down.any(|(id, _)| responds(id))
 }
 
 /// Whether an empty shard was already empty before, which is certain if all members respond and the master
@@ -204,7 +236,7 @@ impl Record {
 }
 
 /// Reconstructs the parts of the spec that an election needs from the shard configuration.
-fn spec(config: &ShardConfig) -> PlannerSpec {
+fn spec(config: &ShardConfig, stop: Option<StopRecord>) -> PlannerSpec {
     let last = config.voters().filter_map(ordinal).max().unwrap_or(0);
     PlannerSpec {
         shards: config.shard.saturating_add(1),
@@ -218,6 +250,7 @@ fn spec(config: &ShardConfig) -> PlannerSpec {
         rebalance: Rebalance::default(),
         durable: true,
         volumes: Default::default(),
+        stops: stop.map(|stop| (config.shard, stop)).into_iter().collect(),
         key_groups: Default::default(),
         config: BTreeMap::new(),
     }
@@ -332,6 +365,14 @@ fn to_all(nodes: &mut BTreeMap<NodeId, Node>, which: &[NodeId], args: &[&str]) {
     });
 }
 
+/// A report, with the only field of its extension that elections use.
+#[derive(serde::Deserialize)]
+struct Reply {
+    #[serde(flatten)]
+    report: NodeReport,
+    stop: Option<StopRecord>,
+}
+
 struct Node {
     address: Address,
     /// Connect and reply timeout.
@@ -339,6 +380,8 @@ struct Node {
     connection: Option<Connection>,
     /// The latest report; `None` if the node did not reply to the last request.
     report: Option<NodeReport>,
+    /// The stop record in the latest report.
+    stop: Option<StopRecord>,
     /// Whether a report request timed out.
     gave_up: bool,
 }
@@ -347,7 +390,7 @@ impl Node {
     /// Sends a request and stores the reply in `report`. An error reply leaves the previous report in place.
     fn ask(&mut self, words: &[&str]) -> Result<(), OutsideError> {
         match self.exchange(words) {
-            Ok(report) => self.report = Some(report),
+            Ok(Reply { report, stop }) => (self.report, self.stop) = (Some(report), stop),
             Err(error @ OutsideError::Refused(_)) => return Err(error),
             Err(error) => {
                 (self.connection, self.report) = (None, None);

@@ -86,6 +86,7 @@ fn main() {
             rebalance: Default::default(),
             durable: true,
             volumes: Default::default(),
+            stops: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

@@ -13,6 +13,7 @@
 //! | `KV PREPARE uid shard epoch [ENDED\|RENEWAL epoch]` | The node promises the epoch. Without `ENDED` or `RENEWAL`, it rejects the request (`STICKY`) if it has heard from the master within the lease duration |
 //! | `KV ACCEPT config` ([`ShardConfig`]) | The node accepts the configuration and assumes its role |
 //! | `KV PAUSE uid shard epoch milliseconds` | The master pauses writes |
+//! | `KV STOPPED uid shard record` | The node stores a master's [stop record](crate::stop), unless it has a later one |
 //! | `KV CUTOVER uid shard epoch` | A master that replicates from an external source checks whether it has all of the source's data; see [`Following`] |
 //! | `KV IMPORT uid shard epoch from slots` | The master imports the slots from the master of shard `from`. With no slots, it cancels the current import |
 //! | `KV EXPORT uid shard to slots` | The master of shard `to` requests the slots |

@@ -39,6 +39,8 @@ pub mod source;
 pub mod spec;
 pub mod standing;
 #[doc(hidden)]
+pub mod stop;
+#[doc(hidden)]
 pub mod terms;
 pub mod topology;
 pub mod users;

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::capacity::PinnedMemory;
 use crate::control::{NodeReport, Usage, digest};
+use crate::stop::StopRecord;
 use crate::terms::TermHistory;
 
 /// The numbers of a report that change with traffic and time. No decision depends on whether they have changed.
@@ -99,6 +100,9 @@ pub struct ReportExtension {
     pub awaits_initial_sync: bool,
     #[serde(rename = "activeActive", skip_serializing_if = "std::ops::Not::not")]
     pub is_active_active: bool,
+    /// The latest stop record that the node knows, unless its data belongs to a later epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stop: Option<StopRecord>,
 }
 
 impl ReportExtension {

@@ -10,6 +10,7 @@ use crate::quorum::Acknowledge;
 use crate::rebalance::Rebalance;
 use crate::sizing::volume::Replacements;
 use crate::source::{Source, Sources};
+use crate::stop::StopRecord;
 use crate::topology::Topology;
 
 /// The validated desired state of a cluster. Shared by the operator and nodes; not part of the public API.
@@ -37,6 +38,8 @@ pub struct PlannerSpec {
     pub durable: bool,
     /// The volumes that are being replaced. The engine fills this in from what its provider observes.
     pub volumes: Replacements,
+    /// The stop record of each shard that has one. The proposer fills this in from the nodes' reports.
+    pub stops: BTreeMap<u16, StopRecord>,
     /// Keys that share a slot because of their prefix.
     pub key_groups: KeyGroups,
     /// Directives for every node, validated against [`crate::directive`].

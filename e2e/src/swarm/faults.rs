@@ -39,8 +39,8 @@ pub(super) async fn allow_failovers(site: &Site, model: &RefCell<Model>) -> Resu
     Ok(())
 }
 
-/// Injects a fault into a shard, and returns once the status shows its effect.
-pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &Workload<'_>) -> Result<()> {
+/// Waits until all nodes of the shard that `target` selects are ready.
+async fn ready_shard(site: &Site, target: u8) -> Result<Shard> {
     let index = usize::from(target) % site.shards();
     let is_ready = |shard: &Shard| {
         shard.master.is_some()
@@ -48,7 +48,13 @@ pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &W
     };
     let before =
         site.wait("a ready shard", |view| view.status.shards.get(index).is_some_and(is_ready)).await?;
-    let shard = before.status.shards.get(index).cloned().unwrap_or_default();
+    Ok(before.status.shards.get(index).cloned().unwrap_or_default())
+}
+
+/// Injects a fault into a shard, and returns once the status shows its effect.
+pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &Workload<'_>) -> Result<()> {
+    let shard = ready_shard(site, target).await?;
+    let index = usize::from(shard.index);
     let (local, master) = (&site.local, shard.master.as_deref().unwrap_or_default());
     let is_replaced = |view: &View| view.master(index).is_some_and(|other| other != master);
     match fault {
@@ -76,6 +82,37 @@ pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &W
         Feature::FreezeShard => freeze_shard(site, &shard).await,
         _ => restart_master(site, &shard, fault, &workload.model).await,
     }
+}
+
+/// Sends SIGTERM to a master whose replicas are partitioned. They recover before the master does, and must not
+/// be elected without its last writes.
+pub(super) async fn stop_master_without_replicas(site: &Site, target: u8) -> Result<()> {
+    let shard = ready_shard(site, target).await?;
+    let master = shard.master.as_deref().unwrap_or_default();
+    let (old, mut client) = (site.local.process(master).await?, Client::new(&site.endpoint, Route::Masters));
+    let mut isolate = async |millis: &str| {
+        for replica in shard.nodes.iter().filter(|node| node.name != master) {
+            client.ask::<()>(site.endpoint.port(&replica.name)?, 0, &["KVFAULT", "ISOLATE", millis]).await?;
+        }
+        Ok::<_, Failure>(())
+    };
+    isolate("60000").await?;
+    signal(old.pid, Signal::SIGTERM);
+    let new = eventually(&format!("{master} to restart"), async || {
+        let new = site.local.process(master).await.map_err(pending)?;
+        (new.pid != old.pid).then_some(new).ok_or_else(|| pending("the old process is still running"))
+    })
+    .await?;
+    signal(new.pid, Signal::SIGSTOP);
+    isolate("1").await?;
+    let index = usize::from(shard.index);
+    let is_decided = |view: &View| {
+        let waits = view.status.conditions.iter().any(|one| one.message.contains("whose volume has writes"));
+        waits || view.epoch(index) > shard.epoch
+    };
+    site.wait("a new master, or a wait for the old one", is_decided).await?;
+    signal(new.pid, Signal::SIGCONT);
+    site.wait("a new epoch", |view| view.epoch(index) > shard.epoch).await.map(drop)
 }
 
 async fn freeze_shard(site: &Site, shard: &Shard) -> Result<()> {

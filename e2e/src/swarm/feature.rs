@@ -54,7 +54,7 @@ pub enum Feature {
     Flush,
     /// A master gets SIGKILL.
     KillMaster,
-    /// A master gets SIGTERM, which must lose no write in any mode.
+    /// A master gets SIGTERM, which must lose no write in any mode, even if its replicas are partitioned.
     StopMaster,
     /// A master is killed, and restarts with an empty volume.
     WipeMaster,

@@ -105,6 +105,13 @@ impl Plan {
         plan.without(&Features::new())
     }
 
+    /// Whether `StopMaster` partitions the replicas first. Earlier releases lose writes then, and the synchronous
+    /// modes would accept none.
+    pub fn partitions_replicas(&self, round: Round) -> bool {
+        let is_async = !self.has(Feature::Quorum) && !self.has(Feature::SemiSync);
+        is_async && self.upgrade_from.is_none() && round.target & 2 == 0
+    }
+
     /// Adds a round that adds a key group, and a round that removes it.
     fn draw_regrouping(&mut self, random: &mut Rng) {
         draw_features(&mut self.features, vec![Feature::Regrouping], random);

@@ -22,6 +22,7 @@ mod one_server;
 mod operator;
 mod outage;
 mod peer;
+mod planned_stops;
 mod proxy;
 mod proxy_keys;
 mod quorum;

@@ -13,6 +13,7 @@ mod drain;
 mod elections;
 mod faults;
 mod gameday;
+mod hosts;
 mod large_replies;
 mod monitoring;
 mod operator;

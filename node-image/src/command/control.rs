@@ -42,6 +42,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"prepare" if (5..=7).contains(&args.len()) => server.without_grants(|server| prepare(server, args)),
         b"accept" if args.len() == 3 => server.without_grants(|server| accept(server, args)),
         b"pause" if args.len() == 6 => pause(server, args),
+        b"stopped" if args.len() == 5 => stopped(server, args),
         b"persist" if args.len() == 3 || (args.len() == 4 && args.is(3, "cancel")) => {
             return persist(server, key, args);
         }
@@ -108,7 +109,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         _ => {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
-                 config | PAUSE uid shard epoch milliseconds | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
+                 config | PAUSE uid shard epoch milliseconds | STOPPED uid shard record | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
                  milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED [constraints] | COUNTGROUPS groups | DAMAGE | LOAD | RELEASE | TIERING | USERS [[CHECK] table]",
             ));
         }
@@ -225,6 +226,13 @@ pub(crate) fn requested_pause(server: &Server, args: Args<'_>) -> Result<Duratio
 fn pause(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let deadline = server.clock.instant + requested_pause(server, args)?;
     server.pauses.begin(PauseReason::Switchover, PauseScope::Stream, Some(deadline), server.clock.instant);
+    Ok(())
+}
+
+/// `KV STOPPED`: the operator passes on the stop record of a master that this node may be unable to reach.
+fn stopped(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
+    server.routing.check_target(&ClusterUid(args.text(2)?.to_owned()), shard_index(args, 3)?)?;
+    server.shard.record_stop(json(args.at(4), "stop record")?);
     Ok(())
 }
 
@@ -469,6 +477,7 @@ fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExten
         awaits_initial_sync: server.routing.may_write()
             && server.replication.site.awaits_initial_sync(&server.keyspace, &server.routing),
         is_active_active: server.keyspace.is_active(),
+        stop: server.shard.stop_record(&server.routing),
     };
     Ok((server.report().ok_or(Refusal::Unmanaged)?, extension))
 }

@@ -239,7 +239,9 @@ fn peer(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             "STALEEPOCH this node is at epoch {present}, you are at {epoch}"
         )));
     }
-    if epoch == present && !server.routing.feeds(id) {
+    let is_member = server.routing.config().is_some_and(|config| config.member(id).is_some());
+    let is_upstream = server.routing.feeds(id) || (is_member && server.ending.has_stopped_writes());
+    if epoch == present && !is_upstream {
         return Err(CommandError::text(
             "NOMASTERLINK the config for this epoch assigns you a different upstream",
         ));

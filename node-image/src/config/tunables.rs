@@ -231,7 +231,7 @@ fn patience(settings: &Settings, grace: Option<Duration>) -> Patience {
     const CLOSING: Duration = Duration::from_secs(5);
     let handover = Duration::from_millis(settings.number("kv-handover-timeout"));
     let on_kubernetes = grace.is_some();
-    let grace = grace.map_or(handover, |grace| grace.saturating_sub(CLOSING));
+    let grace = grace.unwrap_or(STOP_GRACE).saturating_sub(CLOSING);
     let linger = match settings.get("kv-linger") {
         Some(Value::Integer(millis)) if *millis >= 0 => Duration::from_millis(millis.unsigned_abs()),
         _ if on_kubernetes => LINGER,
@@ -318,10 +318,10 @@ mod tests {
                 patience(settings, on_kubernetes.then_some(STOP_GRACE));
             [handover, grace, linger].map(|time| time.as_millis())
         };
-        assert_eq!(times(&settings, false), [10_000, 10_000, 0]);
+        assert_eq!(times(&settings, false), [10_000, 25_000, 0]);
         assert_eq!(times(&settings, true), [10_000, 25_000, 2500]);
         settings.load(&kv_core::directive::parse_file("kv-linger 700", "kv.conf").unwrap());
-        assert_eq!(times(&settings, false), [10_000, 10_000, 700]);
+        assert_eq!(times(&settings, false), [10_000, 25_000, 700]);
         settings.load(&kv_core::directive::parse_file("kv-linger 0", "kv.conf").unwrap());
         assert_eq!(times(&settings, true), [10_000, 25_000, 0]);
         assert_eq!(patience(&settings, Some(Duration::from_secs(600))).grace, Duration::from_secs(595));

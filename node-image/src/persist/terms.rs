@@ -1,11 +1,13 @@
-//! A node's copy of its shard's [term history](kv_core::terms), and the file that stores it.
+//! A node's copy of its shard's [term history](kv_core::terms) and [stop record](kv_core::stop), and the file
+//! that stores them.
 //!
-//! A missing or outdated file never stops the node. It only makes a later loss report less precise.
+//! A missing or outdated file never stops the node, because the other nodes have copies too.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use kv_core::id::Epoch;
+use kv_core::stop::StopRecord;
 use kv_core::terms::{Position, Term, TermHistory};
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +20,8 @@ const FILE: &str = "terms.json";
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Stored {
     terms: TermHistory,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    stop: Option<StopRecord>,
 }
 
 #[derive(Debug, Default)]
@@ -70,6 +74,18 @@ impl TermLog {
 
     pub(crate) fn merge(&mut self, other: &TermHistory) {
         if self.stored.terms.merge(other) {
+            self.save(false);
+        }
+    }
+
+    pub(crate) fn stop(&self) -> Option<StopRecord> {
+        self.stored.stop
+    }
+
+    /// Stores a stop record, unless a later one is known.
+    pub(crate) fn merge_stop(&mut self, stop: Option<StopRecord>) {
+        if stop > self.stored.stop {
+            self.stored.stop = stop;
             self.save(false);
         }
     }

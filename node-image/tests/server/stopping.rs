@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::support::proxy::Proxy;
-use crate::support::shard::{Shard, accept, config, streaming, tell_map_at};
+use crate::support::shard::{Shard, accept, config, long_lease, streaming, tell_map_at};
 use crate::support::wire::Wire;
 use crate::support::{FREE, Process, Run, until};
 use kv_core::control::{DataState, LinkState};
@@ -189,6 +189,51 @@ fn a_master_that_is_told_to_stop_waits_to_be_relieved() {
     switch_over(&a, &b);
     a.wait_until_gone();
     assert_eq!(b.run::<String>(&["GET", "still"]).unwrap(), "served");
+}
+
+/// The stop record in a node's report, or null.
+fn stop_record(node: &Process) -> serde_json::Value {
+    let client = redis::Client::open(format!("redis://kv-operator:secret@127.0.0.1:{}/", node.port)).unwrap();
+    let text: String = client.get_connection().unwrap().run(&["KV", "REPORT"]).unwrap();
+    serde_json::from_str::<serde_json::Value>(&text).unwrap()["stop"].take()
+}
+
+#[test]
+fn a_stopping_master_pauses_writes_until_its_slow_replica_has_taken_over() {
+    let Shard { nodes, .. } = Shard::with(&["--kv-handover-timeout", LONG], 1, long_lease);
+    let (a, b) = (&nodes[0], &nodes[1]);
+    let () = a.run(&["SET", "first", "1"]).unwrap();
+    b.signal(Signal::STOP);
+    let () = a.run(&["SET", "last", "1"]).unwrap();
+    a.signal(Signal::TERM);
+    until("writes are paused", || a.info("paused_reason") == "shutdown_in_progress");
+    assert_eq!(stop_record(a)["master"], a.report().id.to_string());
+    let mut writer = Wire::connect(a);
+    assert!(writer.run("CLUSTER MYID").starts_with('"'));
+    assert_eq!(writer.run("GET last"), "\"1\"");
+    writer.send(&["SET", "a", "1"]);
+    until("the write is held", || a.info("blocked_clients") == "1");
+
+    b.signal(Signal::CONT);
+    until("the replica has caught up", || b.report().offset == a.report().offset);
+    a.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
+    switch_over(a, b);
+    assert_eq!(writer.read(), format!("-MOVED 15495 127.0.0.1:{}", b.port));
+    assert_eq!(b.report().keys, 2);
+}
+
+#[test]
+fn a_stopping_master_bypasses_a_frozen_replica_in_a_chain() {
+    let shard = Shard::with(&["--kv-handover-timeout", LONG], 2, |config| {
+        long_lease(config);
+        config.members[2].parent = Some(config.members[1].id);
+    });
+    let (master, last) = (shard.master(), &shard.nodes[2]);
+    let () = master.run(&["SET", "first", "1"]).unwrap();
+    shard.signal(&[1], Signal::STOP);
+    let () = master.run(&["SET", "last", "1"]).unwrap();
+    master.signal(Signal::TERM);
+    until("the last replica has all writes", || last.report().keys == 2);
 }
 
 #[test]

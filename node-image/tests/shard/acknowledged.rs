@@ -401,6 +401,7 @@ impl World {
             rebalance: Rebalance::default(),
             durable: true,
             volumes: Default::default(),
+            stops: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

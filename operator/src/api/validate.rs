@@ -143,6 +143,7 @@ impl KvCluster {
                 rebalance,
                 durable: self.volume().is_some(),
                 volumes: Default::default(),
+                stops: Default::default(),
                 key_groups,
                 config,
             })

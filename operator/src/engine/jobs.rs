@@ -49,6 +49,10 @@ pub enum Job {
     Record,
     /// Record which shard restarts have been checked for data loss.
     Restarts,
+    /// Store the stop records of masters that have no successor yet.
+    StoreStops,
+    /// Send a stop record to a node.
+    SendStop(NodeId),
     /// Record the progress of a restore.
     Restore,
     /// Record the progress of a restore into the running cluster.
@@ -87,6 +91,8 @@ impl Job {
             | Self::Login
             | Self::Record
             | Self::Restarts
+            | Self::StoreStops
+            | Self::SendStop(_)
             | Self::Restore
             | Self::PartialRestore
             | Self::Migration
@@ -113,7 +119,7 @@ impl Job {
             Self::Login => "NoLogin",
             Self::Force => "ForceNotKept",
             Self::Record => "ShardsNotRecorded",
-            Self::Restarts => "RestartsNotRecorded",
+            Self::Restarts | Self::StoreStops | Self::SendStop(_) => "RestartsNotRecorded",
             Self::Restore | Self::PartialRestore => "RestoreNotRecorded",
             Self::Migration => "MigrationNotRecorded",
             Self::Consent(_) => "ConsentNotRemoved",
@@ -138,6 +144,8 @@ impl Job {
             | Self::Login
             | Self::Record
             | Self::Restarts
+            | Self::StoreStops
+            | Self::SendStop(_)
             | Self::Restore
             | Self::PartialRestore
             | Self::Migration
@@ -167,6 +175,8 @@ impl Job {
             Self::Sample => Some(Duration::from_secs(2)),
             Self::Map(_) | Self::Config(_) | Self::Groups(_) | Self::Users => Some(Duration::from_millis(50)),
             Self::Tls
+            | Self::StoreStops
+            | Self::SendStop(_)
             | Self::Hibernate
             | Self::Restore
             | Self::PartialRestore

@@ -51,6 +51,7 @@ mod hook;
 #[cfg(not(feature = "kubernetes"))]
 #[path = "no_hook.rs"]
 mod hook;
+mod hosts;
 mod jobs;
 mod lifecycle;
 mod losses;
@@ -73,6 +74,7 @@ mod sight;
 mod site_directives;
 mod sizing;
 mod steady;
+mod stops;
 mod tiering;
 mod tls;
 mod transitions;
@@ -183,6 +185,9 @@ pub(crate) struct ClusterEngine<P: Platform + 'static> {
     lost: Lost,
     /// Which shards have data, and which have lost it.
     losses: Losses,
+    /// The stop records of masters that have no successor yet.
+    stops: stops::Stops,
+    hosts: hosts::NotReadyHosts,
     /// The nodes that have been queried about damaged files.
     damage: damage::Asked,
     /// Memory usage of the shards.
@@ -243,6 +248,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             reporter: Reporter::new(identity.name.clone(), publisher, before, restarts.unwrap_or_default()),
             proxies: Proxies::new(Arc::clone(&wake)).needed(provider.needs_proxies(), before),
             losses: Losses::of(before, &annotations),
+            stops: stops::Stops::new(),
+            hosts: hosts::NotReadyHosts::default(),
             damage: damage::Asked::new(),
             usage: Usage::of(before),
             limits: MemoryLimits::default(),
@@ -328,6 +335,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             &self.sight.prober.dialer,
         );
         let mut observed = self.sight.observe(&self.identity, &inventory, wanted).await;
+        self.hosts.mark_draining(&mut observed, Instant::now());
+        let stopped = self.track_stops(wanted, &observed);
+        let wanted = stopped.as_ref().unwrap_or(wanted);
         let stored = capacity::with_storage(wanted, &inventory);
         let wanted = stored.as_ref().unwrap_or(wanted);
         let grouped =
@@ -367,8 +377,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.reporter.groups.clone_from(&self.groups.plan);
         self.reporter.shardable = self.shardable(&wanted.spec.key_groups, &plan);
         self.reporter.note_busy(self.sight.prober.busy());
+        let problems = faults.into_iter().chain(refusals).chain(refused_volumes).chain(inventory.problems);
         let problems =
-            faults.into_iter().chain(refusals).chain(refused_volumes).chain(inventory.problems).collect();
+            problems.chain(hosts::problem(&observed, wanted.spec.failover.down_after_ms)).collect();
         let problems = (problems, inventory.waits.as_slice(), inventory.conditions);
         self.reporter.status(
             wanted,

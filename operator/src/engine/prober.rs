@@ -19,6 +19,7 @@ use kv_core::plan::{NodeObserved, Presence, Site};
 use kv_core::shard::NodeAddress;
 use kv_core::shard::ShardConfig;
 use kv_core::sizing::load::Sample;
+use kv_core::stop::StopRecord;
 use kv_core::terms::TermHistory;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
@@ -137,6 +138,16 @@ impl NodeHandle {
     /// See [`NodeClient::damage`].
     pub(super) async fn damage(&self) -> Result<Option<String>, ClientError> {
         self.client.damage().await
+    }
+
+    /// The stop record in the node's last report.
+    pub(super) fn stop_record(&self) -> Option<StopRecord> {
+        lock(&self.seen).stop
+    }
+
+    /// See [`NodeClient::send_stop_record`].
+    pub(super) async fn send_stop_record(&self, shard: u16, stop: &StopRecord) {
+        self.client.send_stop_record(shard, stop).await;
     }
 
     /// The node's load counters, or `None` if it does not report them.

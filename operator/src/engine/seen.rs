@@ -17,6 +17,7 @@ use kv_core::plan::NodeObserved;
 use kv_core::progress::Progress;
 use kv_core::pulse::{Answer, Pulse, ReportExtension};
 use kv_core::slot::SlotSet;
+use kv_core::stop::StopRecord;
 use kv_core::terms::TermHistory;
 use tokio::time::Instant;
 
@@ -52,6 +53,8 @@ pub(super) struct Seen {
     digest: Option<Arc<str>>,
     /// The term history that the node's process has reported.
     pub(super) terms: TermHistory,
+    /// The latest stop record that the node has reported.
+    pub(super) stop: Option<StopRecord>,
     /// Set while the node reports being a master with tiering.
     pub(super) pinned: Option<PinnedMemory>,
     /// See [`ReportExtension::estimated_capacity`].
@@ -107,6 +110,7 @@ impl Seen {
             report: None,
             digest: None,
             terms: TermHistory::default(),
+            stop: None,
             pinned: None,
             estimated_capacity: None,
             awaits_initial_sync: false,
@@ -197,7 +201,7 @@ impl Seen {
     ) -> bool {
         let mut has_changed = false;
         if let Ok((Answer::Report(report, _), Some(extension))) = &outcome {
-            let ReportExtension { terms, pinned, awaits_initial_sync, .. } = extension;
+            let ReportExtension { terms, pinned, awaits_initial_sync, stop, .. } = extension;
             if self.report.as_ref().is_some_and(|old| old.run_id != report.run_id) {
                 self.terms = TermHistory::default();
             }
@@ -206,6 +210,7 @@ impl Seen {
             // Merge, because replies can arrive out of order.
             has_changed = self.terms.merge(terms) || self.awaits_initial_sync != *awaits_initial_sync;
             self.awaits_initial_sync = *awaits_initial_sync;
+            has_changed |= std::mem::replace(&mut self.stop, *stop) != *stop;
         }
         self.record(outcome.map(|(answer, _)| answer)) || has_changed
     }

@@ -37,6 +37,9 @@ pub(crate) use traits::{
 /// Annotations by name.
 pub type Annotations = BTreeMap<String, String>;
 
+/// The annotation with the stop records of masters that were shut down and have no successor yet.
+pub(crate) const STOPPED_MASTERS: &str = "kvcluster.io/stopped-masters";
+
 /// Selects the annotations that [`AnnotationStore::annotations`] returns.
 pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
     let is_own = |name: &str| {
@@ -47,6 +50,7 @@ pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
             restore::ANNOTATION,
             crate::migration::ANNOTATION,
             crate::restarts::ANNOTATION,
+            STOPPED_MASTERS,
             crate::sizing::ANNOTATION,
             crate::sizing::KEPT_VOLUME_SIZE,
         ]

@@ -56,6 +56,10 @@ pub(super) const SECTIONS: &[Section] = &[
                 "All nodes are running, but some cannot reach each other, which could affect the next \
                  election.",
             ),
+            (
+                "HostNotReady",
+                "A Kubernetes node is `NotReady`, but the cluster's pods on it are still running.",
+            ),
             ("NoProxyReady", "All proxies have become unavailable."),
         ],
     },

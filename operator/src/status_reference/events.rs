@@ -81,7 +81,8 @@ pub(super) const SECTIONS: &[Section] = &[
             ("StepFailed", "A shard operation failed."),
             (
                 "RestartsNotRecorded",
-                "The operator cannot record which restarts it has checked for data loss.",
+                "The operator cannot record which restarts it has checked for data loss, or which masters \
+                 were shut down without a successor.",
             ),
             ("SwitchoverRefused", "A switchover request was rejected."),
             ("RebuildRefused", "A request to rebuild a node was rejected."),

@@ -58,7 +58,11 @@ pub(super) const SECTIONS: &[Section] = &[
             ),
             ("MasterIsolated", "The master is rejecting writes because it cannot reach enough nodes."),
             ("NoQuorum", "Too few nodes are reachable to elect a master safely."),
-            ("NoCandidate", "No reachable node has all of the data."),
+            (
+                "NoCandidate",
+                "No reachable node has all of the data, for example because the master was shut down before a \
+                 replica had caught up.",
+            ),
             (
                 "ForcedWithPossibleDataLoss",
                 "A node is being promoted without a quorum, as allowed by `spec.failover.onQuorumLoss`.",
@@ -241,7 +245,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("SuccessorAsked", "A specific replica was asked to take over."),
             ("MasterYielding", "The master was asked to switch over."),
             ("MasterOutdated", "The master was due for a restart."),
-            ("MasterDraining", "The master's Kubernetes node was being drained."),
+            ("MasterDraining", "The master's Kubernetes node was being drained, or was `NotReady`."),
             ("MasterAwayFromHome", "The master was not in the location set by `spec.failover.preferred`."),
             ("MachineCrowded", "The master's Kubernetes node hosted more masters than the others."),
             ("MasterDiskFull", "The master could not write to its disk."),

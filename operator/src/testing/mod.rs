@@ -38,6 +38,7 @@ pub(crate) fn spec() -> PlannerSpec {
         rebalance: Rebalance::default(),
         durable: true,
         volumes: Default::default(),
+        stops: Default::default(),
         key_groups: Default::default(),
         config: BTreeMap::new(),
     }

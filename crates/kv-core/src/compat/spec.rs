@@ -77,6 +77,7 @@ impl From<ClusterSpec> for PlannerSpec {
             config: spec.config,
             key_groups,
             volumes: Default::default(),
+            stops: Default::default(),
         }
     }
 }

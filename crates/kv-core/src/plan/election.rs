@@ -7,6 +7,7 @@ use crate::plan::step::{Action, Step};
 use crate::plan::view::{View, epoch_of};
 use crate::plan::voters::{Voters, next_epoch, others_may_have_decided};
 use crate::plan::{force, founding, members, ranking};
+use crate::quorum::Acknowledge;
 use crate::shard::ShardConfig;
 use crate::slot::SlotSet;
 
@@ -23,7 +24,8 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
         return founding::found_anew(view, config);
     }
     let (quorum, best) = (voters.can_elect(|_| true), ranking::best(&voters));
-    if let Some(step) = force::force(view, config, &loss, quorum && best.is_some()) {
+    let awaited = best.and_then(|(_, best)| awaited_master(&voters, config, best));
+    if let Some(step) = force::force(view, config, &loss, quorum && best.is_some() && awaited.is_none()) {
         return step;
     }
     if !quorum {
@@ -33,6 +35,9 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
     let Some((best, report)) = best else {
         return Step::Wait(Reason::NoCandidate { loss, missing: voters.missing() });
     };
+    if let Some(master) = awaited {
+        return Step::Wait(Reason::NoCandidate { loss, missing: vec![master] });
+    }
     let candidate = best.node.name.clone();
     let epoch = next_epoch(view, config, best.node.ordinal);
     let promised = |report: &NodeReport| report.promised == epoch;
@@ -60,6 +65,23 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
     let nodes = voters.without_promise(epoch);
     let consent = if loss.is_certain() { Consent::Ended } else { Consent::IfSilent };
     Step::Do(Action::Prepare { epoch, nodes, consent }, Reason::Electing { loss, candidate })
+}
+
+/// Describes the master that the election must wait for, because it was shut down and its volume has
+/// acknowledged writes that the `best` candidate lacks. Returns `None` if the election can proceed.
+fn awaited_master(voters: &Voters<'_, '_>, config: &ShardConfig, best: &NodeReport) -> Option<String> {
+    let view = voters.view;
+    let stop = view.stop(config).filter(|stop| stop.is_persistent && !stop.is_reached_by(best))?;
+    let has_quorum_copies =
+        matches!(config.acknowledge, Acknowledge::Quorum { copies: 2.., .. }) && config.overlap.is_empty();
+    let has_returned = voters.answering.iter().any(|(_, report)| report.id == stop.master);
+    (!has_quorum_copies && !has_returned && !view.gone(config, stop.master)).then(|| {
+        format!(
+            "{}, whose volume has writes that no replica received before it was shut down; to discard them \
+             instead, set spec.failover.onQuorumLoss to ForceWithPossibleDataLoss",
+            view.name_of(config, stop.master)
+        )
+    })
 }
 
 /// The next step towards a new master, planned by a node, which sees only its own shard.

@@ -14,18 +14,28 @@ use crate::plan::voters::Voters;
 ///
 /// Data loaded from disk after a restart may be missing the last writes, so such a node is eligible only if
 /// all voters respond. Its data then ranks equally with live data, since a long-partitioned replica has less
-/// than a restarted master.
+/// than a restarted master. A master that returns from a shutdown also competes with any live node, which would
+/// otherwise be elected without the writes that the master could not hand over.
 pub(super) fn best<'v, 'a>(voters: &Voters<'v, 'a>) -> Option<(&'v Seen<'a>, &'a NodeReport)> {
     let may_lead = |report: &NodeReport| match report.data {
         DataState::Live => true,
         // The source still has all data.
         _ if voters.follows && history_epoch(voters, report) == Epoch(0) => true,
+        _ if has_saved_data(voters, report) => voters.all_answer() || best_data(voters) == DataState::Live,
         DataState::Restored => voters.all_answer(),
         data => voters.all_answer() && data == best_data(voters),
     };
     // This includes former members: one of them may be the node with the newest acknowledged write.
     let eligible = voters.answering.iter().filter(|(_, report)| may_lead(report));
     eligible.max_by_key(|(seen, report)| rank(voters, seen, report)).copied()
+}
+
+/// Whether this node is a master that was shut down, and has returned with all its data. It has no keys if its
+/// last writes deleted them.
+fn has_saved_data(voters: &Voters<'_, '_>, report: &NodeReport) -> bool {
+    let stop = voters.view.config.and_then(|config| voters.view.stop(config));
+    report.data != DataState::Syncing
+        && stop.is_some_and(|stop| stop.master == report.id && stop.is_reached_by(report))
 }
 
 /// The responsive voters, from worst to best.
@@ -50,10 +60,10 @@ pub(super) fn history_epoch(voters: &Voters<'_, '_>, report: &NodeReport) -> Epo
 /// The sort key for candidates. Data recency comes first; everything else only breaks ties.
 fn rank(voters: &Voters<'_, '_>, seen: &Seen<'_>, report: &NodeReport) -> impl Ord + use<> {
     let ordinal = seen.node.ordinal;
-    let has_data = report.data >= DataState::Restored;
+    let has_data = report.data >= DataState::Restored || has_saved_data(voters, report);
     let (epoch, offset) = (history_epoch(voters, report), report.offset);
     let healthy = report.disk_error.is_none();
-    let stays = !seen.leaving() && !report.asked_to_yield && !seen.node.site.draining;
+    let stays = !seen.leaving() && !report.asked_to_yield && seen.has_stable_host();
     let current = seen.node.template == Template::Current;
     let wanted = voters.view.wants(ordinal);
     let asked = voters.view.is_asked(seen);

@@ -73,9 +73,8 @@ fn master_of<'v, 'a>(view: &'v View<'a>) -> Option<(&'v Seen<'a>, bool)> {
 /// requested.
 fn is_quiet(view: &View<'_>) -> bool {
     let stays = |seen: &Seen<'_>| {
-        let site = &seen.node.site;
         let runs = seen.answers && seen.node.presence == Presence::Running && !seen.leaving();
-        runs && !site.draining && seen.node.template == Template::Current
+        runs && seen.has_stable_host() && seen.node.template == Template::Current
     };
     view.index < view.spec.shards
         && master_of(view).is_some()

@@ -47,7 +47,7 @@ fn next(view: &View<'_>, config: &ShardConfig, report: &NodeReport, departure: D
     let wanted = wanted(view, config);
     let may = |seen: &Seen<'_>| match &departure {
         Departure::Asked { .. } => is(wanted, seen),
-        Departure::Draining { .. } => !seen.node.site.draining,
+        Departure::Draining { .. } => seen.has_stable_host(),
         Departure::Homing { .. } => may_come_home(view, seen, report),
         Departure::Crowded { .. } => seen.id() == view.calm,
         _ => true,
@@ -130,7 +130,7 @@ fn departure(
             .map(departure)
             .or_else(|| report.asked_to_yield.then(|| Departure::Yielding { master: name.clone() }))
             .or_else(|| {
-                let goes = master.node.site.draining && can(&|seen| !seen.node.site.draining);
+                let goes = master.node.site.draining && can(&|seen| seen.has_stable_host());
                 goes.then(|| Departure::Draining { master: name.clone() })
             })
             .or_else(|| rollout::departure(view, config, master, report))
@@ -158,7 +158,7 @@ fn is_away(view: &View<'_>, master: &Seen<'_>) -> bool {
 fn may_come_home(view: &View<'_>, seen: &Seen<'_>, master: &NodeReport) -> bool {
     let after = view.spec.preferred.as_ref().and_then(|preferred| preferred.failback_ms);
     let steady = after.is_some_and(|after| seen.node.site.steady_ms >= after) || master.paused;
-    view.prefers(seen) && !seen.node.site.draining && steady
+    view.prefers(seen) && seen.has_stable_host() && steady
 }
 
 fn is(one: Option<&Seen<'_>>, seen: &Seen<'_>) -> bool {
@@ -193,7 +193,8 @@ pub(super) fn wish_end(view: &View<'_>, config: &ShardConfig) -> Option<WishEnd>
 ///
 /// The successor must be in sync, able to write to its disk, and not about to stop. `wanted` is preferred,
 /// then nodes that external clients can reach, then nodes that are not temporary, then nodes in the
-/// preferred location, unless they lag far behind.
+/// preferred location, unless they lag far behind. A stopping master that accepts no more writes has little time
+/// left, and the preferred replica may never catch up, so any replica that has all its data comes first.
 fn successor<'v, 'a>(
     view: &'v View<'a>,
     config: &ShardConfig,
@@ -204,8 +205,9 @@ fn successor<'v, 'a>(
     let suits = |seen: &Seen<'_>, report: &NodeReport| {
         let near = master.offset.saturating_sub(report.offset) < MAX_LAG;
         let stays = seen.node.ordinal < view.spec.nodes_per_shard();
-        (!seen.node.site.draining, near && is_reached(seen), near && stays, near && view.prefers(seen))
+        (seen.has_stable_host(), near && is_reached(seen), near && stays, near && view.prefers(seen))
     };
+    let stop = view.stop(config).filter(|stop| master.leaving && stop.epoch == master.write_epoch);
     view.answering()
         .filter(|(seen, _)| may(seen))
         .filter(|(_, report)| report.id != config.master && config.member(report.id).is_some())
@@ -218,7 +220,8 @@ fn successor<'v, 'a>(
             (report.promised == config.epoch && streams) || is_begun(view, master, seen, report)
         })
         .max_by_key(|(seen, report)| {
-            (is(wanted, seen), suits(seen, report), report.offset, Reverse(seen.node.ordinal))
+            let has_all = stop.is_some() && report.offset >= master.offset;
+            (has_all, is(wanted, seen), suits(seen, report), report.offset, Reverse(seen.node.ordinal))
         })
 }
 

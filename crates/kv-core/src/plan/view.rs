@@ -7,6 +7,7 @@ use crate::plan::reason::{DiskError, Loss};
 use crate::shard::{Member, ShardConfig};
 use crate::slot::SlotSet;
 use crate::spec::{Home, PlannerSpec};
+use crate::stop::StopRecord;
 
 /// A shard, with its newest config.
 pub(super) struct View<'a> {
@@ -130,6 +131,11 @@ impl<'a> View<'a> {
             Some(Master::Serves(seen, report)) => Some((seen, *report)),
             _ => None,
         }
+    }
+
+    /// The stop record of the master in `config`, if there is one.
+    pub fn stop(&self, config: &ShardConfig) -> Option<&'a StopRecord> {
+        self.spec.stops.get(&self.index).filter(|stop| stop.master == config.master)
     }
 
     /// How many nodes the shard should have now.
@@ -271,6 +277,11 @@ impl<'a> Seen<'a> {
 
     pub fn id(&self) -> Option<NodeId> {
         self.report.map(|report| report.id)
+    }
+
+    /// Whether the node's host is neither being drained nor `NotReady`, so that a master could stay there.
+    pub fn has_stable_host(&self) -> bool {
+        !self.node.site.draining && !self.node.site.machine_silent
     }
 
     /// Whether the node is about to stop.

@@ -175,6 +175,7 @@ impl Model {
             rebalance: Rebalance::default(),
             durable: true,
             volumes: Default::default(),
+            stops: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

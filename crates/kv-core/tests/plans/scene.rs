@@ -5,6 +5,7 @@
 //! | `spec shards=1 replicas=2 topology=star\|chain\|tree:2 acknowledge=async\|semisync:1\|quorum:2 down-after=2000 durable=yes preferred=zone:eu:60000` | the spec |
 //! | `spec batch=100 at-once=2 paused=yes` | slots per batch, concurrent migrations, and whether rebalancing is paused |
 //! | `spec old-volumes=0,1 replacing=yes` | the nodes of shard 0 whose storage is outdated, and whether it has a temporary node for that reason |
+//! | `spec stop=0:1:120` | the stop record of shard 0: its master, epoch and offset. A trailing `:memory` means that the master has no persistence |
 //! | `spec single-server=refuse` | cross-slot clients do not block migration. `node 0 across-slots=5000 database=1`: the last cross-slot request was 5 s ago, and database 1 has keys |
 //! | `spec strategy=memory weights=1:3,2:2` | the rebalancing strategy and shard weights |
 //! | `shard 1 workload=3` | selects the shard for the following lines, and sets its workload's node count. `bound=500:0`: the operator may not vote against node 0 for 500 ms (`bound=500`: the lease holder is unknown). `witness=18:1`: it voted for node 1 in epoch 18. `wish=a-0-1`: a user requested this master. `forced=17`: a forced failover is allowed for epoch 17 |
@@ -48,6 +49,7 @@ use kv_core::shard::{ExternalAddress, Member, NodeAddress, ShardConfig};
 use kv_core::slot::{SlotSet, even_share};
 use kv_core::source::{Following, Source, Sources, Writers};
 use kv_core::spec::{Home, PlannerSpec, Preferred};
+use kv_core::stop::StopRecord;
 use kv_core::topology::Topology;
 
 use crate::groups::Groups;
@@ -79,6 +81,7 @@ impl Default for Scene {
             rebalance: Rebalance::default(),
             durable: true,
             volumes: Default::default(),
+            stops: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };
@@ -248,6 +251,13 @@ impl Scene {
                 "down-after" => self.spec.failover.down_after_ms = number(value),
                 "endpoints" => {
                     _ = self.spec.config.insert("cluster-preferred-endpoint-type".into(), value.into())
+                }
+                "stop" => {
+                    let words: Vec<_> = value.split(':').collect();
+                    let (master, epoch, offset) =
+                        (id(0, words[0]), Epoch(number(words[1])), number(words[2]));
+                    let is_persistent = words.get(3) != Some(&"memory");
+                    self.spec.stops.insert(0, StopRecord { epoch, offset, master, is_persistent });
                 }
                 "durable" => self.spec.durable = value == "yes",
                 "old-volumes" => {

@@ -87,7 +87,8 @@ async fn ensure(kind: &Kind, cluster: &str) -> Result<Container> {
     let pod = eventually("the client pod runs", START_WITHIN, async || {
         let pod = pods.get(NAME).await?;
         let status = pod.status.clone().unwrap_or_default();
-        let ready = status.conditions.iter().flatten().any(|c| c.type_ == "Ready" && c.status == "True");
+        // The pod's Ready condition is false while its kubelet is stopped, but the container still works.
+        let ready = status.container_statuses.iter().flatten().any(|container| container.ready);
         Ok(if ready { Ok(pod) } else { Err(format!("{:?} {:?}", status.phase, status.container_statuses)) })
     })
     .await?;

@@ -246,6 +246,15 @@ impl Fault {
         Ok(Self { end: ["unpause", node].map(str::to_owned).into() })
     }
 
+    /// Stops a Kubernetes node's kubelet. Its pods keep running.
+    ///
+    /// # Errors
+    /// If docker fails.
+    pub async fn stopped_kubelet(node: &str) -> Result<Self> {
+        docker(&["exec", node, "systemctl", "stop", "kubelet"]).await?;
+        Ok(Self { end: ["exec", node, "systemctl", "start", "kubelet"].map(str::to_owned).into() })
+    }
+
     /// Partitions a pod from all other pods. Kubelet probes still reach it.
     ///
     /// # Errors

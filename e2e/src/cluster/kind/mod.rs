@@ -241,6 +241,16 @@ impl Kind {
         client::ask(self, &self.name, &format!("{ip}:6379"), command).await
     }
 
+    /// Like [`Kind::ask`], through a new connection to the cluster IP of the `NAME-master` Service.
+    ///
+    /// # Errors
+    /// If the Service cannot be reached, or the master replies with an error.
+    pub async fn ask_master_service(&self, command: &[&str]) -> Result<String> {
+        let services = self.api::<k8s_openapi::api::core::v1::Service>();
+        let spec = services.get(&format!("{}-master", self.name)).await?.spec.unwrap_or_default();
+        client::ask(self, &self.name, &format!("{}:6379", spec.cluster_ip.unwrap_or_default()), command).await
+    }
+
     fn watch(&mut self) {
         if self.watcher.is_some() {
             return;

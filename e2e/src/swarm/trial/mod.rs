@@ -301,6 +301,9 @@ impl Trial<'_> {
                     .flush(&promoted.unwrap_or(&self.main).endpoint, round.target % self.plan.databases())
                     .await
             }
+            Some(Feature::StopMaster) if self.main.replicas() > 0 && self.plan.partitions_replicas(round) => {
+                faults::stop_master_without_replicas(&self.main, round.target).await
+            }
             Some(fault) => {
                 let peer = self.peer.iter().filter(|_| fault == Feature::KillMaster && self.plan.kills_peer);
                 for site in peer.chain([&self.main]) {

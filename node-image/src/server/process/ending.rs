@@ -4,9 +4,12 @@
 use std::time::{Duration, Instant};
 
 use kv_core::control::NodeState;
+use kv_core::id::NodeId;
+use kv_core::opinion::Trouble;
 use kv_core::shard::Role;
+use kv_core::stop::StopRecord;
 
-use super::leaving::{Duty, Leave, NO_SHUTDOWN, Patience};
+use super::leaving::{Duty, Handover, Leave, NO_SHUTDOWN, Patience};
 use super::service;
 use crate::persist::save::SaveError;
 use crate::replication::Feed;
@@ -58,6 +61,11 @@ impl Ending {
         Some(until.saturating_duration_since(now).as_millis())
     }
 
+    /// Whether this node is a master that is shutting down and accepts no more writes.
+    pub(crate) fn has_stopped_writes(&self) -> bool {
+        matches!(self, Ending::Leaving { leave, .. } if leave.has_stopped_writes())
+    }
+
     /// Whether this node is shutting down and clients should connect elsewhere. False while it is still the
     /// master, since clients have no alternative.
     pub(in crate::server) fn rejects_connections(&self) -> bool {
@@ -67,12 +75,18 @@ impl Ending {
 
 /// This node's remaining responsibility in its shard. A master in the middle of a switchover still counts
 /// as the master: exiting now would cut off the stream, and paused clients could not be redirected.
-fn duty(clients: &Clients, routing: &Routing, lease: &Lease) -> Duty {
-    let others = routing.config().is_some_and(|config| config.members.len() > 1);
+///
+/// A replica that is not connected can still become the successor if it responds, for example further down a
+/// chain. A master without persistence also waits for unresponsive replicas, since its data would be lost.
+fn duty(clients: &Clients, routing: &Routing, lease: &Lease, is_persistent: bool) -> Duty {
+    let others = has_other_members(routing);
+    let may_connect =
+        || running_peers(routing, lease).any(|id| !is_persistent || lease.trouble(id).is_none());
     match routing.state() {
         _ if !routing.is_managed() => Duty::None,
         NodeState::Master if others && has_successor(clients, lease, Feed::online) => Duty::Lead,
         NodeState::Master if others && has_successor(clients, lease, Feed::is_filled) => Duty::Fill,
+        NodeState::Master if may_connect() => Duty::Lead,
         NodeState::Master => Duty::Alone,
         NodeState::Fenced if routing.role() == Some(Role::Master) && others => Duty::Lead,
         NodeState::Fenced | NodeState::Blank | NodeState::Joining | NodeState::Replica => Duty::None,
@@ -82,8 +96,23 @@ fn duty(clients: &Clients, routing: &Routing, lease: &Lease) -> Duty {
 /// Whether this node has a replica in its shard that is not shutting down too. `is_fed` selects the
 /// replication states that qualify.
 fn has_successor(clients: &Clients, lease: &Lease, is_fed: impl Fn(&Feed) -> bool) -> bool {
-    let stays = |id| lease.report_of(id).is_none_or(|(report, _)| !report.leaving);
-    clients.feeds().any(|(_, feed)| is_fed(feed) && feed.node.is_some_and(stays))
+    clients.feeds().any(|(_, feed)| is_fed(feed) && feed.node.is_some_and(|id| stays(lease, id)))
+}
+
+fn stays(lease: &Lease, id: NodeId) -> bool {
+    lease.report_of(id).is_none_or(|(report, _)| !report.leaving)
+}
+
+fn has_other_members(routing: &Routing) -> bool {
+    routing.is_managed() && routing.config().is_some_and(|config| config.members.len() > 1)
+}
+
+/// The other members of a managed shard that are not known to have exited or to be shutting down.
+fn running_peers(routing: &Routing, lease: &Lease) -> impl Iterator<Item = NodeId> {
+    let members =
+        routing.config().filter(|_| routing.is_managed()).into_iter().flat_map(|config| &config.members);
+    let runs = move |id: &NodeId| stays(lease, *id) && lease.trouble(*id) != Some(Trouble::Ended);
+    members.map(|member| member.id).filter(move |id| *id != routing.id()).filter(runs)
 }
 
 /// Whether clients may still be routed to this node even though the cluster has other nodes.
@@ -166,11 +195,13 @@ impl Server {
     /// Delays the shutdown if there is something to wait for. Returns false if there is not, or if a shutdown
     /// is already in progress.
     fn go_on(&mut self, save: Option<bool>, patience: Patience) -> bool {
-        let duty = duty(&self.clients, &self.routing, &self.shard.lease);
+        let duty = duty(&self.clients, &self.routing, &self.shard.lease, self.is_persistent(save));
+        let may_be_replaced = running_peers(&self.routing, &self.shard.lease).next().is_some();
         let lingers = !patience.linger.is_zero() && is_sought(&self.routing);
         let text = match duty {
             Duty::Lead => "waiting for a replica to take over",
             Duty::Fill => "waiting for a replica to sync and take over",
+            Duty::Alone if may_be_replaced => "no replica is reachable",
             Duty::Alone | Duty::None if lingers => "serving until clients are routed elsewhere",
             Duty::Alone | Duty::None => return false,
         };
@@ -178,9 +209,47 @@ impl Server {
             return false;
         }
         notice!("Shutdown requested: {text}...");
-        self.set_ending(Ending::Leaving { leave: Leave::new(self.clock.instant, duty, patience), save });
+        let mut leave = Leave::new(self.clock.instant, duty, patience);
+        self.watch_handover(&mut leave, save);
+        self.set_ending(Ending::Leaving { leave, save });
         self.publish();
         true
+    }
+
+    /// Whether this node will still have its data after a restart.
+    fn is_persistent(&self, save: Option<bool>) -> bool {
+        self.config.settings.bool("appendonly") || save.unwrap_or(!self.tunables.save_points.is_empty())
+    }
+
+    /// Checks whether a replica of a stopping master keeps up, and publishes the stop record once the master
+    /// accepts no more writes. A master that replicates from an external source has no writes of its own.
+    fn watch_handover(&mut self, leave: &mut Leave, save: Option<bool>) {
+        let is_master = self.routing.state() == NodeState::Master && self.replication.link().is_none();
+        if !is_master || !has_other_members(&self.routing) {
+            return;
+        }
+        let replicas = self.clients.feeds().filter(|(_, feed)| feed.online() && feed.node.is_some());
+        let handover = Handover {
+            offset: self.log.offset(),
+            data_offset: self.log.data_offset(),
+            acknowledged: replicas.map(|(_, feed)| feed.acked).max().unwrap_or(0),
+            is_switching_over: self.pauses.has(PauseReason::Switchover),
+            is_persistent: self.is_persistent(save),
+        };
+        if leave.observe(self.clock.instant, handover) {
+            self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
+        }
+        if leave.has_stopped_writes() {
+            if !self.ending.has_stopped_writes() {
+                notice!("No replica has taken over yet: pausing writes until one does or this node exits");
+            }
+            self.shard.record_stop(StopRecord {
+                epoch: self.routing.write_epoch(),
+                offset: handover.data_offset,
+                master: self.routing.id(),
+                is_persistent: handover.is_persistent,
+            });
+        }
     }
 
     /// Called when the save triggered by a signal fails. The process keeps running so that no data is lost.
@@ -232,11 +301,16 @@ impl Server {
         }
     }
 
-    /// Enters a shutdown phase. Writes are paused from the final save onwards.
+    /// Enters a shutdown phase. Writes are paused from the final save onwards, or earlier if a master cannot
+    /// hand them over.
     pub(in crate::server) fn set_ending(&mut self, ending: Ending) {
         self.ending = ending;
         let (reason, now) = (PauseReason::Shutdown, self.clock.instant);
         match ending {
+            Ending::Leaving { leave, .. } if leave.has_stopped_writes() => {
+                self.pauses.begin(reason, PauseScope::Stream, None, now);
+            }
+            Ending::Leaving { .. } if self.pauses.has(reason) => self.resume(reason),
             Ending::No | Ending::Leaving { .. } => _ = self.pauses.end(reason, now),
             Ending::Draining(until) => self.pauses.begin(reason, PauseScope::Stream, Some(until), now),
             Ending::Now { .. } => self.pauses.begin(reason, PauseScope::Stream, None, now),
@@ -266,13 +340,14 @@ impl Server {
         let duty = if has_offered && is_switching_over {
             Duty::Lead
         } else {
-            duty(&self.clients, &self.routing, &self.shard.lease)
+            duty(&self.clients, &self.routing, &self.shard.lease, self.is_persistent(save))
         };
         if duty == Duty::None && leave.duty() != duty {
             notice!("This node is no longer serving as master");
         }
-        let over = leave.is_over(self.clock.instant, duty);
-        if !over {
+        leave.set_duty(self.clock.instant, duty);
+        self.watch_handover(&mut leave, save);
+        if !leave.is_over(self.clock.instant) {
             self.set_ending(Ending::Leaving { leave, save });
         } else if has_offered {
             warning!("No replica took over in time");

@@ -1,5 +1,5 @@
-//! Decides when a node may exit after a shutdown request. The node waits until another node has taken over as
-//! master, if one can, and until clients are no longer routed to it.
+//! Decides when a node may exit after a shutdown request, and when a master stops accepting writes. The node
+//! waits until another node has taken over as master, if one can, and until clients are no longer routed to it.
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +9,12 @@ pub(crate) const NO_SHUTDOWN: &str = "ERR Errors trying to SHUTDOWN. Check logs.
 /// Minimum time that a former master stays up to redirect its clients.
 const LEAST: Duration = Duration::from_millis(100);
 
-/// How long a master without a possible successor waits for one to return.
+/// How long a master without a possible successor waits for one to return. The operator and the other nodes
+/// read its stop record meanwhile.
 const ALONE: Duration = Duration::from_secs(1);
+
+/// How long a stopping master accepts writes while no replica confirms them.
+const UNCONFIRMED: Duration = Duration::from_millis(300);
 
 /// A node's remaining responsibility in its shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +40,21 @@ pub struct Patience {
     pub linger: Duration,
 }
 
+/// The state of replication at a stopping master whose shard has other nodes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Handover {
+    /// The end of the replication stream.
+    pub offset: u64,
+    /// The offset just after the last write.
+    pub data_offset: u64,
+    /// The highest offset that a connected replica has acknowledged, or 0.
+    pub acknowledged: u64,
+    /// Whether writes are paused for a switchover.
+    pub is_switching_over: bool,
+    /// Whether the master will still have its data after a restart.
+    pub is_persistent: bool,
+}
+
 /// State of a pending shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leave {
@@ -43,13 +62,29 @@ pub struct Leave {
     patience: Patience,
     /// The node's current responsibility in its shard, and when that responsibility started.
     duty: (Duty, Instant),
+    /// The offset that a replica has been asked to acknowledge, and when. `None` before the first request.
+    awaited: Option<(u64, Instant)>,
+    /// The highest acknowledged offset so far.
+    acknowledged: u64,
+    /// The last time at which it was worth waiting for the replicas to catch up.
+    catching_up: Instant,
+    has_stopped_writes: bool,
     /// Whether an unmanaged node exits even if saving fails.
     pub(super) is_forced: bool,
 }
 
 impl Leave {
     pub(in crate::server) fn new(asked: Instant, duty: Duty, patience: Patience) -> Self {
-        Self { asked, patience, duty: (duty, asked), is_forced: false }
+        Self {
+            asked,
+            patience,
+            duty: (duty, asked),
+            awaited: None,
+            acknowledged: 0,
+            catching_up: asked,
+            has_stopped_writes: false,
+            is_forced: false,
+        }
     }
 
     /// The node's last known responsibility in its shard.
@@ -57,20 +92,56 @@ impl Leave {
         self.duty.0
     }
 
-    /// Records the node's current responsibility in its shard and returns whether the node may exit now.
-    pub(in crate::server) fn is_over(&mut self, now: Instant, duty: Duty) -> bool {
+    /// Whether this node is a master that accepts no more writes, so that its replicas can catch up.
+    pub(super) fn has_stopped_writes(&self) -> bool {
+        self.has_stopped_writes && self.duty() != Duty::None
+    }
+
+    /// Records the node's current responsibility in its shard.
+    pub(super) fn set_duty(&mut self, now: Instant, duty: Duty) {
         if self.duty.0 != duty {
             self.duty = (duty, now);
         }
-        let (since, Patience { handover, grace, linger }) = (self.duty.1, self.patience);
+    }
+
+    /// Records the state of replication. Returns whether to ask the replicas for an acknowledgement.
+    ///
+    /// Writes continue while a replica keeps up, so that clients notice only the switchover itself. They stop
+    /// halfway to the deadline at the latest, which leaves time to replicate the rest.
+    pub(super) fn observe(&mut self, now: Instant, handover: Handover) -> bool {
+        let Handover { offset, data_offset, acknowledged, is_switching_over, is_persistent } = handover;
+        let has_advanced = acknowledged > self.acknowledged;
+        self.acknowledged = self.acknowledged.max(acknowledged);
+        // Without persistence, exiting would destroy the writes that no replica has.
+        if self.has_stopped_writes && acknowledged < data_offset && (has_advanced || !is_persistent) {
+            self.catching_up = now;
+        }
+        let keeps_up = self.awaited.is_none_or(|(awaited, _)| {
+            self.duty() == Duty::Fill || (acknowledged >= awaited && !is_switching_over)
+        });
+        if keeps_up {
+            self.awaited = Some((offset, now));
+        }
+        let is_overdue = self.awaited.is_some_and(|(_, since)| now >= since + UNCONFIRMED);
+        let is_half_over = now - self.asked >= self.deadline().saturating_duration_since(now);
+        self.has_stopped_writes |= is_overdue || is_half_over || self.duty() == Duty::Alone;
+        keeps_up && !self.has_stopped_writes
+    }
+
+    /// Whether the node may exit now.
+    pub(super) fn is_over(&self, now: Instant) -> bool {
+        now >= self.deadline()
+    }
+
+    fn deadline(&self) -> Instant {
+        let ((duty, since), Patience { handover, grace, linger }) = (self.duty, self.patience);
         let latest = self.asked + grace.max(handover);
-        let end = match duty {
-            Duty::Lead => (since + handover).min(latest),
+        match duty {
+            Duty::Lead => (since.max(self.catching_up) + handover).min(latest),
             Duty::Fill => latest,
             Duty::Alone => (since + ALONE).max(self.asked + linger).min(latest),
             Duty::None => since + linger.max(LEAST),
-        };
-        now >= end
+        }
     }
 }
 
@@ -84,15 +155,16 @@ mod tests {
         linger: Duration::from_millis(2500),
     };
 
-    const ELSEWHERE: Patience = Patience { grace: KUBERNETES.handover, linger: Duration::ZERO, ..KUBERNETES };
+    const ELSEWHERE: Patience = Patience { linger: Duration::ZERO, ..KUBERNETES };
 
     /// Returns the time in milliseconds until the node exits. `duties` lists each duty with its start time.
     fn ends_after(patience: Patience, duties: &[(u64, Duty)]) -> u64 {
         let start = Instant::now();
         let mut leave = Leave::new(start, duties[0].1, patience);
         let over = (0..60_000).step_by(100).find(|millis| {
-            let duty = duties.iter().rfind(|(from, _)| from <= millis).map(|(_, duty)| *duty);
-            leave.is_over(start + Duration::from_millis(*millis), duty.unwrap())
+            let now = start + Duration::from_millis(*millis);
+            leave.set_duty(now, duties.iter().rfind(|(from, _)| from <= millis).unwrap().1);
+            leave.is_over(now)
         });
         over.unwrap()
     }
@@ -113,12 +185,46 @@ mod tests {
             (&[(0, Lead), (5000, Alone)], 6000, 6000),
             (&[(0, Lead), (5000, Alone), (5500, Lead), (6000, None)], 8500, 6100),
             // A replica is doing its initial sync, which can take a long time.
-            (&[(0, Fill), (20_000, Lead), (20_500, None)], 23_000, 10_000),
-            (&[(0, Fill)], 25_000, 10_000),
+            (&[(0, Fill), (20_000, Lead), (20_500, None)], 23_000, 20_600),
+            (&[(0, Fill)], 25_000, 25_000),
         ];
         for (duties, kubernetes, elsewhere) in cases {
             assert_eq!(ends_after(KUBERNETES, duties), kubernetes, "{duties:?}");
             assert_eq!(ends_after(ELSEWHERE, duties), elsewhere, "{duties:?}");
         }
+    }
+
+    /// Simulates a master that nobody replaces. It starts at offset 10,000 and writes one byte per millisecond.
+    /// `acknowledged` gives the replica's offset at a time. Returns when writes stop and when the node exits.
+    fn stops_and_exits(duty: Duty, is_persistent: bool, acknowledged: fn(u64) -> u64) -> (u64, u64) {
+        let start = Instant::now();
+        let (mut leave, mut stopped) = (Leave::new(start, duty, KUBERNETES), None);
+        let exit = (0..60_000).step_by(100).find(|&millis| {
+            let (now, offset) = (start + Duration::from_millis(millis), 10_000 + stopped.unwrap_or(millis));
+            let acknowledged = acknowledged(millis).min(offset);
+            let is_switching_over = false;
+            leave.observe(
+                now,
+                Handover { offset, data_offset: offset, acknowledged, is_switching_over, is_persistent },
+            );
+            stopped = stopped.or(leave.has_stopped_writes().then_some(millis));
+            leave.is_over(now)
+        });
+        (stopped.unwrap(), exit.unwrap())
+    }
+
+    #[test]
+    fn a_master_accepts_writes_only_while_a_replica_keeps_up() {
+        assert_eq!(stops_and_exits(Duty::Lead, true, |millis| 9900 + millis), (5000, 10_000));
+        assert_eq!(stops_and_exits(Duty::Lead, true, |millis| 9900 + millis.min(1000)), (1300, 10_000));
+        assert_eq!(stops_and_exits(Duty::Fill, true, |_| 0), (12_500, 25_000));
+        assert_eq!(stops_and_exits(Duty::Alone, true, |_| 0), (0, 2500));
+    }
+
+    #[test]
+    fn a_master_waits_longer_if_a_replica_advances_or_the_data_would_be_lost() {
+        assert_eq!(stops_and_exits(Duty::Lead, true, |_| 5000), (300, 10_000));
+        assert_eq!(stops_and_exits(Duty::Lead, true, |millis| millis / 4), (300, 25_000));
+        assert_eq!(stops_and_exits(Duty::Lead, false, |_| 5000), (300, 25_000));
     }
 }

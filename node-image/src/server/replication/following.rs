@@ -467,8 +467,7 @@ impl Server {
     /// Replicates from the upstream in the shard configuration, using its address from the cluster map if
     /// known.
     pub(crate) fn follow_configured_parent(&mut self) {
-        let id = self.routing.id();
-        let Some(parent) = self.routing.config().and_then(|config| config.member(id)?.parent) else { return };
+        let Some(parent) = self.shard.lease.upstream(&self.routing) else { return };
         let address = self.routing.addresses(parent).into_iter().next().unwrap_or_default();
         match &mut self.replication.link {
             Some(link) if link.parent == Some(parent) => {

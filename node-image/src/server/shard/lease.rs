@@ -15,7 +15,7 @@ use crate::command::CommandError;
 use crate::heartbeat::{Heartbeats, Membership};
 use crate::outside::{Address, Login};
 use crate::peers::{Answer, Peers, Target, clock_ms};
-use crate::propose::{self, Proposal, Proposed};
+use crate::propose::{self, Proposal, Proposed, Stored};
 use crate::replication::ParentLink;
 use crate::server::replication::Replication;
 use crate::server::write_log::Log;
@@ -67,6 +67,8 @@ pub struct Lease {
     asked: Option<(Role, u64)>,
     /// When the master first reported that it is shutting down or has been asked to switch over.
     leaving_since: Option<u64>,
+    /// The epoch in which this node replicates directly from its master, regardless of the topology.
+    direct_in: Option<Epoch>,
     /// When this node accepted a config with a new master.
     changed: Option<u64>,
     /// When this node first accepted writes in its current term as master, in Unix milliseconds.
@@ -133,8 +135,16 @@ impl Lease {
         self.reports.get(&id)
     }
 
+    /// The node that this replica should replicate from. Once a stopping master accepts no more writes, every
+    /// replica that can reach it connects directly, because a replica in between may be what delays the handover.
+    pub(in crate::server) fn upstream(&self, routing: &Routing) -> Option<NodeId> {
+        let config = routing.config()?;
+        let parent = config.member(routing.id())?.parent?;
+        Some(if self.direct_in == Some(config.epoch) { config.master } else { parent })
+    }
+
     /// Why the last poll of a peer failed, or `None` if it succeeded.
-    pub(super) fn trouble(&self, id: NodeId) -> Option<Trouble> {
+    pub(in crate::server) fn trouble(&self, id: NodeId) -> Option<Trouble> {
         self.troubles.get(&id).copied()
     }
 
@@ -471,8 +481,11 @@ impl Server {
         let proposal = Proposal { config: config.clone(), addresses, silent_ms, unserved_ms, by };
         let mailbox = self.mailbox();
         self.shard.lease.propose_at = now + patience;
-        let files = self.config.settings.bool("appendonly");
-        match propose::start_with(proposal, files, move |outcome, election| {
+        let stored = Stored {
+            has_files: self.config.settings.bool("appendonly"),
+            stop: self.shard.stop_record(&self.routing),
+        };
+        match propose::start_with(proposal, stored, move |outcome, election| {
             mailbox.send(Event::Proposed(outcome, election))
         }) {
             Ok(()) => {
@@ -542,20 +555,37 @@ impl Server {
         if report.id != answer.id || report.uid != identity.uid || report.shard != identity.shard {
             return;
         }
-        self.shard.terms.merge(&answer.terms);
+        self.shard.terms.merge(&answer.extension.terms);
+        self.shard.terms.merge_stop(answer.extension.stop);
         let accepted = report.config.as_ref().map(|config| config.epoch);
         let same = answer.epoch == config.epoch && accepted == Some(config.epoch);
         if same && (report.promised == config.epoch || report.renewing) {
             self.shard.lease.granted.insert(answer.id, answer.asked_ms);
         }
-        if report.id == config.master {
+        let (is_master, down_after_ms) = (report.id == config.master, config.failover.down_after_ms);
+        if is_master {
             let leaving = (report.leaving || report.asked_to_yield) && report.state == NodeState::Master;
             let since = self.shard.lease.leaving_since.unwrap_or(answer.asked_ms);
             self.shard.lease.leaving_since = leaving.then_some(since);
         }
+        let has_stopped =
+            report.leaving && answer.extension.stop.is_some_and(|stop| stop.master == report.id);
+        let direct_in = (has_stopped && same).then_some(config.epoch);
+        if is_master
+            && std::mem::replace(&mut self.shard.lease.direct_in, direct_in) != direct_in
+            && self.routing.state() == NodeState::Replica
+        {
+            self.follow_configured_parent();
+            self.attach_now();
+        }
         self.replication.note_freshness(&self.log, &self.routing, &report, answer.asked_ms);
         self.shard.lease.note_caught_up(&mut self.routing, &self.log, &self.replication, &report);
-        self.shard.lease.reports.insert(answer.id, (*report, answer.asked_ms));
+        let previous = self.shard.lease.reports.insert(answer.id, (*report, answer.asked_ms));
+        if previous.is_some_and(|(_, asked)| clock_ms().saturating_sub(asked) >= down_after_ms) && !is_master
+        {
+            // The operator may have a stop record that neither node received while they were out of contact.
+            self.shard.lease.propose_at = self.shard.lease.propose_at.max(clock_ms() + ALONE_MS);
+        }
         self.count_lease();
     }
 

@@ -1,7 +1,8 @@
-//! The points at which the server records the start and the end of its terms as master.
+//! The points at which the server records the start and the end of its terms as master, and its stop record.
 
 use kv_core::control::DataState;
 use kv_core::shard::Role;
+use kv_core::stop::StopRecord;
 use kv_core::terms::{Position, Predecessor, Term};
 
 use super::Shard;
@@ -45,6 +46,16 @@ impl Shard {
                 end: None,
             });
         }
+    }
+
+    /// The latest known stop record, unless this node's data belongs to a later epoch.
+    pub(crate) fn stop_record(&self, routing: &Routing) -> Option<StopRecord> {
+        self.terms.stop().filter(|stop| stop.epoch >= routing.write_epoch())
+    }
+
+    /// See [`TermLog::merge_stop`].
+    pub(crate) fn record_stop(&mut self, stop: StopRecord) {
+        self.terms.merge_stop(Some(stop));
     }
 
     /// See [`TermLog::end`].

@@ -9,6 +9,7 @@ use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::advice::Constraints;
 use kv_core::key_groups::protocol::{Count, Order, Report};
 use kv_core::pulse::{Answer, ReportExtension};
+use kv_core::stop::StopRecord;
 use kv_core::users::DEFAULT;
 use kv_wire::client::Error;
 use kv_wire::{Command, Value};
@@ -75,6 +76,14 @@ impl NodeClient {
             Err(ClientError::Protocol { why, .. }) if why.starts_with("ERR") => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Sends a master's stop record. Older nodes reject it, and the next report shows whether it has arrived.
+    pub(in crate::engine) async fn send_stop_record(&self, shard: u16, stop: &StopRecord) {
+        let (Some(line), Ok(text)) = (self.open_line().await, serde_json::to_vec(stop)) else { return };
+        let mut command = Command::new("KV STOPPED");
+        command.arg(&self.uid.0).arg(shard).bytes(&text);
+        let _ = line.call(&command.finish(), CHANGE_TIMEOUT).await;
     }
 
     /// Sends a command that older nodes may reject, and returns `None` if there is no valid reply. A failure does not

@@ -24,9 +24,6 @@ use super::running;
 /// waiting for a successor.
 const INSIST: Duration = Duration::from_millis(100);
 
-/// How long a node may take to stop before it is killed.
-const PATIENCE: Duration = Duration::from_secs(15);
-
 /// Size in bytes above which a node's log is rotated.
 pub(super) const LOG_MAX: u64 = 64 << 20;
 
@@ -294,7 +291,7 @@ pub async fn stop_at_once(mut process: Process) {
 
 /// Stops a process. Repeats the signal if the whole cluster stops, and kills the process if it takes too long.
 pub(super) async fn stop(process: &mut Process, order: &mut watch::Receiver<Order>) -> String {
-    let deadline = sleep(PATIENCE);
+    let deadline = sleep(kv_core::control::STOP_GRACE);
     tokio::pin!(deadline);
     process.signal(Signal::TERM);
     let mut insist = interval(INSIST);

@@ -75,16 +75,28 @@ pub(super) fn check_election(
     let known = |former: &Member| facts.heard_from(former.id).is_some() || facts.replaced(former);
     let all_answer = answering.len() == total && old.former.iter().all(known);
     let of_source = old.source.is_some() && master.write_epoch == Epoch(0);
+    let position = (master.write_epoch, master.offset);
+    let stop = facts.spec.stops.get(&old.shard).filter(|stop| stop.master == old.master);
+    let has_returned =
+        stop.is_some_and(|stop| stop.master == master.id && position >= (stop.epoch, stop.offset));
+    let outranks_live = has_returned && answering.iter().any(|other| other.data == DataState::Live);
     rules.must(
-        master.data == DataState::Live || all_answer || of_source,
+        master.data == DataState::Live || all_answer || of_source || outranks_live,
         "a node with restored data may be elected only if all voters respond",
+    );
+    let is_behind = stop.is_some_and(|stop| stop.is_persistent && position < (stop.epoch, stop.offset));
+    let is_away =
+        old.member(old.master).is_some_and(|old| facts.heard_from(old.id).is_none() && !facts.replaced(old));
+    rules.must(
+        !is_behind || !is_away || old.holds_replies(),
+        "no replica may replace a stopped master whose volume has more data",
     );
     for other in answering {
         // A node with restored data is elected only if all voters respond (see above). Its data may then be
         // newer than other nodes' live data.
         let trust = |report: &NodeReport| report.data.min(DataState::Restored);
         rules.must(
-            trust(other) <= trust(master),
+            trust(other) <= trust(master) || has_returned,
             "no member may have more trustworthy data than the new master",
         );
         // The offset is meaningless for a node that was in a full resync when its upstream was lost.

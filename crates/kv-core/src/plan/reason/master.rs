@@ -124,8 +124,8 @@ pub enum Departure {
         /// The master.
         master: String,
     },
-    /// The master's host is being drained.
-    #[error("the Kubernetes node running the master {master} is being drained")]
+    /// The master's host is being drained, or is `NotReady`.
+    #[error("the Kubernetes node running the master {master} is being drained or is not Ready")]
     Draining {
         /// The master.
         master: String,

@@ -254,7 +254,13 @@ impl DesiredCluster {
     fn service_of(&self, name: String, role: &str, template: Option<&ServiceTemplate>) -> Built {
         let mut selector = names::selector(&self.name, Some(0));
         names::merge(&mut selector, json!({ names::ROLE: role }));
-        self.service(name, json!({ "selector": selector }), template)
+        let mut spec = json!({ "selector": selector });
+        if role == "master" {
+            // Kubernetes marks pods as not ready when their kubelet stops reporting, even if they keep serving.
+            // There is no other master to route to, and the label moves if this one fails.
+            names::merge(&mut spec, json!({ "publishNotReadyAddresses": true }));
+        }
+        self.service(name, spec, template)
     }
 
     fn nodes_service(&self) -> Built {
