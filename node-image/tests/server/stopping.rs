@@ -216,10 +216,34 @@ fn a_stopping_master_pauses_writes_until_its_slow_replica_has_taken_over() {
 
     b.signal(Signal::CONT);
     until("the replica has caught up", || b.report().offset == a.report().offset);
-    a.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
+    assert!(!a.report().takes_writes());
     switch_over(a, b);
     assert_eq!(writer.read(), format!("-MOVED 15495 127.0.0.1:{}", b.port));
     assert_eq!(b.report().keys, 2);
+}
+
+#[test]
+fn a_master_publishes_its_stop_record_even_if_its_replica_seems_to_have_exited() {
+    let (mut a, b) = shard(&[]);
+    drop(b);
+    until("connections are refused", || a.report().peers.iter().any(|peer| peer.trouble.is_some()));
+    a.stop();
+    a.restart();
+    assert_eq!(stop_record(&a)["master"], a.report().id.to_string());
+}
+
+#[test]
+fn a_stopping_master_without_persistence_waits_for_a_restarting_replica() {
+    let (a, mut b) = shard(&["--save", "", "--kv-handover-timeout", LONG]);
+    let () = a.run(&["SET", "a", "1"]).unwrap();
+    b.kill();
+    until("connections are refused", || a.report().peers.iter().any(|peer| peer.trouble.is_some()));
+    a.signal(Signal::TERM);
+    until("writes are paused", || a.report().paused);
+    assert!(a.log().contains("waiting for a replica to take over"), "{}", a.log());
+    b.restart();
+    tell_map_at(&[&a, &b], &a.report().config.unwrap(), &[]);
+    until("the replica has the data", || b.report().keys == 1);
 }
 
 #[test]

@@ -78,6 +78,7 @@ mod stops;
 mod tiering;
 mod tls;
 mod transitions;
+mod unseen_stops;
 mod usage;
 mod users;
 mod writer_id;
@@ -187,6 +188,7 @@ pub(crate) struct ClusterEngine<P: Platform + 'static> {
     losses: Losses,
     /// The stop records of masters that have no successor yet.
     stops: stops::Stops,
+    unseen_stops: unseen_stops::UnseenStops,
     hosts: hosts::NotReadyHosts,
     /// The nodes that have been queried about damaged files.
     damage: damage::Asked,
@@ -249,6 +251,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             proxies: Proxies::new(Arc::clone(&wake)).needed(provider.needs_proxies(), before),
             losses: Losses::of(before, &annotations),
             stops: stops::Stops::new(),
+            unseen_stops: unseen_stops::UnseenStops::new(Instant::now()),
             hosts: hosts::NotReadyHosts::default(),
             damage: damage::Asked::new(),
             usage: Usage::of(before),
@@ -351,6 +354,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         settling::hold_back(&mut observed, &self.provider.settling_nodes(), &wanted.spec);
         let refusals = self.fit_data(wanted, &observed);
         let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &inventory, &mut observed);
+        self.unseen_stops.delay_elections(&wanted.spec, &observed, &mut plan, Instant::now());
         self.tend_backups(wanted, &observed, &mut plan);
         for shard in &plan.shards {
             tracing::debug!(shard = shard.index, step = ?shard.step, "planned");

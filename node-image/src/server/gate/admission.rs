@@ -153,6 +153,11 @@ impl Server {
             Verdict::Run if commands.any(|(spec, args)| self.shard.migrations.hold(spec, args)) => {
                 Verdict::Hold
             }
+            // This pause can last for seconds. A proxy retries the request, whereas holding it would also block
+            // the reads of other clients on the shared connection.
+            Verdict::Hold if client.is_proxy && self.ending.has_stopped_writes() => {
+                Verdict::Redirect(cluster_down())
+            }
             other => other,
         }
     }
@@ -294,7 +299,7 @@ impl Server {
             }
             Route::Between if self.shard.moves.awaits_owner(self.clock.instant) => Verdict::Hold,
             Route::Between => Verdict::Redirect(between_shards()),
-            Route::Hold if self.pauses.has(PauseReason::Switchover) => Verdict::Hold,
+            Route::Hold if self.pauses.is_handing_over() => Verdict::Hold,
             Route::Hold => Verdict::Redirect(cluster_down()),
             Route::Elsewhere(text) => Verdict::Redirect(CommandError::text(text)),
         }
@@ -354,7 +359,7 @@ impl Server {
             self.gate.durability.is_former_master(&self.routing),
             self.shard.lease.blocks_reads(&self.routing),
         ) {
-            (true, _) if self.pauses.has(PauseReason::Switchover) => Verdict::Hold,
+            (true, _) if self.pauses.is_handing_over() => Verdict::Hold,
             (true, _) => Verdict::Redirect(cluster_down()),
             (_, true) if self.shard.isolated() => Verdict::Refuse(isolated()),
             (_, true) => Verdict::Hold,

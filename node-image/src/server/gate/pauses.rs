@@ -176,6 +176,12 @@ impl Pauses {
         self.deadline(reason).is_some_and(|deadline| now >= deadline)
     }
 
+    /// Whether a master has paused writes so that a replica can take over, on request or because it is stopping.
+    #[inline]
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.has(PauseReason::Switchover) || self.has(PauseReason::Shutdown)
+    }
+
     /// Whether writes to this slot in particular are paused.
     #[inline]
     pub(crate) fn blocks_slot(&self, slot: Slot) -> bool {

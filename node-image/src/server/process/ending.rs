@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use kv_core::control::NodeState;
 use kv_core::id::NodeId;
-use kv_core::opinion::Trouble;
 use kv_core::shard::Role;
 use kv_core::stop::StopRecord;
 
@@ -77,11 +76,14 @@ impl Ending {
 /// as the master: exiting now would cut off the stream, and paused clients could not be redirected.
 ///
 /// A replica that is not connected can still become the successor if it responds, for example further down a
-/// chain. A master without persistence also waits for unresponsive replicas, since its data would be lost.
-fn duty(clients: &Clients, routing: &Routing, lease: &Lease, is_persistent: bool) -> Duty {
+/// chain. If exiting `destroys_data`, the master also waits for replicas that are down or unreachable.
+fn duty(clients: &Clients, routing: &Routing, lease: &Lease, destroys_data: bool) -> Duty {
     let others = has_other_members(routing);
-    let may_connect =
-        || running_peers(routing, lease).any(|id| !is_persistent || lease.trouble(id).is_none());
+    let may_connect = || {
+        let members = routing.config().into_iter().flat_map(|config| &config.members);
+        let mut replicas = members.map(|member| member.id).filter(|id| *id != routing.id());
+        replicas.any(|id| stays(lease, id) && (destroys_data || lease.trouble(id).is_none()))
+    };
     match routing.state() {
         _ if !routing.is_managed() => Duty::None,
         NodeState::Master if others && has_successor(clients, lease, Feed::online) => Duty::Lead,
@@ -105,14 +107,6 @@ fn stays(lease: &Lease, id: NodeId) -> bool {
 
 fn has_other_members(routing: &Routing) -> bool {
     routing.is_managed() && routing.config().is_some_and(|config| config.members.len() > 1)
-}
-
-/// The other members of a managed shard that are not known to have exited or to be shutting down.
-fn running_peers(routing: &Routing, lease: &Lease) -> impl Iterator<Item = NodeId> {
-    let members =
-        routing.config().filter(|_| routing.is_managed()).into_iter().flat_map(|config| &config.members);
-    let runs = move |id: &NodeId| stays(lease, *id) && lease.trouble(*id) != Some(Trouble::Ended);
-    members.map(|member| member.id).filter(move |id| *id != routing.id()).filter(runs)
 }
 
 /// Whether clients may still be routed to this node even though the cluster has other nodes.
@@ -195,13 +189,12 @@ impl Server {
     /// Delays the shutdown if there is something to wait for. Returns false if there is not, or if a shutdown
     /// is already in progress.
     fn go_on(&mut self, save: Option<bool>, patience: Patience) -> bool {
-        let duty = duty(&self.clients, &self.routing, &self.shard.lease, self.is_persistent(save));
-        let may_be_replaced = running_peers(&self.routing, &self.shard.lease).next().is_some();
+        let duty = duty(&self.clients, &self.routing, &self.shard.lease, self.destroys_data(save));
         let lingers = !patience.linger.is_zero() && is_sought(&self.routing);
         let text = match duty {
             Duty::Lead => "waiting for a replica to take over",
             Duty::Fill => "waiting for a replica to sync and take over",
-            Duty::Alone if may_be_replaced => "no replica is reachable",
+            Duty::Alone if has_other_members(&self.routing) => "no replica can take over",
             Duty::Alone | Duty::None if lingers => "serving until clients are routed elsewhere",
             Duty::Alone | Duty::None => return false,
         };
@@ -221,6 +214,10 @@ impl Server {
         self.config.settings.bool("appendonly") || save.unwrap_or(!self.tunables.save_points.is_empty())
     }
 
+    fn destroys_data(&self, save: Option<bool>) -> bool {
+        !self.is_persistent(save) && !self.keyspace.is_empty()
+    }
+
     /// Checks whether a replica of a stopping master keeps up, and publishes the stop record once the master
     /// accepts no more writes. A master that replicates from an external source has no writes of its own.
     fn watch_handover(&mut self, leave: &mut Leave, save: Option<bool>) {
@@ -234,7 +231,7 @@ impl Server {
             data_offset: self.log.data_offset(),
             acknowledged: replicas.map(|(_, feed)| feed.acked).max().unwrap_or(0),
             is_switching_over: self.pauses.has(PauseReason::Switchover),
-            is_persistent: self.is_persistent(save),
+            destroys_data: self.destroys_data(save),
         };
         if leave.observe(self.clock.instant, handover) {
             self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
@@ -242,12 +239,14 @@ impl Server {
         if leave.has_stopped_writes() {
             if !self.ending.has_stopped_writes() {
                 notice!("No replica has taken over yet: pausing writes until one does or this node exits");
+                // Requests from proxies must not stay held.
+                self.retry_held();
             }
             self.shard.record_stop(StopRecord {
                 epoch: self.routing.write_epoch(),
                 offset: handover.data_offset,
                 master: self.routing.id(),
-                is_persistent: handover.is_persistent,
+                is_persistent: self.is_persistent(save),
             });
         }
     }
@@ -340,7 +339,7 @@ impl Server {
         let duty = if has_offered && is_switching_over {
             Duty::Lead
         } else {
-            duty(&self.clients, &self.routing, &self.shard.lease, self.is_persistent(save))
+            duty(&self.clients, &self.routing, &self.shard.lease, self.destroys_data(save))
         };
         if duty == Duty::None && leave.duty() != duty {
             notice!("This node is no longer serving as master");

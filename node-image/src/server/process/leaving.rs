@@ -51,8 +51,8 @@ pub(super) struct Handover {
     pub acknowledged: u64,
     /// Whether writes are paused for a switchover.
     pub is_switching_over: bool,
-    /// Whether the master will still have its data after a restart.
-    pub is_persistent: bool,
+    /// Whether the master has keys that it would not have after a restart.
+    pub destroys_data: bool,
 }
 
 /// State of a pending shutdown.
@@ -109,16 +109,13 @@ impl Leave {
     /// Writes continue while a replica keeps up, so that clients notice only the switchover itself. They stop
     /// halfway to the deadline at the latest, which leaves time to replicate the rest.
     pub(super) fn observe(&mut self, now: Instant, handover: Handover) -> bool {
-        let Handover { offset, data_offset, acknowledged, is_switching_over, is_persistent } = handover;
+        let Handover { offset, data_offset, acknowledged, is_switching_over, destroys_data } = handover;
         let has_advanced = acknowledged > self.acknowledged;
         self.acknowledged = self.acknowledged.max(acknowledged);
-        // Without persistence, exiting would destroy the writes that no replica has.
-        if self.has_stopped_writes && acknowledged < data_offset && (has_advanced || !is_persistent) {
+        if self.has_stopped_writes && acknowledged < data_offset && (has_advanced || destroys_data) {
             self.catching_up = now;
         }
-        let keeps_up = self.awaited.is_none_or(|(awaited, _)| {
-            self.duty() == Duty::Fill || (acknowledged >= awaited && !is_switching_over)
-        });
+        let keeps_up = self.awaited.is_none_or(|(awaited, _)| acknowledged >= awaited && !is_switching_over);
         if keeps_up {
             self.awaited = Some((offset, now));
         }
@@ -196,7 +193,7 @@ mod tests {
 
     /// Simulates a master that nobody replaces. It starts at offset 10,000 and writes one byte per millisecond.
     /// `acknowledged` gives the replica's offset at a time. Returns when writes stop and when the node exits.
-    fn stops_and_exits(duty: Duty, is_persistent: bool, acknowledged: fn(u64) -> u64) -> (u64, u64) {
+    fn stops_and_exits(duty: Duty, destroys_data: bool, acknowledged: fn(u64) -> u64) -> (u64, u64) {
         let start = Instant::now();
         let (mut leave, mut stopped) = (Leave::new(start, duty, KUBERNETES), None);
         let exit = (0..60_000).step_by(100).find(|&millis| {
@@ -205,7 +202,7 @@ mod tests {
             let is_switching_over = false;
             leave.observe(
                 now,
-                Handover { offset, data_offset: offset, acknowledged, is_switching_over, is_persistent },
+                Handover { offset, data_offset: offset, acknowledged, is_switching_over, destroys_data },
             );
             stopped = stopped.or(leave.has_stopped_writes().then_some(millis));
             leave.is_over(now)
@@ -215,16 +212,16 @@ mod tests {
 
     #[test]
     fn a_master_accepts_writes_only_while_a_replica_keeps_up() {
-        assert_eq!(stops_and_exits(Duty::Lead, true, |millis| 9900 + millis), (5000, 10_000));
-        assert_eq!(stops_and_exits(Duty::Lead, true, |millis| 9900 + millis.min(1000)), (1300, 10_000));
-        assert_eq!(stops_and_exits(Duty::Fill, true, |_| 0), (12_500, 25_000));
-        assert_eq!(stops_and_exits(Duty::Alone, true, |_| 0), (0, 2500));
+        assert_eq!(stops_and_exits(Duty::Lead, false, |millis| 9900 + millis), (5000, 10_000));
+        assert_eq!(stops_and_exits(Duty::Lead, false, |millis| 9900 + millis.min(1000)), (1300, 10_000));
+        assert_eq!(stops_and_exits(Duty::Fill, false, |_| 0), (300, 25_000));
+        assert_eq!(stops_and_exits(Duty::Alone, false, |_| 0), (0, 2500));
     }
 
     #[test]
     fn a_master_waits_longer_if_a_replica_advances_or_the_data_would_be_lost() {
-        assert_eq!(stops_and_exits(Duty::Lead, true, |_| 5000), (300, 10_000));
-        assert_eq!(stops_and_exits(Duty::Lead, true, |millis| millis / 4), (300, 25_000));
-        assert_eq!(stops_and_exits(Duty::Lead, false, |_| 5000), (300, 25_000));
+        assert_eq!(stops_and_exits(Duty::Lead, false, |_| 5000), (300, 10_000));
+        assert_eq!(stops_and_exits(Duty::Lead, false, |millis| millis / 4), (300, 25_000));
+        assert_eq!(stops_and_exits(Duty::Lead, true, |_| 5000), (300, 25_000));
     }
 }

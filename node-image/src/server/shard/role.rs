@@ -235,7 +235,7 @@ impl Server {
             write_epoch: self.routing.write_epoch(),
             keys: self.keyspace.total() as u64,
             replicas: self.clients.fed_replicas(self.clock),
-            paused: self.pauses.has(PauseReason::Switchover),
+            paused: self.pauses.is_handing_over() && self.routing.role() == Some(Role::Master),
             clients_paused: self
                 .pauses
                 .get(PauseReason::Client)
