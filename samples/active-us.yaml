@@ -14,6 +14,8 @@ metadata:
 spec:
   shards: 2
   replicasPerShard: 1
+  resources:
+    limits: {memory: 256Mi}
   storage:
     volume:
       size: 1Gi

@@ -6,6 +6,8 @@ metadata:
 spec:
   shards: 1
   replicasPerShard: 3
+  resources:
+    limits: {memory: 256Mi}
   replication:
     topology:
       type: Chain

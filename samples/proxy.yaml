@@ -7,6 +7,8 @@ spec:
   shards: 2
   # A three-node shard tolerates the loss of one node, even while the operator is down.
   replicasPerShard: 2
+  resources:
+    limits: {memory: 256Mi}
   storage:
     volume:
       size: 1Gi

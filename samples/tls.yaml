@@ -6,6 +6,8 @@ metadata:
 spec:
   shards: 3
   replicasPerShard: 1
+  resources:
+    limits: {memory: 256Mi}
   storage:
     volume: {size: 1Gi}
   tls: {}

@@ -6,6 +6,8 @@ metadata:
 spec:
   shards: 2
   replicasPerShard: 4
+  resources:
+    limits: {memory: 256Mi}
   replication:
     topology:
       type: Tree
