@@ -113,7 +113,7 @@ fn plan_with_memory_reports(
     let free = Free::of(&shards);
 
     // Find each shard's candidate steps, and the slots to migrate.
-    let candidates: Vec<_> = shards.iter().map(|view| Candidates::of(view, &shards, &free)).collect();
+    let candidates = Candidates::of_all(&shards, &free);
     let moves = goal.map_or_else(|| transfer::moves(&shards), |goal| transfer::moves_to(goal, &shards));
     let hindrance = preflight::hindrance(&shards, &moves, memory);
     let stages = schedule::schedule(&shards, &moves, hindrance.is_some());

@@ -105,9 +105,23 @@ impl Candidates {
         candidates.into_iter().flatten().next().cloned().unwrap_or(Step::Nothing)
     }
 
+    /// Computes the candidate steps of all shards. At most one shard at a time is stopped for a restart.
+    pub fn of_all(all: &[View<'_>], free: &Free) -> Vec<Self> {
+        let mut may_stop = !all.iter().any(rollout::is_restarting);
+        let of_shard = |view: &View<'_>| {
+            let mut candidates = Self::of(view, all, free);
+            let stops = rollout::restarts_in_place(view) && matches!(candidates.renewal, Some(Step::Do(..)));
+            if stops && !std::mem::take(&mut may_stop) {
+                candidates.renewal = None;
+            }
+            candidates
+        };
+        all.iter().map(of_shard).collect()
+    }
+
     /// Computes a shard's candidate steps. `all` holds all shards of the cluster, and `free` the unassigned
     /// slots.
-    pub fn of(view: &View<'_>, all: &[View<'_>], free: &Free) -> Self {
+    fn of(view: &View<'_>, all: &[View<'_>], free: &Free) -> Self {
         let own = own(view, all, free);
         let is_settled = matches!(own, Step::Nothing | Step::Wait(Reason::FollowsSource { .. }));
         let lacks_nodes = matches!(

@@ -3,7 +3,8 @@
 //!
 //! Nodes restart one at a time: replicas first, then the master after a switchover. Each restart waits until
 //! all other nodes are in sync, so a shard is never missing more than one node, and a bad spec breaks only
-//! one replica.
+//! one replica. Shards without replicas stop during a restart, so they restart one at a time, and a bad spec stops only
+//! one shard.
 
 use crate::control::NodeReport;
 use crate::plan::observed::Template;
@@ -39,6 +40,19 @@ pub(super) fn renew(view: &View<'_>) -> Option<Step> {
     Some(restart(seen, |node| Reason::Renewing { node }))
 }
 
+/// Whether restarting the shard's node stops the shard.
+pub(super) fn restarts_in_place(view: &View<'_>) -> bool {
+    view.nodes_wanted() == 1 && view.spec.durable
+}
+
+/// Whether a shard is down and may be so because of an update, in which case no other shard may stop. An outdated node on
+/// a failed host says nothing about the new spec.
+pub(super) fn is_restarting(view: &View<'_>) -> bool {
+    let is_unrelated = view.nodes.iter().any(|seen| is_outdated(seen) && seen.node.site.machine_silent);
+    let is_up = !view.is_settling && view.config.is_some_and(|config| all_in_sync(view, config));
+    restarts_in_place(view) && view.workload_nodes.is_some() && !is_up && !is_unrelated
+}
+
 fn restart(seen: &Seen<'_>, reason: impl Fn(String) -> Reason) -> Step {
     let node = seen.node.name.clone();
     Step::Do(Action::Replace { node: node.clone(), template: seen.node.template }, reason(node))
@@ -50,7 +64,7 @@ fn restart(seen: &Seen<'_>, reason: impl Fn(String) -> Reason) -> Step {
 /// A shard's only node has no successor. It is restarted in place if it keeps its volume; otherwise a
 /// second node takes over first (`spare.rs`).
 fn next<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'a>> {
-    let alone = view.nodes_wanted() == 1 && view.spec.durable;
+    let alone = restarts_in_place(view);
     let may_go = |seen: &&Seen<'_>| is_outdated(seen) && (alone || seen.id() != Some(config.master));
     let found = view
         .nodes
