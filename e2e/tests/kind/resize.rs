@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kv_e2e::cluster::kind::{Kind, eventually};
 use kv_e2e::cluster::{Cluster, Result, info_number, patient_manifest};
@@ -104,6 +105,48 @@ async fn a_new_qos_class_needs_a_rolling_update_during_which_plain_clients_get_n
     assert!(containers(&kind).await?.iter().all(|container| !before.contains(container)));
     clients.go_on("Guaranteed").await?;
     clients.finish_without_errors().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_size_that_fits_no_host_stops_no_shard() -> Result<()> {
+    let size = Size { shards: 3, nodes: 1 };
+    let manifest = |memory: &str| {
+        let resources = json!({"requests": {"cpu": "10m"}, "limits": {"memory": memory}});
+        patient_manifest(NAME, 3, 0, &json!({"resources": resources}))
+    };
+    let mut kind = Kind::new("oversize").await?;
+    kind.apply(&manifest("96Mi")).await?;
+    scenario::settled(&kind, size).await?;
+
+    let before = containers(&kind).await?;
+    kind.apply(&manifest("500Gi")).await?;
+    let message = told(&kind, "Degraded", "ResourcesExceedHosts").await?;
+    assert!(message.contains("500.00Gi"), "{message}");
+    assert_eq!(containers(&kind).await?, before);
+
+    // A pod that is deleted in the meantime returns with the old size.
+    let deleted = kind.pod("shop-0-0").await?.uid();
+    kind.delete_pod("shop-0-0", None).await?;
+    eventually("the new pod runs", SETTLE_WITHIN, async || {
+        let is_new = |pod: &Pod| {
+            pod.name_any() == "shop-0-0" && pod.uid() != deleted && json!(pod.status)["phase"] == "Running"
+        };
+        Ok(if kind.pods().await?.iter().any(is_new) { Ok(()) } else { Err("not yet".to_owned()) })
+    })
+    .await?;
+
+    kind.apply(&manifest("96Mi")).await?;
+    kind.wait("the revert", SETTLE_WITHIN, |view| {
+        view.settled(size.shards, size.nodes) && view.holds("UpToDate") && !view.holds("Degraded")
+    })
+    .await?;
+    let after = containers(&kind).await?;
+    assert_eq!(
+        before.iter().filter(|container| after.contains(container)).count(),
+        2,
+        "{before:?} {after:?}"
+    );
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -40,6 +40,9 @@ pub type Annotations = BTreeMap<String, String>;
 /// The annotation with the stop records of masters that were shut down and have no successor yet.
 pub(crate) const STOPPED_MASTERS: &str = "kvcluster.io/stopped-masters";
 
+/// Annotation that, if `true`, permits resources that exceed every current Kubernetes node.
+pub(crate) const HOSTS_ON_DEMAND: &str = "kvcluster.io/hosts-on-demand";
+
 /// Selects the annotations that [`AnnotationStore::annotations`] returns.
 pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
     let is_own = |name: &str| {
@@ -53,6 +56,7 @@ pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
             STOPPED_MASTERS,
             crate::sizing::ANNOTATION,
             crate::sizing::KEPT_VOLUME_SIZE,
+            HOSTS_ON_DEMAND,
         ]
         .iter()
         .any(|own| name.starts_with(own))

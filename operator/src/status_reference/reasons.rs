@@ -160,6 +160,11 @@ pub(super) const SECTIONS: &[Section] = &[
             ("RestoreFails", "The restore has failed and is being retried."),
             ("MigrationFails", "A slot migration keeps failing and is being retried."),
             ("MemoryLimitRefused", "A lower memory limit cannot be applied because the data would not fit."),
+            (
+                "ResourcesExceedHosts",
+                "No eligible Kubernetes node is large enough for the new resources, so the pods keep their \
+                 current ones.",
+            ),
             ("TieringNotApplied", "A node's image is too old for tiering."),
             ("TieringStillNeeded", "Tiering stays enabled because the data does not fit in memory."),
             (

@@ -33,6 +33,7 @@ const SKIPPED: &[&str] = &[
 
 /// Other CamelCase literals, such as Kubernetes kinds, pod states and spec values.
 const OTHER_WORDS: &str = "
+    DoesNotExist Exists Gt In Lt NotIn PreferNoSchedule
     ActiveActive Age Always Approved Async Auto BlobArchived Bound Bytes Certificate CertificateRequest Cluster ClusterIP
     Complete Container ContainerCreating Continuous ControllerResizeError CrashLoopBackOff Created Credentials Deferred Delete
     DeletionByPodGC Deployment Do Empty Encoded ErrImageNeverPull ErrImagePull Error Evicted ExternalIP ExternalName

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::external::family;
+use super::fit::Host;
 use super::stores::Wakers;
 use super::{explain, lock};
 use crate::api::MachineAddress;
@@ -74,9 +75,10 @@ impl Machine {
 }
 
 /// A Kubernetes node with its first address of each type and IP family.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 struct Entry {
     machine: Machine,
+    host: Host,
     addresses: Vec<(MachineAddress, String)>,
 }
 
@@ -94,7 +96,7 @@ impl Entry {
                 addresses.push((kind, one.address.clone()));
             }
         }
-        Self { machine: Machine::of(node), addresses }
+        Self { machine: Machine::of(node), host: Host::of(node), addresses }
     }
 }
 
@@ -150,6 +152,13 @@ impl Machines {
         let mut addresses = found.unwrap_or_default();
         addresses.sort_by_key(|(kind, _)| *kind != preferred);
         addresses.into_iter().map(|(_, address)| address).collect()
+    }
+
+    /// Applies `select` to the name and properties of each Kubernetes node that is ready and not being drained.
+    pub(super) fn schedulable<T>(&self, select: impl Fn(&str, &Host) -> Option<T>) -> Vec<T> {
+        let known = lock(&self.0);
+        let usable = known.machines.iter().filter(|(_, one)| !one.machine.draining && !one.machine.silent);
+        usable.filter_map(|(name, one)| select(name, &one.host)).collect()
     }
 
     /// Returns the Kubernetes node that a pod runs on, if known.

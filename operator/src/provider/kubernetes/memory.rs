@@ -17,18 +17,19 @@ use crate::api::template::NODE;
 use crate::api::{Resources, memory};
 use crate::provider::MemoryLimits;
 
-/// A memory limit that was rejected because the data does not fit.
+/// Resources in the spec that cannot be applied.
 pub(super) struct Refused {
     /// The previous resources, which the pods keep.
     pub kept: Option<Resources>,
     pub problem: Problem,
 }
 
-fn resources(containers: Vec<Container>) -> Option<Resources> {
+/// The resources of the node container.
+pub(super) fn resources(containers: Vec<Container>) -> Option<Resources> {
     convert(containers.into_iter().find(|container| container.name == NODE)?.resources?)
 }
 
-fn convert(given: ResourceRequirements) -> Option<Resources> {
+pub(super) fn convert(given: ResourceRequirements) -> Option<Resources> {
     let (limits, requests) = (given.limits.unwrap_or_default(), given.requests.unwrap_or_default());
     Some(Resources { limits, requests }).filter(|resources| *resources != Resources::default())
 }

@@ -9,6 +9,7 @@
 //! - `volumes` compares volume sizes with the spec, and `claims` finds deleted and unused PVCs.
 //! - `storage` replaces volumes, `resize` changes the resources of running pods, and `update` combines both.
 //! - `memory` compares pod memory limits with the spec and the data size.
+//! - `fit` compares the spec's CPU and memory with the sizes of the Kubernetes nodes.
 //!
 //! Modules that talk to the API server:
 //! - `cluster` derives the desired state, `sight` observes the actual state, and `reconcile` resolves the
@@ -67,6 +68,7 @@ pub(crate) mod deployed;
 pub mod differ;
 pub mod evict;
 pub mod external;
+mod fit;
 mod gauges;
 pub mod health;
 pub mod hidden;

@@ -17,8 +17,8 @@ use super::resize::{self, Resize};
 use super::retries::Object;
 use super::storage::{Operation, Storage};
 use super::stores::Key;
-use super::{Error, KubernetesProvider, WRITERS, hidden, lock, memory, names, revisions, witness};
-use crate::provider::Applied;
+use super::{Error, KubernetesProvider, WRITERS, fit, hidden, lock, memory, names, revisions, witness};
+use crate::provider::{Applied, HOSTS_ON_DEMAND};
 
 pub(super) type Fingerprint =
     (Arc<DesiredCluster>, Vec<Workload>, Vec<(Kind, String, String)>, Vec<String>, Vec<String>, usize);
@@ -202,16 +202,26 @@ impl KubernetesProvider {
         refused.map_or(cluster, |(kept, _)| Arc::new(kept))
     }
 
-    /// Returns the cluster to build objects from. While a lower memory limit is rejected, it keeps the pods'
+    /// Returns the cluster to build objects from. While new resources are rejected, it keeps the pods'
     /// previous resources.
     pub(super) fn applicable(&self) -> Arc<DesiredCluster> {
         let mut cluster = self.with_applicable_storage();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let (sets, pods) = (self.stores.sets_of(&key), self.stores.pods_of(&key));
-        if let Some(refused) = memory::refused(&cluster, &sets, &pods, self.used.load(Ordering::Relaxed)) {
+        let too_small = memory::refused(&cluster, &sets, &pods, self.used.load(Ordering::Relaxed));
+        if let Some(refused) = too_small.or_else(|| self.exceeds_hosts(&cluster)) {
             Arc::make_mut(&mut cluster).spec.resources = refused.kept;
         }
         cluster
+    }
+
+    /// Rejects resources that no Kubernetes node can provide, unless larger ones are added on demand.
+    pub(super) fn exceeds_hosts(&self, cluster: &DesiredCluster) -> Option<memory::Refused> {
+        if lock(&self.annotations).get(HOSTS_ON_DEMAND).is_some_and(|value| value == "true") {
+            return None;
+        }
+        let key: Key = (cluster.namespace.clone(), cluster.name.clone());
+        fit::refused(cluster, &self.stores.sets_of(&key), &self.stores.pods_of(&key), &self.stores.machines)
     }
 
     fn fingerprint(

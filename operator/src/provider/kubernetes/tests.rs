@@ -28,6 +28,7 @@ mod certificates;
 mod data;
 mod deletion;
 mod evictions;
+mod fit;
 mod inheritance;
 mod lifecycle;
 mod outside;

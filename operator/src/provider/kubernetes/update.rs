@@ -24,7 +24,10 @@ impl KubernetesProvider {
             State::Failed(why) => Some(why.clone()),
             _ => None,
         });
-        if let Some(why) = failure.or_else(|| self.revisions.resize_obstacle().map(str::to_owned)) {
+        if let Some(refused) = self.exceeds_hosts(cluster) {
+            inventory.problems.push(refused.problem.clone());
+            inventory.update = Some(refused.problem);
+        } else if let Some(why) = failure.or_else(|| self.revisions.resize_obstacle().map(str::to_owned)) {
             let message = format!(
                 "the new resources need a rolling update, because pods cannot be resized in place: {why}"
             );

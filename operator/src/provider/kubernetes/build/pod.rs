@@ -73,6 +73,11 @@ impl DesiredCluster {
         json!({ "metadata": metadata, "spec": spec })
     }
 
+    /// The spec of a node's pod. The shards differ only in their arguments.
+    pub(in crate::provider::kubernetes) fn pod_spec(&self) -> Option<PodSpec> {
+        serde_json::from_value(self.pod_template(0).get_mut("spec")?.take()).ok()
+    }
+
     /// Returns the termination grace period in seconds, if the spec sets one.
     fn grace(&self) -> Option<i64> {
         self.spec.pod_template.as_ref()?.spec.get("terminationGracePeriodSeconds")?.as_i64()
