@@ -351,6 +351,8 @@ fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     server.given = before;
     shared::end_given(server);
     server.apply_site_directives();
+    let limit = crate::memory::container_limit();
+    server.storage.settings_file.store(&server.config.dir(), &directives, limit, server.clock.instant);
     crate::persist::tiering::store(&server.config.dir(), &server.config.settings).map_err(|error| {
         CommandError::text(format!("ERR cannot store the tiering directives for the next start: {error}"))
     })?;

@@ -41,6 +41,8 @@ pub struct Config {
     pub control_password: Option<String>,
     /// The working directory at startup, against which relative paths in the file are resolved.
     started_in: PathBuf,
+    /// Whether the first `appendonly` directive was `yes`.
+    defaults_to_aof: bool,
 }
 
 /// An error in loading or rewriting the configuration.
@@ -134,7 +136,9 @@ pub fn parse(args: &[String]) -> Result<CommandLine, ConfigError> {
         source.standard_input()?;
     }
     source.flags(flags.unwrap_or(words))?;
-    let config = Config { settings: source.settings()?, file, control_password: None, started_in };
+    let defaults_to_aof = source.first("appendonly") == Some(&Value::Bool(true));
+    let config =
+        Config { settings: source.settings()?, file, control_password: None, started_in, defaults_to_aof };
     Ok(CommandLine::Run(Box::new(config.finish()?)))
 }
 
@@ -202,6 +206,12 @@ impl Config {
             }
         }
         Ok(self)
+    }
+
+    /// Whether this is a managed node whose directory outlives its pod. Operators of all releases start such a node with
+    /// `appendonly yes`, followed by any override from the spec.
+    pub(crate) fn has_volume(&self) -> bool {
+        self.defaults_to_aof && self.is_managed()
     }
 
     /// How many databases clients can use.

@@ -61,6 +61,11 @@ impl Source {
         self.take(directive::parse_flags(flags)?, 0)
     }
 
+    /// The first value that was given for a directive.
+    pub fn first(&self, name: &str) -> Option<&Value> {
+        self.read.iter().find(|setting| setting.directive.name == name).map(|setting| &setting.value)
+    }
+
     /// Returns the final settings, with `dir` as an absolute path.
     pub fn settings(&self) -> Result<Settings, ConfigError> {
         let mut settings = Settings::default();

@@ -46,6 +46,11 @@ pub(crate) fn free_in_container() -> Option<u64> {
     budget::for_commands(Gauge::read()).map(|memory| memory.free)
 }
 
+/// The container's memory limit in bytes, measured now.
+pub(crate) fn container_limit() -> Option<u64> {
+    Gauge::read().container().map(|memory| memory.limit)
+}
+
 /// How many more bytes the process can use before it is OOM-killed, considering both host memory and all
 /// cgroup limits. Returns `None` if the OS does not report this.
 #[must_use]

@@ -11,6 +11,7 @@ pub(crate) mod checksum;
 pub(crate) mod directives;
 pub(crate) mod fs;
 pub mod save;
+pub(crate) mod settings;
 pub(crate) mod site_role;
 pub mod snapshot;
 pub mod state;

@@ -21,6 +21,7 @@ mod newer;
 mod offsets;
 mod opinions;
 mod partitions;
+mod persistence_changes;
 mod quorum;
 mod reads;
 mod replicas;

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::client::{ClientError, Request};
 use super::jobs::{Done, Finished, Job, JobError};
+use super::lifecycle::FinalSave;
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
 use super::writer_id::Handover;
@@ -111,6 +112,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                     .site_mode()
                     .filter(|mode| *mode == Mode::ActiveActive)
                     .and_then(|_| Handover::before(&action, observed, &self.sight.prober));
+                let final_save = FinalSave::before(&action, spec, observed, &self.sight.prober);
                 let vote = vote(shard, &action);
                 // Only the plan knows whether the shard can spare this node's data.
                 let replaces_storage =
@@ -118,6 +120,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 self.jobs.start(job, async move {
                     if let Some(handover) = handover {
                         handover.run().await;
+                    }
+                    if let Some(save) = final_save
+                        && !save.run().await?
+                    {
+                        return Ok(Done::Postponed);
                     }
                     match execute::execute(&action, index, vote, replaces_storage, &handles, &*provider).await
                     {

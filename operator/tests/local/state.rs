@@ -220,3 +220,34 @@ fn a_hibernation_that_is_cancelled_leaves_no_snapshot_that_would_grow_old() {
     eventually("the snapshot is gone", || (!snapshot.exists()).then_some(()));
     cluster.wait_ready();
 }
+
+#[test]
+fn shards_without_replicas_keep_every_write_when_the_aof_is_turned_off_and_on() {
+    // With `nosave`, the snapshot exists only if the operator asks for it before the restart.
+    let spec = |appendonly: &str| {
+        format!(
+            "{{shards: 2, replicasPerShard: 0, failover: {{downAfter: 30s}}, storage: {{volume: {{size: 1Gi}}}}, \
+             config: {{appendonly: '{appendonly}', shutdown-on-sigterm: nosave}}}}"
+        )
+    };
+    let cluster = Cluster::ready(&spec("yes"));
+    let (node, key) = ("shop-0-0", "b"); // slot 3300
+    let mut acknowledged = 0;
+    for appendonly in ["no", "yes"] {
+        let before = pids(&cluster.status().unwrap());
+        let mut client = cluster.connect(node);
+        let mut write = move || client.incr::<_, _, u64>(key, 1).ok();
+        assert!(write().is_some());
+        // The writer continues until its node exits.
+        let writer = std::thread::spawn(move || std::iter::from_fn(write).count());
+        assert!(cluster.apply(&spec(appendonly)).status.success());
+        acknowledged += 1 + writer.join().unwrap();
+        cluster.wait_for("both nodes have restarted", |status| {
+            let after = pids(status);
+            ["shop-0-0", "shop-1-0"].iter().all(|node| after.get(*node) != before.get(*node))
+        });
+        assert_eq!(directive(&cluster, node, "appendonly"), appendonly);
+        assert_eq!(cluster.connect(node).get::<_, Option<usize>>(key).unwrap(), Some(acknowledged));
+    }
+    assert_eq!(cluster.receipts(), serde_json::json!([]));
+}

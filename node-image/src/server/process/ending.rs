@@ -364,6 +364,9 @@ impl Server {
         if let Some(job) = self.storage.persistence.take_bgsave(self.clock.instant) {
             job.end(&mut self.keyspace);
         }
+        if asked != Some(false) && self.config.has_volume() {
+            self.storage.hibernation.persist_at_end(&self.log, &self.storage.persistence);
+        }
         let wanted = asked.unwrap_or(!self.tunables.save_points.is_empty())
             || self.storage.hibernation.owes_snapshot(&self.log, &self.storage.persistence);
         let completed =
@@ -381,7 +384,7 @@ impl Server {
         }
         self.feeder().abort_sync_job();
         self.accounts.save(&self.config, self.clock.instant);
-        self.storage.hibernation.write_marker(&self.config, &self.log);
+        self.storage.hibernation.write_marker(&self.config, &self.storage.persistence);
         self.log.close_aof(&mut self.keyspace);
         self.shard.end_term(&self.keyspace, &self.log, &self.routing, true);
         self.connections.close_passages(CLOSING);

@@ -22,7 +22,7 @@ use crate::health::{self, Shared};
 use crate::keyspace::Keyspace;
 use crate::log::{self, Level, Sink};
 use crate::names::{self, RenameError};
-use crate::persist::{NodeStateFile, StateError, pace};
+use crate::persist::{NodeStateFile, StateError, pace, settings, tiering};
 use crate::replication::{History, random_hex};
 use crate::script::Functions;
 use crate::sentinel::Sentinel;
@@ -44,7 +44,7 @@ use crate::server::{
 };
 use crate::tls;
 use crate::unmanaged::Unmanaged;
-use crate::{notice, warning};
+use crate::{memory, notice, warning};
 
 /// Why the node cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -92,7 +92,7 @@ impl Server {
     pub fn start(mut config: Config) -> Result<Self, StartError> {
         let clock = Clock::now();
         let first_directives = config.settings.clone();
-        let given = restore_tiering(&mut config);
+        let (given, errors) = restore_directives(&mut config);
         let mut tunables = Tunables::new(&config.settings);
         tunables.compact.make_current();
         pace::apply(&config.settings);
@@ -104,10 +104,9 @@ impl Server {
         tunables.maxclients = allow_clients(tunables.maxclients, tls.serves());
         let port = u16::try_from(config.settings.number("port")).unwrap_or_default();
         greet(&config, port);
-        let given = given.unwrap_or_else(|error| {
-            warning!("Cannot read the stored tiering directives: {error}. The operator will send them again");
-            BTreeMap::new()
-        });
+        for error in errors {
+            warning!("Cannot read the stored directives: {error}. The operator will send them again");
+        }
         let poll = Poll::new()?;
         let (sender, events) = mpsc::channel();
         let waker = Arc::new(Waker::new(poll.registry(), WAKER)?);
@@ -253,13 +252,26 @@ impl Server {
     }
 }
 
-/// Restores the tiering directives that the operator last set on a managed node. Returns the values that they
-/// replace.
-fn restore_tiering(config: &mut Config) -> io::Result<BTreeMap<&'static str, Value>> {
+/// Restores the directives that the operator last set on a managed node. Returns the values that they replace, and the
+/// errors from files that cannot be read.
+fn restore_directives(config: &mut Config) -> (BTreeMap<&'static str, Value>, Vec<io::Error>) {
+    let (mut given, mut errors) = (BTreeMap::new(), Vec::new());
     if !config.is_managed() {
-        return Ok(BTreeMap::new());
+        return (given, errors);
     }
-    crate::persist::tiering::restore(&config.dir(), &mut config.settings, crate::memory::free_in_container)
+    let dir = config.dir();
+    match settings::restore(&dir, &mut config.settings, memory::container_limit()) {
+        Ok(replaced) => given = replaced,
+        Err(error) => errors.push(error),
+    }
+    // Earlier releases store only the tiering directives. A node may also have copied those from a peer.
+    if !given.contains_key("kv-tiering") || !config.settings.bool("kv-tiering") {
+        match tiering::restore(&dir, &mut config.settings, memory::free_in_container) {
+            Ok(replaced) => given = replaced.into_iter().chain(given).collect(),
+            Err(error) => errors.push(error),
+        }
+    }
+    (given, errors)
 }
 
 fn greet(config: &Config, port: u16) {

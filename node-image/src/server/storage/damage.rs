@@ -111,8 +111,9 @@ impl Server {
             drop(self.keyspace.take_all());
             self.load_aux(&[], None);
             memory::give_back();
-            self.given =
+            let replaced =
                 tiering::restore(&self.config.dir(), &mut self.config.settings, memory::free_in_container)?;
+            self.given = replaced.into_iter().chain(std::mem::take(&mut self.given)).collect();
             self.tunables.maxmemory = self.config.settings.number("maxmemory");
             match self.storage.is_tiered() {
                 true => self.retune_tiering(),

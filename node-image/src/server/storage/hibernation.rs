@@ -1,22 +1,20 @@
-//! Persists all data before a cluster hibernates (`KV PERSIST`), regardless of the persistence settings.
+//! Carries the data across a planned stop, regardless of the persistence settings. A node does this whenever it has a
+//! volume, and on request (`KV PERSIST`) before a hibernation or a restart.
 //!
-//! `appendonly` may change while the nodes are stopped. At shutdown, a node therefore records which file
-//! holds its data, and loads that file at the next startup.
+//! A file that nothing would refresh is deleted once the shard is serving again, because a later crash would otherwise
+//! resurrect old keys.
 
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::time::Instant;
 
+use super::data_files::Marker;
 use super::persistence::Persistence;
 use crate::config::{Config, Tunables};
 use crate::keyspace::Keyspace;
 use crate::persist::aof::AofError;
 use crate::server::write_log::Log;
 use crate::warning;
-
-/// Name of the marker file that records where the data is, and its two possible contents.
-const MARKER: &str = "hibernated";
-const IN_AOF: &str = "aof";
-const IN_SNAPSHOT: &str = "rdb";
 
 /// Why the data could not be persisted.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +34,8 @@ pub(crate) struct Hibernation {
     has_snapshot_for_hibernation: bool,
     /// Whether the loaded snapshot was written for hibernation, and is still needed.
     has_woken_from_snapshot: bool,
+    /// Whether the data was loaded from an AOF that has since been disabled.
+    has_woken_from_aof: bool,
 }
 
 impl Hibernation {
@@ -47,10 +47,7 @@ impl Hibernation {
         log: &mut Log,
         persistence: &mut Persistence,
     ) -> Result<Option<u64>, PersistError> {
-        if !std::mem::replace(&mut self.persists_at_end, true) {
-            self.has_snapshot_for_hibernation =
-                !log.file().is_open() && (self.has_woken_from_snapshot || !persistence.dump.exists());
-        }
+        self.persist_at_end(log, persistence);
         let offset = log.offset();
         if log.file().is_open() {
             log.file_mut().complete()?;
@@ -63,6 +60,14 @@ impl Hibernation {
             persistence.schedule_bgsave();
         }
         persistence.error().map_or(Ok(None), |error| Err(PersistError::Snapshot(error.into())))
+    }
+
+    /// Makes the shutdown save any data that is not on disk.
+    pub(in crate::server) fn persist_at_end(&mut self, log: &Log, persistence: &Persistence) {
+        if !std::mem::replace(&mut self.persists_at_end, true) {
+            self.has_snapshot_for_hibernation =
+                !log.file().is_open() && (self.has_woken_from_snapshot || !persistence.dump.exists());
+        }
     }
 
     /// Reverts [`Self::persist`]. The snapshot is deleted if nothing
@@ -91,59 +96,67 @@ impl Hibernation {
         self.persists_at_end && !log.file().is_open() && !persistence.is_up_to_date(log)
     }
 
-    /// After [`Self::persist`], records which file the next startup should load.
-    pub(in crate::server) fn write_marker(&self, config: &Config, log: &Log) {
-        if !self.persists_at_end {
-            return;
-        }
-        let place = if log.file().is_open() { IN_AOF } else { IN_SNAPSHOT };
-        if let Err(error) = std::fs::write(marker(config), place) {
-            warning!("Cannot write {}: {error}", marker(config).display());
+    /// Called at shutdown. Marks a snapshot that exists only for the next startup.
+    pub(in crate::server) fn write_marker(&self, config: &Config, persistence: &Persistence) {
+        if self.persists_at_end && self.has_snapshot_for_hibernation && persistence.dump.exists() {
+            Marker::TemporarySnapshot.write(config);
         }
     }
 
-    /// Called once the data has been loaded. Later startups follow the directives again.
-    pub(super) fn on_loaded(&mut self, config: &Config) {
-        // Without an AOF, the marker is kept for as long as the snapshot is needed.
-        self.has_woken_from_snapshot =
-            marker(config).exists() && !loads_aof(config) && !config.settings.bool("appendonly");
-        if !self.has_woken_from_snapshot {
-            remove(&marker(config));
+    /// Called once the data has been loaded, and before any write. Fails if the next startup would prefer the loaded
+    /// snapshot to the new AOF.
+    pub(super) fn on_loaded(
+        &mut self,
+        config: &Config,
+        persistence: &Persistence,
+        tunables: &Tunables,
+        is_from_aof: bool,
+    ) -> io::Result<()> {
+        let is_temporary = Marker::read(config) == Some(Marker::TemporarySnapshot);
+        if !config.is_managed() {
+            return Marker::remove(config);
         }
+        if !config.settings.bool("appendonly") {
+            (self.has_woken_from_snapshot, self.has_woken_from_aof) = (is_temporary, is_from_aof);
+            return Ok(());
+        }
+        if is_temporary {
+            Marker::remove(config)?;
+            if tunables.save_points.is_empty() {
+                remove(&persistence.dump);
+            }
+        }
+        Marker::Aof.write(config);
+        Ok(())
     }
 
-    /// Removes the hibernation snapshot once the shard is serving, unless the node is meant to keep
-    /// snapshots. Nothing would refresh it, so a later restart would resurrect old keys.
+    /// Called while the shard is serving. Removes the temporary snapshot, unless the node is meant to keep snapshots.
     pub(super) fn drop_spent_snapshot(
         &mut self,
         config: &Config,
         persistence: &Persistence,
         tunables: &Tunables,
-        is_awake: bool,
     ) {
-        if !self.has_woken_from_snapshot || !is_awake {
+        if !std::mem::take(&mut self.has_woken_from_snapshot) {
             return;
         }
-        self.has_woken_from_snapshot = false;
         let is_wanted = !tunables.save_points.is_empty() || persistence.has_saved();
         if !is_wanted && !self.persists_at_end {
             remove(&persistence.dump);
         }
-        remove(&marker(config));
+        if let Err(error) = Marker::remove(config) {
+            warning!("Cannot update the files in {}: {error}", config.dir().display());
+        }
     }
-}
 
-/// Whether startup should load the AOF rather than the RDB snapshot.
-pub(super) fn loads_aof(config: &Config) -> bool {
-    match std::fs::read_to_string(marker(config)).as_deref() {
-        Ok(IN_AOF) => true,
-        Ok(IN_SNAPSHOT) => false,
-        _ => config.settings.bool("appendonly"),
+    /// Called while the shard is serving. Returns true once if the disabled AOF should be deleted. A node that keeps
+    /// snapshots needs the AOF until it has saved the next snapshot.
+    pub(super) fn take_spent_aof(&mut self, persistence: &Persistence, tunables: &Tunables) -> bool {
+        !self.persists_at_end
+            && std::mem::take(&mut self.has_woken_from_aof)
+            && tunables.save_points.is_empty()
+            && !persistence.dump.exists()
     }
-}
-
-fn marker(config: &Config) -> PathBuf {
-    config.dir().join(MARKER)
 }
 
 /// Unlinks a file and closes it on another thread. Its blocks are freed on close, which for a large file can

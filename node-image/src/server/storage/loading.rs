@@ -10,7 +10,7 @@ use kv_data::command::replicated::{Beside, beside_data};
 use mio::Events;
 
 use super::Storage;
-use super::hibernation::loads_aof;
+use super::data_files;
 use super::missed_tiering::MissedTiering;
 use super::persistence::Persistence;
 use crate::command::Args;
@@ -115,10 +115,10 @@ impl Storage {
 
 impl Persistence {
     /// The size of the files that will be loaded.
-    fn bytes_on_disk(&self, config: &Config, log: &Log) -> u64 {
+    fn bytes_on_disk(&self, loads_aof: bool, log: &Log) -> u64 {
         let size = |path: &Path| std::fs::metadata(path).map_or(0, |found| found.len());
         let (dump, location) = (&self.dump, log.file().location());
-        if !loads_aof(config) {
+        if !loads_aof {
             return size(dump);
         }
         match std::fs::read_dir(location.dir()) {
@@ -141,14 +141,15 @@ impl Server {
     /// Loads the data files; see [`Server::load_files`]. Clients receive a LOADING error in the meantime.
     /// Fails if the files cannot be loaded, or if shutdown is requested first.
     pub(in crate::server) fn load(&mut self) -> Result<(), LoadError> {
-        let loads_aof = loads_aof(&self.config);
+        data_files::delete_discarded(&self.config);
+        let loads_aof = self.storage.loads_aof(&self.config, &self.log);
         if let Some(ownership) = self.storage.value_ownership() {
             ownership.acquire(self.log.file().location(), loads_aof).map_err(aof::LoadError::from)?;
         }
         let began = Clock::now();
         self.storage.loading = Some(Loading {
             began,
-            total_bytes: self.storage.persistence.bytes_on_disk(&self.config, &self.log),
+            total_bytes: self.storage.persistence.bytes_on_disk(loads_aof, &self.log),
             loaded_bytes: 0,
         });
         // As in Valkey, expired keys in an AOF are left for active expiration to remove and count.
@@ -161,7 +162,10 @@ impl Server {
         }
         let expired = outcome?;
         self.clock = Clock::now();
-        self.storage.hibernation.on_loaded(&self.config);
+        self.storage
+            .hibernation
+            .on_loaded(&self.config, &self.storage.persistence, &self.tunables, loads_aof)
+            .map_err(|error| LoadError::Open { path: self.config.dir(), error })?;
         self.apply_persistence_settings();
         self.storage.persistence.loaded(self.clock);
         self.storage.persistence.count_loaded(self.keyspace.total() as u64, expired);
@@ -204,11 +208,10 @@ impl Server {
         keys.saturating_sub(self.keyspace.total()) as u64
     }
 
-    /// Loads the AOF if it is enabled and exists, or the RDB snapshot otherwise.
+    /// Loads the AOF or the RDB snapshot, as [`data_files`] decides. With `appendonly`, the AOF is open afterwards.
     pub(in crate::server) fn load_files(&mut self) -> Result<(), LoadError> {
-        if !loads_aof(&self.config) {
-            return self.load_dump();
-        }
+        let loads_aof = self.storage.loads_aof(&self.config, &self.log);
+        let appendonly = self.config.settings.bool("appendonly");
         let (location, policy) = (self.log.file().location().clone(), self.log.file().policy());
         let options = LoadOptions {
             databases: self.keyspace.databases(),
@@ -217,11 +220,21 @@ impl Server {
         };
         let mut db = 0;
         let blank = self.storage.blank(&self.keyspace, &self.tunables);
-        let Some(loaded) = aof::load_files(&location, options, &blank, |step| self.load_step(step, &mut db))?
-        else {
-            let single = self.load_single_aof(options)?;
+        let loaded = if loads_aof {
+            aof::load_files(&location, options, &blank, |step| self.load_step(step, &mut db))?
+        } else {
+            None
+        };
+        let Some(loaded) = loaded else {
+            let single = if loads_aof { self.load_single_aof(options)? } else { None };
             if single.is_none() {
                 self.load_dump()?;
+            }
+            if !loads_aof && (appendonly || self.config.is_managed()) {
+                self.storage.discard_aof(&self.config, &self.log);
+            }
+            if !appendonly {
+                return Ok(());
             }
             let aux = self.snapshot_aux();
             let aof = Aof::create_with_base(
@@ -255,8 +268,10 @@ impl Server {
         self.storage.restored_db = db;
         self.log.restore(loaded.replid.clone(), loaded.offset);
         self.routing.restore_write_epoch(loaded.write_epoch);
-        let aof = Aof::reopen(location, policy, loaded)?;
-        self.log.file_mut().open(aof);
+        if appendonly {
+            let aof = Aof::reopen(location, policy, loaded)?;
+            self.log.file_mut().open(aof);
+        }
         Ok(())
     }
 

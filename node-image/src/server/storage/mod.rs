@@ -3,6 +3,7 @@
 
 mod compaction;
 pub(super) mod damage;
+mod data_files;
 pub(super) mod eviction;
 mod expiry;
 mod footprint;
@@ -23,6 +24,7 @@ use persistence::Persistence;
 
 use super::Clock;
 use crate::config::Config;
+use crate::persist::settings::SettingsFile;
 
 /// The progress of saving, loading, eviction and expiry.
 pub(crate) struct Storage {
@@ -36,6 +38,7 @@ pub(crate) struct Storage {
     damage: Option<String>,
     missed_tiering: missed_tiering::MissedTiering,
     pub(crate) hibernation: hibernation::Hibernation,
+    pub(crate) settings_file: SettingsFile,
     pub(crate) eviction: eviction::Eviction,
     pub(crate) expiry: expiry::Pace,
     pub(crate) local_keys: local_keys::LocalKeys,
@@ -54,6 +57,7 @@ impl Storage {
             damage: None,
             missed_tiering: missed_tiering::MissedTiering::default(),
             hibernation: hibernation::Hibernation::default(),
+            settings_file: SettingsFile::default(),
             eviction: eviction::Eviction::default(),
             expiry: expiry::Pace::default(),
             local_keys: local_keys::LocalKeys::default(),

@@ -353,7 +353,7 @@ impl Server {
         let (aux, options) = (self.snapshot_aux(), self.config.rdb_save_options());
         let outcome = save::save_blocking(&self.keyspace, &self.storage.persistence.dump, &aux, options);
         self.storage.persistence.note_save(&mut self.stats, &outcome.as_ref().copied());
-        outcome
+        outcome.inspect(|()| self.storage.discard_superseded_aof(&self.config, &self.log))
     }
 
     /// Starts a background save. Fails on an I/O error.
@@ -410,6 +410,9 @@ impl Server {
         {
             self.storage.persistence.save = None;
             self.storage.persistence.note_bgsave(&mut self.stats, &outcome.as_ref().map(drop));
+            if outcome.is_ok() {
+                self.storage.discard_superseded_aof(&self.config, &self.log);
+            }
         }
         if let Some(save) = &self.storage.persistence.save {
             save.hold_back();
@@ -436,14 +439,15 @@ impl Server {
         if self.replication.is_away() {
             return;
         }
-        // Save points are not known until the operator's directives have arrived.
-        let is_awake = self.routing.data() == DataState::Live && !self.config_digest.is_empty();
-        self.storage.hibernation.drop_spent_snapshot(
-            &self.config,
-            &self.storage.persistence,
-            &self.tunables,
-            is_awake,
-        );
+        // Save points are not certain until the operator's directives have arrived.
+        if self.routing.data() == DataState::Live && !self.config_digest.is_empty() {
+            let Storage { hibernation, persistence, .. } = &mut self.storage;
+            hibernation.drop_spent_snapshot(&self.config, persistence, &self.tunables);
+            if hibernation.take_spent_aof(persistence, &self.tunables) {
+                self.storage.discard_superseded_aof(&self.config, &self.log);
+            }
+        }
+        self.storage.settings_file.retry_if_due(&self.config.dir(), self.clock.instant);
         let changes = self.stats.dirty - self.stats.dirty_at_save;
         let seconds = self.clock.millis_since(self.storage.persistence.last_save_at) / 1000;
         // After an error, writes may be rejected, so there would be no new changes to trigger a save point.

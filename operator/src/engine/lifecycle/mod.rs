@@ -5,6 +5,7 @@
 //! reports the state.
 
 mod conditions;
+mod final_save;
 mod hibernation;
 #[cfg(feature = "kubernetes")]
 pub(super) mod preview;
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 
 use self::conditions::{Facts, Pause};
 pub(super) use self::conditions::{LifecycleStatus, NODES_START, WAKING};
+pub(super) use self::final_save::FinalSave;
 pub(super) use self::hibernation::{Hibernation, Progress, Save, Saves};
 use super::ClusterEngine;
 use super::client::{ClientError, Request};

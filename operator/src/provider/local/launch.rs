@@ -82,6 +82,7 @@ impl LaunchConfig {
         set("kv-shard", &shard.to_string());
         set("kv-node-name", name);
         set("kv-control-password-file", &layout.control_password().to_string_lossy());
+        // The first `appendonly` tells the node whether it has a volume, even if the spec overrides it below.
         set("appendonly", if self.durable { "yes" } else { "no" });
         set("save", "");
         if let Some(path) = &self.password_file {

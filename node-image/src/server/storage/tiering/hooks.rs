@@ -16,7 +16,7 @@ use crate::health::Metric;
 use crate::keyspace::tier::Tier;
 use crate::keyspace::{Keyspace, Policy};
 use crate::persist::aof::{ForeignValues, ValuesDir};
-use crate::server::storage::Storage;
+use crate::server::storage::{Storage, data_files};
 use crate::server::write_log::Log;
 use crate::server::{Blocked, ClientKey, Clients, Server};
 use crate::warning;
@@ -92,15 +92,14 @@ impl Storage {
             "The volume cannot hold both the upstream's data and the old data: deleting the old data first"
         );
         log.close_aof(keyspace);
-        let values = log.values_dir();
-        values.release(); // first, so that a crash does not leave segments whose owner is missing
-        let (dir, temp) = (log.file().location().dir(), values.path().join("temp-discarded"));
-        let _ = std::fs::remove_dir_all(&temp); // usually does not exist
-        let moved = std::fs::rename(dir, &temp).and_then(|()| crate::persist::fs::sync_dir(&config.dir()));
-        if let Err(error) = moved.and_then(|()| std::fs::remove_dir_all(&temp)) {
-            warning!("Cannot delete {}: {error}", dir.display());
+        if self.detach_aof(config, log) {
+            data_files::delete_discarded(config);
         }
-        if let Some(tiering) = self.tiering().filter(|_| dir.try_exists().is_ok_and(|exists| !exists)) {
+    }
+
+    /// Frees the cold values that only a deleted AOF references.
+    pub(in crate::server) fn forget_aof_values(&self) {
+        if let Some(tiering) = self.tiering() {
             tiering.store.keep_nothing();
         }
     }

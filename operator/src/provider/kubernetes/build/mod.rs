@@ -204,6 +204,7 @@ impl DesiredCluster {
     /// Renders the node configuration file. Directives that can be changed at runtime are omitted and sent to
     /// the nodes instead, so that removing one from the spec restores its default.
     fn node_conf(&self, has_volumes: bool) -> String {
+        // The first `appendonly` tells the node whether it has a volume, even if the spec overrides it below.
         let appendonly = if has_volumes { "yes" } else { "no" };
         let mut lines = vec![
             format!("# Written by {}; changes belong into spec.config of the KvCluster.", names::MANAGER),

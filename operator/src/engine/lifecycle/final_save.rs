@@ -1,0 +1,44 @@
+//! Makes a shard's only node persist its data before the operator restarts it. The node may be running without an AOF,
+//! whatever the spec says now, and saving at shutdown could take longer than the grace period.
+
+use kv_core::plan::{Action, Observed, Template};
+use kv_core::spec::PlannerSpec;
+
+use super::{HOLD_MS, Save, hibernation, hold};
+use crate::engine::client::{ClientError, Request};
+use crate::engine::prober::{NodeHandle, Prober};
+
+pub(in crate::engine) struct FinalSave {
+    name: String,
+    node: NodeHandle,
+    pause: Request,
+}
+
+impl FinalSave {
+    /// Returns the save that must precede `action`, if the action restarts a master that has no replicas.
+    pub(in crate::engine) fn before(
+        action: &Action,
+        spec: &PlannerSpec,
+        observed: &Observed,
+        prober: &Prober,
+    ) -> Option<Self> {
+        let Action::Replace { node, template: Template::Outdated } = action else { return None };
+        let report = hibernation::answering(observed).find(|report| spec.durable && report.name == *node)?;
+        // A node that replicates from an external source can resync, and its stream cannot be paused.
+        report.config.as_ref().filter(|config| config.members.len() == 1 && config.source.is_none())?;
+        Some(Self { name: node.clone(), node: prober.node(report.id)?, pause: hold(report, HOLD_MS)? })
+    }
+
+    /// Returns whether the node may be restarted. Until then, writes are paused so that the snapshot can catch up.
+    pub(in crate::engine) async fn run(self) -> Result<bool, ClientError> {
+        match self.node.persist().await {
+            Save::At(_) | Save::Unsupported => Ok(true),
+            Save::Pending | Save::Cancelled => self.node.call(&self.pause).await.map(|()| false),
+            Save::Failed(why) => Err(ClientError::Protocol {
+                node: self.name,
+                command: "KV PERSIST, so a restart would lose its data: repair or expand its volume, or add a replica",
+                why,
+            }),
+        }
+    }
+}
