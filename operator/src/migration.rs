@@ -1,7 +1,10 @@
 //! The persistent record of a migration, stored in an annotation on the KvCluster. The user requests the cutover by
 //! removing `spec.source`, so the record keeps a copy of it.
 
+use std::collections::BTreeSet;
+
 use kv_archive::{Address, WriteCounters};
+use kv_core::continuity::CopyOrigin;
 use kv_core::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +15,23 @@ pub(crate) const ANNOTATION: &str = "kvcluster.io/migration";
 
 /// The annotation with which the user releases the source. Its value is the KvCluster's UID.
 pub(crate) const RELEASE: &str = "kvcluster.io/migration-release";
+
+/// The annotation with the user's [`Decision`](kv_core::continuity::Decision) about an [`Outage::id`].
+pub(crate) const DECISION: &str = "kvcluster.io/migration-decision";
+
+/// A period in which the cluster has a copy of the data, but some shards cannot follow the source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Outage {
+    /// Unique to this outage, so that a decision cannot be made in advance or reused.
+    pub id: String,
+    /// The [IDs](kv_core::continuity::copy_id) of the copies in those shards.
+    pub copies: BTreeSet<String>,
+    /// The copies whose source has returned with other data.
+    pub replaced: BTreeSet<String>,
+    /// Those of the shards that have no complete copy.
+    pub incomplete: BTreeSet<u16>,
+}
 
 /// The progress of a migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -52,6 +72,14 @@ pub(crate) struct Record {
     /// Why the source was released without a request, or what remains to be done by hand.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// The servers that the data was last copied from.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub origins: Vec<CopyOrigin>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outage: Option<Outage>,
+    /// The copies that are being cut over without their source.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub abandoned: BTreeSet<String>,
 }
 
 impl Record {

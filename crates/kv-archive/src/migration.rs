@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use kv_core::continuity::CopyOrigin;
 use kv_core::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 
@@ -114,6 +115,12 @@ pub struct MigrationOrder {
     pub password: String,
     /// [`MigrationReport::counters`] from an earlier report, with which a new process detects missed writes.
     pub counters: Vec<WriteCounters>,
+    /// [`MigrationReport::origins`] from an earlier report, with which a new process detects a replaced source.
+    #[serde(default)]
+    pub origins: Vec<CopyOrigin>,
+    /// The user's [`Decision`](kv_core::continuity::Decision), or empty if there is none.
+    #[serde(default)]
+    pub decision: String,
 }
 
 /// The statistics of a source server that reveal writes by clients.
@@ -190,4 +197,8 @@ pub struct MigrationReport {
     pub written: Option<Address>,
     /// The address of a master that is not paused after the cutover.
     pub unpaused: Option<String>,
+    /// The servers that the nodes' data is being copied from. Empty if this process does not know them.
+    pub origins: Vec<CopyOrigin>,
+    /// Whether [`Self::problem`] keeps a routed copy from reading the source.
+    pub is_disconnected: bool,
 }

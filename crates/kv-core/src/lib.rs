@@ -14,6 +14,8 @@ pub mod commit;
 mod compat;
 #[doc(hidden)]
 pub mod condition;
+#[doc(hidden)]
+pub mod continuity;
 pub mod control;
 pub mod directive;
 pub mod election;

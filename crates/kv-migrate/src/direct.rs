@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use kv_archive::{
     Address, CopySettings, Goal, Location, Method, MigrationPhase, MigrationReport, WriteCounters,
 };
+use kv_core::continuity::CopyOrigin;
 use kv_source::{Connection, Extras, Survey, Topology};
 
 use crate::error::{Error, Result};
+use crate::origins::Origins;
 use crate::{Context, libraries, progress, target, writers};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -24,7 +26,7 @@ struct Watcher {
     loading_since: Option<Instant>,
 }
 
-pub(crate) fn run(context: &Context, settings: &CopySettings) {
+pub(crate) fn run(context: &Context, settings: &CopySettings, origins: &mut Origins) {
     let (mut watcher, began) = (Watcher::default(), Instant::now());
     while context.wants(settings) {
         let order = context.order();
@@ -37,6 +39,9 @@ pub(crate) fn run(context: &Context, settings: &CopySettings) {
             if !watcher.surveys.is_empty() || began.elapsed() < UNREACHABLE_AFTER {
                 next.phase = MigrationPhase::Connecting;
             }
+        }
+        if !next.origins.is_empty() {
+            *origins = Some(next.origins.clone());
         }
         context.report(|report| *report = next);
         context.wait(&order, INTERVAL);
@@ -74,7 +79,7 @@ impl Watcher {
             report.needs_routing |= self.surveys.len() > 1 || (self.topology.nodes.len() > 1 && !is_master());
         }
 
-        let (mut extras, mut bytes) = (Extras::default(), 0);
+        let (mut extras, mut bytes, mut origins) = (Extras::default(), 0, Vec::new());
         for (address, survey) in self.addresses().zip(&self.surveys) {
             let mut connection = Connection::open(address, &access)?;
             extras.add(&mut connection, Method::Replicate, &settings.exclude)?;
@@ -88,10 +93,11 @@ impl Watcher {
                 report.warnings = vec![Error::CannotPause(address.clone()).to_string()];
             }
             bytes += info.bytes();
+            origins.push(info.source_state().origin());
         }
         report.warnings.extend(extras.unsupported_commands().map(|commands| commands.to_string()));
         report.obstacles = extras.obstacles.iter().map(ToString::to_string).collect();
-        self.look_at_masters(context, &extras, bytes, report)
+        self.look_at_masters(context, &extras, bytes, origins, report)
     }
 
     fn look_at_masters(
@@ -99,11 +105,13 @@ impl Watcher {
         context: &Context,
         extras: &Extras,
         bytes: u64,
+        mut origins: Vec<CopyOrigin>,
         report: &mut MigrationReport,
     ) -> Result<()> {
         let phase = std::mem::replace(&mut report.phase, MigrationPhase::Copying);
         let Some(map) = context.nodes.map() else { return Ok(()) };
         let (mut masters, mut loaded, mut is_synced) = (Vec::new(), 0, true);
+        let mut replids = Vec::new();
         for config in map.shards.iter().filter(|config| config.source.is_some()) {
             let mut master = target::connect(context, config.shard)?;
             let Ok(reply) = master.attempt("INFO")? else {
@@ -114,6 +122,7 @@ impl Watcher {
             let info = kv_source::Info::new(reply.value().bytes());
             is_synced &= info.text("master_link_status") == Some("up");
             loaded += info.bytes().max(info.number("master_sync_read_bytes").unwrap_or(0));
+            replids.push(info.source_state().replid);
             masters.push(Ok(master));
         }
         if !is_synced {
@@ -124,6 +133,11 @@ impl Watcher {
                 self.loading_since.get_or_insert_with(Instant::now).elapsed(),
             );
             return Ok(());
+        }
+        // The copy may have to be routed later. A master can take a while to notice that its source has been replaced.
+        origins.retain(|origin| replids.contains(&origin.replid));
+        if origins.len() == replids.len() {
+            report.origins = origins;
         }
         report
             .obstacles

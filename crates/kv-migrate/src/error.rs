@@ -3,6 +3,7 @@
 use std::io;
 
 use kv_archive::Address;
+use kv_core::continuity::Discontinuity;
 use kv_data::rdb::RdbError;
 use kv_source::{MAX_ELEMENT, quoted};
 
@@ -31,6 +32,10 @@ pub(crate) enum Error {
          client-output-buffer-limit for replicas"
     )]
     NoResume(Address),
+    #[error("{cause} ({server})")]
+    CopyKept { server: Address, cause: Discontinuity },
+    #[error("{0} has restarted or been replaced")]
+    SourceReplaced(Address),
     #[error("{0} ran FLUSHALL, FLUSHDB or SWAPDB")]
     Flushed(Address),
     #[error("too many keys are waiting to be read again")]
@@ -77,7 +82,7 @@ pub(crate) enum Error {
 impl Error {
     /// Whether a worker can continue after reconnecting. Any other error restarts the whole copy.
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(self, Self::Request(_) | Self::Node(_) | Self::NotReady(_))
+        matches!(self, Self::Request(_) | Self::Node(_) | Self::NotReady(_) | Self::CopyKept { .. })
     }
 
     /// Whether scanning would avoid this failure of replication.

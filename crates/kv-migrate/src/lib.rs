@@ -9,6 +9,7 @@
 //! | `read` | turning single keys into commands |
 //! | `output`, `feed`, `monitor`, `target` | writing to the shards, flow control, and reading from the shards |
 //! | `findings`, `libraries` | keys and functions that prevent a cutover |
+//! | `origins` | keeping the copy if the source has lost its data |
 //! | `cutover`, `writers` | stopping the source's writers and verifying the copy |
 //!
 //! The snapshot reader is synchronous, so threads read the source. Tasks serve and monitor the nodes.
@@ -28,6 +29,7 @@ mod findings;
 pub mod fuzz;
 mod libraries;
 mod monitor;
+mod origins;
 mod output;
 mod progress;
 mod read;
@@ -128,6 +130,7 @@ struct Context {
 
 impl Context {
     fn control(self: &Arc<Self>) {
+        let mut origins = None;
         loop {
             let order = self.order();
             let settings = order.copy.clone();
@@ -140,9 +143,9 @@ impl Context {
                     if counters.is_empty() { order.counters.clone() } else { counters },
                 );
             } else if settings.is_routed {
-                routed::run(self, &settings);
+                routed::run(self, &settings, &mut origins);
             } else {
-                direct::run(self, &settings);
+                direct::run(self, &settings, &mut origins);
             }
         }
     }

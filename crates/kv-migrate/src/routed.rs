@@ -9,6 +9,7 @@ use kv_source::{ChangeSource, Extras, Obstacle, Survey, Topology};
 
 use crate::cutover::{Cutover, Sample};
 use crate::error::{Error, Result};
+use crate::origins::{self, Origins};
 use crate::session::{Placement, Session, Status};
 use crate::worker::Workers;
 use crate::{Context, libraries, lock, monitor, progress, target};
@@ -36,15 +37,18 @@ struct History {
 }
 
 /// Copies the source until the settings change or all shards have cut over.
-pub(crate) fn run(context: &Arc<Context>, settings: &CopySettings) {
+pub(crate) fn run(context: &Arc<Context>, settings: &CopySettings, origins: &mut Origins) {
     let (mut history, mut backoff) = (History::default(), BACKOFF.0);
     while context.wants(settings) {
         let (order, began) = (context.order(), Instant::now());
-        let session = match open(context, settings, &mut history) {
+        let session = match open(context, settings, &mut history, origins) {
             Ok(Some(session)) => session,
             outcome => {
                 let delay = if outcome.is_ok() { PERIOD } else { BACKOFF.0 };
-                context.report(|report| report.problem = outcome.err().map(|error| error.to_string()));
+                context.report(|report| {
+                    report.is_disconnected = outcome.is_err();
+                    report.problem = outcome.err().map(|error| error.to_string());
+                });
                 context.wait(&order, delay);
                 continue;
             }
@@ -52,6 +56,9 @@ pub(crate) fn run(context: &Arc<Context>, settings: &CopySettings) {
         session.fail(Supervisor::run(&session, history.failure.take()).err().unwrap_or(Error::Stopped));
         lock(&context.migrator.feeds).clear();
         let error = session.take_failure();
+        // A session ends with this error only if the copy may be discarded.
+        *origins =
+            Some(if matches!(error, Error::SourceReplaced(_)) { Vec::new() } else { session.origins() });
         if matches!(error, Error::Stopped) {
             continue;
         }
@@ -64,6 +71,7 @@ pub(crate) fn run(context: &Arc<Context>, settings: &CopySettings) {
         context.report(|report| {
             (report.phase, report.detail, report.lag_bytes) = (MigrationPhase::Connecting, None, None);
             report.problem.clone_from(&history.failure);
+            report.is_disconnected = false;
         });
         context.wait(&context.order(), backoff);
         backoff = if began.elapsed() > 10 * BACKOFF.1 { BACKOFF.0 } else { BACKOFF.1.min(2 * backoff) };
@@ -75,6 +83,7 @@ fn open(
     context: &Arc<Context>,
     settings: &CopySettings,
     history: &mut History,
+    known: &Origins,
 ) -> Result<Option<Arc<Session>>> {
     let shards = target::routed_shards(context);
     if shards.is_empty() {
@@ -91,6 +100,8 @@ fn open(
         }
         surveys.push(survey);
     }
+    // The nodes discard their data as soon as they connect to a new feed.
+    origins::check(context, known, &topology, &surveys)?;
     // The stream of a KvCluster also carries slot migrations and cross-site updates.
     let replicates = |survey: &Survey| survey.method() == Method::Replicate && !survey.info.is_kvcluster();
     let best =
@@ -102,6 +113,7 @@ fn open(
         (topology, surveys),
         &shards,
     ));
+    context.report(|report| (report.origins, report.is_disconnected) = (session.origins(), false));
     for feed in &session.feeds {
         context.runtime.spawn(monitor::run(Arc::clone(&session), Arc::clone(feed)));
     }
@@ -252,6 +264,7 @@ impl<'a> Supervisor<'a> {
     fn inspect(&mut self) -> Result<()> {
         let (session, mut extras) = (self.session, Extras::default());
         for server in &session.servers {
+            session.check_origin(server, &session.ask(server, |connection| connection.info(""))?)?;
             session.ask(server, |connection| {
                 extras.add(connection, session.method, &session.placement.settings.exclude)
             })?;
@@ -297,6 +310,8 @@ impl<'a> Supervisor<'a> {
         ];
         context.report(|report| {
             (report.phase, report.obstacles) = (phase, obstacles);
+            report.origins = self.session.origins();
+            report.is_disconnected = statuses.iter().any(|status| status.problem.is_some());
             report.detail = Some(self.detail(statuses, changes));
             report.lag_bytes =
                 (phase > MigrationPhase::Copying && changes != Some(ChangeSource::None)).then_some(lag);

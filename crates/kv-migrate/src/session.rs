@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kv_archive::{Address, CopySettings, Method, MigrationPhase};
+use kv_core::continuity::CopyOrigin;
 use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_data::command::glob::glob_match;
-use kv_source::{ChangeSource, Connection, Master, Survey, Topology};
+use kv_source::{ChangeSource, Connection, Info, Master, Survey, Topology};
 
 use crate::error::{Error, Result};
 use crate::feed::Feed;
 use crate::findings::Findings;
-use crate::{Context, lock};
+use crate::{Context, lock, origins};
 
 /// The total of all [`Feed::window`]s.
 const WINDOWS: u64 = 12 << 20;
@@ -52,6 +53,7 @@ pub(crate) struct Status {
 pub(crate) struct Server {
     pub index: usize,
     master: Mutex<Master>,
+    origin: Mutex<CopyOrigin>,
     pub survey: Survey,
     pub changed: Mutex<Changed>,
     pub max_changed_bytes: usize,
@@ -68,6 +70,12 @@ impl Server {
     /// The current address and process. A connection that was opened for an earlier one must be replaced.
     pub fn master(&self) -> Master {
         lock(&self.master).clone()
+    }
+
+    /// Notes that the copy has the server's replication stream up to `offset`.
+    pub fn note_offset(&self, offset: u64) {
+        let mut origin = lock(&self.origin);
+        origin.offset = origin.offset.max(Some(offset));
     }
 
     /// Closes the shared connection.
@@ -147,6 +155,7 @@ impl Session {
             topology.masters.iter().zip(surveys).enumerate().map(|(index, (master, survey))| Server {
                 index,
                 master: Mutex::new(master.clone()),
+                origin: Mutex::new(survey.info.source_state().origin()),
                 survey,
                 changed: Mutex::default(),
                 max_changed_bytes: CHANGED_KEYS / count,
@@ -204,8 +213,41 @@ impl Session {
         self.writes.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub fn connect(&self, server: &Server) -> kv_source::Result<Connection> {
-        Connection::open(&server.address(), &self.context.access()?)
+    pub fn origins(&self) -> Vec<CopyOrigin> {
+        self.servers.iter().map(|server| lock(&server.origin).clone()).collect()
+    }
+
+    /// Fails if `info` comes from a process that may not have the data copied from `server`. If there is no copy to
+    /// keep, this ends the session.
+    pub fn check_origin(&self, server: &Server, info: &Info) -> Result<()> {
+        let (address, state) = (server.address(), info.source_state());
+        if info.number("loading") == Some(1) {
+            return Err(Error::NotReady(format!("{address} is loading its data")));
+        }
+        let mut origin = lock(&server.origin);
+        let Err(cause) = origin.check(&state) else {
+            if !state.is_replica {
+                let reached = origin.offset.filter(|_| origin.replid == state.replid);
+                *origin = CopyOrigin { offset: reached.max(Some(state.offset)), ..state.origin() };
+            }
+            return Ok(());
+        };
+        drop(origin);
+        if let Some(master) = info.master() {
+            return Err(kv_source::Error::Replica { server: address, master }.into());
+        }
+        if origins::has_copy_to_keep(&self.context)? {
+            return Err(Error::CopyKept { server: address, cause });
+        }
+        self.fail(Error::SourceReplaced(address));
+        Err(Error::Stopped)
+    }
+
+    /// Connects to a server, provided that it still has the data that was copied from it.
+    pub fn connect(&self, server: &Server) -> Result<Connection> {
+        let mut connection = Connection::open(&server.address(), &self.context.access()?)?;
+        self.check_origin(server, &connection.info("")?)?;
+        Ok(connection)
     }
 
     /// Makes idempotent requests on the server's shared connection, which may have been closed while it was idle.

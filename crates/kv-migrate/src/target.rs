@@ -2,7 +2,8 @@
 
 use kv_archive::Address;
 use kv_core::backup::orders::is_migration;
-use kv_core::control::USER;
+use kv_core::control::{NodeReport, USER};
+use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 use kv_source::{Access, Connection};
 use kv_tls::Mode;
@@ -12,8 +13,17 @@ use crate::error::{Error, Result};
 
 /// Connects to the master of a shard.
 pub(crate) fn connect(context: &Context, shard: u16) -> Result<Connection> {
-    let master = context.nodes.config(shard)?.master;
-    let node = context.nodes.map().and_then(|map| map.addresses.get(&master).cloned()).unwrap_or_default();
+    connect_to(context, context.nodes.config(shard)?.master)
+}
+
+pub(crate) fn report(context: &Context, id: NodeId) -> Result<NodeReport> {
+    let mut node = connect_to(context, id)?;
+    let reply = node.call(&[b"KV", b"REPORT"])?;
+    serde_json::from_slice(reply.value().bytes()).map_err(|_| node.unexpected().into())
+}
+
+fn connect_to(context: &Context, id: NodeId) -> Result<Connection> {
+    let node = context.nodes.map().and_then(|map| map.addresses.get(&id).cloned()).unwrap_or_default();
     let bundle = kv_client::bundle(&context.settings)?.filter(|bundle| bundle.mode >= Mode::Prefer);
     let access = Access {
         username: Some(USER.to_owned()),

@@ -47,8 +47,7 @@ pub(crate) struct Pause {
 
 impl Pause {
     pub fn begin(session: &Arc<Session>) -> Result<Self> {
-        let paused =
-            session.servers.iter().map(|server| session.connect(server)).collect::<kv_source::Result<_>>()?;
+        let paused = session.servers.iter().map(|server| session.connect(server)).collect::<Result<_>>()?;
         let ((stop, stopped), shared) = (channel(), Arc::clone(session));
         let renewal = std::thread::spawn(move || {
             while stopped.recv_timeout(LEASE / 10) == Err(RecvTimeoutError::Timeout) {

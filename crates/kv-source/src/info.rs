@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use kv_core::continuity::SourceState;
+
 /// Servers that speak the Redis protocol but have their own replication protocol, by the field with their version.
 const OTHER_PRODUCTS: [(&str, &str); 4] = [
     ("kvrocks_version", "Kvrocks"),
@@ -60,6 +62,12 @@ impl Info {
     /// Identifies the process. Empty if the server does not report that.
     pub fn run_id(&self) -> &str {
         self.text("run_id").unwrap_or_default()
+    }
+
+    /// What identifies the server's data. Needs the default sections.
+    pub fn source_state(&self) -> SourceState {
+        let state = SourceState::parse(&self.0);
+        if self.is_redis() { state } else { SourceState { keys: Some(self.keys()), ..state } }
     }
 
     /// The master's address, if the server is a replica.

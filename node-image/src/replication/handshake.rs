@@ -12,12 +12,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use kv_core::continuity::{CopyOrigin, SourceState};
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_wire::blocking::DialError;
 
 use super::room::{self, Taker};
 use crate::keyspace::{Keyspace, Tracking};
-use crate::outside::{self, Address, Connection, Options, request};
+use crate::outside::{self, Address, Connection, Options, OutsideError, request};
 use crate::persist::{Blank, rdb, warn_of_modules};
 use crate::script::Text;
 
@@ -146,6 +147,13 @@ impl From<io::Error> for Outcome {
     }
 }
 
+/// Marks the upstream as the source of a migration, which must not replace a copy with data that may be older.
+#[derive(Debug)]
+pub(crate) struct SourceCheck {
+    /// Where this node's data came from. `None` if the data may be replaced.
+    pub copy: Option<CopyOrigin>,
+}
+
 /// Handle to a connection attempt in progress. Dropping the handle cancels the attempt.
 #[derive(Debug)]
 pub struct Attach {
@@ -158,6 +166,8 @@ pub struct Attach {
 struct Shared {
     blank: Blank,
     site_record: Arc<OnceLock<Text>>,
+    source_check: Option<SourceCheck>,
+    source_run_id: OnceLock<String>,
     skipped_modules: OnceLock<Vec<String>>,
     socket: Mutex<Socket>,
     rejection: OnceLock<PsyncRejection>,
@@ -224,9 +234,10 @@ impl Attach {
         target: Target,
         blank: Blank,
         site_record: Arc<OnceLock<Text>>,
+        source_check: Option<SourceCheck>,
         report: impl Fn(Outcome) + Send + 'static,
     ) -> io::Result<Self> {
-        let attempt = Arc::new(Shared { blank, site_record, ..Shared::default() });
+        let attempt = Arc::new(Shared { blank, site_record, source_check, ..Shared::default() });
         let shared = Arc::clone(&attempt);
         let thread = thread::Builder::new().name("kv-attach".into()).spawn(move || {
             let outcome = attach(&target, &shared, &report).unwrap_or_else(Outcome::from);
@@ -245,6 +256,11 @@ impl Attach {
     /// The cross-site replication record from the loaded snapshot, if present.
     pub(crate) fn site_record(&self) -> Option<Text> {
         self.shared.site_record.get().cloned()
+    }
+
+    /// The run ID of the source of a migration, or empty if it is unknown.
+    pub(crate) fn source_run_id(&self) -> &str {
+        self.shared.source_run_id.get().map_or("", String::as_str)
     }
 
     /// The unsupported module types whose data was skipped in the loaded snapshot.
@@ -299,6 +315,21 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
         }
         report(Outcome::Lineage(lineage));
     }
+    let mut unchecked = shared.source_check.as_ref().and_then(|check| check.copy.as_ref());
+    // Checking before PSYNC spares the source a snapshot that would be rejected.
+    if shared.source_check.is_some()
+        && let Some(source) = link.source_state()?
+    {
+        unchecked.take().map_or(Ok(()), |copy| copy.check(&source)).map_err(io::Error::other)?;
+        shared.source_run_id.get_or_init(|| source.run_id);
+    }
+    let resync = |link, origin: Origin| {
+        let source = SourceState { replid: origin.replid.clone(), ..SourceState::default() };
+        match unchecked.map(|copy| copy.check(&source)) {
+            Some(Err(cause)) => Ok(Outcome::Unfit(cause.to_string())),
+            _ => load(link, target, shared, report, origin),
+        }
+    };
     let (history, offset) = &target.history;
     let wanted = if history.is_empty() { "-1".to_owned() } else { (offset + 1).to_string() };
     let mut psync = vec!["PSYNC", if history.is_empty() { "?" } else { history }, &wanted];
@@ -317,14 +348,14 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
         }
         (Some("+FULLRESYNC"), Some(replid), Some(offset)) => {
             let offset = offset.parse().map_err(|_| rejected())?;
-            load(link, target, shared, report, Origin { replid: replid.to_owned(), offset, previous })
+            resync(link, Origin { replid: replid.to_owned(), offset, previous })
         }
         // The server predates Redis 2.8 or otherwise lacks PSYNC, so no partial resync will be possible
         // later.
         (Some("-ERR"), ..) if target.peer.is_none() && !target.failover => {
             link.send(&["SYNC"])?;
             let replid = super::random_hex(&mut fastrand::Rng::new());
-            load(link, target, shared, report, Origin { replid, offset: 0, previous })
+            resync(link, Origin { replid, offset: 0, previous })
         }
         _ => Err(rejected()),
     }
@@ -451,6 +482,15 @@ impl Handshake {
         let reply = self.ask(&["REPLCONF", LINEAGE, "?"])?;
         let runs = reply.strip_prefix("+OK ").unwrap_or_default().split_ascii_whitespace();
         Ok(runs.take(MOST_ANCESTORS).map(str::to_owned).collect())
+    }
+
+    /// Returns `None` if the upstream does not allow `INFO`.
+    fn source_state(&mut self) -> io::Result<Option<SourceState>> {
+        match self.connection.call(&["INFO"]) {
+            Ok(info) => Ok(Some(SourceState::parse(&String::from_utf8_lossy(&info)))),
+            Err(OutsideError::Refused(_)) => Ok(None),
+            Err(error) => Err(io::Error::other(error)),
+        }
     }
 
     fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<String> {

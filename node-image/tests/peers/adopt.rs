@@ -7,6 +7,7 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use kv_core::continuity::{COPY_KEPT, DECISION_DIRECTIVE, Decision, copy_id};
 use kv_core::control::{DataState, LinkState, NodeReport};
 use kv_core::shard::ShardConfig;
 use kv_core::source::{Source, Writers};
@@ -19,7 +20,7 @@ use crate::support::{Process, Run, until};
 const KEYS: usize = 1000;
 
 fn source(peer: &servers::Peer) -> Process {
-    let source = peer.start(&["--repl-diskless-sync-delay", "0"]);
+    let source = peer.start(&["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes"]);
     let mut connection = source.connect();
     let mut pipe = redis::pipe();
     (0..KEYS).for_each(|n| _ = pipe.cmd("SET").arg(format!("key:{n}")).arg(n).ignore());
@@ -149,6 +150,47 @@ fn another_node_goes_on_to_follow_where_the_master_stood() {
         accept(&shard.nodes[1], &next).unwrap();
         set(&shard.nodes[1], "ours").unwrap();
         assert_eq!(number(&source, "sync_full"), 1);
+    }
+}
+
+fn decide(node: &Process, decision: Decision) {
+    let decision = decision.encode(&[copy_id(&node.report().replid)]);
+    node.control(&["CONFIG", &serde_json::json!({DECISION_DIRECTIVE: decision}).to_string()]).unwrap();
+}
+
+#[test]
+fn a_source_that_has_lost_writes_replaces_the_copy_only_after_a_decision() {
+    for peer in servers::all() {
+        let mut source = source(&peer);
+        let shard = shard(&source, Writers::Pause, 0);
+        let master = shard.master();
+        until("the master is in sync", || follows(master));
+        let () = source.run(&["DEBUG", "CHANGE-REPL-ID"]).unwrap();
+        let () = source.run(&["CLIENT", "KILL", "TYPE", "replica"]).unwrap();
+        let () = source.run(&["SAVE"]).unwrap();
+        let () = source.run(&["SET", "key:1", "unsaved"]).unwrap();
+        until("the same process is followed again", || get(master, "key:1").as_deref() == Some("unsaved"));
+
+        for _ in 0..2 {
+            source.kill();
+            source.spawn_again();
+            until("the copy is kept", || problem(master).contains(COPY_KEPT));
+            assert_eq!(get(master, "key:1").as_deref(), Some("unsaved"));
+            assert_eq!(number(&source, "sync_full"), 0, "the source was asked for a snapshot");
+            decide(master, Decision::Recopy);
+            until("the older data arrives", || get(master, "key:1").as_deref() == Some("1"));
+            let () = source.run(&["SET", "key:1", "unsaved"]).unwrap();
+            until("the write arrives", || get(master, "key:1").as_deref() == Some("unsaved"));
+        }
+
+        source.kill();
+        until("the link is down", || !follows(master));
+        let mut next = ShardConfig { source: None, ..shard.config.clone() };
+        next.epoch.0 += 16;
+        assert!(accept(master, &next).is_err());
+        decide(master, Decision::Abandon);
+        assert_eq!(accept(master, &next).unwrap().keys, KEYS as u64);
+        set(master, "ours").unwrap();
     }
 }
 

@@ -115,7 +115,7 @@ enum Command {
         #[command(flatten)]
         rebuild: Rebuild,
     },
-    /// Check or release the source of a migration.
+    /// Check, release or abandon the source of a migration, or copy it again.
     #[command(subcommand)]
     Source(SourceCommand),
     /// Allow a shard that has lost its volumes to start without its data. Only works while the status reports
@@ -245,6 +245,18 @@ enum SourceCommand {
     /// Examine a source without changing it, and print a KvCluster that migrates it. Exits with 1 if there are obstacles.
     /// The source must be reachable from this host.
     Check(Box<super::source::Check>),
+    /// Cut over with the data copied so far, if the source is down or has lost its data. Remove spec.source first.
+    Abandon {
+        /// Name of the KvCluster.
+        name: String,
+        #[command(flatten)]
+        abandon: super::source::decide::Abandon,
+    },
+    /// Discard the copied data and copy the source again, after the source has come back empty or with other data.
+    Recopy {
+        /// Name of the KvCluster.
+        name: String,
+    },
     /// After the cutover, stop watching the source and let it accept writes again.
     Release {
         /// Name of the KvCluster.
@@ -294,6 +306,8 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
             rebuild.run(&of(name)).await
         }
         Command::Source(SourceCommand::Check(check)) => check.run().await,
+        Command::Source(SourceCommand::Abandon { name, abandon }) => abandon.run(&of(name)).await,
+        Command::Source(SourceCommand::Recopy { name }) => super::source::decide::recopy(&of(name)).await,
         Command::Source(SourceCommand::Release { name }) => super::source::release(&of(name)).await,
         Command::StartEmpty { name, consent } => consent.run(&of(name)).await,
         Command::Restart { name, restart, no_wait } => {

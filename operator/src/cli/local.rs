@@ -153,7 +153,7 @@ enum Command {
     /// Replace a node's volume with an empty one and wait for the node to resync. A master is switched over
     /// first. Rejected if data or quorum would be lost.
     Rebuild(Rebuild),
-    /// Check or release the source of a migration.
+    /// Check, release or abandon the source of a migration, or copy it again.
     #[command(subcommand)]
     Source(SourceCommand),
     /// Allow a shard that has lost its volumes to start without its data. Only works while the status reports
@@ -274,6 +274,10 @@ enum SourceCommand {
     /// Examine a source without changing it, and print a KvCluster that migrates it. Exits with 1 if there are obstacles.
     /// The source must be reachable from this host.
     Check(Box<super::source::Check>),
+    /// Cut over with the data copied so far, if the source is down or has lost its data. Remove spec.source first.
+    Abandon(super::source::decide::Abandon),
+    /// Discard the copied data and copy the source again, after the source has come back empty or with other data.
+    Recopy,
     /// After the cutover, stop watching the source and let it accept writes again.
     Release,
 }
@@ -318,6 +322,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Switchover(change) => switchover::switchover(&layout, &change).await,
         Command::Rebuild(rebuild) => rebuild.run(&layout).await,
         Command::Source(SourceCommand::Check(check)) => check.run().await,
+        Command::Source(SourceCommand::Abandon(abandon)) => abandon.run(&layout).await,
+        Command::Source(SourceCommand::Recopy) => super::source::decide::recopy(&layout).await,
         Command::Source(SourceCommand::Release) => super::source::release(&layout).await,
         Command::StartEmpty(consent) => consent.run(&layout).await,
         Command::Slots => slots::print_slots(&status::look_at(&layout).await?.0),

@@ -165,7 +165,11 @@ pub(super) const SECTIONS: &[Section] = &[
                 "FollowingSource",
                 "The cluster is a read-only replica of the source; remove `spec.source` to cut over.",
             ),
-            ("SourceFails", "A master cannot replicate from its source."),
+            (
+                "SourceFails",
+                "A master cannot replicate from its source. If the source has lost its data, the copy is kept until \
+                 you run `source abandon` or `source recopy`.",
+            ),
             ("SourceChanged", "New source settings are being applied."),
             (
                 "CutOverNotPossible",

@@ -93,7 +93,7 @@ pub(super) fn next(
     // Do not pause the writers of one source master until all other shards are ready for the cutover.
     let near = |other: &NodeReport, link: &Following| {
         let ready = is_following(other) && link.problem.is_none();
-        other.id == master.id || ready && link.lag_bytes.is_some_and(|bytes| bytes < MAX_LAG)
+        other.id == master.id || link.complete || ready && link.lag_bytes.is_some_and(|bytes| bytes < MAX_LAG)
     };
     if !link.cutting_over && !every_follower(all, near) {
         return Some(Step::Wait(match link.problem {

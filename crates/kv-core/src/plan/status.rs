@@ -344,11 +344,12 @@ impl Facts<'_> {
         }
     }
 
-    /// The `Adopting` condition: the progress of the first shard that replicates from a source.
+    /// The `Adopting` condition: the progress of the first shard that replicates from a source, or fails to.
     fn adopting(&self) -> Option<Condition> {
         let follows =
             |shard: &&ShardPlan| shard.config.as_ref().is_some_and(|config| config.source.is_some());
-        let shard = self.plan.shards.iter().find(follows)?;
+        let is_healthy = |shard: &&ShardPlan| !matches!(shard.step, Step::Wait(Reason::SourceFails { .. }));
+        let shard = self.plan.shards.iter().filter(follows).min_by_key(is_healthy)?;
         let (reason, message) = self.diagnostics.describe_step(shard)?;
         Some(Condition::new(ConditionType::Adopting, true, reason, message))
     }

@@ -124,6 +124,7 @@ impl<'a> Replica<'a> {
                 break;
             }
         }
+        self.server.note_offset(self.offset());
         self.output.flush()?;
         link.heard = Instant::now();
         Ok(())

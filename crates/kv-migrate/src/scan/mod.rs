@@ -147,6 +147,7 @@ impl<'a> Scanner<'a> {
         // Messages do not name the database, so the list must be at least as recent as the keys.
         let info = link.copier.source.connection.statistics()?;
         check_role(self.server, &link.master, &info)?;
+        self.session.check_origin(self.server, &info)?;
         self.databases.extend(info.databases());
         let unreported = Unreported::of(&info);
         self.needs_comparison |= changed.is_incomplete || unreported.databases != link.unreported.databases;

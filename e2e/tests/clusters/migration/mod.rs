@@ -3,6 +3,7 @@
 mod data;
 mod faults;
 mod fence;
+mod lost_source;
 mod obstacles;
 mod servers;
 mod sources;

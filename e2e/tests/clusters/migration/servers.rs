@@ -128,8 +128,13 @@ impl Server {
         all
     }
 
-    pub fn restart(&mut self) {
+    pub fn kill(&mut self) {
         self.process.kill().and(self.process.wait()).unwrap();
+    }
+
+    /// Starts the server again from the files that it has saved.
+    pub fn restart(&mut self) {
+        self.kill();
         self.process = self.command.spawn().unwrap();
         assert!(self.listens());
     }

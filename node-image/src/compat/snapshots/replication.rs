@@ -39,7 +39,7 @@ impl Attach {
     /// Starts an attempt to connect to the upstream. `report` is called with each outcome, on the attempt's thread.
     pub fn start(target: Target, report: impl Fn(Outcome) + Send + 'static) -> io::Result<Self> {
         let site_record = Arc::new(OnceLock::new());
-        Self::start_into(target, Blank::default(), Arc::clone(&site_record), move |mut outcome| {
+        Self::start_into(target, Blank::default(), Arc::clone(&site_record), None, move |mut outcome| {
             if let Outcome::Loaded { functions, .. } = &mut outcome {
                 functions.extend(site_record.get().cloned());
             }

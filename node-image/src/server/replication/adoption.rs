@@ -7,6 +7,8 @@
 
 use std::time::{Duration, Instant};
 
+use kv_core::backup::orders::{is_migration, is_restore};
+use kv_core::continuity::{CopyOrigin, DECISION_DIRECTIVE, Decision, copy_id};
 use kv_core::control::NodeState;
 use kv_core::shard::ShardConfig;
 use kv_core::slot::SlotSet;
@@ -16,6 +18,7 @@ use super::Replication;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
+use crate::replication::{SourceCheck, Stage};
 use crate::server::write_log::Log;
 use crate::server::{Clock, Event, Mailbox, Refusal, Routing, Server};
 use crate::source::{HELD, News, Seen, Watch, Watched};
@@ -73,6 +76,11 @@ impl Config {
     pub(super) fn source_identity(&self, source: &Source) -> Option<Identity> {
         source.tls.as_ref().map(|_| Identity::to_source(&self.settings))
     }
+
+    /// Whether the user has made this decision about the data that this node has now.
+    fn has_decision(&self, decision: Decision, log: &Log) -> bool {
+        decision.is_in(self.settings.text(DECISION_DIRECTIVE), &copy_id(&log.history().replid))
+    }
 }
 
 impl Replication {
@@ -108,6 +116,7 @@ impl Replication {
     /// source's data has arrived.
     pub(in crate::server) fn leave_source(&mut self, complete: bool) {
         let Some(adoption) = self.adoption.take() else { return };
+        self.origin = CopyOrigin::default();
         if complete {
             notice!("Cut over from {}: no longer replicating from it", adoption.source);
             adoption.watch.end();
@@ -119,6 +128,38 @@ impl Replication {
         self.adoption.as_ref()?;
         let config = routing.config().filter(|_| routing.state() == NodeState::Master)?;
         config.source.as_ref()
+    }
+
+    /// What the source must prove before it may replace this node's data. `None` if the upstream is not an external
+    /// server: a restore can be repeated, and the migrator checks its source itself.
+    pub(super) fn source_check(
+        &self,
+        config: &Config,
+        keyspace: &Keyspace,
+        log: &Log,
+    ) -> Option<SourceCheck> {
+        let source = &self.adoption.as_ref()?.source;
+        if is_restore(source) || is_migration(source) {
+            return None;
+        }
+        let must_keep = !keyspace.is_empty() && !config.has_decision(Decision::Recopy, log);
+        // The history has no ID after a command in the stream was rejected.
+        let replid = Some(&log.history().replid).filter(|id| !id.is_empty()).unwrap_or(&self.origin.replid);
+        let (offset, keys) = (Some(log.offset()), Some(keyspace.total() as u64));
+        let copy =
+            must_keep.then(|| CopyOrigin { replid: replid.clone(), offset, keys, ..self.origin.clone() });
+        Some(SourceCheck { copy })
+    }
+
+    /// Remembers the source that the current connection attempt has attached to.
+    pub(super) fn note_origin(&mut self, log: &Log) {
+        if let Some(Stage::Attaching(attach) | Stage::Syncing(attach)) =
+            self.link.as_ref().map(|link| &link.stage)
+            && self.adoption.is_some()
+        {
+            let (run_id, replid) = (attach.source_run_id().to_owned(), log.history().replid.clone());
+            self.origin = CopyOrigin { run_id, replid, ..CopyOrigin::default() };
+        }
     }
 
     /// Handles a report from the thread that monitors the source.
@@ -163,18 +204,27 @@ impl Replication {
     }
 
     /// Whether all of the source's data has arrived and belongs to this shard, and writes on the source are
-    /// still paused.
-    fn is_cutover_complete(&self, keyspace: &Keyspace, log: &Log, routing: &Routing, now: Instant) -> bool {
-        let cut_over = self.adoption.as_ref().and_then(|adoption| adoption.cut_over.as_ref());
+    /// still paused. If the user has abandoned the source, the data that has arrived is enough.
+    fn is_cutover_complete(
+        &self,
+        config: &Config,
+        keyspace: &Keyspace,
+        log: &Log,
+        routing: &Routing,
+        now: Instant,
+    ) -> bool {
+        let Some(Adoption { source, cut_over, .. }) = &self.adoption else { return false };
         let streams = self.link.as_ref().is_some_and(|link| link.client().is_some());
-        streams
-            && cut_over.filter(|cut_over| now < cut_over.until).is_some_and(|cut_over| {
+        // A source that has returned is cut over from as usual. The migrator's stream continues without a source.
+        let is_abandoned = (!streams || is_migration(source)) && config.has_decision(Decision::Abandon, log);
+        let has_all = streams
+            && cut_over.as_ref().filter(|cut_over| now < cut_over.until).is_some_and(|cut_over| {
                 cut_over
                     .end
                     .as_ref()
                     .is_some_and(|end| end.replid == log.history().replid && end.offset <= log.offset())
-            })
-            && has_only_own_keys(keyspace, routing)
+            });
+        (has_all || is_abandoned) && has_only_own_keys(keyspace, routing)
     }
 
     /// Called periodically to pick up a changed password and to abort a cutover that cannot succeed.
@@ -277,6 +327,7 @@ impl Server {
         match self.replication.source(&self.routing) {
             Some(source)
                 if !self.replication.is_cutover_complete(
+                    &self.config,
                     &self.keyspace,
                     &self.log,
                     &self.routing,
@@ -301,6 +352,7 @@ impl Server {
             lag_bytes: same.map(|seen| seen.offset.saturating_sub(self.log.offset())),
             cutting_over: adoption.cut_over.is_some(),
             complete: self.replication.is_cutover_complete(
+                &self.config,
                 &self.keyspace,
                 &self.log,
                 &self.routing,

@@ -187,6 +187,7 @@ impl Server {
             target,
             self.storage.blank(&self.keyspace, &self.tunables),
             Default::default(),
+            self.replication.source_check(&self.config, &self.keyspace, &self.log),
             move |outcome| mailbox.send(Event::Attached(generation, outcome)),
         );
         let Some(link) = &mut self.replication.link else { return };
@@ -401,6 +402,7 @@ impl Server {
         client.input = leftover;
         client.db = self.log.history().stream_db.unwrap_or(0);
         self.stats.last_link_error.clear();
+        self.replication.note_origin(&self.log);
         if let (Some(link), Some(key)) = (&mut self.replication.link, key) {
             link.stage = Stage::Streaming(key);
             link.down_since = None;

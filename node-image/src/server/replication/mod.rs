@@ -40,6 +40,8 @@ pub(crate) struct Replication {
     discarded: Option<kv_core::control::Discarded>,
     /// The external source that this master replicates from (`spec.source`).
     adoption: Option<adoption::Adoption>,
+    /// The IDs of the source when this master last attached to it. They outlast a change of the source's address.
+    origin: kv_core::continuity::CopyOrigin,
     /// The `FAILOVER` in progress.
     failover: Option<failover::Failover>,
     /// The old data was freed for a full resync that has not completed yet.
@@ -73,6 +75,7 @@ impl Replication {
             link_generation: 0,
             discarded: None,
             adoption: None,
+            origin: kv_core::continuity::CopyOrigin::default(),
             failover: None,
             is_away: false,
             freshness: staleness::Freshness::default(),

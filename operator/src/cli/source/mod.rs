@@ -1,5 +1,6 @@
-//! `source check` and `source release`, for migrations from `spec.source`.
+//! The `source` subcommands, for migrations from `spec.source`.
 
+pub(super) mod decide;
 mod report;
 
 use std::path::{Path, PathBuf};

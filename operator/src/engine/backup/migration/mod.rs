@@ -1,8 +1,10 @@
 //! Reconciles `spec.source` with the migrator in `kv-backup`.
 //!
 //! - `state` is the state machine.
+//! - `outage` detects that the source has been lost.
 //! - `status` describes it to the user.
 
+mod outage;
 mod state;
 mod status;
 

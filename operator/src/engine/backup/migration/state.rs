@@ -5,17 +5,19 @@
 
 use kv_archive::{CopySettings, Credentials, Goal, MigrationOrder, MigrationPhase, MigrationReport};
 use kv_core::backup::orders::{MIGRATION_SECRET, is_migration, is_restore};
+use kv_core::continuity::{DECISION_DIRECTIVE, Decision};
 use kv_core::plan::{GroupsPlan, Observed, Plan};
 use kv_core::shard::ShardConfig;
 use kv_core::slot::{SLOT_COUNT, even_share};
 use kv_core::source::{Source, Sources, Tls, Writers};
 use kv_core::spec::PlannerSpec;
 
+use super::outage;
 use crate::api;
 use crate::engine::backup::attendant::PollResult;
 use crate::engine::backup::restore::{is_cut_over, reports};
 use crate::engine::sight::SILENT_MS;
-use crate::migration::{ANNOTATION, RELEASE, Record, Stage};
+use crate::migration::{ANNOTATION, DECISION, Outage, RELEASE, Record, Stage};
 use crate::provider::Annotations;
 use crate::provider::backup::Archiving;
 
@@ -55,6 +57,8 @@ pub(in crate::engine) struct Migrating {
     pub(super) is_running: bool,
     has_spec: bool,
     is_release_requested: bool,
+    /// The value of the [`DECISION`] annotation.
+    requested: String,
     /// How the masters reach `kv-backup`, once that is known.
     migrator: Option<Source>,
 }
@@ -99,6 +103,9 @@ impl Migrating {
                 counters: Vec::new(),
                 written: None,
                 warning: None,
+                origins: Vec::new(),
+                outage: None,
+                abandoned: Default::default(),
             },
         };
         if let Some(source) = asked.source.as_ref().filter(|_| record.stage <= Stage::Committed) {
@@ -109,6 +116,7 @@ impl Migrating {
         }
         if record.stage == Stage::Copying {
             record.groups.clone_from(&spec.key_groups);
+            record.abandoned.clear();
         }
         let is_release_requested = annotations.get(RELEASE) == Some(&record.uid);
         Some(Self {
@@ -117,6 +125,7 @@ impl Migrating {
             is_running: true,
             has_spec: asked.source.is_some(),
             is_release_requested,
+            requested: annotations.get(DECISION).cloned().unwrap_or_default(),
             migrator,
         })
     }
@@ -141,6 +150,18 @@ impl Migrating {
         }
     }
 
+    /// The current outage, if the user has made this decision about it.
+    fn decided(&self, decision: Decision) -> Option<&Outage> {
+        self.record.outage.as_ref().filter(|outage| decision.is_in(&self.requested, &outage.id))
+    }
+
+    /// The user's decision as it is sent to the nodes and the migrator.
+    fn decision(&self) -> Option<String> {
+        let abandoned = &self.record.abandoned;
+        let recopy = self.decided(Decision::Recopy).map(|outage| Decision::Recopy.encode(&outage.replaced));
+        recopy.or_else(|| (!abandoned.is_empty()).then(|| Decision::Abandon.encode(abandoned)))
+    }
+
     /// Adjusts the spec before it is passed to the planner.
     pub fn shape(&self, spec: &mut PlannerSpec) {
         let Record { stage, source, shards, groups, .. } = &self.record;
@@ -148,6 +169,7 @@ impl Migrating {
             return;
         }
         spec.shards = *shards;
+        spec.config.extend(self.decision().map(|decision| (DECISION_DIRECTIVE.to_owned(), decision)));
         if self.is_routing() {
             spec.key_groups.clone_from(groups);
         }
@@ -181,6 +203,8 @@ impl Migrating {
                 && present.delay.is_none(),
             password,
             counters: counters.clone(),
+            origins: self.record.origins.clone(),
+            decision: self.decision().unwrap_or_default(),
         }
     }
 
@@ -196,9 +220,17 @@ impl Migrating {
         let replicates = plan.shards.iter().all(|shard| shard.follows)
             && reports(observed, SILENT_MS)
                 .all(|report| report.source.as_ref().is_none_or(|link| link.problem.is_none()));
+        if let Some(report) = migration_report(heard).filter(|report| !report.origins.is_empty()) {
+            next.origins.clone_from(&report.origins);
+        }
+        next.outage = outage::next(&self.record, migration_report(heard), observed);
+        let abandoned = self.decided(Decision::Abandon).filter(|_| !self.has_spec);
         match (self.goal(), migration_report(heard)) {
             (Goal::Copy | Goal::Verify, _) if has_begun => next.stage = Stage::Committed,
             (Goal::CutOver, _) if is_cut_over(observed, plan, next.shards) => next.stage = Stage::Fenced,
+            (Goal::Verify | Goal::CutOver, _) if let Some(outage) = abandoned => {
+                (next.stage, next.abandoned) = (Stage::Committed, outage.copies.clone());
+            }
             (Goal::Copy | Goal::Verify, Some(report)) if report.needs_routing && !replicates => {
                 next.is_routed = true
             }
@@ -224,6 +256,9 @@ impl Migrating {
                 (next.stage, next.warning) = (Stage::Released, Some(NO_MIGRATOR.to_owned()));
             }
             _ => {}
+        }
+        if next.stage >= Stage::Fenced {
+            (next.origins, next.outage, next.abandoned) = Default::default();
         }
         next
     }

@@ -2,6 +2,7 @@
 
 use kv_archive::{Address, Goal, MigrationPhase, MigrationReport};
 use kv_core::condition::{Condition, ConditionType};
+use kv_core::continuity::COPY_KEPT;
 use kv_core::plan::{Change, Plan, Reason, SourceStatus, Step};
 
 use super::state::{Migrating, migration_report};
@@ -17,6 +18,12 @@ const TOO_OLD: &str = "this release of kv-backup cannot migrate; update spec.ima
 
 const UNSUPPORTED_ADVICE: &str =
     "run `source check` to list all obstacles, or set spec.source.method to Scan";
+
+const KEPT_ADVICE: &str = "to cut over with the copied data, remove spec.source and run `source abandon`; to discard \
+    it and copy the source's current data, run `source recopy`";
+
+const LOST_ADVICE: &str =
+    "if the source will not return, run `source abandon` to cut over with the copied data";
 
 #[derive(Debug, Default)]
 pub(in crate::engine) struct MigrationStatus {
@@ -50,6 +57,9 @@ impl MigrationStatus {
                 }
                 (Step::Do(_, reason) | Step::Wait(reason), false) => describe_direct(reason, &report, goal),
                 (Step::Nothing, _) => {}
+            }
+            if let (Step::Do(_, reason) | Step::Wait(reason), Some(_)) = (&mut shard.step, &record.outage) {
+                describe_outage(reason, goal, record.is_routed);
             }
         }
         let following = report.phase >= MigrationPhase::Following;
@@ -134,6 +144,23 @@ fn describe_direct(reason: &mut Reason, report: &MigrationReport, goal: Goal) {
         (Reason::FollowsSource { of }, None) if goal > Goal::Copy => Reason::AwaitsOtherSources { of },
         (reason, _) => reason,
     };
+}
+
+/// Adds the user's choices to the reason of a shard that cannot follow its source.
+fn describe_outage(reason: &mut Reason, goal: Goal, is_routed: bool) {
+    let (of, problem) = match &*reason {
+        Reason::SourceFails { of, problem } => (of, problem),
+        Reason::FollowsSourceBut { of, problem } | Reason::CutOverFails { of, problem } if is_routed => {
+            (of, problem)
+        }
+        _ => return,
+    };
+    let advice = match goal {
+        _ if problem.contains(COPY_KEPT) => KEPT_ADVICE,
+        Goal::Copy => return,
+        _ => LOST_ADVICE,
+    };
+    *reason = Reason::SourceFails { of: of.clone(), problem: format!("{problem}; {advice}") };
 }
 
 fn written(server: &Address) -> String {

@@ -1,0 +1,68 @@
+//! Keeps a complete copy from being replaced by a source that has lost its data.
+
+use kv_core::continuity::{CopyOrigin, Decision, SourceState, copy_id, has_complete_copy};
+use kv_core::control::NodeReport;
+use kv_source::{Survey, Topology};
+
+use crate::error::{Error, Result};
+use crate::{Context, target};
+
+/// The servers that the nodes' data was copied from. `None` until this process has copied or watched any.
+pub(crate) type Origins = Option<Vec<CopyOrigin>>;
+
+/// Whether any node has a complete copy that the user has not given up. Fails if a master cannot be asked.
+pub(crate) fn has_copy_to_keep(context: &Context) -> Result<bool> {
+    let decision = context.order().decision.clone();
+    let must_keep = |node: &NodeReport| {
+        has_complete_copy(node) && !Decision::Recopy.is_in(&decision, &copy_id(&node.replid))
+    };
+    for (shard, _) in target::routed_shards(context) {
+        let config = context.nodes.config(shard)?;
+        // A master that has restarted empty is about to be replaced by a replica.
+        let replicas = config.members.iter().filter(|member| member.id != config.master);
+        if must_keep(&target::report(context, config.master)?)
+            || replicas
+                .filter_map(|replica| target::report(context, replica.id).ok())
+                .any(|node| must_keep(&node))
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The origins according to the operator. Without a record, the masters have replicated from the source directly, or
+/// their origins are unknown and no source continues them.
+fn recall(context: &Context) -> Result<Vec<CopyOrigin>> {
+    let mut origins = context.order().origins.clone();
+    if origins.is_empty() {
+        for (shard, _) in target::routed_shards(context) {
+            let master = target::report(context, context.nodes.config(shard)?.master)?;
+            let (offset, keys) = (Some(master.offset), Some(master.keys));
+            origins.push(CopyOrigin { replid: master.replid, offset, keys, ..CopyOrigin::default() });
+        }
+    }
+    Ok(origins)
+}
+
+/// Fails if a new copy from these servers would replace data that they may not have.
+pub(crate) fn check(
+    context: &Context,
+    known: &Origins,
+    topology: &Topology,
+    surveys: &[Survey],
+) -> Result<()> {
+    let origins = known.clone().map_or_else(|| recall(context), Ok)?;
+    let states: Vec<_> = surveys.iter().map(|survey| survey.info.source_state()).collect();
+    let is_lost = |origin: &&CopyOrigin| states.iter().all(|state| origin.check(state).is_err());
+    let Some(lost) = origins.iter().find(is_lost) else { return Ok(()) };
+    // Name a server that continues no origin, if there is one.
+    let is_known = |state: &SourceState| origins.iter().any(|origin| origin.check(state).is_ok());
+    let suspect = topology.masters.iter().zip(&states).min_by_key(|(_, state)| is_known(state));
+    match suspect.map(|(master, state)| (master, lost.check(state))) {
+        Some((master, Err(cause))) if has_copy_to_keep(context)? => {
+            Err(Error::CopyKept { server: master.address.clone(), cause })
+        }
+        _ => Ok(()),
+    }
+}
