@@ -97,9 +97,7 @@ fn psync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     // A replica requests the offset of the next byte it needs, and Redis counts bytes from 1.
     let offset = args.integer(2)?;
     let offset = u64::try_from(offset.saturating_sub(1)).unwrap_or(0);
-    if server.routing.is_managed() && !server.routing.may_feed() {
-        return Err(CommandError::text(UNPLACED));
-    }
+    check_may_feed(server, key)?;
     let is_other_server = |client: &Client| {
         !client.is_node && client.feed().is_some_and(|feed| feed.is_server && feed.node.is_none())
     };
@@ -117,11 +115,23 @@ fn psync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
 }
 
 fn sync(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResult {
-    if server.routing.is_managed() && !server.routing.may_feed() {
-        return Err(CommandError::text(UNPLACED));
-    }
+    check_may_feed(server, key)?;
     server.sync_silently(key);
     Ok(())
+}
+
+/// The nodes of a shard replicate an initial copy while it arrives. Any other server would replace its own data with
+/// an incomplete snapshot.
+fn check_may_feed(server: &Server, key: ClientKey) -> CommandResult {
+    if !server.routing.is_managed() {
+        return Ok(());
+    }
+    if !server.routing.may_feed() {
+        return Err(CommandError::text(UNPLACED));
+    }
+    let is_member = server.clients.get(key).and_then(Client::feed).is_some_and(|feed| feed.node.is_some());
+    let refusal = server.replication.missing_data(&server.keyspace, &server.log, &server.routing);
+    refusal.filter(|_| !is_member).map_or(Ok(()), Err)
 }
 
 const UNPLACED: &str = "NOMASTERLINK Can't SYNC: this node is waiting for its role in the shard";

@@ -119,7 +119,7 @@ fn a_node_without_the_data_of_its_shard_tells_no_proxy_that_there_are_no_keys() 
     for command in ["DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY"] {
         assert!(proxy.run(command).contains("CLUSTERDOWN The cluster is down"), "{command}");
     }
-    assert_eq!(node.run::<u32>(&["DBSIZE"]).unwrap(), 0);
+    assert_eq!(node.run::<u32>(&["DBSIZE"]).unwrap_err().code(), Some("LOADING"));
 }
 
 #[test]

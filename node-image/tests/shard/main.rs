@@ -15,6 +15,7 @@ mod lease;
 mod managed;
 mod migrate;
 mod migrate_slots;
+mod missing_data;
 mod module_types;
 mod moves;
 mod newer;

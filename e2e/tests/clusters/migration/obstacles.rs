@@ -59,7 +59,7 @@ async fn a_full_shard_serves_no_partial_data_and_continues_with_more_memory() ->
         Target::start(1, 0, json!({"source": old.address(), "config": {"maxmemory": "10mb"}})).await?;
     let view = new.says("SourceFails", &["no space"]).await?;
     let master = &mut connect(new.masters(&view).await?[0])?;
-    for line in ["GET key:1", "KEYS *"] {
+    for line in ["GET key:1", "KEYS *", "DBSIZE", "CLUSTER COUNTKEYSINSLOT 1", "FUNCTION LIST", "SYNC"] {
         assert_eq!(command(line).exec(master).unwrap_err().code(), Some("LOADING"));
     }
     new.set("config", json!({"maxmemory": "100mb"})).await?;

@@ -1,5 +1,7 @@
 //! Each kind of source migrates into five shards.
 
+use std::collections::BTreeMap;
+
 use kv_e2e::cluster::Result;
 use serde_json::{Value, json};
 
@@ -71,8 +73,11 @@ async fn a_redis_cluster_fails_over_in_the_middle_of_its_snapshot() -> Result<()
     let mut new = Target::start(5, 0, json!({"source": source})).await?;
     let masters = new.masters(&new.says("CopyingSource", &["%"]).await?).await?;
     until("a part of the snapshot has arrived", || {
-        let count = |port| command("CLUSTER COUNTKEYSINSLOT 3300").query::<u64>(&mut connect(port)?);
-        masters.iter().any(|port| count(*port).unwrap() > 5)
+        let statistics = |port| command("CLUSTER SLOT-STATS SLOTSRANGE 3300 3300").query(&mut connect(port)?);
+        masters.iter().any(|port| {
+            let slots: Vec<(u16, BTreeMap<String, u64>)> = statistics(*port).unwrap();
+            slots.iter().any(|(_, slot)| slot["key-count"] > 5)
+        })
     });
     assert!(old[0].ask::<String>("INFO").contains("rdb_bgsave_in_progress:1"));
     // The next snapshot lacks these keys, so the ones that have arrived must be discarded.

@@ -489,6 +489,11 @@ impl Run<'_> {
         };
         // The script may use undeclared keys, which could be on another node or about to migrate.
         let route = server.check_route(client, spec.flags, std::iter::once((spec, args)));
+        if let Verdict::Redirect(error @ CommandError::Text(text)) = &route
+            && text.starts_with("LOADING")
+        {
+            return Err(error.clone());
+        }
         let is_held = matches!(route, Verdict::Hold) || server.shard.migrations.hold(spec, args);
         if is_held || !matches!(route, Verdict::Run) {
             if client.is_proxy && !is_held {

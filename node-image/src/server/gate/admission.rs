@@ -1,17 +1,18 @@
 //! Decides whether a command may run now: whether the client may run it, whether this node serves its keys, and whether
 //! the node's state allows it.
 
-use kv_core::backup::orders::{INCOMPLETE_REPLID, is_migration, is_restore, is_shard_restore};
+use kv_core::backup::orders::{is_migration, is_restore, is_shard_restore};
 use kv_core::control::DataState;
 
 use super::durability::Prospect;
+use super::missing_data::{INCOMPLETE_COPY, awaited_source, is_incomplete, reads_dataset};
 use super::rights::{Moment, Objection, objection};
 use super::verdict::{Verdict, cluster_down, not_logged_in, out_of_memory};
 use super::watchers::new_pause;
 use crate::acl::{Denial, Reason};
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, KeySpec};
 use crate::config::Tunables;
-use crate::keyspace::{At, Keyspace};
+use crate::keyspace::At;
 use crate::replication::{Feed, ParentLink};
 use crate::server::replication::Replication;
 use crate::server::shard::groups::groups_change;
@@ -27,17 +28,10 @@ fn in_other_database(found: Found) -> Found {
     Found { here: true, missing: true, several: true, ..found }
 }
 
-const INCOMPLETE_COPY: &str = "LOADING This cluster is still copying the data from spec.source";
-
 impl Replication {
     /// Whether this node is a replica that accepts writes from clients.
     pub(crate) fn is_writable_replica(&self, routing: &Routing, tunables: &Tunables) -> bool {
         self.link().is_some() && !tunables.replica_read_only && !routing.is_managed()
-    }
-
-    /// Whether this node replicates from an external source but has no readable data yet.
-    fn awaits_source(&self, keyspace: &Keyspace, routing: &Routing) -> bool {
-        self.source(routing).is_some() && routing.data() <= DataState::Syncing && keyspace.is_empty()
     }
 
     /// Returns the number of replicas that have acknowledged recently and the number required by
@@ -252,19 +246,16 @@ impl Server {
                 None
             }
         };
-        let is_incomplete = || {
-            self.replication.link().is_some()
-                && self.log.history().replid.starts_with(INCOMPLETE_REPLID)
-                && client.user != User::Operator
-        };
+        // The migrator compares an incomplete copy with its source.
+        let needs_all_data = client.user != User::Operator;
         let Some(slot) = slot else {
-            if is_incomplete()
-                && commands.clone().any(|(spec, _)| ["keys", "scan", "randomkey"].contains(&spec.name))
-            {
-                return Verdict::Redirect(CommandError::text(INCOMPLETE_COPY));
-            }
-            return refusal_of_standby().map_or(Verdict::Run, Verdict::Redirect);
+            let is_read = needs_all_data && commands.clone().any(|(spec, args)| reads_dataset(spec, args));
+            let refusal =
+                is_read.then(|| self.replication.missing_data(&self.keyspace, &self.log, &self.routing));
+            return refusal.flatten().map_or(Verdict::Run, Verdict::Redirect);
         };
+        let is_incomplete =
+            || self.replication.link().is_some() && is_incomplete(&self.log, &self.routing) && needs_all_data;
         if self.unmanaged.vigil.is_cluster_down()
             && let Some(error) = self.routing.refusal_while_down(&self.config, slot, any)
         {
@@ -283,12 +274,7 @@ impl Server {
         };
         match route {
             Route::Here if self.replication.awaits_source(&self.keyspace, &self.routing) => {
-                let text = match self.replication.source(&self.routing) {
-                    Some(source) if is_shard_restore(source) => "LOADING This shard is being restored",
-                    Some(source) if is_restore(source) => "LOADING This cluster is being restored",
-                    _ => "LOADING This node has not received data from its source server (spec.source) yet",
-                };
-                Verdict::Redirect(CommandError::text(text))
+                Verdict::Redirect(awaited_source(&self.routing))
             }
             Route::Here if is_incomplete() => Verdict::Redirect(CommandError::text(INCOMPLETE_COPY)),
             Route::Here if let Some(error) = refusal_of_standby() => Verdict::Redirect(error),

@@ -5,6 +5,7 @@ pub(super) mod accounts;
 mod admission;
 pub(super) mod durability;
 pub(crate) mod fault;
+mod missing_data;
 pub(super) mod pauses;
 mod publishers;
 mod resume;

@@ -301,7 +301,7 @@ impl Routing {
     }
 
     /// Whether the node has data. During a full resync, the old data still counts.
-    fn has_data(&self) -> bool {
+    pub(in crate::server) fn has_data(&self) -> bool {
         let held = if self.data == DataState::Syncing { self.before_sync } else { self.data };
         held != DataState::Empty
     }
