@@ -36,15 +36,32 @@ fn primary() -> Pair {
     pair
 }
 
-/// Kills the master of the first shard and elects it again, without sending directives.
-fn crash(pair: &mut Pair) {
-    pair.nodes[0].kill();
-    pair.nodes[0].restart();
-    let epoch = Epoch(pair.configs[0].epoch.0 + 100);
-    pair.configs[0].epoch = epoch;
-    pair.nodes[0].control(&["PREPARE", "uid", "0", &epoch.to_string(), "ENDED"]).unwrap();
-    accept(&pair.nodes[0], &pair.configs[0]).unwrap();
+/// Kills the master of a shard and elects it again, without sending directives.
+fn crash(pair: &mut Pair, shard: usize) {
+    let (node, config) = (&mut pair.nodes[shard], &mut pair.configs[shard]);
+    node.kill();
+    node.restart();
+    config.epoch = Epoch(config.epoch.0 + 100);
+    node.control(&["PREPARE", "uid", &shard.to_string(), &config.epoch.to_string(), "ENDED"]).unwrap();
+    accept(node, config).unwrap();
     pair.tell_map();
+}
+
+/// A standby that has all writes of this master.
+fn standby_of(master: Master<'_>) -> Status {
+    let copied: Status = ask(master, "SITESYNC STATUS");
+    let place = Place { slots: SlotSet::all(), position: copied.position(copied.head.end, 0) };
+    let record =
+        Record { places: [place].into_iter().collect(), synced_ms: Some(copied.now_ms), ..Record::default() };
+    Status { slots: SlotSet::all(), record: Some(record), ..Status::default() }
+}
+
+/// Whether the replicator would refuse to copy the master's slots to the standby.
+fn has_lost(master: Master<'_>, standby: &Status) -> bool {
+    let (restarts, status): (Restarts, Status) =
+        (ask(master, "SITESYNC RESTARTS"), ask(master, "SITESYNC STATUS"));
+    let mut places = standby.record.iter().flat_map(|record| record.places.iter());
+    restarts.loss(&status, standby).is_some() || places.any(|place| status.has_lost(&place.position))
 }
 
 #[test]
@@ -54,7 +71,7 @@ fn a_standby_rejects_writes_after_restarting_empty_or_from_its_time_as_the_prima
         run(&pair.nodes[0], before);
         configure(&pair.nodes[0], "us");
         enter(Master(&pair.nodes[0], 0), 2, SiteRole::Standby);
-        crash(&mut pair);
+        crash(&mut pair, 0);
         let node = &pair.nodes[0];
         let refuses = || run(node, "SET k new").contains("READONLY");
         assert!(refuses(), "{before}");
@@ -75,7 +92,7 @@ fn a_standby_that_restarted_empty_can_be_paired_again_as_the_primary() {
     let mut pair = primary();
     configure(&pair.nodes[0], "us");
     enter(Master(&pair.nodes[0], 0), 2, SiteRole::Standby);
-    crash(&mut pair);
+    crash(&mut pair, 0);
     configure(&pair.nodes[0], "eu");
     enter(Master(&pair.nodes[0], 0), 1, SiteRole::Primary);
     pair.nodes[0].run::<()>(&["SET", "k", "new"]).unwrap();
@@ -91,20 +108,13 @@ fn a_loss_at_the_primary_is_still_evident_after_another_restart_and_a_slot_migra
     ] {
         let mut pair = primary();
         run(&pair.nodes[0], before);
-        let copied: Status = ask(Master(&pair.nodes[0], 0), "SITESYNC STATUS");
-        let place = Place { slots: SlotSet::all(), position: copied.position(copied.head.end, 0) };
-        let record = Record {
-            places: [place].into_iter().collect(),
-            synced_ms: Some(copied.now_ms),
-            ..Record::default()
-        };
-        let standby = Status { slots: SlotSet::all(), record: Some(record), ..Status::default() };
+        let standby = standby_of(Master(&pair.nodes[0], 0));
         let shows_loss = |master: Master<'_>| {
             let restarts: Restarts = ask(master, "SITESYNC RESTARTS");
             restarts.loss(&ask(master, "SITESYNC STATUS"), &standby).is_some()
         };
         for _ in 0..2 {
-            crash(&mut pair);
+            crash(&mut pair, 0);
             configure(&pair.nodes[0], "eu");
             if is_paired_again {
                 enter(Master(&pair.nodes[0], 0), 1, SiteRole::Primary);
@@ -115,6 +125,48 @@ fn a_loss_at_the_primary_is_still_evident_after_another_restart_and_a_slot_migra
         assert_eq!(shows_loss(Master(&pair.nodes[0], 0)), is_lost && is_paired_again, "{before}");
         pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
         assert_eq!(shows_loss(Master(&pair.nodes[1], 1)), is_lost, "{before}");
+    }
+}
+
+#[test]
+fn a_snapshot_that_predates_a_change_of_the_replication_id_is_a_loss() {
+    for (later, is_lost) in [("SET k 2", true), ("SET k 2; SAVE", false), ("GET k", false)] {
+        let mut pair = primary();
+        run(&pair.nodes[0], "SET k 1; SAVE");
+        let mut standby = standby_of(Master(&pair.nodes[0], 0));
+        let restart = |pair: &mut Pair| {
+            crash(pair, 0);
+            configure(&pair.nodes[0], "eu");
+            until("a read", || pair.nodes[0].run::<()>(&["GET", "k"]).is_ok());
+        };
+        restart(&mut pair);
+        run(&pair.nodes[0], later);
+        if later.starts_with("SET") {
+            standby = standby_of(Master(&pair.nodes[0], 0));
+        }
+        // The shard writes more than it has lost, and restarts again before the standby reconnects.
+        restart(&mut pair);
+        run(&pair.nodes[0], &format!("SET long {}; SAVE", "x".repeat(9000)));
+        restart(&mut pair);
+        assert_eq!(has_lost(Master(&pair.nodes[0], 0), &standby), is_lost, "{later}");
+    }
+}
+
+#[test]
+fn a_snapshot_that_predates_a_slot_migration_is_a_loss() {
+    for is_saved_again in [false, true] {
+        let mut pair = primary();
+        run(&pair.nodes[0], "SET k 1");
+        pair.move_slots(&SlotSet::from_iter([key_slot(b"other")]));
+        run(&pair.nodes[1], "SAVE");
+        let standby = standby_of(Master(&pair.nodes[0], 0));
+        pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
+        if is_saved_again {
+            run(&pair.nodes[1], "SAVE");
+        }
+        crash(&mut pair, 1);
+        configure(&pair.nodes[1], "eu");
+        assert_eq!(has_lost(Master(&pair.nodes[1], 1), &standby), !is_saved_again);
     }
 }
 

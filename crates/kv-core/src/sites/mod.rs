@@ -28,6 +28,7 @@
 //! | `KV SITE LIBRARIES uid shard epoch payload` | Replaces the shard's function libraries |
 
 mod decide;
+mod lineage;
 mod peer;
 mod record;
 mod restarts;

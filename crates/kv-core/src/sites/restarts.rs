@@ -4,7 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Loss, Places, Status};
+use super::lineage::Lineage;
+use super::{Loss, Places, Position, Status};
 use crate::backup::stream::Head;
 use crate::slot::SlotSet;
 
@@ -34,21 +35,31 @@ impl Restart {
                 places.iter().filter(|it| (it.position.shard, it.position.life) == (self.shard, self.life));
             return later.fold(self.slots.clone(), |lost, place| lost.without(&place.slots));
         };
-        // A position in any other stream proves nothing, because the standby may have reached it after the restart.
+        // The standby may have reached any other stream after the restart. Only the lineage can tell.
         let Some((replid, end)) = &head.previous else { return SlotSet::default() };
         let places = places.of(&self.slots);
         let ahead =
             places.iter().filter(|it| it.position.replid == *replid && it.position.data_offset > *end);
         ahead.fold(SlotSet::default(), |lost, place| lost.union(&place.slots))
     }
+
+    /// Whether the shard's data did not change between the loaded files and `position`. Offsets continue across
+    /// failovers, so this also applies to a stream that the files do not know.
+    fn has_loaded(&self, position: &Position) -> bool {
+        let previous = self.loaded.as_ref().and_then(|head| head.previous.as_ref());
+        (position.shard, position.life) == (self.shard, self.life)
+            && previous.is_some_and(|(_, end)| position.data_offset <= *end)
+    }
 }
 
-/// The restarts that a shard's slots have been through, oldest first.
+/// The restarts that a shard's slots have been through, oldest first, and the lineage of their data.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restarts {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     restarts: Vec<Restart>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    lineage: Option<Lineage>,
 }
 
 impl Restarts {
@@ -64,8 +75,17 @@ impl Restarts {
         self.restarts.drain(..self.restarts.len().saturating_sub(MOST_RESTARTS));
     }
 
-    /// Adds the restarts of `slots`, which are migrating from another shard.
-    pub fn inherit(&mut self, theirs: Self, slots: &SlotSet) {
+    /// Records the master's stream and the slots whose keys it has. Returns whether the lineage has changed.
+    pub fn note_stream(&mut self, head: &Head, slots: SlotSet, now_ms: u64) -> bool {
+        let next = Some(Lineage::advance(self.lineage.clone(), head, slots, now_ms));
+        std::mem::replace(&mut self.lineage, next) != self.lineage
+    }
+
+    /// Adds the restarts and the lineage of `slots`, which are migrating from another shard.
+    pub fn inherit(&mut self, theirs: Self, slots: &SlotSet, now_ms: u64) {
+        if let Some(lineage) = &mut self.lineage {
+            lineage.inherit(theirs.lineage, slots, now_ms);
+        }
         for restart in theirs.restarts {
             self.add(Restart { slots: restart.slots.intersection(slots), ..restart });
         }
@@ -83,8 +103,11 @@ impl Restarts {
         });
         let shared = standby.slots.clone().intersection(&source.slots);
         let unverified = recent.fold(shared, |slots, place| slots.without(&place.slots));
+        let unknown = self.lineage.as_ref().map(|lineage| lineage.unknown(&record.places, synced_ms));
         self.restarts.iter().filter(|restart| restart.time_ms > synced_ms).find_map(|restart| {
-            let slots = restart.lost_slots(&record.places).intersection(&unverified);
+            let newer = unknown.iter().flat_map(Places::iter).filter(|it| !restart.has_loaded(&it.position));
+            let lost = newer.fold(restart.lost_slots(&record.places), |lost, place| lost.union(&place.slots));
+            let slots = lost.intersection(&unverified);
             (!slots.is_empty()).then_some(Loss { shard: restart.shard, slots })
         })
     }
@@ -93,7 +116,30 @@ impl Restarts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sites::{Place, Position};
+    use crate::sites::{Place, Record};
+
+    #[test]
+    fn a_stream_that_the_files_do_not_know_is_a_loss_if_it_has_newer_data() {
+        let head = |replid: &str, previous| Head { replid: replid.into(), previous, ..Head::default() };
+        let (mut restarts, slots) = (Restarts::default(), SlotSet::all());
+        restarts.note_stream(&head("saved", None), slots.clone(), 10);
+        let head = head("restarted", Some(("saved".into(), 100)));
+        restarts.add(Restart {
+            time_ms: 30,
+            slots: slots.clone(),
+            loaded: Some(head.clone()),
+            ..Restart::default()
+        });
+        restarts.note_stream(&head, slots.clone(), 30);
+        let source = Status { head, slots: slots.clone(), ..Status::default() };
+        for (shard, data_offset, is_lost) in [(0, 100, false), (0, 101, true), (1, 50, true)] {
+            let position = Position { shard, replid: "other".into(), data_offset, ..Position::default() };
+            let places = [Place { slots: slots.clone(), position }].into_iter().collect();
+            let record = Some(Record { places, synced_ms: Some(20), ..Record::default() });
+            let standby = Status { record, slots: slots.clone(), ..Status::default() };
+            assert_eq!(restarts.loss(&source, &standby).is_some(), is_lost, "shard {shard} at {data_offset}");
+        }
+    }
 
     #[test]
     fn only_a_position_beyond_the_loaded_files_is_a_loss() {

@@ -144,3 +144,26 @@ async fn a_standby_keeps_what_the_primary_lost_and_migrated_during_a_partition()
     assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_keeps_the_slots_that_a_snapshot_of_the_primary_predates() -> Result<()> {
+    let (size, lines) =
+        (Size { shards: 2, nodes: 1 }, [Line::new(Duration::ZERO), Line::new(Duration::ZERO)]);
+    let (mut eu, us) = (cluster(EU, size, &lines[US]), cluster(US, ONE, &lines[EU]));
+    eu["spec"]["config"] = json!({"appendonly": "no", "save": "3600 1"});
+    let mut eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, size, lines[EU].clone()).await?;
+    eu.run(&["MSET", "a", "1", "b", "2"]).await;
+    let us = Site::new(eu.local.beside(&with_secret(&us))?, us, ONE, lines[US].clone()).await?;
+    us.says("InSync", "").await?;
+
+    eu.line.cut(true);
+    eu.local.run("eu-0-0", &["SAVE"]).await?;
+    eu.change(|spec| (spec["shards"], spec["rebalance"]) = (json!(1), json!({"stabilizationWindow": "0s"})))
+        .await?;
+    settled(&eu.local, ONE).await?;
+    eu.fail_over(0, ONE).await?;
+    eu.line.cut(false);
+    us.says("PrimaryLostData", "forceEpoch: 2").await?;
+    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    Ok(())
+}

@@ -119,7 +119,7 @@ impl Server {
                     &mut self.replication.reader,
                     &self.routing,
                     self.shard.moves.importing(),
-                    self.clock.instant,
+                    self.clock,
                 );
             }
             Some(Role::Replica) => {

@@ -116,12 +116,19 @@ impl Site {
     pub(in crate::server) fn note_restart(&mut self, log: &mut Log, routing: &Routing, clock: Clock) {
         let record = self.record.clone().filter(|record| record.stage.role != SiteRole::Standby);
         let Some((record, config)) = record.zip(routing.config()) else { return };
-        let (replid, previous) = (log.history().replid.clone(), log.history().previous.clone());
         self.restarts.add(Restart {
-            loaded: Some(Head { replid, previous, end: log.offset(), ..Head::default() }),
+            loaded: Some(head(log)),
             ..restart(config.shard, record.life, &config.slots, clock)
         });
         self.write_record(log, routing, Some(record));
+    }
+
+    /// Adds this master's stream and slots to the lineage. Returns whether the record must be written for that.
+    fn note_stream(&mut self, log: &Log, routing: &Routing, clock: Clock) -> bool {
+        let Some(config) = routing.config() else { return false };
+        // The keys of a migrating slot stay here, and may be sent again, until the target has taken the slot.
+        let slots = config.given.iter().fold(config.slots.clone(), |slots, given| slots.union(&given.slots));
+        self.restarts.note_stream(&head(log), slots, clock.unix_ms)
     }
 
     /// Called before `record` is written. A shard that has slots but no record may have restarted empty.
@@ -315,7 +322,7 @@ impl Site {
         reader: &mut Reader,
         routing: &Routing,
         importing: SlotSet,
-        now: Instant,
+        clock: Clock,
     ) {
         let given = routing.config().into_iter().flat_map(|config| &config.given);
         let in_transit = given.map(|transfer| &transfer.slots).fold(importing, SlotSet::union);
@@ -329,8 +336,11 @@ impl Site {
             );
         }
         if self.record().is_some_and(|record| record.stage.role != SiteRole::Standby) {
+            if self.note_stream(log, routing, clock) {
+                self.write_record(log, routing, self.record.clone());
+            }
             // After a failover the standby needs a moment to find this node.
-            reader.keep(Purpose::Site, log.history().backlog.start(), now);
+            reader.keep(Purpose::Site, log.history().backlog.start(), clock.instant);
         }
         (self.staged, self.applied) = (log.offset(), log.offset());
     }
@@ -414,7 +424,8 @@ impl Site {
             }
         }
         self.note_first_record(&record, routing, clock);
-        self.restarts.inherit(parse_restarts(Some(&theirs), text), slots);
+        self.note_stream(log, routing, clock);
+        self.restarts.inherit(parse_restarts(Some(&theirs), text), slots, clock.unix_ms);
         self.write_record(log, routing, Some(record));
         self.staged = log.offset();
     }
@@ -445,6 +456,12 @@ fn parse_restarts(record: Option<&Record>, text: &[u8]) -> Restarts {
     let json =
         record.filter(|record| record.stage.role != SiteRole::Standby).and(text.strip_prefix(SITE_RECORD));
     json.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default()
+}
+
+/// The replication IDs and the length of the stream.
+fn head(log: &Log) -> Head {
+    let (replid, previous) = (log.history().replid.clone(), log.history().previous.clone());
+    Head { replid, previous, end: log.offset(), ..Head::default() }
 }
 
 /// A restart without files at the current time.

@@ -113,6 +113,7 @@ impl Server {
         // that outdated role.
         self.drop_exports("the role of the site has changed");
         self.replication.site.note_first_record(&record, &self.routing, self.clock);
+        self.replication.site.note_stream(&self.log, &self.routing, self.clock);
         self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
         self.replication.site.save_role(&self.config, &self.storage);
         self.log.note_data();
