@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kv_client::{Connection, Master, Nodes, TIMEOUT};
 use kv_core::backup::orders::Problem;
-use kv_core::sites::{Batch, Loss, Order};
+use kv_core::sites::{Loss, Order, Sizes};
 use kv_core::users::Table;
 use kv_wire::{Command, Reply};
 use serde::Serialize;
@@ -47,6 +47,10 @@ impl LocalMaster {
         Ok(self.master.ask(&self.nodes, &self.command(T::SUBCOMMAND)).await?)
     }
 
+    pub(crate) async fn sizes(&mut self) -> Result<Sizes> {
+        Ok(self.master.ask(&self.nodes, &self.command("SIZES")).await?)
+    }
+
     pub(crate) async fn enter(&mut self, order: &Order) -> Result<()> {
         self.tell(self.command("ENTER").bytes(&json(order)), TIMEOUT).await
     }
@@ -71,7 +75,7 @@ impl LocalMaster {
     }
 
     /// Applies a batch. It may have been applied even if this fails; check the master's status to find out.
-    pub(crate) async fn apply(&mut self, batch: &Batch, commands: &[u8]) -> Result<()> {
+    pub(crate) async fn apply(&mut self, batch: &impl Serialize, commands: &[u8]) -> Result<()> {
         let mut command = self.command("APPLY");
         self.offer(command.bytes(&json(batch)).bytes(commands), commands.len(), |_, _| Ok(())).await
     }

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use kv_core::backup::orders::Problem;
 use kv_core::backup::stream::SnapshotStart;
-use kv_core::sites::{Masters, PIECE, PeerSettings, Restarts};
+use kv_core::sites::{Masters, PIECE, PeerSettings, Restarts, Sizes};
 use kv_core::slot::{Slot, SlotSet};
 use kv_core::users::{DEFAULT, Table};
 use kv_crdt::protocol::{Omission, State};
@@ -365,6 +365,14 @@ impl PeerMaster {
         match self.ask(self.command("RESTARTS"), TIMEOUT).await {
             Err(error) if error.problem().reason == "PeerTooOld" => Ok(Restarts::default()),
             outcome => outcome,
+        }
+    }
+
+    /// Returns `None` if the master's release does not report slot sizes.
+    pub(crate) async fn sizes(&mut self) -> Result<Option<Sizes>> {
+        match self.ask(self.command("SIZES"), TRANSFER).await {
+            Err(error) if error.problem().reason == "PeerTooOld" => Ok(None),
+            outcome => outcome.map(Some),
         }
     }
 

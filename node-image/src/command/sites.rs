@@ -4,7 +4,7 @@
 use std::cell::RefCell;
 
 use kv_core::id::ClusterUid;
-use kv_core::sites::Batch;
+use kv_core::sites::{Batch, SizedBatch, Sizes};
 use kv_core::slot::SlotSet;
 use kv_data::active::conflicts;
 use zstd::bulk::Compressor;
@@ -12,6 +12,7 @@ use zstd::bulk::Compressor;
 use super::control::{json as parse, shard_index, unsigned};
 use super::stream::json;
 use super::{Args, CommandError, CommandResult};
+use crate::keyspace::Keyspace;
 use crate::persist::rdb::payload::dump_libraries;
 use crate::resp::Reply;
 use crate::server::replication::conversion::Conversion;
@@ -65,7 +66,7 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
         | b"heard" | b"functions" | b"copysmall" | b"chunk" | b"large" | b"begin" | b"request"
         | b"upgraded" | b"prefix" | b"convert" => true,
         b"status" | b"read" | b"snapshot" | b"next" | b"enter" | b"apply" => false,
-        b"effects" | b"stage" | b"commit" | b"purge" | b"restarts" => false,
+        b"effects" | b"stage" | b"commit" | b"purge" | b"restarts" | b"sizes" => false,
         _ => return Ok(()),
     };
     match (is_for_active, server.replication.active.is_enabled()) {
@@ -79,6 +80,20 @@ fn check_mode(server: &Server, name: &[u8]) -> CommandResult {
 fn check_target(server: &Server, args: Args<'_>, index: usize) -> CommandResult {
     let uid = ClusterUid(args.text(index)?.to_owned());
     Ok(server.routing.check_target(&uid, shard_index(args, index + 1)?)?)
+}
+
+fn sizes(keyspace: &Keyspace, slots: &SlotSet) -> Sizes {
+    let sizes = keyspace.slot_sizes();
+    let slots = slots.iter().filter(|slot| sizes.keys(*slot) > 0);
+    Sizes { slots: slots.map(|slot| (slot, sizes.memory(slot) as u64)).collect(), is_full: false }
+}
+
+fn parse_batch(text: &[u8]) -> Result<SizedBatch, CommandError> {
+    // Only copies have a size, and parsing a flattened struct is slower.
+    match parse::<Batch>(text, "batch")? {
+        batch if batch.replaces => Ok(parse(text, "batch")?),
+        batch => Ok(SizedBatch { batch, size: None }),
+    }
 }
 
 fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -153,6 +168,9 @@ fn sitesync(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             Vec::new()
         }
         (b"restarts", 4) => server.site_status().and_then(|_| json(server.replication.site.restarts()))?,
+        (b"sizes", 4) => {
+            server.site_status().and_then(|status| json(&sizes(&server.keyspace, &status.slots)))?
+        }
         (b"libraries", 4) => server.site_status().map(|_| dump_libraries(&server.functions.texts()))?,
         (b"users", 4) => server.site_status().and_then(|_| json(&server.accounts.table().of_clients()))?,
         _ => return Err(CommandError::Syntax),
@@ -171,13 +189,17 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
             let (db, keep) = (parse(args.at(6), "database")?, parse(args.at(7), "count")?);
             let commands = deletions(&server.keyspace, &batch.slots, db, keep);
             match (&commands, parse(args.at(8), "position")?) {
-                (Some(commands), _) => server.apply_batch(&batch, commands)?,
-                (None, Some(to)) => server.apply_batch(&Batch { to, ..batch }, &[])?,
+                (Some(commands), _) => server.apply_batch(&batch, commands, None)?,
+                (None, Some(to)) => server.apply_batch(&Batch { to, ..batch }, &[], None)?,
                 (None, None) => {}
             }
             json(&commands.is_some())?
         }
         (b"status", 5) => json(&server.site_status()?)?,
+        (b"sizes", 5) => {
+            let (slots, is_full) = (server.site_status()?.slots, server.is_full_for_sites());
+            json(&Sizes { is_full, ..sizes(&server.keyspace, &slots) })?
+        }
         (b"state", 5) => json(&server.active_state()?)?,
         (b"update" | b"prefix", 6..) => {
             json(&server.take_peer_updates(args.text(5)?, args.from(6), name == b"prefix")?)?
@@ -208,15 +230,18 @@ fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
         }
         (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,
-        (b"apply", 7) => server.apply_batch(&parse(args.at(5), "batch")?, args.at(6))?,
+        (b"apply", 7) => {
+            let SizedBatch { batch, size } = parse_batch(args.at(5))?;
+            server.apply_batch(&batch, args.at(6), size)?;
+        }
         (b"stage", 8) => {
             let (id, offset) = (unsigned(args, 5)?, parse(args.at(6), "offset")?);
             server.replication.site.batches.write(id, offset, args.at(7), server.clock.instant)?;
         }
         (b"commit", 8) => {
-            let (batch, id) = (parse(args.at(5), "batch")?, unsigned(args, 6)?);
+            let (SizedBatch { batch, size }, id) = (parse_batch(args.at(5))?, unsigned(args, 6)?);
             let commands = server.replication.site.batches.take(id, parse(args.at(7), "length")?)?;
-            let outcome = server.apply_batch(&batch, &commands);
+            let outcome = server.apply_batch(&batch, &commands, size);
             if outcome.as_ref().is_err_and(|error| error.to_string().starts_with("TRYAGAIN")) {
                 server.replication.site.batches.keep(id, commands, server.clock.instant);
             }

@@ -14,6 +14,7 @@
 //! | `SITESYNC NEXT uid shard id` | a flag (1 for the last piece, otherwise 0), and the next piece of the snapshot |
 //! | `SITESYNC LIBRARIES uid shard` | the function libraries, in `FUNCTION DUMP` format |
 //! | `SITESYNC RESTARTS uid shard` | the restarts in which the shard's slots may have lost data |
+//! | `SITESYNC SIZES uid shard` | the size of each slot |
 //! | `SITESYNC USERS uid shard` | the table of users created by clients |
 //!
 //! Stream and snapshot data is compressed with zstd.
@@ -21,6 +22,7 @@
 //! | request to the local site, as the control user | effect |
 //! |---|---|
 //! | `KV SITE STATUS uid shard` | None. Replies with a [`Status`] |
+//! | `KV SITE SIZES uid shard` | None. Replies with the size of each slot, and whether memory is full |
 //! | `KV SITE ENTER uid shard order` | Advances the shard to a later stage ([`Order`]) |
 //! | `KV SITE APPLY uid shard batch commands` | Applies commands and advances their slots' positions in one transaction ([`Batch`]) |
 //! | `KV SITE SYNCED uid shard epoch milliseconds` | Records the time up to which the site has all writes |
@@ -32,6 +34,7 @@ mod lineage;
 mod peer;
 mod record;
 mod restarts;
+mod sizes;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -48,6 +51,8 @@ pub use record::{
 #[doc(hidden)]
 pub use restarts::{Restart, Restarts};
 use serde::{Deserialize, Serialize};
+#[doc(hidden)]
+pub use sizes::{SizedBatch, Sizes};
 pub use status::{Masters, Reach, Status, Wish, has_all, is_whole, new_loss, noted_loss, synced_ms};
 
 use crate::backup::orders::Problem;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use kv_core::backup::stream::SnapshotStart;
-use kv_core::sites::{Batch, Hindrance, PIECE, Places, Position, Status};
+use kv_core::sites::{Batch, Hindrance, PIECE, Places, Position, Sizes, Status};
 use kv_core::slot::{Slot, SlotSet};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
@@ -65,6 +65,8 @@ struct Writer<'a> {
     link: &'a Link,
     master: &'a mut LocalMaster,
     spool: &'a SlotSpool,
+    /// The slot sizes at the primary, which let a full shard accept the slots that shrink.
+    sizes: Option<&'a Sizes>,
     /// Template with the fields common to all batches.
     model: &'a Batch,
     /// The shard's current replication positions.
@@ -133,6 +135,7 @@ impl Writer<'_> {
             }
             !error.is_too_large() && (awaits_memory || !error.is_out_of_memory())
         };
+        upload.size = self.sizes.filter(|_| batch.replaces).map(|sizes| sizes.of(&batch.slots));
         upload.apply_with_retries(self.master, batch, retries).await?;
         self.places.set(&batch.slots, batch.to.clone());
         (batch.from, batch.replaces) = (self.places.of(&batch.slots), false);
@@ -146,6 +149,7 @@ impl Follower {
         let (before, standby) =
             (self.source.master.status::<Status>().await?, self.ask_targets(slots).await?);
         self.check_restarts(&before, &standby).await?;
+        let sizes = self.source.master.sizes().await?;
         let (scratch, began) = (self.link.scratch.clone(), Instant::now());
         let start = self.source.master.begin_snapshot(slots).await?;
         self.source.start_spooling(before.clone(), kept.unwrap_or(start.offset), start.memory);
@@ -183,8 +187,8 @@ impl Follower {
             if let Some(status) = standby.iter().find(|status| status.shard == *shard) {
                 let (slots, places) = (status.slots.clone().intersection(slots), places(status));
                 let most_slots = OLD_KEYS * status.slots.len() as u64 / status.keys.max(1);
-                let writer =
-                    Writer { link, master, spool, model: &model, places, purges: status.keys > MAX_OLD_KEYS };
+                let (sizes, purges) = (sizes.as_ref(), status.keys > MAX_OLD_KEYS);
+                let writer = Writer { link, master, spool, sizes, model: &model, places, purges };
                 writers.push(writer.write(transactions(spool, &slots, most_slots)));
             }
         }

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::route::Router;
 use super::source::Source;
 use crate::Link;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::local::LocalMaster;
 use crate::peer::PAUSES;
 use crate::problems::Component;
@@ -31,6 +31,9 @@ const LONGEST_RUN: Duration = Duration::from_secs(10);
 /// Maximum delay between failed copy attempts. Each attempt costs the primary a snapshot.
 const LONGEST_REST: Duration = Duration::from_secs(30);
 
+/// How often a full standby compares its slot sizes with the primary's.
+const SIZE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 pub(super) struct Follower {
     pub link: Arc<Link>,
     pub stage: Stage,
@@ -40,6 +43,9 @@ pub(super) struct Follower {
     last: Option<Status>,
     /// The earliest time for the next copy, and the current retry delay.
     next_copy: (Instant, Duration),
+    /// Whether the last run failed because a standby master was full.
+    is_standby_full: bool,
+    next_size_check: Instant,
     /// Until this time, flushes are replicated by copying, because a standby master lacks `KV SITE PURGE`.
     pub next_purge: Instant,
     /// The replication ID of the master that was asked for the effects of cross-slot commands.
@@ -57,12 +63,15 @@ pub(super) async fn run(link: Arc<Link>, stage: Stage, shard: u16) {
         targets: BTreeMap::new(),
         last: None,
         next_copy,
+        is_standby_full: false,
+        next_size_check: Instant::now(),
         next_purge: Instant::now(),
         effects_from: None,
     };
     loop {
         let outcome = follower.run().await;
         follower.link.problems.note(Component::Stream(shard), outcome.as_ref().err());
+        follower.is_standby_full = outcome.as_ref().is_err_and(Error::is_out_of_memory);
         if outcome.is_err() {
             sleep(RETRY).await;
         }
@@ -100,21 +109,53 @@ impl Follower {
             Router::new(self.stage.epoch, &source, &standby).inspect_err(|_| self.source.discard_spool())?;
         router.can_purge = self.next_purge <= Instant::now();
         self.request_effects(&router, &source).await;
-        let is_caught_up = self.stream(&mut router, &source).await?;
+        let shrunk = self.shrunk_slots(&source, &standby).await?;
+        router.end(&shrunk);
+        let may_copy = !shrunk.is_empty() || self.stream(&mut router, &source).await?;
         if router.stale().is_empty() {
             self.link.problems.note(Component::Copy(source.shard), None);
-        } else if is_caught_up && self.next_copy.0 <= Instant::now() && !self.source.is_interrupted() {
+        } else if may_copy && self.next_copy.0 <= Instant::now() && !self.source.is_interrupted() {
             let link = Arc::clone(&self.link);
             let Ok(_turn) = link.copies.try_acquire() else { return Ok(()) };
             self.last = None;
             self.effects_from.take_if(|_| router.needs_effects()); // the last request may have failed
             self.request_effects(&router, &source).await;
+            let began = Instant::now();
             let outcome = self.copy(router.stale(), router.next_offset().map(|_| router.routed())).await;
             link.problems.note(Component::Copy(source.shard), outcome.as_ref().err());
             let rest = if outcome.is_ok() { RETRY } else { (self.next_copy.1 * 2).min(LONGEST_REST) };
             self.next_copy = (Instant::now() + rest, rest);
+            if !shrunk.is_empty() {
+                // Limit the load on the primary in case the standby is still full.
+                self.next_size_check = Instant::now() + SIZE_CHECK_INTERVAL.max(4 * began.elapsed());
+            }
         }
         Ok(())
+    }
+
+    /// The slots that a full standby must copy to make progress. They have shrunk at the primary, but the deletions
+    /// come after writes in the stream that the standby has no memory for.
+    async fn shrunk_slots(&mut self, source: &Status, standby: &[Status]) -> Result<SlotSet> {
+        let (mut shrunk, now) = (SlotSet::default(), Instant::now());
+        if !self.is_standby_full || now < self.next_size_check.max(self.next_copy.0) {
+            return Ok(shrunk);
+        }
+        self.next_size_check = now + SIZE_CHECK_INTERVAL;
+        let Some(primary) = self.source.master.sizes().await? else { return Ok(shrunk) };
+        for status in standby {
+            let Some(master) = self.targets.get_mut(&status.shard) else { continue };
+            let slots = status.slots.clone().intersection(&source.slots);
+            match master.sizes().await {
+                Ok(sizes) if sizes.is_relieved_by(&primary, &slots) => shrunk = shrunk.union(&slots),
+                Err(error) if !error.is_unsupported() => return Err(error),
+                _ => {}
+            }
+        }
+        if !shrunk.is_empty() && self.source.is_interrupted() {
+            // No copy can resume from this spool.
+            self.source.discard_spool();
+        }
+        Ok(shrunk)
     }
 
     /// Queries the standby masters that own any of `slots`. If one fails, all of them wait, because the

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::sites::{Batch, PIECE, Position, Status};
+use kv_core::sites::{Batch, PIECE, Position, SizedBatch, Status};
 use tokio::time::sleep;
 
 use crate::error::{Error, Result};
@@ -46,11 +46,19 @@ pub(super) struct Upload {
     staged: usize,
     buffer: Vec<u8>,
     is_unsupported: bool,
+    /// See [`SizedBatch::size`].
+    pub size: Option<u64>,
 }
 
 impl Default for Upload {
     fn default() -> Self {
-        Self { id: fastrand::u64(..1 << 63), staged: 0, buffer: Vec::new(), is_unsupported: false }
+        Self {
+            id: fastrand::u64(..1 << 63),
+            staged: 0,
+            buffer: Vec::new(),
+            is_unsupported: false,
+            size: None,
+        }
     }
 }
 
@@ -88,6 +96,7 @@ impl Upload {
 
     /// Like [`LocalMaster::apply`]. Can be repeated after a failure.
     pub(super) async fn apply(&mut self, master: &mut LocalMaster, batch: &Batch) -> Result<()> {
+        let batch = &SizedBatch { batch: batch.clone(), size: self.size };
         if self.staged == 0 {
             return master.apply(batch, &self.buffer).await;
         }

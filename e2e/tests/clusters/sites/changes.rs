@@ -213,3 +213,31 @@ async fn module_values_reach_a_standby_by_copy_and_by_stream() -> Result<()> {
     until("the write", async || example_type::is_intact(&us.local, "streamed").await.unwrap()).await;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_standby_recovers_once_the_primary_has_shrunk() -> Result<()> {
+    let mut sites = pair([Size { shards: 2, nodes: 1 }, ONE], Duration::ZERO, async |_| Ok(())).await?;
+    let [eu, us] = &mut sites;
+    us.change(|spec| spec["config"] = json!({"maxmemory": "20mb"})).await?;
+    until("maxmemory", async || {
+        us.ask::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
+    })
+    .await;
+    let write = async |bytes: usize| {
+        let mut proxy = connect(&eu.proxy).await?;
+        for key in 0..100 {
+            redis::cmd("SET").arg(key).arg("x".repeat(bytes)).exec_async(&mut proxy).await?;
+        }
+        RedisResult::Ok(())
+    };
+    write(260_000).await?;
+    us.says("NoRoomForData", "").await?;
+    assert_eq!(us.copies(), 2, "a copy is pointless while the data does not fit");
+    // No slot shrinks to half its size.
+    write(150_000).await?;
+    us.says("InSync", "").await?;
+    for key in 0..100 {
+        assert_eq!(us.ask(0, &["STRLEN", &key.to_string()]).await, Ok(150_000));
+    }
+    Ok(())
+}

@@ -4,9 +4,11 @@ use kv_core::sites::{Batch, Position};
 
 use super::error;
 use crate::command::{Args, CommandError, CommandResult, Flags, table};
+use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::resp::{Limits, Parsed, Request, RequestParser};
 use crate::server::execution::propagate::select;
+use crate::server::storage::Storage;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Clock, PauseReason, Server};
 use crate::warning;
@@ -46,12 +48,23 @@ fn may_grow((words, _): &Command<'_>) -> bool {
     words.first().and_then(|name| table::lookup(name)).is_some_and(|spec| spec.flags.contains(Flags::DENYOOM))
 }
 
-/// Whether a batch replaces slots with their complete new contents, and these are much smaller.
-fn shrinks(keyspace: &Keyspace, batch: &Batch, commands: &[u8]) -> bool {
+/// Whether a batch replaces slots with smaller contents. `size` is their size at the primary, if known, and `excess`
+/// is how far memory use exceeds the limit.
+fn shrinks(keyspace: &Keyspace, batch: &Batch, commands: &[u8], size: Option<u64>, excess: u64) -> bool {
     let sizes = keyspace.slot_sizes();
-    batch.replaces
-        && batch.to.parts == 0
-        && 2 * commands.len() <= batch.slots.iter().map(|slot| sizes.memory(slot)).sum()
+    let old = || batch.slots.iter().map(|slot| sizes.memory(slot) as u64).sum::<u64>();
+    match size {
+        _ if !batch.replaces => false,
+        // The remaining parts are only accepted below the limit, and the slot is incomplete without them.
+        Some(size) if batch.to.parts > 0 => size.saturating_add(excess) < old(),
+        Some(size) => size < old(),
+        None => batch.to.parts == 0 && 2 * commands.len() as u64 <= old(),
+    }
+}
+
+/// The memory use above which writes from another site are rejected.
+fn memory_limit(storage: &Storage, tunables: &Tunables) -> u64 {
+    storage.write_limit(tunables).map_or(u64::MAX, |limit| storage.compaction.limit_for_sites(limit))
 }
 
 fn spans_slots(keyspace: &Keyspace, args: Args<'_>) -> bool {
@@ -62,8 +75,8 @@ fn spans_slots(keyspace: &Keyspace, args: Args<'_>) -> bool {
 
 impl Server {
     /// `KV SITE APPLY`. If a command fails, the slots are marked as partially copied, and the replicator
-    /// copies them again.
-    pub(crate) fn apply_batch(&mut self, batch: &Batch, bytes: &[u8]) -> CommandResult {
+    /// copies them again. `size` is the size of the slots at the primary, if the batch replaces them.
+    pub(crate) fn apply_batch(&mut self, batch: &Batch, bytes: &[u8], size: Option<u64>) -> CommandResult {
         let local = self.site_local()?;
         let mut record = self.replication.site.standby_record(batch.epoch)?;
         record.check_batch(batch, &local.slots).map_err(error)?;
@@ -79,9 +92,12 @@ impl Server {
             return Err(CommandError::text("TRYAGAIN a replica is catching up"));
         }
         let commands = commands(bytes)?;
-        if self.is_full_for_sites() && commands.iter().any(may_grow) && !shrinks(&self.keyspace, batch, bytes)
-        {
-            return Err(self.memory_refusal());
+        if self.is_full_for_sites() && commands.iter().any(may_grow) {
+            let excess =
+                self.footprint().counted().saturating_sub(memory_limit(&self.storage, &self.tunables));
+            if !shrinks(&self.keyspace, batch, bytes, size, excess) {
+                return Err(self.memory_refusal());
+            }
         }
         if self.shard.moves.is_exporting()
             && commands.iter().any(|(words, _)| spans_slots(&self.keyspace, Args::new(words)))
@@ -118,12 +134,9 @@ impl Server {
     }
 
     /// Whether memory is too full to accept writes from another site.
-    pub(in crate::server) fn is_full_for_sites(&mut self) -> bool {
+    pub(crate) fn is_full_for_sites(&mut self) -> bool {
         self.make_room(None);
-        let most = self
-            .storage
-            .write_limit(&self.tunables)
-            .map_or(u64::MAX, |limit| self.storage.compaction.limit_for_sites(limit));
+        let most = memory_limit(&self.storage, &self.tunables);
         self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
     }
 }
