@@ -2,7 +2,7 @@
 //! KvCluster. The record outlives volumes, workloads and operators, so it distinguishes a shard that has lost
 //! all of its data from a new shard.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kv_core::slot::SlotSet;
 use serde::{Deserialize, Serialize};
@@ -24,9 +24,6 @@ pub(crate) struct Record {
     /// Whether the volumes contain data from a previous KvCluster whose shards are not all known yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inherited: bool,
-    /// The shards that have lost all their volumes and have not had a master since.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub offline: BTreeSet<u16>,
 }
 
 /// Parses a record. Returns `None` if it is invalid or was copied from another KvCluster.
@@ -35,8 +32,8 @@ pub(crate) fn read(text: &str, uid: &str) -> Option<Record> {
 }
 
 /// Serializes the record for the KvCluster with this UID.
-pub(crate) fn write(shards: Shards, inherited: bool, offline: BTreeSet<u16>, uid: &str) -> String {
-    let mut record = Record { uid: uid.to_owned(), shards, inherited, offline };
+pub(crate) fn write(shards: Shards, inherited: bool, uid: &str) -> String {
+    let mut record = Record { uid: uid.to_owned(), shards, inherited };
     let text = serde_json::to_string(&record).unwrap_or_default();
     if text.len() <= MOST_BYTES {
         return text;
@@ -53,12 +50,9 @@ mod tests {
     fn a_record_counts_only_for_its_own_cluster_and_stays_short() {
         let shards = Shards::from([(0, Some(SlotSet::all())), (1, None)]);
         let read = |text: &str, uid: &str| read(text, uid).map(|record| record.shards);
-        let text = write(shards.clone(), false, BTreeSet::new(), "u");
+        let text = write(shards.clone(), false, "u");
         assert_eq!((read(&text, "u"), read(&text, "other"), read("{", "u")), (Some(shards), None, None));
         let scattered = (0..2).map(|shard| (shard, Some((shard..16384).step_by(2).collect()))).collect();
-        assert_eq!(
-            read(&write(scattered, false, BTreeSet::new(), "u"), "u"),
-            Some(Shards::from([(0, None), (1, None)]))
-        );
+        assert_eq!(read(&write(scattered, false, "u"), "u"), Some(Shards::from([(0, None), (1, None)])));
     }
 }

@@ -143,8 +143,8 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[
             (
                 "VolumesLost",
-                "A shard has lost its data, and is waiting for its volumes, for a restore or for confirmation \
-                to start empty.",
+                "A shard has lost volumes, and is waiting for them, for a restore or for confirmation to continue \
+                without them.",
             ),
             (
                 "VolumeBeingDeleted",

@@ -5,7 +5,7 @@ use std::process::{Command, Output, Stdio};
 use redis::Commands;
 use serde_json::Value;
 
-use crate::harness::{Cluster, connect, eventually, master};
+use crate::harness::{Cluster, connect, eventually, master, signal};
 
 fn cluster(replicas: u16) -> (Cluster, String) {
     let spec = format!(
@@ -83,8 +83,9 @@ fn reattach(cluster: &mut Cluster, node: &str) {
     cluster.up();
 }
 
-/// Loses both volumes of a shard, and reattaches that of `shop-0-1`, which has only one of the two keys.
-fn with_older_volume_reattached() -> Cluster {
+/// Loses both volumes of a shard, and reattaches that of `shop-0-1`, which has only one of the two keys. With
+/// `is_early`, the operator never sees the shard without any volume.
+fn with_older_volume_reattached(is_early: bool) -> Cluster {
     let mut cluster = Cluster::ready(&two_nodes("Abort"));
     let (dir, nodes) = (cluster.dir(), cluster.dir().join("nodes"));
     let write_and_stop = |cluster: &mut Cluster, key: &str| {
@@ -98,27 +99,45 @@ fn with_older_volume_reattached() -> Cluster {
     cluster.up();
     write_and_stop(&mut cluster, "new");
     std::fs::rename(nodes.join("shop-0-0"), dir.join("shop-0-0")).unwrap();
-    std::fs::remove_dir_all(nodes).unwrap();
-    cluster.up();
-    degraded(&cluster, "VolumesLost");
-    reattach(&mut cluster, "shop-0-1");
+    std::fs::remove_dir_all(&nodes).unwrap();
+    if is_early {
+        std::fs::create_dir(&nodes).unwrap();
+        std::fs::rename(dir.join("shop-0-1"), nodes.join("shop-0-1")).unwrap();
+        cluster.up();
+    } else {
+        cluster.up();
+        degraded(&cluster, "VolumesLost");
+        reattach(&mut cluster, "shop-0-1");
+    }
     eventually("the wait", || degraded(&cluster, "VolumesLost").find("waiting for the volumes of shop-0-0"));
     cluster
 }
 
 #[test]
 fn the_newest_reattached_volume_wins_even_if_it_returns_last() {
-    let mut cluster = with_older_volume_reattached();
+    let mut cluster = with_older_volume_reattached(true);
     reattach(&mut cluster, "shop-0-0");
     assert_eq!(keys(&cluster), 2);
 }
 
 #[test]
 fn a_forced_election_gives_up_the_volumes_that_were_not_reattached() {
-    let cluster = with_older_volume_reattached();
+    let cluster = with_older_volume_reattached(false);
     assert!(cluster.apply(&two_nodes("ForceWithPossibleDataLoss")).status.success());
     assert_eq!(keys(&cluster), 1);
     assert!(cluster.said().contains("shards 0 are continuing"), "the nodes did not wait: {}", cluster.said());
+}
+
+#[test]
+fn a_master_that_restarts_with_all_its_data_does_not_wait_for_the_volume_of_a_replica() {
+    let (cluster, master) = cluster(1);
+    let replica = if master == "shop-0-0" { "shop-0-1" } else { "shop-0-0" };
+    let pids = [master.as_str(), replica].map(|node| cluster.pid(node));
+    pids.into_iter().for_each(|pid| signal(pid, "STOP"));
+    std::fs::remove_dir_all(cluster.dir().join("nodes").join(replica).join("data")).unwrap();
+    pids.into_iter().for_each(|pid| signal(pid, "KILL"));
+    cluster.wait_for("an election", |status| status["cluster"]["status"]["failovers"][0].is_object());
+    assert_eq!(keys(&cluster), 1);
 }
 
 #[test]

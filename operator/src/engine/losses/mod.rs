@@ -42,7 +42,7 @@ pub(super) struct Losses {
     is_inherited: bool,
     /// The shards that have lost their data, as of the last pass.
     lost: BTreeMap<u16, Lost>,
-    /// Keeps lost shards offline while their volumes return.
+    /// Keeps shards offline while their volumes return.
     reattachment: Reattachment,
     /// Shards that are allowed to start empty but have not been observed to do so yet.
     starting: BTreeMap<u16, EmptyNodes>,
@@ -116,7 +116,6 @@ impl Losses {
                 annotations.get(founded::ANNOTATION).and_then(|text| founded::read(text, &observed.uid.0));
             let stored = stored.unwrap_or_default();
             self.is_inherited = stored.inherited;
-            self.reattachment.offline = stored.offline;
             for (index, slots) in stored.shards {
                 self.founded.entry(index).or_default().slots = slots;
             }
@@ -188,9 +187,9 @@ impl Losses {
             }
         }
         self.hold(plan, &free);
-        self.reattachment.offline.extend(self.lost.keys());
-        self.reattachment.offline.retain(|index| self.founded.contains_key(index));
-        self.reattachment.guard(observed, plan);
+        // A lost shard needs a confirmation in any case.
+        let has_data = |index| self.founded.contains_key(&index) && !self.lost.contains_key(&index);
+        self.reattachment.guard(spec, observed, plan, has_data);
         let starts = self.lost.iter().filter(|(_, lost)| lost.state == State::Starts);
         self.starting.extend(starts.map(|(index, lost)| (*index, lost.nodes.clone())));
         started
@@ -338,8 +337,7 @@ impl Losses {
         let moves = !plan.under_way.is_empty() || (!plan.moves.is_empty() && plan.hindrance.is_none());
         let shards =
             self.founded.iter().map(|(index, known)| (*index, known.slots.clone().filter(|_| !moves)));
-        let text =
-            founded::write(shards.collect(), self.is_inherited, self.reattachment.offline.clone(), uid);
+        let text = founded::write(shards.collect(), self.is_inherited, uid);
         let stored = annotations.get(founded::ANNOTATION);
         (stored.map_or(!self.founded.is_empty(), |stored| *stored != text)).then_some(text)
     }

@@ -1,43 +1,82 @@
-//! Delays the election in a shard whose lost volumes return one at a time. Otherwise, the first node to return would
-//! become the master and overwrite the other volumes, even if they have newer data.
+//! Delays the election in a shard whose nodes have all restarted, some of them without their volumes. Otherwise, a
+//! node with an old volume would become the master, and overwrite newer volumes as they are reattached.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use kv_core::control::DataState;
-use kv_core::plan::{Observed, Plan, Reason, Step};
+use kv_core::control::{DataState, NodeReport};
+use kv_core::id::{Epoch, NodeId};
+use kv_core::plan::{Loss, Observed, Plan, Reason, Step};
+use kv_core::spec::PlannerSpec;
+
+use super::answering;
 
 #[derive(Debug, Default)]
 pub(super) struct Reattachment {
-    /// The shards that have lost all their volumes and have not had a master since.
-    pub offline: BTreeSet<u16>,
+    /// Each shard's master, as this operator last saw it serving.
+    masters: BTreeMap<u16, LastMaster>,
     /// For each election that the last pass blocked, the nodes whose volumes are still missing.
     pub missing: BTreeMap<u16, Vec<String>>,
 }
 
+#[derive(Debug)]
+struct LastMaster {
+    id: NodeId,
+    epoch: Epoch,
+    offset: u64,
+}
+
+impl LastMaster {
+    fn of(report: &NodeReport) -> Self {
+        Self { id: report.id, epoch: report.write_epoch, offset: report.offset }
+    }
+
+    /// Whether this master is back with all the data that it was seen with, so that no other volume is newer.
+    fn is_back_in(&self, report: &NodeReport) -> bool {
+        report.id == self.id && report.write_epoch >= self.epoch && report.offset >= self.offset
+    }
+}
+
 impl Reattachment {
-    /// Blocks an offline shard's election until all its volumes have returned, or a user forces the election.
-    pub fn guard(&mut self, observed: &Observed, plan: &mut Plan) {
+    /// Blocks an election that has no live data until all volumes have returned, the last master has returned, or a
+    /// user forces the election. Applies to the shards for which `has_data` is true.
+    pub fn guard(
+        &mut self,
+        spec: &PlannerSpec,
+        observed: &Observed,
+        plan: &mut Plan,
+        has_data: impl Fn(u16) -> bool,
+    ) {
         self.missing.clear();
-        for shard in &mut plan.shards {
-            if shard.serving || shard.follows {
-                self.offline.remove(&shard.index);
-            }
-            let Step::Do(_, Reason::Electing { loss, .. } | Reason::Promoting { loss, .. }) = &shard.step
-            else {
-                continue;
-            };
+        for shard in plan.shards.iter_mut().filter(|shard| has_data(shard.index)) {
             let seen = observed.shards.iter().find(|seen| seen.index == shard.index);
             let Some((config, seen)) = shard.config.as_ref().zip(seen) else { continue };
-            if !self.offline.contains(&shard.index) || seen.forced == Some(config.epoch) {
+            let reports = answering(spec, &observed.uid.0, seen);
+            let report_of = |id: NodeId| reports.iter().find(|report| report.id == id);
+            if let Some(master) = report_of(config.master).filter(|_| shard.serving) {
+                self.masters.insert(shard.index, LastMaster::of(master));
                 continue;
             }
-            let reports = || seen.nodes.iter().filter_map(|node| node.report.as_ref());
-            let missing =
-                config.members.iter().filter(|member| reports().all(|report| report.id != member.id));
+            let best = reports.iter().map(|report| report.data).max();
+            let loss = match (&shard.step, best) {
+                (_, Some(DataState::Live)) => continue,
+                // Without any data, the promises must first show whether the shard is lost.
+                (Step::Do(_, Reason::Electing { loss, .. }), Some(DataState::Restored))
+                | (Step::Do(_, Reason::Promoting { loss, .. }), _) => loss.clone(),
+                (Step::Do(_, Reason::FoundingAnew { master }), _) => {
+                    Loss::Restarted { master: master.clone() }
+                }
+                _ => continue,
+            };
+            let last = self.masters.get(&shard.index);
+            let has_newest = last.is_some_and(|last| reports.iter().any(|report| last.is_back_in(report)));
+            if has_newest || config.source.is_some() || seen.forced == Some(config.epoch) {
+                continue;
+            }
+            let missing = config.members.iter().filter(|member| report_of(member.id).is_none());
             let missing: Vec<_> = missing.map(|member| member.name.clone()).collect();
-            if !missing.is_empty() && reports().map(|report| report.data).max() == Some(DataState::Restored) {
+            if !missing.is_empty() {
                 self.missing.insert(shard.index, missing.clone());
-                shard.step = Step::Wait(Reason::NoCandidate { loss: loss.clone(), missing });
+                shard.step = Step::Wait(Reason::NoCandidate { loss, missing });
                 shard.needs_vote = false;
             }
         }

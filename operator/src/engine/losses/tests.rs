@@ -212,10 +212,9 @@ fn the_record_outlasts_a_time_without_nodes() {
 #[test]
 fn shards_whose_slots_are_not_known_start_only_together() {
     let mut scene = two();
-    scene.annotations.insert(
-        founded::ANNOTATION.into(),
-        founded::write([(0, None), (1, None)].into(), false, [].into(), "u"),
-    );
+    scene
+        .annotations
+        .insert(founded::ANNOTATION.into(), founded::write([(0, None), (1, None)].into(), false, "u"));
     (0..2).for_each(|index| scene.wipe(index));
     scene.restart(None);
     scene.consent(0);
@@ -299,5 +298,36 @@ fn data_in_memory_is_not_waited_for() {
         change(&mut scene.spec);
         scene.wipe(1);
         assert_eq!(scene.founds(), ["1: 100-16383"]);
+    }
+}
+
+#[test]
+fn a_restarted_shard_waits_for_a_missing_volume_unless_its_last_master_is_back_in_full() {
+    use DataState::{Empty, Restored};
+    for (data, offset, is_new_operator, waits) in [
+        (Restored, 500, false, false),
+        (Restored, 499, false, true),
+        (Restored, 500, true, true),
+        (Empty, 100, false, true),
+    ] {
+        let mut scene = Scene::new(std::slice::from_ref(&(0..16384)));
+        scene.spec.replicas_per_shard = 1;
+        let (name, report) = ("a-0-1".to_owned(), scene.report(0));
+        let replica = Member { id: NodeId::from_bytes([8; 20]), name: name.clone(), parent: Some(report.id) };
+        report.config.as_mut().unwrap().members.push(replica);
+        report.offset = 500;
+        scene.pass();
+
+        let report = scene.report(0);
+        (report.state, report.data, report.offset) = (NodeState::Fenced, data, offset);
+        report.promised = Epoch(33).next_for(0);
+        let blank = NodeReport::blank(NodeId::from_bytes([9; 20]), name.clone(), report.uid.clone(), 0);
+        let nodes = &mut scene.observed.shards[0].nodes;
+        nodes.push(NodeObserved { report: Some(blank), name, ordinal: 1, ..nodes[0].clone() });
+        if is_new_operator {
+            scene.restart(None);
+        }
+        let is_reported = scene.pass().1.conditions[2].message.contains("waiting for the volumes of a-0-1");
+        assert_eq!((is_reported, scene.reasons.is_empty()), (waits, waits), "{data:?} at {offset}");
     }
 }

@@ -48,8 +48,8 @@ impl Losses {
         }
         messages.extend(self.reattachment.missing.iter().take(SHOWN).map(|(index, names)| {
             format!(
-                "shard {index} is still waiting for the volumes of {}, which may have newer data than those that have \
-                 returned. Reattach them, or set spec.failover.onQuorumLoss to ForceWithPossibleDataLoss to \
+                "shard {index} is waiting for the volumes of {}, which may have newer data than the volumes that are \
+                 attached. Reattach them, or set spec.failover.onQuorumLoss to ForceWithPossibleDataLoss to \
                  continue without them",
                 names.join(", ")
             )
