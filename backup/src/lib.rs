@@ -29,6 +29,7 @@ mod error;
 #[allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)] // a fuzzer reports by panicking
 pub mod fuzz;
 mod identity;
+mod lookup;
 mod port;
 mod record;
 mod restore;

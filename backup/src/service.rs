@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use crate::error::{Error, Result};
 use crate::state::State;
-use crate::{drill, identity, port, record, restore};
+use crate::{drill, identity, lookup, port, record, restore};
 
 /// Runs until SIGTERM or SIGINT. The next process resumes from the contents of the store. No recovery points are
 /// recorded between the two processes, so after SIGTERM this one continues to archive until the next one takes over.
@@ -46,6 +46,7 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
         let record = record::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone());
         archiver.spawn(restore::cluster::when_decided(Arc::clone(&state), Arc::clone(&nodes), record));
         tasks.spawn(identity::keep(Arc::clone(&state), backup.clone()));
+        tasks.spawn(lookup::keep(Arc::clone(&state), backup.clone()));
         tasks.spawn(restore::partial::keep(Arc::clone(&state), Arc::clone(&nodes), backup.clone()));
         drills.spawn(drill::keep(Arc::clone(&state), backup));
     }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_archive::{Orders, Problem, Progress, Report, Request, Settings, blocks_archiving, is_name};
+use kv_archive::{
+    ArchiveLookup, Orders, Problem, Progress, Report, Request, Settings, blocks_archiving, is_name,
+};
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
@@ -141,6 +143,7 @@ impl State {
         let (facts, now) = (self.facts(), Instant::now());
         let (sites, peers) = self.sites.borrow().clone().unzip();
         let mut report = Report { sites, peers, migration: self.migrator.report(), ..facts.report.clone() };
+        report.lookup.get_or_insert(ArchiveLookup::Pending);
         let due = facts.problems.iter().filter(|(_, (_, from))| *from <= now);
         report.problems = due.map(|(part, (problem, _))| (part.clone(), problem.clone())).collect();
         report.lag_ms = facts.safe_ms.map(|safe| now_ms().saturating_sub(safe));

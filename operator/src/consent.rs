@@ -14,6 +14,16 @@ use crate::api::ShardStatus;
 /// Prefix of the annotation name, followed by the shard index.
 pub(crate) const PREFIX: &str = "kvcluster.io/start-empty-";
 
+/// The annotation that lets a new cluster start empty although its backup store has an earlier archive. The value is
+/// the KvCluster's UID, or [`ALWAYS`].
+pub(crate) const CLUSTER: &str = "kvcluster.io/start-empty";
+
+/// The value of [`CLUSTER`] for a manifest that is meant to start empty every time it is created.
+pub(crate) const ALWAYS: &str = "always";
+
+/// Reason used in conditions and events while a new cluster waits for a restore or for confirmation.
+pub(crate) const ARCHIVE_HAS_DATA: &str = "ArchiveHasData";
+
 /// Reason used in conditions and events while a shard waits for its volumes or for confirmation.
 pub(crate) const VOLUMES_LOST: &str = "VolumesLost";
 

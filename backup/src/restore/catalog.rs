@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use kv_archive::{Ambiguous, Caveat, Identity, Summary, is_name, overlooked};
+use kv_archive::{Ambiguous, Caveat, Identity, Owner, Summary, is_name, overlooked, own_newest};
 use kv_core::backup::catalog::Manifest;
 
 use super::find::{Found, Target, contents, in_archive, some};
@@ -72,6 +72,19 @@ impl Catalog {
         let mut found = in_archive(archive, backups, target).await?;
         found.warnings.extend(caveats.into_iter().map(warning));
         Ok(found)
+    }
+
+    /// Describes the archive with keys that the cluster of the archive `own` could restore instead of starting empty.
+    /// Returns `None` once that cluster has a backup of its own.
+    pub(crate) fn restorable(&self, own: &str, owner: &Owner) -> Option<String> {
+        if self.get(own).is_some_and(|own| !own.is_incomplete) {
+            return None;
+        }
+        let candidates = match own_newest(&self.summaries, owner, None) {
+            Ok(choice) => Vec::from_iter(choice.archive),
+            Err(Ambiguous(archives)) => archives,
+        };
+        candidates.into_iter().rfind(|archive| archive.keys != Some(0)).map(describe)
     }
 
     /// The warning for a cluster whose first backup has only `keys` keys, although an earlier archive has data.

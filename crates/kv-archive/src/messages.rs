@@ -7,8 +7,8 @@ use kv_core::sites::{PeerObservations, SiteReport};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Contents, Drill, Identity, MigrationOrder, MigrationReport, PartialOrder, PartialReport, RestoreOrder,
-    RestoreReport,
+    Contents, Drill, Identity, MigrationOrder, MigrationReport, Owner, PartialOrder, PartialReport,
+    RestoreOrder, RestoreReport,
 };
 
 /// The desired state, as sent by the operator.
@@ -29,6 +29,19 @@ pub struct Orders {
     pub partial: Option<PartialOrder>,
     /// The migration from `spec.source`. `None` leaves the previous order in effect.
     pub migration: Option<MigrationOrder>,
+    /// Set while a new cluster waits to learn whether the store has an earlier archive of this owner.
+    pub lookup: Option<Owner>,
+}
+
+/// The result of looking for an earlier archive of a new cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ArchiveLookup {
+    Pending,
+    /// Describes the archive, which has keys.
+    Found(String),
+    NotFound,
+    /// The store cannot be read.
+    Failed,
 }
 
 /// The status of `kv-backup`. Never contains values or passwords. Only problems can contain key names.
@@ -52,6 +65,8 @@ pub struct Report {
     pub restore: Option<RestoreReport>,
     /// A warning that the cluster has recently started without the data of an earlier archive with its name.
     pub earlier_archive: Option<String>,
+    /// The answer to [`Orders::lookup`]. `None` if this release cannot look for an archive.
+    pub lookup: Option<ArchiveLookup>,
     /// The restore into the running cluster. `None` without `spec.backup`, or if this release cannot do that.
     pub partial: Option<PartialReport>,
     /// The migration. `None` if none was ordered, or if this release cannot migrate.

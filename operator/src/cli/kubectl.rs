@@ -118,8 +118,8 @@ enum Command {
     /// Check, release or abandon the source of a migration, or copy it again.
     #[command(subcommand)]
     Source(SourceCommand),
-    /// Allow a shard that has lost its volumes to start without its data. Only works while the status reports
-    /// VolumesLost for that shard.
+    /// Allow a shard that has lost its volumes, or a new cluster that has an earlier archive, to start without its
+    /// data. Only works while the status reports VolumesLost for that shard, or ArchiveHasData.
     StartEmpty {
         /// Name of the KvCluster.
         name: String,

@@ -1,4 +1,5 @@
-//! Lets a shard that has lost its volumes start empty, for `kubectl kv start-empty` and `kv-operator local start-empty`.
+//! Lets a shard that has lost its volumes, or a new cluster that has an earlier archive, start empty. Implements
+//! `kubectl kv start-empty` and `kv-operator local start-empty`.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::annotated::{Annotated, shards, why};
 use super::{Failure, restore};
 use crate::api::{NodeHealth, ShardStatus};
-use crate::consent::{self, EmptyNodes};
+use crate::consent::{self, ARCHIVE_HAS_DATA, EmptyNodes};
 use crate::partial_restore::{Action, Phase, Request, Subject};
 use crate::provider::backup::PROGRAM;
 
@@ -18,10 +19,10 @@ use crate::provider::backup::PROGRAM;
 #[derive(Debug, Parser)]
 #[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub(super) struct StartEmpty {
-    /// Index of the shard.
+    /// Index of the shard. Omit it for a new cluster that reports ArchiveHasData.
     #[arg(long)]
-    shard: u16,
-    /// Seconds to wait for the shard to get a master. The confirmation stays in effect after a timeout.
+    shard: Option<u16>,
+    /// Seconds to wait for a master. The confirmation stays in effect after a timeout.
     #[arg(long, default_value_t = 60)]
     timeout: u32,
 }
@@ -36,12 +37,12 @@ impl StartEmpty {
     /// Records the confirmation and waits until the shard has a master. Fails if the shard is not waiting for
     /// confirmation.
     pub(super) async fn run(&self, place: &impl Annotated) -> Result<ExitCode, Failure> {
-        let index = self.shard;
+        let Some(index) = self.shard else { return self.start_cluster(place).await };
         let deadline = Instant::now() + Duration::from_secs(self.timeout.into());
-        if let Some(outcome) = self.after_restore(place).await? {
+        if let Some(outcome) = Self::after_restore(place, index).await? {
             return Ok(outcome);
         }
-        let nodes = self.empty_nodes(place).await?;
+        let nodes = Self::empty_nodes(place, index).await?;
         place.annotate(&consent::annotation(index), Some(&nodes.consent())).await?;
         loop {
             let cluster = place.read().await?;
@@ -63,10 +64,42 @@ impl StartEmpty {
         }
     }
 
+    /// Like [`Self::run`], for a new cluster that has an earlier archive.
+    async fn start_cluster(&self, place: &impl Annotated) -> Result<ExitCode, Failure> {
+        let (mut cluster, deadline) =
+            (place.read().await?, Instant::now() + Duration::from_secs(self.timeout.into()));
+        if !cluster
+            .status
+            .iter()
+            .flat_map(|status| &status.conditions)
+            .any(|it| it.reason == ARCHIVE_HAS_DATA)
+        {
+            return Err(format!(
+                "the cluster was not changed, because it does not report {ARCHIVE_HAS_DATA}; for a shard that has \
+                 lost its volumes, pass --shard"
+            )
+            .into());
+        }
+        place.annotate(consent::CLUSTER, cluster.metadata.uid.as_deref()).await?;
+        while shards(&cluster).next().is_none() || !shards(&cluster).all(serves) {
+            if Instant::now() > deadline {
+                let (seconds, why) = (self.timeout, why(&cluster));
+                return Err(format!(
+                    "your confirmation is recorded, but the cluster has not started after {seconds} s: {why}"
+                )
+                .into());
+            }
+            sleep(PERIOD).await;
+            cluster = place.read().await?;
+        }
+        super::print("the cluster has started empty")?;
+        Ok(ExitCode::SUCCESS)
+    }
+
     /// Handles a shard that still replicates from `kv-backup` because its restore did not finish. Such a shard starts
     /// empty by loading an empty snapshot. Returns `None` for other shards.
-    async fn after_restore(&self, place: &impl Annotated) -> Result<Option<ExitCode>, Failure> {
-        let (index, cluster) = (self.shard, place.read().await?);
+    async fn after_restore(place: &impl Annotated, index: u16) -> Result<Option<ExitCode>, Failure> {
+        let cluster = place.read().await?;
         let running = cluster.metadata.annotations.as_ref().and_then(Request::under_way);
         if running.is_some_and(|request| request.subject == Subject::Shard(index)) {
             return Err(format!("shard {index} is being restored; run `restore --cancel` first").into());
@@ -89,8 +122,8 @@ impl StartEmpty {
 
     /// Returns the nodes that are waiting for confirmation. Retries briefly while the shard has no master,
     /// because they may still be starting.
-    async fn empty_nodes(&self, place: &impl Annotated) -> Result<EmptyNodes, Failure> {
-        let (index, deadline) = (self.shard, Instant::now() + STARTING);
+    async fn empty_nodes(place: &impl Annotated, index: u16) -> Result<EmptyNodes, Failure> {
+        let deadline = Instant::now() + STARTING;
         loop {
             let cluster = place.read().await?;
             let shard = shards(&cluster).find(|shard| shard.index == index);

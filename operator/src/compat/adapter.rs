@@ -110,6 +110,10 @@ impl<P: Provider> AnnotationStore for Adapter<P> {
         format!("restore --shard {shard}")
     }
 
+    fn start_cluster_empty_command(&self) -> String {
+        "start-empty".to_owned()
+    }
+
     fn start_empty_command(&self, shard: u16, value: &str) -> String {
         self.0.consent_command(shard, value)
     }

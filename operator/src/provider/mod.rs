@@ -49,6 +49,7 @@ pub(crate) fn own_annotations(meta: &ObjectMeta) -> Annotations {
         [
             founded::ANNOTATION,
             consent::PREFIX,
+            consent::CLUSTER,
             rebuild::PREFIX,
             restore::ANNOTATION,
             crate::migration::ANNOTATION,

@@ -160,6 +160,9 @@ pub(crate) trait AnnotationStore: ErrorType {
     /// Returns the command that a user runs to let a shard start empty. `value` is the annotation value.
     fn start_empty_command(&self, shard: u16, value: &str) -> String;
 
+    /// Returns the command that a user runs to let a new cluster start empty although it has an archive.
+    fn start_cluster_empty_command(&self) -> String;
+
     /// Returns the command that a user runs to restore a shard from its backup.
     fn restore_command(&self, shard: u16) -> String;
 }

@@ -21,6 +21,12 @@ pub(super) const SECTIONS: &[Section] = &[
             ("ProxiesNotReady", "Fewer proxies are ready than specified."),
             ("NoProxyReady", "Clients cannot reach any proxy."),
             ("InitialSync", "This standby site does not have a complete copy of the data yet."),
+            ("CheckingArchive", "A new cluster is checking whether its backup store has an earlier archive."),
+            (
+                "ArchiveHasData",
+                "A new cluster has an earlier archive, and is waiting for a restore or for confirmation to start \
+                empty.",
+            ),
             ("CheckingStandby", "A new primary site is checking whether its standby has data."),
             ("StandbyHasData", "A new primary site does not start, because its standby has data."),
             ("Paused", "Changes are deferred because `spec.state` is `Paused`."),

@@ -321,11 +321,32 @@ fn one_manifest_serves_from_the_first_day_whenever_processes_are_killed() {
 }
 
 #[test]
+fn a_recreated_cluster_waits_for_a_restore_of_its_archive() {
+    let (mut cluster, store) = archived(2, "");
+    let archive = archive_name(&cluster);
+    destroy(&mut cluster);
+    cluster.write(&spec(2, 0, &format!("backup: {{{store}}}")));
+    cluster.up();
+    let message = wait_reason(&cluster, "Ready", "ArchiveHasData");
+    for part in [archive.as_str(), "IfArchiveExists", "`kv-operator local start-empty --dir "] {
+        assert!(message.contains(part), "{message}");
+    }
+    assert!(cmd("GET").arg("kept:1").exec(&mut cluster.connect("shop-0-0")).is_err());
+    assert!(cluster.apply(&spec(2, 0, &standing(&cluster))).status.success());
+    wait_reason(&cluster, "Restored", "RestoreFinished");
+    assert_filled(&mut proxy(&cluster), &["kept:"]);
+}
+
+#[test]
 fn starting_empty_next_to_an_archive_warns_and_hides_nothing() {
     let (mut cluster, store) = archived(1, "");
     let full = archive_name(&cluster);
     destroy(&mut cluster);
-    start(&mut cluster, &spec(1, 0, &format!("backup: {{{store}}}")));
+    cluster.write(&spec(1, 0, &format!("backup: {{{store}}}")));
+    cluster.up();
+    wait_reason(&cluster, "Degraded", "ArchiveHasData");
+    assert!(cluster.run(&["start-empty"]).status.success());
+    assert!(!cluster.run(&["start-empty"]).status.success(), "there is nothing left to confirm");
     wait_warning(&cluster, "EarlierArchiveExists", &format!("cluster: {full}"));
     let is_named = |found: &Value| found["message"].as_str().unwrap().contains(&full);
     eventually("the condition names it", || condition(&cluster, "Restorable").filter(is_named));

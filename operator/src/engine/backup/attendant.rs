@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_archive::{
-    Contents, Goal, Identity, MigrationOrder, Orders, PartialOrder, Problem, Progress, Report, RestoreOrder,
-    RestoreReport,
+    Contents, Goal, Identity, MigrationOrder, Orders, Owner, PartialOrder, Problem, Progress, Report,
+    RestoreOrder, RestoreReport,
 };
 use kv_core::id::ClusterUid;
 use kv_core::shard::NodeAddress;
@@ -48,6 +48,8 @@ pub(super) struct DesiredWork {
     pub partial: Option<PartialOrder>,
     pub migration: Option<Box<MigrationOrder>>,
     pub identity: Option<Identity>,
+    /// See [`Orders::lookup`].
+    pub lookup: Option<Owner>,
     pub control_password: String,
 }
 
@@ -190,13 +192,11 @@ async fn attend<P: Platform + 'static>(
         });
         let is_cutting_over =
             wish.migration.as_ref().is_some_and(|order| matches!(order.goal, Goal::Verify | Goal::CutOver));
+        let is_awaited = wish.restore.is_some() || wish.lookup.is_some();
         let pause = (ordered.elapsed() / 4)
-            .clamp(SOON.0, if wish.restore.is_some() || is_cutting_over { SOON.1 } else { PERIOD });
-        let pause = if wish.restore.is_some() || wish.partial.is_some() || wish.migration.is_some() {
-            pause
-        } else {
-            PERIOD
-        };
+            .clamp(SOON.0, if is_awaited || is_cutting_over { SOON.1 } else { PERIOD });
+        let pause =
+            if is_awaited || wish.partial.is_some() || wish.migration.is_some() { pause } else { PERIOD };
         let now = Some((wish, now));
         if *heard.borrow() != now {
             heard.send_replace(now);
@@ -222,6 +222,7 @@ pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) 
         let drilled = last.drill.as_ref().map(|drill| drill.time_ms).or(times().next());
         orders.backups = requested;
         orders.partial.clone_from(&wish.partial);
+        orders.lookup.clone_from(&wish.lookup);
         orders.backup_due_ms = times().next_back().and_then(|newest| backup.schedule.after(newest));
         orders.drill_due_ms = backup.drill.as_ref().zip(drilled).and_then(|(drill, last)| drill.after(last));
     }
@@ -268,6 +269,7 @@ pub(super) fn gist(report: &Report) -> Report {
         drill: report.drill.clone(),
         restore: report.restore.clone(),
         earlier_archive: report.earlier_archive.clone(),
+        lookup: report.lookup.clone(),
         partial: report.partial.clone(),
         migration: report.migration.as_ref().map(super::migration::gist),
         sites: report.sites.as_ref().map(super::sites::gist),

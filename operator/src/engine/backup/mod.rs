@@ -8,7 +8,9 @@
 //! - `restorable` and `restored` build the conditions of those names.
 //! - `sites` builds the condition for `spec.sites`, whose cross-site replicator also runs in `kv-backup`.
 //! - `primary_start` keeps a primary site from starting empty while its standby has data.
+//! - `archive_check` keeps a new cluster from starting empty while its backup store has data.
 
+mod archive_check;
 mod attendant;
 mod migration;
 mod partial;
@@ -27,8 +29,10 @@ use jiff::Timestamp;
 use kv_archive::{Identity, Progress};
 use kv_core::condition::Condition;
 use kv_core::plan::{Observed, Plan, Problem};
+use kv_core::sites::Mode;
 use tokio::time::Instant;
 
+use self::archive_check::ArchiveCheck;
 pub(crate) use self::attendant::client as backup_client;
 use self::attendant::{BackupTask, DesiredWork, PollResult};
 use self::migration::{Migration, MigrationStatus};
@@ -43,6 +47,7 @@ use super::jobs::Job;
 use super::transitions::Transition;
 use super::{ClusterEngine, DesiredState};
 use crate::api::{KvClusterStatus, WantedState};
+use crate::consent::{self, ARCHIVE_HAS_DATA};
 use crate::provider::backup::{Archiving, PROGRAM};
 use crate::provider::{Annotations, Login, Platform};
 use crate::restore::{ANNOTATION, Record, Stage};
@@ -71,7 +76,7 @@ pub(super) struct Findings {
     restorable: Option<Condition>,
     restored: Option<Restored>,
     in_sync: Option<Condition>,
-    /// Why this site does not serve data yet.
+    /// Why this cluster does not serve data yet, if it waits for another site or for its archive.
     pub site_wait: Option<Problem>,
     pub migration: MigrationStatus,
 }
@@ -80,7 +85,9 @@ impl Findings {
     /// The failure that keeps the cluster from getting its data, if any.
     pub fn problem(&self) -> Option<Problem> {
         let of_restore = self.restored.as_ref().and_then(|restored| restored.problem.clone());
-        of_restore.or_else(|| self.site_wait.clone().filter(|wait| wait.reason == STANDBY_HAS_DATA))
+        let needs_user =
+            |wait: &Problem| [STANDBY_HAS_DATA, ARCHIVE_HAS_DATA].contains(&wait.reason.as_str());
+        of_restore.or_else(|| self.site_wait.clone().filter(needs_user))
     }
 
     /// The restore, unless it has finished.
@@ -109,6 +116,7 @@ pub(super) struct Backups {
     /// Since when the replicator has been needed without interruption.
     sites_since: Option<Instant>,
     primary_start: PrimaryStart,
+    archive_check: ArchiveCheck,
     /// When the masters started failing to load data from `kv-backup`.
     failing_since: Option<Instant>,
     /// The last reported warning that the cluster started without the data of an earlier archive.
@@ -122,6 +130,7 @@ impl Backups {
             restorable: Restorable::of(before),
             in_sync: InSync::of(before),
             primary_start: PrimaryStart::of(before),
+            archive_check: ArchiveCheck::of(before),
             ..Self::default()
         }
     }
@@ -222,7 +231,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     }
 
     /// The mode of `spec.sites`, if set.
-    pub(super) fn site_mode(&self) -> Option<kv_core::sites::Mode> {
+    pub(super) fn site_mode(&self) -> Option<Mode> {
         self.backups.asked.sites.as_ref().map(|sites| sites.mode)
     }
 
@@ -245,6 +254,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     /// the conditions.
     pub(super) fn tend_backups(&mut self, wanted: &DesiredState, observed: &Observed, plan: &mut Plan) {
         let is_awake = !self.reporter.lifecycle.stops_nodes();
+        let applies = is_awake && self.could_overlook_archive(wanted);
+        self.backups.archive_check.look(applies, observed);
         let heard = self.order_backups(is_awake);
         let of_replicator = self.poll_replicator();
         let of_sites = of_replicator.as_ref().unwrap_or(&heard);
@@ -301,8 +312,28 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.store_restore(due);
         findings.restored = self.tend_partial_restore(wanted, &heard, observed, plan).or(findings.restored);
         findings.migration = self.tend_migration(&heard, observed, plan);
-        findings.site_wait = self.steer_site_start(of_sites, observed, plan);
+        findings.site_wait = self.steer_site_start(of_sites, observed, plan).or_else(|| {
+            let command = self.provider.start_cluster_empty_command();
+            self.backups.archive_check.steer(&heard, plan, &command, Instant::now())
+        });
         self.reporter.backups = findings;
+    }
+
+    /// Whether the cluster has backups, no other source of data, and no confirmation to start empty.
+    fn could_overlook_archive(&self, wanted: &DesiredState) -> bool {
+        let asked = &self.backups.asked;
+        let has_source = self.backups.restoring.is_some()
+            || wanted.spec.source.is_some()
+            || self.is_routing()
+            || self.has_remote_primary()
+            || self.site_mode() == Some(Mode::ActiveActive);
+        // A provider without annotations cannot record a confirmation.
+        let is_unconfirmed = |annotations: Annotations| {
+            annotations
+                .get(consent::CLUSTER)
+                .is_none_or(|value| *value != asked.uid && value != consent::ALWAYS)
+        };
+        asked.backup.is_some() && !has_source && self.provider.annotations().is_some_and(is_unconfirmed)
     }
 
     /// Delays the bootstrap of a primary site if necessary. Returns why this site does not serve data yet.
@@ -348,6 +379,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             backup,
             restore,
             identity: self.backups.identity(),
+            lookup: self.backups.archive_check.is_needed.then(|| self.backups.asked.owner()),
             partial: self.partial_order(),
             migration,
             control_password,

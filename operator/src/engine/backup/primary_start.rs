@@ -83,7 +83,7 @@ impl PrimaryStart {
 }
 
 /// A shard with a source is being restored or migrated, and does not start empty.
-fn starts_empty(shard: &ShardPlan) -> bool {
+pub(super) fn starts_empty(shard: &ShardPlan) -> bool {
     matches!(&shard.step, Step::Do(Action::Accept { config, .. }, Reason::Founding { .. }) if config.source.is_none())
 }
 

@@ -206,7 +206,7 @@ impl Inputs<'_> {
         Cause::of_problems(self.problems.iter().filter(|problem| problem.reason == VOLUMES_LOST))
     }
 
-    /// The wait for another site, if it keeps all shards from being bootstrapped.
+    /// The wait for another site or for an archive, if it keeps all shards from being bootstrapped.
     fn delayed_bootstrap(&self) -> Option<Cause> {
         Cause::of_problems(self.site_wait).filter(|_| self.nodes.overview.masters.starts_with("0/"))
     }

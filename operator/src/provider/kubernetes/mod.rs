@@ -455,6 +455,11 @@ impl AnnotationStore for KubernetesProvider {
         format!("kubectl kv restore -n {namespace} {name} --shard {shard}")
     }
 
+    fn start_cluster_empty_command(&self) -> String {
+        let DesiredCluster { namespace, name, .. } = &*self.desired();
+        format!("kubectl kv start-empty -n {namespace} {name}")
+    }
+
     fn start_empty_command(&self, shard: u16, value: &str) -> String {
         let DesiredCluster { namespace, name, .. } = &*self.desired();
         format!(

@@ -500,6 +500,10 @@ impl AnnotationStore for LocalProvider {
         format!("kv-operator local restore --shard {shard} --dir {}", quoted_path(self.layout.dir()))
     }
 
+    fn start_cluster_empty_command(&self) -> String {
+        format!("kv-operator local start-empty --dir {}", quoted_path(self.layout.dir()))
+    }
+
     fn start_empty_command(&self, shard: u16, _: &str) -> String {
         format!("kv-operator local start-empty --shard {shard} --dir {}", quoted_path(self.layout.dir()))
     }
