@@ -63,7 +63,10 @@ async fn a_missing_or_damaged_object_is_named_and_nothing_is_restored_until_it_i
 async fn two_clusters_of_one_name_share_a_place_and_are_not_confused() -> Result<()> {
     let store = Store::folder()?;
     let (first, first_writers) = under_writes(&store, json!({})).await?;
-    let second = first.beside(&archiving(&store, SMALL, json!({})))?;
+    let mut manifest = archiving(&store, SMALL, json!({}));
+    let cluster = manifest["items"].as_array_mut().unwrap().last_mut().unwrap();
+    cluster["metadata"]["annotations"] = json!({"kvcluster.io/start-empty": "always"});
+    let second = first.beside(&manifest)?;
     settled(&second, SMALL).await?;
     let second_writers = Writers::start(&second, PAUSE).await?;
     second_writers.write(200).await;
