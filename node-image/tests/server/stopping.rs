@@ -224,12 +224,14 @@ fn a_stopping_master_pauses_writes_until_its_slow_replica_has_taken_over() {
 
 #[test]
 fn a_master_publishes_its_stop_record_even_if_its_replica_seems_to_have_exited() {
-    let (mut a, b) = shard(&[]);
+    // These directives describe a volume without an AOF, on which the master saves only at shutdown.
+    let (mut a, b) = shard(&["--appendonly", "yes", "--appendonly", "no", "--save", ""]);
     drop(b);
     until("connections are refused", || a.report().peers.iter().any(|peer| peer.trouble.is_some()));
     a.stop();
     a.restart();
     assert_eq!(stop_record(&a)["master"], a.report().id.to_string());
+    assert_eq!(stop_record(&a)["isPersistent"], true);
 }
 
 #[test]

@@ -211,7 +211,8 @@ impl Server {
 
     /// Whether this node will still have its data after a restart.
     fn is_persistent(&self, save: Option<bool>) -> bool {
-        self.config.settings.bool("appendonly") || save.unwrap_or(!self.tunables.save_points.is_empty())
+        let saves_by_default = self.config.has_volume() || !self.tunables.save_points.is_empty();
+        self.config.settings.bool("appendonly") || save.unwrap_or(saves_by_default)
     }
 
     fn destroys_data(&self, save: Option<bool>) -> bool {
