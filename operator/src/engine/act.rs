@@ -121,10 +121,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                     if let Some(handover) = handover {
                         handover.run().await;
                     }
-                    if let Some(save) = final_save
-                        && !save.run().await?
-                    {
-                        return Ok(Done::Postponed);
+                    if let Some(save) = final_save {
+                        match save.run().await {
+                            Ok(true) => {}
+                            Ok(false) => return Ok(Done::Postponed),
+                            Err(error) => return Err(JobError::Step { reason, error: error.into() }),
+                        }
                     }
                     match execute::execute(&action, index, vote, replaces_storage, &handles, &*provider).await
                     {

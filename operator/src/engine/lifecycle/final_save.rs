@@ -15,7 +15,8 @@ pub(in crate::engine) struct FinalSave {
 }
 
 impl FinalSave {
-    /// Returns the save that must precede `action`, if the action restarts a master that has no replicas.
+    /// Returns the save that must precede `action`, if the action restarts a master that has no replicas and
+    /// the user has not turned off saving at shutdown.
     pub(in crate::engine) fn before(
         action: &Action,
         spec: &PlannerSpec,
@@ -23,6 +24,10 @@ impl FinalSave {
         prober: &Prober,
     ) -> Option<Self> {
         let Action::Replace { node, template: Template::Outdated } = action else { return None };
+        let options = spec.config.get("shutdown-on-sigterm").map_or("", String::as_str);
+        if options.split_whitespace().any(|option| option.eq_ignore_ascii_case("nosave")) {
+            return None;
+        }
         let report = hibernation::answering(observed).find(|report| spec.durable && report.name == *node)?;
         // A node that replicates from an external source can resync, and its stream cannot be paused.
         report.config.as_ref().filter(|config| config.members.len() == 1 && config.source.is_none())?;
@@ -36,7 +41,7 @@ impl FinalSave {
             Save::Pending | Save::Cancelled => self.node.call(&self.pause).await.map(|()| false),
             Save::Failed(why) => Err(ClientError::Protocol {
                 node: self.name,
-                command: "KV PERSIST, so a restart would lose its data: repair or expand its volume, or add a replica",
+                command: "KV PERSIST, so a restart would lose its data: repair or expand its volume, add a replica, or set shutdown-on-sigterm to nosave",
                 why,
             }),
         }
