@@ -2,6 +2,8 @@
 
 use std::cmp::Reverse;
 
+use crate::backup::orders::is_restore;
+use crate::continuity::{has_complete_copy, lacks_data};
 use crate::control::{DataState, NodeReport};
 use crate::id::Epoch;
 use crate::plan::exposure::{is_exposed, is_reached};
@@ -19,8 +21,11 @@ use crate::plan::voters::Voters;
 pub(super) fn best<'v, 'a>(voters: &Voters<'v, 'a>) -> Option<(&'v Seen<'a>, &'a NodeReport)> {
     let may_lead = |report: &NodeReport| match report.data {
         DataState::Live => true,
-        // The source still has all data.
-        _ if voters.follows && history_epoch(voters, report) == Epoch(0) => true,
+        // The node can get the rest from the source. If the source has lost its data, however, a node without a
+        // copy would overwrite the copy of a master that is down.
+        _ if voters.follows && history_epoch(voters, report) == Epoch(0) => {
+            !lacks_data(report) || !may_master_have_only_copy(voters)
+        }
         _ if has_saved_data(voters, report) => voters.all_answer() || best_data(voters) == DataState::Live,
         DataState::Restored => voters.all_answer(),
         data => voters.all_answer() && data == best_data(voters),
@@ -28,6 +33,15 @@ pub(super) fn best<'v, 'a>(voters: &Voters<'v, 'a>) -> Option<(&'v Seen<'a>, &'a
     // This includes former members: one of them may be the node with the newest acknowledged write.
     let eligible = voters.answering.iter().filter(|(_, report)| may_lead(report));
     eligible.max_by_key(|(seen, report)| rank(voters, seen, report)).copied()
+}
+
+/// Whether the master of a migration is down, and may have completed its copy of the source's data.
+fn may_master_have_only_copy(voters: &Voters<'_, '_>) -> bool {
+    let (view, Some(config)) = (voters.view, voters.view.config) else { return false };
+    let master = view.node(config.master);
+    let is_down = !master.is_some_and(|seen| seen.answers) && !view.gone(config, config.master);
+    let may_have_copy = master.and_then(|seen| seen.report).is_none_or(has_complete_copy);
+    is_down && may_have_copy && view.spec.durable && !config.source.as_ref().is_some_and(is_restore)
 }
 
 /// Whether this node is a master that was shut down, and has returned with all its data. It has no keys if its
