@@ -145,7 +145,7 @@ async fn the_next_operator_waits_too_until_the_user_accepts_the_loss() -> Result
     local.wait("a wait for the master", SETTLE_WITHIN, awaits_master).await?;
 
     local.apply(&spec(1, "Star", "ForceWithPossibleDataLoss")).await?;
-    ledger.acknowledged(SETTLE_WITHIN).await?;
+    local.wait("a forced failover", SETTLE_WITHIN, |view| view.master(0) != Some(&stop.master)).await?;
     local.thaw(&stop.master).await?;
     eventually("the failover record has the loss", SETTLE_WITHIN, async || {
         let receipt = local.json("status").await?["cluster"]["status"]["failovers"][0].clone();
