@@ -98,6 +98,7 @@ spec:
     port: 26379
     protocol: TCP
     targetPort: sentinel
+  publishNotReadyAddresses: true
   selector:
     kvcluster.io/cluster: shop
     kvcluster.io/role: master
