@@ -86,7 +86,11 @@ pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &W
 
 /// Sends SIGTERM to a master whose replicas are partitioned. They recover before the master does, and must not
 /// be elected without its last writes.
-pub(super) async fn stop_master_without_replicas(site: &Site, target: u8) -> Result<()> {
+pub(super) async fn stop_master_without_replicas(
+    site: &Site,
+    target: u8,
+    workload: &Workload<'_>,
+) -> Result<()> {
     let shard = ready_shard(site, target).await?;
     let master = shard.master.as_deref().unwrap_or_default();
     let (old, mut client) = (site.local.process(master).await?, Client::new(&site.endpoint, Route::Masters));
@@ -97,6 +101,7 @@ pub(super) async fn stop_master_without_replicas(site: &Site, target: u8) -> Res
         Ok::<_, Failure>(())
     };
     isolate("60000").await?;
+    workload.write_behind(&site.endpoint, old.port, &["PING"]).await?;
     signal(old.pid, Signal::SIGTERM);
     let new = eventually(&format!("{master} to restart"), async || {
         let new = site.local.process(master).await.map_err(pending)?;

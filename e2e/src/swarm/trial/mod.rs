@@ -302,7 +302,7 @@ impl Trial<'_> {
                     .await
             }
             Some(Feature::StopMaster) if self.main.replicas() > 0 && self.plan.partitions_replicas(round) => {
-                faults::stop_master_without_replicas(&self.main, round.target).await
+                faults::stop_master_without_replicas(&self.main, round.target, self.workload).await
             }
             Some(fault) => {
                 let peer = self.peer.iter().filter(|_| fault == Feature::KillMaster && self.plan.kills_peer);
