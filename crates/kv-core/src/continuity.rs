@@ -110,6 +110,14 @@ pub enum Discontinuity {
 }
 
 impl CopyOrigin {
+    /// How many bytes of the copied stream a source lacks after its failover. Following the source discards them.
+    #[must_use]
+    pub fn missing_bytes(&self, source: &SourceState) -> u64 {
+        let previous = source.previous.as_ref().filter(|(id, _)| *id == self.replid);
+        let missing = previous.zip(self.offset).map(|((_, end), offset)| offset.saturating_sub(*end));
+        missing.filter(|missing| *missing > PING_BYTES).unwrap_or(0)
+    }
+
     /// Checks that `source` has the data of this origin, or a later version of it.
     ///
     /// # Errors
@@ -242,6 +250,8 @@ mod tests {
         ] {
             assert_eq!(origin.check(&state(fields, keys)), expected, "{case}");
         }
+        let missing = [4_999_900, 4_999_986].map(|end| origin.missing_bytes(&state(&branch(end, 1), 10)));
+        assert_eq!(missing, [100, 0]);
         let stored: CopyOrigin = serde_json::from_value(serde_json::json!(origin)).unwrap();
         assert_eq!(stored.check(&state("run_id:p master_replid:a", 10)), Ok(()));
         assert_eq!(stored.check(&state(&branch(4_999_900, 0), 10)), Err(Older));

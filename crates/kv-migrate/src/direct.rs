@@ -10,7 +10,7 @@ use kv_core::continuity::CopyOrigin;
 use kv_source::{Connection, Extras, Survey, Topology};
 
 use crate::error::{Error, Result};
-use crate::origins::Origins;
+use crate::origins::{Origins, discarded_warning};
 use crate::{Context, libraries, progress, target, writers};
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -111,7 +111,7 @@ impl Watcher {
         let phase = std::mem::replace(&mut report.phase, MigrationPhase::Copying);
         let Some(map) = context.nodes.map() else { return Ok(()) };
         let (mut masters, mut loaded, mut is_synced) = (Vec::new(), 0, true);
-        let mut replids = Vec::new();
+        let (mut replids, mut discarded) = (Vec::new(), 0);
         for config in map.shards.iter().filter(|config| config.source.is_some()) {
             let mut master = target::connect(context, config.shard)?;
             let Ok(reply) = master.attempt("INFO")? else {
@@ -123,8 +123,10 @@ impl Watcher {
             is_synced &= info.text("master_link_status") == Some("up");
             loaded += info.bytes().max(info.number("master_sync_read_bytes").unwrap_or(0));
             replids.push(info.source_state().replid);
+            discarded += info.number("kv_source_discarded_bytes").unwrap_or(0);
             masters.push(Ok(master));
         }
+        report.warnings.extend(discarded_warning(context, discarded));
         if !is_synced {
             // A diskless snapshot does not announce its size, so memory usage serves as the measure.
             report.detail = progress::describe(

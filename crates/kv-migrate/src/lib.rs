@@ -45,6 +45,7 @@ mod writers;
 #[path = "../../../fuzz/mutate.rs"]
 mod mutate;
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -108,8 +109,8 @@ impl Migrator {
     pub async fn run(self: Arc<Self>, nodes: Arc<Nodes>, settings: Settings) {
         self.ordered.notified().await;
         let Some(first) = self.latest() else { return };
-        let context =
-            Arc::new(Context { migrator: self, first, nodes, settings, runtime: Handle::current() });
+        let (runtime, discarded_bytes) = (Handle::current(), AtomicU64::new(0));
+        let context = Arc::new(Context { migrator: self, first, nodes, settings, runtime, discarded_bytes });
         let (alive, ended) = oneshot::channel::<()>();
         std::thread::spawn(move || {
             let _alive = alive;
@@ -126,6 +127,8 @@ struct Context {
     nodes: Arc<Nodes>,
     settings: Settings,
     runtime: Handle,
+    /// The bytes of a routed copy that the source has lost in failovers.
+    discarded_bytes: AtomicU64,
 }
 
 impl Context {

@@ -1,5 +1,7 @@
 //! Keeps a complete copy from being replaced by a source that has lost its data.
 
+use std::sync::atomic::Ordering;
+
 use kv_core::continuity::{CopyOrigin, Decision, SourceState, copy_id, has_complete_copy};
 use kv_core::control::NodeReport;
 use kv_source::{Survey, Topology};
@@ -55,7 +57,12 @@ pub(crate) fn check(
     let origins = known.clone().map_or_else(|| recall(context), Ok)?;
     let states: Vec<_> = surveys.iter().map(|survey| survey.info.source_state()).collect();
     let is_lost = |origin: &&CopyOrigin| states.iter().all(|state| origin.check(state).is_err());
-    let Some(lost) = origins.iter().find(is_lost) else { return Ok(()) };
+    let Some(lost) = origins.iter().find(is_lost) else {
+        for origin in &origins {
+            states.iter().for_each(|state| count_discarded(context, origin, state));
+        }
+        return Ok(());
+    };
     // Name a server that continues no origin, if there is one.
     let is_known = |state: &SourceState| origins.iter().any(|origin| origin.check(state).is_ok());
     let suspect = topology.masters.iter().zip(&states).min_by_key(|(_, state)| is_known(state));
@@ -65,4 +72,17 @@ pub(crate) fn check(
         }
         _ => Ok(()),
     }
+}
+
+/// Counts the copied bytes that are discarded by following `source` after its failover.
+pub(crate) fn count_discarded(context: &Context, origin: &CopyOrigin, source: &SourceState) {
+    context.discarded_bytes.fetch_add(origin.missing_bytes(source), Ordering::Relaxed);
+}
+
+/// The warning about writes that failovers of the source have lost. `by_masters` is what the masters have discarded.
+pub(crate) fn discarded_warning(context: &Context, by_masters: u64) -> Option<String> {
+    let bytes = by_masters + context.discarded_bytes.load(Ordering::Relaxed);
+    (bytes > 0).then(|| {
+        format!("the source lost {bytes} bytes of its replication stream in a failover, and the copy has discarded them too")
+    })
 }

@@ -307,6 +307,7 @@ impl<'a> Supervisor<'a> {
             unpausable.map(|server| Error::CannotPause(server.address()).to_string()),
             self.extras.unsupported_commands().map(|commands| commands.to_string()),
             restart.map(|reason| format!("the copy was restarted: {reason}")),
+            origins::discarded_warning(context, 0),
         ];
         context.report(|report| {
             (report.phase, report.obstacles) = (phase, obstacles);

@@ -227,6 +227,7 @@ impl Session {
         let mut origin = lock(&server.origin);
         let Err(cause) = origin.check(&state) else {
             if !state.is_replica {
+                origins::count_discarded(&self.context, &origin, &state);
                 let reached = origin.offset.filter(|_| origin.replid == state.replid);
                 *origin = CopyOrigin { offset: reached.max(Some(state.offset)), ..state.origin() };
             }

@@ -168,6 +168,7 @@ struct Shared {
     site_record: Arc<OnceLock<Text>>,
     source_check: Option<SourceCheck>,
     source_run_id: OnceLock<String>,
+    missing_at_source: OnceLock<u64>,
     skipped_modules: OnceLock<Vec<String>>,
     socket: Mutex<Socket>,
     rejection: OnceLock<PsyncRejection>,
@@ -263,6 +264,11 @@ impl Attach {
         self.shared.source_run_id.get().map_or("", String::as_str)
     }
 
+    /// How many bytes of this node's stream the source of a migration has lost in a failover.
+    pub(crate) fn missing_at_source(&self) -> u64 {
+        self.shared.missing_at_source.get().copied().unwrap_or(0)
+    }
+
     /// The unsupported module types whose data was skipped in the loaded snapshot.
     pub(crate) fn skipped_modules(&self) -> &[String] {
         self.shared.skipped_modules.get().map_or(&[], Vec::as_slice)
@@ -320,7 +326,10 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     if shared.source_check.is_some()
         && let Some(source) = link.source_state()?
     {
-        unchecked.take().map_or(Ok(()), |copy| copy.check(&source)).map_err(io::Error::other)?;
+        if let Some(copy) = unchecked.take() {
+            copy.check(&source).map_err(io::Error::other)?;
+            shared.missing_at_source.get_or_init(|| copy.missing_bytes(&source));
+        }
         shared.source_run_id.get_or_init(|| source.run_id);
     }
     let resync = |link, origin: Origin| {

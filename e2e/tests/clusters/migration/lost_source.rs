@@ -89,6 +89,26 @@ async fn a_source_that_restarts_with_its_data_is_followed_and_one_that_stays_dow
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_writes_that_a_failover_of_the_source_loses_are_reported() -> Result<()> {
+    for shards in [1, 2] {
+        let mut old = Server::redis("");
+        let replica = Server::redis(&format!("--replicaof 127.0.0.1 {}", old.port));
+        let mut new = Target::start(shards, 0, json!({"source": old.address()})).await?;
+        let masters = new.masters(&new.says("FollowingSource", &[]).await?).await?;
+        old.run("SET k replicated");
+        until("the replica has the key", || replica.ask::<u64>("DBSIZE") == 1);
+        replica.run("REPLICAOF NO ONE");
+        old.run("SET k lost");
+        until("the write is copied", || contents(&masters) == contents(&[old.port]));
+        old.kill();
+        new.set("source", replica.address()).await?;
+        new.says("FollowingSource", &["warning: the source lost"]).await?;
+        assert_eq!(contents(&masters), contents(&[replica.port]));
+    }
+    Ok(())
+}
+
 /// One master restarts empty, while the others continue to be followed.
 async fn keeps_the_keys_of_one_master(source: impl Fn(&[Server]) -> Value) -> Result<()> {
     let mut old = Server::cluster();

@@ -46,6 +46,9 @@ pub(super) fn replication(server: &Server, text: &mut String) {
             {
                 line!(text, "kv_data_age_ms:{age}");
             }
+            if let Some(bytes) = server.replication.source_discarded_bytes() {
+                line!(text, "kv_source_discarded_bytes:{bytes}");
+            }
             if let Some(since) = link.down_since {
                 line!(text, "master_link_down_since_seconds:{}", server.clock.millis_since(since) / 1000);
             }

@@ -45,6 +45,8 @@ pub struct Adoption {
     cut_over: Option<CutOver>,
     /// Earliest time for the next cutover attempt.
     retry_at: Instant,
+    /// The copied bytes that the source has lost in failovers.
+    discarded_bytes: u64,
 }
 
 /// A cutover in progress.
@@ -106,6 +108,7 @@ impl Replication {
                     failed: None,
                     cut_over: None,
                     retry_at,
+                    discarded_bytes: 0,
                 });
             }
             Err(error) => warning!("Cannot start a thread to watch the source: {error}"),
@@ -151,12 +154,22 @@ impl Replication {
         Some(SourceCheck { copy })
     }
 
+    /// The copied bytes that the source has lost in failovers, or `None` without a source.
+    pub(crate) fn source_discarded_bytes(&self) -> Option<u64> {
+        self.adoption.as_ref().map(|adoption| adoption.discarded_bytes)
+    }
+
     /// Remembers the source that the current connection attempt has attached to.
     pub(super) fn note_origin(&mut self, log: &Log) {
         if let Some(Stage::Attaching(attach) | Stage::Syncing(attach)) =
             self.link.as_ref().map(|link| &link.stage)
-            && self.adoption.is_some()
+            && let Some(adoption) = &mut self.adoption
         {
+            let missing = attach.missing_at_source();
+            if missing > 0 {
+                warning!("The source has failed over without {missing} bytes of its stream: discarding them");
+                adoption.discarded_bytes += missing;
+            }
             let (run_id, replid) = (attach.source_run_id().to_owned(), log.history().replid.clone());
             self.origin = CopyOrigin { run_id, replid, ..CopyOrigin::default() };
         }
