@@ -115,6 +115,13 @@ impl Epoch {
         Self(self.0.saturating_add(ORDINALS))
     }
 
+    /// An epoch later than any that a shard can have reached from this one, unless it has skipped epochs too.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn skip_ahead(self) -> Self {
+        Self(self.0.saturating_add(1 << 20))
+    }
+
     /// Whether the node with this ordinal may be master in this epoch.
     #[must_use]
     pub const fn is_for(self, ordinal: u16) -> bool {

@@ -157,6 +157,14 @@ impl ShardConfig {
         self.members.iter().chain(&self.former)
     }
 
+    /// Whether the only voter, which has this ordinal, has promised a much later epoch to another node. An operator
+    /// requests such a promise if it has seen a later configuration, whose members may have newer data.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_superseded(&self, promised: Epoch, ordinal: u16) -> bool {
+        self.voters().count() == 1 && promised > self.epoch.skip_ahead() && !promised.is_for(ordinal)
+    }
+
     /// The role of the node with this ID, or `None` if it is not a member.
     #[must_use]
     pub fn role(&self, id: NodeId) -> Option<Role> {

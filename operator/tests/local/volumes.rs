@@ -120,6 +120,44 @@ fn the_newest_reattached_volume_wins_even_if_it_returns_last() {
     assert_eq!(keys(&cluster), 2);
 }
 
+/// Restores the volume of `shop-0-0` from the time when the shard had no replica and one of two keys.
+fn with_volume_of_a_single_node_reattached() -> Cluster {
+    let mut cluster =
+        Cluster::ready(&two_nodes("Abort").replace("shards: 1", "shards: 1, replicasPerShard: 0"));
+    let (dir, nodes) = (cluster.dir(), cluster.dir().join("nodes"));
+    cluster.connect("shop-0-0").set::<_, _, ()>("old", 1).unwrap();
+    assert!(cluster.stop_up());
+    assert!(Command::new("cp").arg("-a").arg(nodes.join("shop-0-0")).arg(&dir).status().unwrap().success());
+    cluster.up();
+    assert!(cluster.apply(&two_nodes("Abort")).status.success());
+    let mut connection = cluster.connect(&master(&cluster.wait_ready(), 0));
+    eventually("a write", || connection.set::<_, _, ()>("new", 1).ok());
+    redis::cmd("WAIT").arg(1).arg(0).exec(&mut connection).unwrap();
+    assert!(cluster.stop_up());
+    std::fs::rename(nodes.join("shop-0-1"), dir.join("shop-0-1")).unwrap();
+    std::fs::remove_dir_all(nodes.join("shop-0-0")).unwrap();
+    std::fs::rename(dir.join("shop-0-0"), nodes.join("shop-0-0")).unwrap();
+    cluster.up();
+    eventually("the wait", || degraded(&cluster, "VolumesLost").find("waiting for the volumes of shop-0-1"));
+    cluster
+}
+
+#[test]
+fn a_volume_from_before_the_first_replica_does_not_replace_newer_data() {
+    let mut cluster = with_volume_of_a_single_node_reattached();
+    let log = cluster.dir().join("nodes/shop-0-0/node.log");
+    eventually("the node to wait", || std::fs::read_to_string(&log).ok()?.find("members that were added"));
+    reattach(&mut cluster, "shop-0-1");
+    assert_eq!(keys(&cluster), 2);
+}
+
+#[test]
+fn a_volume_from_before_the_first_replica_is_used_after_a_forced_election() {
+    let cluster = with_volume_of_a_single_node_reattached();
+    assert!(cluster.apply(&two_nodes("ForceWithPossibleDataLoss")).status.success());
+    assert_eq!(keys(&cluster), 1);
+}
+
 #[test]
 fn a_forced_election_gives_up_the_volumes_that_were_not_reattached() {
     let cluster = with_older_volume_reattached(false);

@@ -96,6 +96,10 @@ pub(super) fn elect_alone(view: &View<'_>, config: &ShardConfig, loss: Loss) -> 
     let gone = config.voters().filter(|voter| view.gone(config, voter.id));
     let missing: Vec<_> = gone.map(|voter| voter.name.clone()).collect();
     let best_data = view.answering().map(|(_, report)| report.data).max();
+    if view.answering().any(|(seen, report)| config.is_superseded(report.promised, seen.node.ordinal)) {
+        let missing = vec!["the members that were added after this node's volume was written".to_owned()];
+        return Step::Wait(Reason::NoCandidate { loss, missing });
+    }
     if !missing.is_empty() && best_data == Some(DataState::Restored) {
         return Step::Wait(Reason::NoCandidate { loss, missing });
     }

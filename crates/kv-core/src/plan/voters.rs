@@ -179,8 +179,7 @@ pub(super) fn next_epoch(view: &View<'_>, config: &ShardConfig, candidate: u16) 
 /// the shard could have used, so that a node that saw one of them does not mistake the new master for a stale
 /// one.
 pub(super) fn epoch_after_loss(view: &View<'_>, config: &ShardConfig, candidate: u16) -> Epoch {
-    const UNKNOWN: u64 = 1 << 20;
     let known = view.known_epoch();
-    let begun = known.0 > config.epoch.0.saturating_add(UNKNOWN) && known.is_for(candidate);
-    if begun { known } else { Epoch(known.0.saturating_add(UNKNOWN)).next_for(candidate) }
+    let begun = known > config.epoch.skip_ahead() && known.is_for(candidate);
+    if begun { known } else { known.skip_ahead().next_for(candidate) }
 }

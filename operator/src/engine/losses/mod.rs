@@ -26,9 +26,6 @@ mod reattachment;
 mod tests;
 mod words;
 
-/// Number of epochs that a shard skips when it starts empty, to get past any epoch on its lost volumes.
-const SKIPPED_EPOCHS: u64 = 1 << 20;
-
 /// Tracks which shards have data and which have lost it.
 #[derive(Debug, Default)]
 pub(super) struct Losses {
@@ -143,10 +140,7 @@ impl Losses {
                 Some(vote) if lost.nodes.ids.contains(&vote.master) => Some(vote),
                 vote => {
                     let last = vote.map_or(known.epoch, |vote| vote.epoch.max(known.epoch));
-                    Some(Vote {
-                        epoch: Epoch(last.0.saturating_add(SKIPPED_EPOCHS)),
-                        master: NodeId::default(),
-                    })
+                    Some(Vote { epoch: last.skip_ahead(), master: NodeId::default() })
                 }
             };
             self.lost.insert(shard.index, lost);
@@ -165,6 +159,7 @@ impl Losses {
         if !has_files(spec) && !self.has_hibernated {
             return Vec::new();
         }
+        self.reattachment.fence_outdated(spec, observed, plan, |index| Some(self.founded.get(&index)?.epoch));
         let started = self.take_started(plan);
         let free = free_slots(plan);
         self.learn(observed, plan, &free);

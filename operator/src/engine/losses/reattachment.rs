@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::{DataState, NodeReport};
+use kv_core::control::{Consent, DataState, NodeReport};
 use kv_core::id::{Epoch, NodeId};
-use kv_core::plan::{Loss, Observed, Plan, Reason, Step};
+use kv_core::plan::{Action, Loss, Observed, Plan, Reason, Step};
 use kv_core::spec::PlannerSpec;
 
 use super::answering;
@@ -37,6 +37,41 @@ impl LastMaster {
 }
 
 impl Reattachment {
+    /// Keeps a shard offline if its volume dates from a time when it had one member, and later members are missing.
+    /// That member needs no other vote, so it is asked for a promise that prevents its election. `last_epoch` is the
+    /// latest epoch in which a shard was seen with data. Call this before [`Self::guard`].
+    pub fn fence_outdated(
+        &mut self,
+        spec: &PlannerSpec,
+        observed: &Observed,
+        plan: &mut Plan,
+        last_epoch: impl Fn(u16) -> Option<Epoch>,
+    ) {
+        self.missing.clear();
+        for shard in &mut plan.shards {
+            let seen = observed.shards.iter().find(|seen| seen.index == shard.index);
+            let Some((config, seen)) = shard.config.as_ref().zip(seen) else { continue };
+            let reports = answering(spec, &observed.uid.0, seen);
+            let Some(only) = reports.iter().find(|it| config.voters().all(|voter| voter.id == it.id)) else {
+                continue;
+            };
+            let (own, others): (Vec<_>, Vec<_>) = seen.nodes.iter().partition(|node| node.name == only.name);
+            let (Some(own), Some(other)) = (own.first(), others.first()) else { continue };
+            let is_fenced = config.is_superseded(only.promised, own.ordinal);
+            let last = last_epoch(shard.index).unwrap_or_default();
+            if !(is_fenced || last > config.epoch.max(only.promised)) || seen.forced == Some(config.epoch) {
+                continue;
+            }
+            let missing: Vec<_> = others.iter().map(|node| node.name.clone()).collect();
+            self.missing.insert(shard.index, missing.clone());
+            let reason = Reason::NoCandidate { loss: Loss::Restarted { master: only.name.clone() }, missing };
+            let epoch = last.skip_ahead().next_for(other.ordinal);
+            let fence = Action::Prepare { epoch, nodes: vec![only.id], consent: Consent::Ended };
+            shard.step = if is_fenced { Step::Wait(reason) } else { Step::Do(fence, reason) };
+            (shard.needs_vote, shard.serving) = (false, false);
+        }
+    }
+
     /// Blocks an election that has no live data until all volumes have returned, the last master has returned, or a
     /// user forces the election. Applies to the shards for which `has_data` is true.
     pub fn guard(
@@ -46,7 +81,6 @@ impl Reattachment {
         plan: &mut Plan,
         has_data: impl Fn(u16) -> bool,
     ) {
-        self.missing.clear();
         for shard in plan.shards.iter_mut().filter(|shard| has_data(shard.index)) {
             let seen = observed.shards.iter().find(|seen| seen.index == shard.index);
             let Some((config, seen)) = shard.config.as_ref().zip(seen) else { continue };

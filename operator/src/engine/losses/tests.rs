@@ -165,7 +165,7 @@ fn a_consent_works_once_and_only_for_its_shard() {
     scene.consent(1);
     assert_eq!(scene.founds(), ["1: 100-16383"], "with its own slots, and not an even share");
     let config = scene.pass().0.remove(0);
-    assert!(config.epoch.0 > SKIPPED_EPOCHS);
+    assert!(config.epoch > Epoch(0).skip_ahead());
     scene.lead(config);
     assert_eq!(scene.founds(), NONE);
     assert_eq!(scene.started, ["has started empty, as confirmed by a user: all data lost (slots 100-16383)"]);
