@@ -251,7 +251,7 @@ fn switchover(stage: &Stage, own: &[Status], peer: &[Status]) -> Option<Stage> {
             let (wish, theirs) = (wish_of(own)?, wish_of(peer)?);
             let now_ms = own.iter().map(|master| master.now_ms).max()?;
             let follows = |master: &Status| {
-                let has_copy = |places: &Places| places.slots().is_superset(&master.slots);
+                let has_copy = |places: &Places| places.resumable().is_superset(&master.slots);
                 master.is(Standby, stage)
                     && master.record.as_ref().is_some_and(|one| has_copy(&one.places) && one.loss.is_none())
             };

@@ -11,6 +11,10 @@ use crate::slot::SlotSet;
 /// Maximum number of imports that a record tracks separately.
 const MOST_IMPORTS: usize = 8;
 
+/// The value of [`Position::groups`] for slots that have migrated within the standby. It equals no digest, so no
+/// release resumes replication from such a position.
+const MIGRATED: &str = "migrated";
+
 /// A site's role in a site epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SiteRole {
@@ -148,6 +152,23 @@ impl Places {
     pub fn partial(&self) -> SlotSet {
         let partial = self.iter().filter(|place| place.position.parts > 0);
         partial.fold(SlotSet::default(), |all, place| all.union(&place.slots))
+    }
+
+    /// The slots that need no new copy: they are complete, and have not migrated since they were copied.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn resumable(&self) -> SlotSet {
+        let resumable = self.iter().filter(|it| it.position.parts == 0 && it.position.groups != MIGRATED);
+        resumable.fold(SlotSet::default(), |all, place| all.union(&place.slots))
+    }
+
+    /// Adds the positions of migrating slots. Their keys may be newer than these positions, so the slots must be copied
+    /// again. Until then, the positions show whether the primary has lost writes that the slots contain.
+    #[doc(hidden)]
+    pub fn add_migrating(&mut self, migrating: &Self) {
+        for Place { slots, position } in migrating.iter() {
+            self.set(slots, Position { groups: MIGRATED.to_owned(), ..position.clone() });
+        }
     }
 
     /// If any slot is partially copied, marks all slots with a position and all of `slots` as needing a new copy.
@@ -381,7 +402,7 @@ impl Record {
     }
 
     /// Returns the target shard's record when `slots` start migrating to it from a shard with the record
-    /// `theirs`. The slots are not given a position.
+    /// `theirs`.
     #[must_use]
     pub fn inherit(before: Option<&Self>, theirs: &Self, slots: &SlotSet, local: &Local) -> Self {
         let mut next = before.cloned().unwrap_or_else(|| Self::blank(local));
@@ -392,16 +413,29 @@ impl Record {
         } else if next.stage.rank() <= theirs.stage.rank() {
             (next.stage, next.synced_ms, next.began) = (theirs.stage.clone(), theirs.synced_ms, None);
         }
-        if next.stage.role != SiteRole::Standby {
+        next.places = next.places.of(&SlotSet::all().without(slots));
+        if next.stage.role == SiteRole::Standby {
+            next.places.add_migrating(&theirs.places.of(slots));
+            theirs.loss.iter().for_each(|loss| next.note_loss(loss));
+            if next.discarded.is_none() && theirs.synced_ms.is_none() {
+                // The keys are those of a former primary. The source shard reports the discarded bytes.
+                next.discarded = theirs.discarded.map(|discarded| Discarded { bytes: None, ..discarded });
+            }
+        } else {
             next.imports.push((slots.clone(), local.end.offset));
-        } else if let Some(loss) = &theirs.loss {
-            next.note_loss(loss);
         }
         if next.imports.len() > MOST_IMPORTS {
             let (oldest, _) = next.imports.remove(0);
             next.imports.iter_mut().take(1).for_each(|(slots, _)| *slots = oldest.clone().union(slots));
         }
         next
+    }
+
+    /// The time, by the primary's clock, after which a loss at the primary makes this shard's keys the better copy.
+    /// A former primary has such keys from the forced promotion on, even before its resync.
+    pub(super) fn has_copy_since_ms(&self) -> Option<u64> {
+        let was_primary = self.discarded.is_some_and(|discarded| discarded.epoch == self.stage.epoch);
+        self.synced_ms.or(self.stage.force().filter(|_| was_primary).map(|forced| forced.time_ms))
     }
 
     /// Adds to the set of slots that must not be copied.

@@ -25,6 +25,9 @@ pub struct Restart {
     pub slots: SlotSet,
     /// The stream that the master loaded from its files, or `None` if it had no site record.
     pub loaded: Option<Head>,
+    /// The offset up to which the masters that came after the files had the same stream as the files, if known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub common_offset: Option<u64>,
 }
 
 impl Restart {
@@ -43,12 +46,10 @@ impl Restart {
         ahead.fold(SlotSet::default(), |lost, place| lost.union(&place.slots))
     }
 
-    /// Whether the shard's data did not change between the loaded files and `position`. Offsets continue across
-    /// failovers, so this also applies to a stream that the files do not know.
+    /// Whether the loaded files contain every write up to `position`, in a stream that the files do not know.
     fn has_loaded(&self, position: &Position) -> bool {
-        let previous = self.loaded.as_ref().and_then(|head| head.previous.as_ref());
         (position.shard, position.life) == (self.shard, self.life)
-            && previous.is_some_and(|(_, end)| position.data_offset <= *end)
+            && self.common_offset.is_some_and(|common| position.data_offset <= common)
     }
 }
 
@@ -95,7 +96,7 @@ impl Restarts {
     #[must_use]
     pub fn loss(&self, source: &Status, standby: &Status) -> Option<Loss> {
         let record = standby.record.as_ref()?;
-        let (synced_ms, head) = (record.synced_ms?, &source.head);
+        let (synced_ms, head) = (record.has_copy_since_ms()?, &source.head);
         // `Status::has_lost` is exact for these positions, which may be later than a restart.
         let recent = record.places.iter().filter(|place| {
             let replid = &place.position.replid;
@@ -128,11 +129,12 @@ mod tests {
             time_ms: 30,
             slots: slots.clone(),
             loaded: Some(head.clone()),
+            common_offset: Some(80),
             ..Restart::default()
         });
         restarts.note_stream(&head, slots.clone(), 30);
         let source = Status { head, slots: slots.clone(), ..Status::default() };
-        for (shard, data_offset, is_lost) in [(0, 100, false), (0, 101, true), (1, 50, true)] {
+        for (shard, data_offset, is_lost) in [(0, 80, false), (0, 81, true), (0, 101, true), (1, 50, true)] {
             let position = Position { shard, replid: "other".into(), data_offset, ..Position::default() };
             let places = [Place { slots: slots.clone(), position }].into_iter().collect();
             let record = Some(Record { places, synced_ms: Some(20), ..Record::default() });

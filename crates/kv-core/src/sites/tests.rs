@@ -535,3 +535,41 @@ fn a_partial_copy_is_widened_to_all_slots_and_keeps_their_sources() {
     assert_eq!((widened.partial(), widened.widen_partial(&all)), (all, widened.clone()));
     assert_eq!(widened.of(&one).iter().next().unwrap().position.shard, 1);
 }
+
+#[test]
+fn slots_that_migrate_within_a_standby_still_show_a_loss_but_are_copied_again() {
+    let primary = |replid: &str, previous| Status {
+        head: Head { replid: replid.into(), previous, end: 90, ..Head::default() },
+        record: Some(Record { life: 7, ..Record::default() }),
+        slots: SlotSet::all(),
+        data_offset: 90,
+        ..Status::default()
+    };
+    let (intact, slots) = (primary("a", None), even_share(1, 2));
+    let places = [Place { slots: SlotSet::all(), position: intact.position(90, 0) }].into_iter().collect();
+    let record = Record::inherit(None, &Record { places, ..Record::default() }, &slots, &Local::default());
+    assert_eq!((record.places.slots(), record.places.resumable()), (slots.clone(), SlotSet::default()));
+    assert!(!record.places.iter().any(|place| intact.continues(&place.position)));
+    let standby = [Status { record: Some(record), slots, ..Status::default() }];
+    assert_eq!(new_loss(&standby, &[intact]), None);
+    assert!(new_loss(&standby, &[primary("b", Some(("a".into(), 50)))]).is_some());
+}
+
+#[test]
+fn a_former_primary_keeps_the_slots_that_its_successor_lost_before_the_resync() {
+    let forced = Some(Forced { epoch: 2, time_ms: 100, ..Forced::default() });
+    let order = Order { stage: Stage { epoch: 2, forced, ..Stage::default() }, ..Order::default() };
+    let before = Record { stage: Stage { epoch: 1, role: Primary, ..Stage::default() }, ..Record::default() };
+    let former = Record::enter(Some(&before), order.clone(), &Local::default()).unwrap();
+    let added = Record::inherit(None, &former, &SlotSet::all(), &Local::default());
+    let emptied = Record::enter(None, order, &Local::default()).unwrap();
+    let source = Status { slots: even_share(1, 2), ..Status::default() };
+    for (record, time_ms, is_lost) in
+        [(&former, 101, true), (&added, 101, true), (&former, 99, false), (&emptied, 101, false)]
+    {
+        let mut restarts = Restarts::default();
+        restarts.add(Restart { time_ms, slots: source.slots.clone(), ..Restart::default() });
+        let standby = Status { record: Some(record.clone()), slots: SlotSet::all(), ..Status::default() };
+        assert_eq!(restarts.loss(&source, &standby).is_some(), is_lost, "{record:?} at {time_ms}");
+    }
+}

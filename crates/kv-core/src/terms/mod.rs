@@ -173,6 +173,17 @@ impl TermHistory {
         })
     }
 
+    /// For a latest term that started from files: the offset up to which the masters between those files and that term
+    /// had the same stream as the files. Later writes in the files were never replicated. `None` if the history lacks
+    /// the first such master.
+    #[must_use]
+    pub fn common_offset(&self) -> Option<u64> {
+        let (latest, earlier) = self.0.split_last()?;
+        let between = || earlier.iter().filter(|term| term.epoch > latest.start.epoch);
+        between().next().filter(|first| first.start.epoch <= latest.start.epoch)?;
+        between().chain([latest]).map(|term| term.start.offset).min()
+    }
+
     /// The data lost at the start of a term, relative to the previous term in this history.
     fn loss_at(&self, term: &Term) -> DataLoss {
         let start = term.start;

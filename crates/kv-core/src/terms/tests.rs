@@ -111,3 +111,15 @@ fn an_older_copy_of_the_volume_does_not_pass_as_a_clean_restart() {
     assert_eq!(observe(&mut monitor, at(17, 560, 9), &rolled_back), [DataLoss::AtLeast(400)]);
     assert_eq!(observe(&mut successor, at(17, 560, 9), &rolled_back), [DataLoss::Unknown]);
 }
+
+#[test]
+fn files_share_their_stream_with_later_masters_only_up_to_the_first_failover() {
+    let common = |between: &[Term]| {
+        let terms = [&[bootstrap(None)], between, &[restart(9, 1, at(1, 200, 5))]].concat();
+        TermHistory(terms).common_offset()
+    };
+    assert_eq!(common(&[restart(2, 1, at(1, 100, 5)), restart(3, 2, at(2, 150, 5))]), Some(100));
+    assert_eq!(common(&[restart(2, 1, at(1, 300, 5))]), Some(200));
+    assert_eq!(common(&[restart(3, 2, at(2, 250, 5))]), None, "the term of epoch 2 is unknown");
+    assert_eq!(common(&[]), None);
+}

@@ -213,8 +213,7 @@ impl Rounds {
             self.lag.hear(synced_ms(standby), primary.iter().map(|master| master.now_ms).max());
         }
         let lacks = |master: &Status| {
-            let places =
-                master.record.as_ref().map(|record| record.places.slots().without(&record.places.partial()));
+            let places = master.record.as_ref().map(|record| record.places.resumable());
             master.slots.clone().without(&places.unwrap_or_default()).len()
         };
         let primary_at_peer = peer.first().map(|master| master.wish.primary.clone());

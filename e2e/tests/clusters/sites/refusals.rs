@@ -167,3 +167,47 @@ async fn a_standby_keeps_the_slots_that_a_snapshot_of_the_primary_predates() -> 
     assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_resharded_during_a_partition_keeps_what_the_primary_lost() -> Result<()> {
+    let (two, lines) = (Size { shards: 2, nodes: 1 }, [Line::new(Duration::ZERO), Line::new(Duration::ZERO)]);
+    let (mut eu, us) = (cluster(EU, two, &lines[US]), cluster(US, ONE, &lines[EU]));
+    eu["spec"]["config"] = json!({"appendonly": "no", "save": "3600 1"});
+    let eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, two, lines[EU].clone()).await?;
+    let mut us = Site::new(eu.local.beside(&with_secret(&us))?, us, ONE, lines[US].clone()).await?;
+    us.says("InSync", "").await?;
+    eu.local.run("eu-1-0", &["SAVE"]).await?;
+    eu.run(&["MSET", "a", "1", "b", "2"]).await;
+    until("the keys", async || us.ask(0, &["DBSIZE"]).await == Ok(2)).await;
+
+    // All slots of the primary's second shard migrate within the standby.
+    eu.line.cut(true);
+    us.change(|spec| spec["shards"] = json!(2)).await?;
+    running(&us.local, two).await?;
+    eu.fail_over(1, two).await?;
+    eu.line.cut(false);
+    us.says("PrimaryLostData", "forceEpoch: 2").await?;
+    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_former_primary_keeps_what_the_new_primary_lost_before_the_resync() -> Result<()> {
+    let (two, lines) = (Size { shards: 2, nodes: 1 }, [Line::new(Duration::ZERO), Line::new(Duration::ZERO)]);
+    let (eu, mut us) = (cluster(EU, ONE, &lines[US]), cluster(US, two, &lines[EU]));
+    us["spec"].as_object_mut().unwrap().remove("storage");
+    let eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, ONE, lines[EU].clone()).await?;
+    eu.run(&["MSET", "a", "1", "b", "2"]).await;
+    let mut us = Site::new(eu.local.beside(&with_secret(&us))?, us, two, lines[US].clone()).await?;
+    us.says("InSync", "").await?;
+
+    lines.iter().for_each(|line| line.cut(true));
+    us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
+        .await?;
+    until("the promotion", async || us.ask::<()>(0, &["MSET", "a", "1", "b", "2"]).await.is_ok()).await;
+    us.fail_over(1, two).await?;
+    lines.iter().for_each(|line| line.cut(false));
+    eu.says("PrimaryLostData", "").await?;
+    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(2), Ok(1)));
+    Ok(())
+}

@@ -112,7 +112,12 @@ impl Server {
                     self.clock.instant,
                 );
                 if is_restart {
-                    self.replication.site.note_restart(&mut self.log, &self.routing, self.clock);
+                    self.replication.site.note_restart(
+                        &mut self.log,
+                        &self.routing,
+                        self.shard.terms(),
+                        self.clock,
+                    );
                 }
                 self.replication.site.on_promotion(
                     &mut self.log,

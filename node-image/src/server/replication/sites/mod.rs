@@ -11,6 +11,7 @@ use kv_core::sites::{
     DIRECTIVES, Local, Masters, Order, Position, Record, Restart, Restarts, SiteRole, Wish,
 };
 use kv_core::slot::SlotSet;
+use kv_core::terms::TermHistory;
 use kv_data::transfer::effects;
 
 pub(in crate::server) use self::apply::{commands, has_lagging_replica};
@@ -113,11 +114,18 @@ impl Site {
     }
 
     /// Called when this node becomes the master with data from its files, which may lack writes that the standby has.
-    pub(in crate::server) fn note_restart(&mut self, log: &mut Log, routing: &Routing, clock: Clock) {
+    pub(in crate::server) fn note_restart(
+        &mut self,
+        log: &mut Log,
+        routing: &Routing,
+        terms: &TermHistory,
+        clock: Clock,
+    ) {
         let record = self.record.clone().filter(|record| record.stage.role != SiteRole::Standby);
         let Some((record, config)) = record.zip(routing.config()) else { return };
         self.restarts.add(Restart {
             loaded: Some(head(log)),
+            common_offset: terms.common_offset(),
             ..restart(config.shard, record.life, &config.slots, clock)
         });
         self.write_record(log, routing, Some(record));
@@ -315,7 +323,7 @@ impl Site {
 
     /// Called when this node is the master in a new configuration. Drops the positions of slots that have
     /// migrated away, because their keys would be newer than those positions if they came back. Slots in
-    /// transit stay marked if they are partially copied.
+    /// transit keep positions from which replication cannot resume.
     pub(in crate::server) fn on_promotion(
         &mut self,
         log: &mut Log,
@@ -326,14 +334,12 @@ impl Site {
     ) {
         let given = routing.config().into_iter().flat_map(|config| &config.given);
         let in_transit = given.map(|transfer| &transfer.slots).fold(importing, SlotSet::union);
-        let partial = self.partial.as_ref().map(|slots| in_transit.intersection(slots)).unwrap_or_default();
-        let slots = routing.config().map(|config| partial.union(&config.slots)).unwrap_or_default();
-        if let Some(record) = self.record().filter(|record| !slots.is_superset(&record.places.slots())) {
-            self.write_record(
-                log,
-                routing,
-                Some(Record { places: record.places.of(&slots), ..record.clone() }),
-            );
+        if let Some((record, config)) = self.record().zip(routing.config()) {
+            let mut places = record.places.of(&config.slots);
+            places.add_migrating(&record.places.of(&in_transit));
+            if places != record.places {
+                self.write_record(log, routing, Some(Record { places, ..record.clone() }));
+            }
         }
         if self.record().is_some_and(|record| record.stage.role != SiteRole::Standby) {
             if self.note_stream(log, routing, clock) {
@@ -416,13 +422,7 @@ impl Site {
         };
         let end = Position { life, offset: log.offset(), ..Position::default() };
         let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), end, ..Local::default() };
-        let mut record = Record::inherit(self.record(), &theirs, slots, &local);
-        record.places = record.places.of(&SlotSet::all().without(slots));
-        if record.stage.role == SiteRole::Standby {
-            for place in theirs.places.of(slots).iter().filter(|place| place.position.parts > 0) {
-                record.places.set(&place.slots, place.position.clone());
-            }
-        }
+        let record = Record::inherit(self.record(), &theirs, slots, &local);
         self.note_first_record(&record, routing, clock);
         self.note_stream(log, routing, clock);
         self.restarts.inherit(parse_restarts(Some(&theirs), text), slots, clock.unix_ms);
