@@ -193,6 +193,8 @@ async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> 
         }
 
         // Killing the master loses nothing, because another node takes over replication from the source.
+        // Without a complete copy at the replica, the shard would wait for the master.
+        local.wait("the replica has a copy", WITHIN, |view| view.status.ready == "2/2").await?;
         let master = view.master(0).expect("a master").to_owned();
         local.kill(&master).await?;
         let moved = |view: &View| view.master(0).is_some_and(|now| now != master) && follows(view);
