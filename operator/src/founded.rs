@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use kv_core::id::Epoch;
 use kv_core::slot::SlotSet;
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,10 @@ pub(crate) struct Record {
     /// Whether the volumes contain data from a previous KvCluster whose shards are not all known yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub inherited: bool,
+    /// For each shard with several voters, an epoch since which it has had them. A volume with one voter and an epoch
+    /// up to this one is outdated.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub replicated: BTreeMap<u16, Epoch>,
 }
 
 /// Parses a record. Returns `None` if it is invalid or was copied from another KvCluster.
@@ -32,8 +37,8 @@ pub(crate) fn read(text: &str, uid: &str) -> Option<Record> {
 }
 
 /// Serializes the record for the KvCluster with this UID.
-pub(crate) fn write(shards: Shards, inherited: bool, uid: &str) -> String {
-    let mut record = Record { uid: uid.to_owned(), shards, inherited };
+pub(crate) fn write(shards: Shards, inherited: bool, replicated: BTreeMap<u16, Epoch>, uid: &str) -> String {
+    let mut record = Record { uid: uid.to_owned(), shards, inherited, replicated };
     let text = serde_json::to_string(&record).unwrap_or_default();
     if text.len() <= MOST_BYTES {
         return text;
@@ -50,9 +55,12 @@ mod tests {
     fn a_record_counts_only_for_its_own_cluster_and_stays_short() {
         let shards = Shards::from([(0, Some(SlotSet::all())), (1, None)]);
         let read = |text: &str, uid: &str| read(text, uid).map(|record| record.shards);
-        let text = write(shards.clone(), false, "u");
+        let text = write(shards.clone(), false, BTreeMap::new(), "u");
         assert_eq!((read(&text, "u"), read(&text, "other"), read("{", "u")), (Some(shards), None, None));
         let scattered = (0..2).map(|shard| (shard, Some((shard..16384).step_by(2).collect()))).collect();
-        assert_eq!(read(&write(scattered, false, "u"), "u"), Some(Shards::from([(0, None), (1, None)])));
+        assert_eq!(
+            read(&write(scattered, false, BTreeMap::new(), "u"), "u"),
+            Some(Shards::from([(0, None), (1, None)]))
+        );
     }
 }

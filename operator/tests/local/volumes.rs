@@ -135,9 +135,10 @@ fn with_volume_of_a_single_node_reattached() -> Cluster {
     redis::cmd("WAIT").arg(1).arg(0).exec(&mut connection).unwrap();
     assert!(cluster.stop_up());
     std::fs::rename(nodes.join("shop-0-1"), dir.join("shop-0-1")).unwrap();
-    std::fs::remove_dir_all(nodes.join("shop-0-0")).unwrap();
-    std::fs::rename(dir.join("shop-0-0"), nodes.join("shop-0-0")).unwrap();
+    std::fs::remove_dir_all(&nodes).unwrap();
     cluster.up();
+    degraded(&cluster, "VolumesLost");
+    reattach(&mut cluster, "shop-0-0");
     eventually("the wait", || degraded(&cluster, "VolumesLost").find("waiting for the volumes of shop-0-1"));
     cluster
 }

@@ -345,7 +345,8 @@ fn an_optional_restore_keeps_the_data_that_a_cluster_has() {
     starting.observed = shard(2, 0).1;
 
     let mut without_volumes = Scene::optional("");
-    let founded = crate::founded::write([(0, None)].into(), false, &without_volumes.observed.uid.0);
+    let founded =
+        crate::founded::write([(0, None)].into(), false, [].into(), &without_volumes.observed.uid.0);
     without_volumes.annotations.insert(crate::founded::ANNOTATION.to_owned(), founded);
 
     let peers = "peers: [{name: eu, address: 'eu:1', secretRef: {name: s}}]";

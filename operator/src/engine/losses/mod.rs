@@ -112,7 +112,7 @@ impl Losses {
             let stored =
                 annotations.get(founded::ANNOTATION).and_then(|text| founded::read(text, &observed.uid.0));
             let stored = stored.unwrap_or_default();
-            self.is_inherited = stored.inherited;
+            (self.is_inherited, self.reattachment.replicated) = (stored.inherited, stored.replicated);
             for (index, slots) in stored.shards {
                 self.founded.entry(index).or_default().slots = slots;
             }
@@ -159,10 +159,11 @@ impl Losses {
         if !has_files(spec) && !self.has_hibernated {
             return Vec::new();
         }
-        self.reattachment.fence_outdated(spec, observed, plan, |index| Some(self.founded.get(&index)?.epoch));
+        self.reattachment.fence_outdated(spec, observed, plan);
         let started = self.take_started(plan);
         let free = free_slots(plan);
         self.learn(observed, plan, &free);
+        self.reattachment.learn_voters(plan, |index| self.founded.contains_key(&index));
         self.inherit(observed, plan, &free);
         for shard in &mut plan.shards {
             let seen = observed.shards.iter().find(|seen| seen.index == shard.index);
@@ -332,7 +333,8 @@ impl Losses {
         let moves = !plan.under_way.is_empty() || (!plan.moves.is_empty() && plan.hindrance.is_none());
         let shards =
             self.founded.iter().map(|(index, known)| (*index, known.slots.clone().filter(|_| !moves)));
-        let text = founded::write(shards.collect(), self.is_inherited, uid);
+        let text =
+            founded::write(shards.collect(), self.is_inherited, self.reattachment.replicated.clone(), uid);
         let stored = annotations.get(founded::ANNOTATION);
         (stored.map_or(!self.founded.is_empty(), |stored| *stored != text)).then_some(text)
     }

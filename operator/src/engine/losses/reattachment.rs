@@ -16,6 +16,8 @@ pub(super) struct Reattachment {
     masters: BTreeMap<u16, LastMaster>,
     /// For each election that the last pass blocked, the nodes whose volumes are still missing.
     pub missing: BTreeMap<u16, Vec<String>>,
+    /// See [`crate::founded::Record::replicated`].
+    pub replicated: BTreeMap<u16, Epoch>,
 }
 
 #[derive(Debug)]
@@ -38,15 +40,9 @@ impl LastMaster {
 
 impl Reattachment {
     /// Keeps a shard offline if its volume dates from a time when it had one member, and later members are missing.
-    /// That member needs no other vote, so it is asked for a promise that prevents its election. `last_epoch` is the
-    /// latest epoch in which a shard was seen with data. Call this before [`Self::guard`].
-    pub fn fence_outdated(
-        &mut self,
-        spec: &PlannerSpec,
-        observed: &Observed,
-        plan: &mut Plan,
-        last_epoch: impl Fn(u16) -> Option<Epoch>,
-    ) {
+    /// That member needs no other vote, so it is asked for a promise that prevents its election. Call this before
+    /// [`Self::guard`].
+    pub fn fence_outdated(&mut self, spec: &PlannerSpec, observed: &Observed, plan: &mut Plan) {
         self.missing.clear();
         for shard in &mut plan.shards {
             let seen = observed.shards.iter().find(|seen| seen.index == shard.index);
@@ -57,19 +53,33 @@ impl Reattachment {
             };
             let (own, others): (Vec<_>, Vec<_>) = seen.nodes.iter().partition(|node| node.name == only.name);
             let (Some(own), Some(other)) = (own.first(), others.first()) else { continue };
-            let is_fenced = config.is_superseded(only.promised, own.ordinal);
-            let last = last_epoch(shard.index).unwrap_or_default();
-            if !(is_fenced || last > config.epoch.max(only.promised)) || seen.forced == Some(config.epoch) {
+            let Some(&since) = self.replicated.get(&shard.index) else { continue };
+            if since < config.epoch || seen.forced == Some(config.epoch) {
                 continue;
             }
+            let is_fenced = config.is_superseded(only.promised, own.ordinal);
             let missing: Vec<_> = others.iter().map(|node| node.name.clone()).collect();
             self.missing.insert(shard.index, missing.clone());
             let reason = Reason::NoCandidate { loss: Loss::Restarted { master: only.name.clone() }, missing };
-            let epoch = last.skip_ahead().next_for(other.ordinal);
+            let epoch = since.max(only.promised).skip_ahead().next_for(other.ordinal);
             let fence = Action::Prepare { epoch, nodes: vec![only.id], consent: Consent::Ended };
             shard.step = if is_fenced { Step::Wait(reason) } else { Step::Do(fence, reason) };
             (shard.needs_vote, shard.serving) = (false, false);
         }
+    }
+
+    /// Updates which of the shards with data have several voters, from the masters that are serving.
+    pub fn learn_voters(&mut self, plan: &Plan, has_data: impl Fn(u16) -> bool) {
+        for config in plan.shards.iter().filter(|shard| shard.serving).flat_map(|shard| &shard.config) {
+            if config.voters().count() > 1 {
+                // A shard that has started empty can be at an earlier epoch than before.
+                let since = self.replicated.entry(config.shard).or_insert(config.epoch);
+                *since = config.epoch.min(*since);
+            } else {
+                self.replicated.remove(&config.shard);
+            }
+        }
+        self.replicated.retain(|index, _| has_data(*index));
     }
 
     /// Blocks an election that has no live data until all volumes have returned, the last master has returned, or a

@@ -212,9 +212,10 @@ fn the_record_outlasts_a_time_without_nodes() {
 #[test]
 fn shards_whose_slots_are_not_known_start_only_together() {
     let mut scene = two();
-    scene
-        .annotations
-        .insert(founded::ANNOTATION.into(), founded::write([(0, None), (1, None)].into(), false, "u"));
+    scene.annotations.insert(
+        founded::ANNOTATION.into(),
+        founded::write([(0, None), (1, None)].into(), false, [].into(), "u"),
+    );
     (0..2).for_each(|index| scene.wipe(index));
     scene.restart(None);
     scene.consent(0);

@@ -51,7 +51,7 @@ impl Object {
         {
             let shards =
                 workloads.iter().map(|workload| workload.shard).filter(|shard| votes.contains_key(shard));
-            let text = founded::write(shards.map(|shard| (shard, None)).collect(), false, &uid);
+            let text = founded::write(shards.map(|shard| (shard, None)).collect(), false, [].into(), &uid);
             admit::annotate(layout, founded::ANNOTATION, |_| Some(Some(text.clone())))?;
             object.annotations.insert(founded::ANNOTATION.to_owned(), text);
         }
