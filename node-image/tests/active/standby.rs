@@ -2,7 +2,9 @@
 
 use kv_core::id::Epoch;
 use kv_core::key_groups::KeyGroups;
-use kv_core::sites::{Batch, Order, Place, Position, Record, Restarts, SiteRole, Stage, Status};
+use kv_core::sites::{
+    Batch, Discarded, Forced, Order, Place, Position, Record, Restarts, SiteRole, Stage, Status,
+};
 use kv_core::slot::{SlotSet, key_slot};
 use serde::de::DeserializeOwned;
 
@@ -167,6 +169,28 @@ fn a_snapshot_that_predates_a_slot_migration_is_a_loss() {
         crash(&mut pair, 1);
         configure(&pair.nodes[1], "eu");
         assert_eq!(has_lost(Master(&pair.nodes[1], 1), &standby), !is_saved_again);
+    }
+}
+
+#[test]
+fn files_from_before_a_forced_promotion_are_a_loss_for_the_former_primary() {
+    for (saved_ms, is_lost) in [("10", true), ("20", false)] {
+        let mut pair = Pair::with(&["--save", "", "--appendonly", "no"]);
+        configure(&pair.nodes[0], "us");
+        enter(Master(&pair.nodes[0], 0), 1, SiteRole::Standby);
+        Master(&pair.nodes[0], 0).ask::<()>("KV SITE SYNCED", &[b"1", saved_ms.as_bytes()]).unwrap();
+        run(&pair.nodes[0], "SAVE");
+        crash(&mut pair, 0);
+        configure(&pair.nodes[0], "eu");
+        let forced = Some(Forced { epoch: 2, time_ms: 30, synced_ms: Some(20), ..Forced::default() });
+        let stage = Stage { epoch: 2, role: SiteRole::Primary, forced, ..Stage::default() };
+        let order = serde_json::to_vec(&Order { stage: stage.clone(), ..Order::default() }).unwrap();
+        let master = Master(&pair.nodes[0], 0);
+        eventually("the promotion", || master.ask::<()>("KV SITE ENTER", &[&order]).ok());
+        let discarded = Some(Discarded { epoch: 2, ..Discarded::default() });
+        let record = Some(Record { stage: stage.with(SiteRole::Standby), discarded, ..Record::default() });
+        let former_primary = Status { slots: SlotSet::all(), record, ..Status::default() };
+        assert_eq!(has_lost(master, &former_primary), is_lost);
     }
 }
 

@@ -77,7 +77,7 @@ pub enum Hindrance {
     /// This shard of the primary restarted empty or from older files.
     #[error(
         "shard {0} of the primary has lost data, but this site still has those keys. To keep them, force \
-         a promotion here. To discard them, remove spec.sites here, run FLUSHALL, and add spec.sites again"
+         a promotion here, or remove spec.sites if this is a former primary that has not resynced. To discard them, remove spec.sites here, run FLUSHALL, and add spec.sites again"
     )]
     PrimaryLostData(u16),
     /// A forced promotion was requested before the initial sync completed.

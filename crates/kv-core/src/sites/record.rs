@@ -417,7 +417,7 @@ impl Record {
         if next.stage.role == SiteRole::Standby {
             next.places.add_migrating(&theirs.places.of(slots));
             theirs.loss.iter().for_each(|loss| next.note_loss(loss));
-            if next.discarded.is_none() && theirs.synced_ms.is_none() {
+            if local.slots.is_empty() && theirs.synced_ms.is_none() {
                 // The keys are those of a former primary. The source shard reports the discarded bytes.
                 next.discarded = theirs.discarded.map(|discarded| Discarded { bytes: None, ..discarded });
             }
@@ -436,6 +436,14 @@ impl Record {
     pub(super) fn has_copy_since_ms(&self) -> Option<u64> {
         let was_primary = self.discarded.is_some_and(|discarded| discarded.epoch == self.stage.epoch);
         self.synced_ms.or(self.stage.force().filter(|_| was_primary).map(|forced| forced.time_ms))
+    }
+
+    /// Whether this record is older than the data with which the site was promoted by force into `stage`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn predates_promotion(&self, stage: &Stage) -> bool {
+        let forced = stage.force().filter(|_| stage.role == SiteRole::Primary);
+        forced.is_some_and(|forced| self.synced_ms < forced.synced_ms)
     }
 
     /// Adds to the set of slots that must not be copied.
