@@ -316,7 +316,7 @@ cli: ## Generate docs/reference/cli.md from --help (KV_BIN_DIR=DIR: use existing
 
 .PHONY: directives
 directives: ## Generate docs/reference/directives.md from the table of directives
-	cargo run --locked --quiet -p kv-core --example directives >docs/reference/directives.md.new
+	cargo run --locked --quiet -p kv-types --example directives >docs/reference/directives.md.new
 	mv docs/reference/directives.md.new docs/reference/directives.md
 
 .PHONY: commands

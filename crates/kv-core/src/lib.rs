@@ -1,55 +1,55 @@
-//! Pure decision logic shared by the operator and the nodes.
+//! The released API for slots, topology, shard configurations, directives and the planner.
 //!
-//! This crate contains everything that they must agree on: slots, topology, shard configurations and their
-//! epochs, node directives, and the planner, which derives the next steps from a spec and an observed state.
-//!
-//! Nothing in this crate does I/O, reads a clock, starts a thread, generates random numbers or iterates over
-//! a hash map. Times and random values are passed in, so that every decision can be replayed.
+//! This crate only re-exports `kv-types`, `kv-protocol` and `kv-plan` for external programs. It must contain no
+//! logic, and no crate in the workspace should depend on it.
 
-pub mod backup;
-#[doc(hidden)]
-pub mod capacity;
-pub mod commit;
-#[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
-mod compat;
-#[doc(hidden)]
-pub mod condition;
-#[doc(hidden)]
-pub mod continuity;
-pub mod control;
-pub mod directive;
-pub mod election;
-pub mod heartbeat;
-pub mod host;
-pub mod id;
-pub mod key_groups;
-pub mod lease;
-pub mod load;
-pub mod opinion;
-pub mod owners;
-pub mod plan;
-pub mod progress;
-pub mod pulse;
-pub mod quorum;
-pub mod rebalance;
-pub mod shard;
-pub mod sites;
-#[doc(hidden)]
-pub mod sizing;
-pub mod slot;
-pub mod source;
-pub mod spec;
-pub mod standing;
-#[doc(hidden)]
-pub mod stop;
-#[doc(hidden)]
-pub mod terms;
-pub mod topology;
-pub mod users;
+pub use kv_plan::spec;
+pub use kv_protocol::{
+    backup, control, election, heartbeat, lease, opinion, owners, pulse, quorum, shard, sites, standing,
+    users,
+};
+pub use kv_types::{
+    REDIS_VERSION, VERSION, commit, directive, host, id, key_groups, load, progress, rebalance, slot, source,
+    topology,
+};
 
-/// The version that nodes and operator of this release report.
-pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The planner. Given a spec and an observed state, it computes the desired workloads and at most one next step
+/// per shard.
+pub mod plan {
+    #[doc(hidden)]
+    pub use kv_plan::*;
+    #[allow(deprecated)]
+    pub use kv_plan::{
+        Action, Change, ClusterStatus, Condition, ConditionKind, Departure, DiskError, GroupsAnswers,
+        GroupsDelay, GroupsPlan, Loss, Memory, MoveState, MoveStatus, NodeCondition, NodeHealth,
+        NodeObserved, NodeStatus, Observed, Plan, Presence, Problem, Reason, ShardObserved, ShardPlan,
+        ShardStatus, ShardUsage, Site, SourceStatus, Step, Template, Vote, WishEnd, Workload, check, plan,
+        plan_with_groups, status, succeed,
+    };
+}
 
-/// The newest Redis version whose commands this release supports, reported as `redis_version` in `INFO`.
-/// Client libraries check it before using hash field TTLs and client-side caching.
-pub const REDIS_VERSION: &str = "7.4.0";
+// Unreleased paths that the workspace still uses.
+#[doc(hidden)]
+pub use {kv_plan::condition, kv_protocol::continuity, kv_protocol::stop, kv_types::capacity};
+
+#[doc(hidden)]
+pub mod terms {
+    pub use kv_plan::restarts::*;
+    pub use kv_protocol::terms::*;
+}
+
+#[doc(hidden)]
+pub mod sizing {
+    pub use kv_sizing::*;
+    pub use kv_types::capacity::MAXMEMORY_PERCENT;
+
+    pub mod load {
+        pub use kv_protocol::sample::Sample;
+        pub use kv_sizing::load::*;
+    }
+
+    pub mod volume {
+        pub use kv_plan::spec::Replacements;
+        pub use kv_sizing::volume::*;
+    }
+}

@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use crate::{Absent, Context, Delta, Dot, Edit, Kind, Malformed, Place, Reader, SlotCopy, Wire};
 

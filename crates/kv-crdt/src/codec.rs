@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 use smallvec::{Array, SmallVec};
 
 use crate::chunk::{Chunk, Request};

@@ -1,6 +1,6 @@
 //! Slot state transfer for a site that has fallen behind.
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use crate::{Absent, Atom, Context, Dot, Place};
 

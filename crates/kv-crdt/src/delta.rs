@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 use smallvec::SmallVec;
 
 use crate::{Absent, Atom, Context, Dot, Origin};

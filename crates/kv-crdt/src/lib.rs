@@ -1,4 +1,4 @@
-//! The CRDT rules by which active-active sites merge their writes. Like `kv-core`, this crate uses no I/O,
+//! The CRDT rules by which active-active sites merge their writes. Like `kv-protocol`, this crate uses no I/O,
 //! clocks or randomness.
 //!
 //! A slot's state is a set of immutable entries ([`Atom`]s), each identified by a unique [`Dot`], plus a

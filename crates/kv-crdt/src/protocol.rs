@@ -6,7 +6,7 @@
 //!
 //! | request to another site, as a user with `+sitesync` | reply |
 //! |---|---|
-//! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | the same as for a [standby](kv_core::sites) |
+//! | `SITESYNC MASTERS`, `LIBRARIES`, `USERS` | the same as for a standby |
 //! | `SITESYNC STATE uid shard` | a [`State`] |
 //! | `SITESYNC UPGRADED uid shard` | an empty string; releases that do not understand [notes](crate::note) reply with an error |
 //! | `SITESYNC UPDATES uid shard site replid offset kept [omission]` | a [`State`], and confirmed bytes of the stream starting at `offset`; only upgraded sites accept an `Omission` |
@@ -38,7 +38,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::sites::Status;
+use kv_types::sites::status::Status;
 use serde::{Deserialize, Serialize};
 
 use crate::Origin;

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use crate::codec::STRING;
 use crate::{

@@ -10,8 +10,11 @@ const SOURCES: &[&str] = &[
     "backup/src",
     "crates/kv-archive/src",
     "crates/kv-client/src",
-    "crates/kv-core/src",
+    "crates/kv-plan/src",
+    "crates/kv-protocol/src",
     "crates/kv-sites/src",
+    "crates/kv-sizing/src",
+    "crates/kv-types/src",
     "operator/src",
 ];
 

@@ -4,11 +4,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use fastrand::Rng;
-use kv_core::slot::Slot;
 use kv_crdt::{
     Absent, Admission, Amount, Atom, Change, Clear, Clock, Content, Context, Delta, Dot, Edit, Kind, Merge,
     Missing, Origin, Place, Register, Shown, SlotCopy, Update, Wire,
 };
+use kv_types::slot::Slot;
 
 use crate::sites::{Command, ELEMENTS, KEYS, Key, Master, SLOTS, Updates, View, key_of, slot_of};
 

@@ -7,10 +7,10 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use kv_core::slot::{SLOT_COUNT, Slot};
 use kv_crdt::lifetime::Record;
 use kv_crdt::note::Note;
 use kv_crdt::{Content, Kind, Place};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::Site;
 use super::copy::removal;

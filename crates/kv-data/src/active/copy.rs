@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use kv_core::slot::Slot;
 use kv_crdt::chunk::pending_update;
 use kv_crdt::{
     Absent, Atom, Change, Clear, Context, Delta, Dot, Missing, Place, Register, SlotCopy, Update, Wire,
 };
+use kv_types::slot::Slot;
 use smallvec::{SmallVec, smallvec};
 
 use super::join::{Join, Joined};

@@ -1,8 +1,8 @@
 //! Evicts keys from the local site only. See [`kv_crdt::Absent`] for the rules.
 
-use kv_core::slot::Slot;
 use kv_crdt::lifetime::{Record, rank, written};
 use kv_crdt::{Atom, Cause, Change, Context, Delta, Place, Update, Wire, is_evictable};
+use kv_types::slot::Slot;
 
 use super::copy::removal;
 use super::key::Key;

@@ -4,9 +4,9 @@
 //! they are behind, and merging each slot removes the atoms that this site had seen. An older atom that this site
 //! receives later and then evicts or expires is removed too.
 
-use kv_core::slot::SLOT_COUNT;
 use kv_crdt::note::Note;
 use kv_crdt::{Dot, Update, Wire};
+use kv_types::slot::SLOT_COUNT;
 
 use super::stored::Name;
 use super::{Site, context, is_upgraded};

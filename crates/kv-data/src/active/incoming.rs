@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::slot::Slot;
 use kv_crdt::skipped::SkippedWrites;
 use kv_crdt::{Admission, Context, Delta, Merge, SlotCopy, Update, Wire};
+use kv_types::slot::Slot;
 
 use super::arrivals::Arrivals;
 use super::expiry::{Preparation, Records, bases, before_delta, before_merge};

@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 
-use kv_core::slot::Slot;
 use kv_crdt::lifetime::rank;
 use kv_crdt::note::Note;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Atom, Cause, Change, Clear, Content, Delta, Dot, Kind, Place, Register, Shown};
+use kv_types::slot::Slot;
 
 use super::MOST_CONFLICTS;
 use super::copy::{removal, with_bytes};

@@ -5,9 +5,9 @@
 
 use std::path::PathBuf;
 
-use kv_core::slot::Slot;
 use kv_crdt::chunk::{Location, reserved_dot};
 use kv_crdt::{Atom, Change, Content, Delta, Dot, Edit, Kind, Place, Register, Update, Wire};
+use kv_types::slot::Slot;
 
 use super::Updates;
 use super::copy::{Patch, Walk, removal, with_bytes};

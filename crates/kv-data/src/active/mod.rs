@@ -36,11 +36,11 @@ use std::ops::Range;
 pub use apply::{admit, apply, grows};
 pub use copy::{Walk, copy, grows_by_merge, merge, purge};
 pub use eviction::{forget_tombstones, may_have_lost, tombstones_memory};
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::pending_update;
 use kv_crdt::floor::Prefix;
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Context, Origin, Update, Wire};
+use kv_types::slot::{Slot, SlotSet};
 #[doc(hidden)]
 pub use {
     conversion::is_converting, copy::copy_size, migration::Migration, receiver::Receiver, sender::Sender,

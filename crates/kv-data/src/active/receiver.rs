@@ -1,9 +1,9 @@
 //! The receiving side of a [chunked merge](kv_crdt::chunk).
 
-use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, Location, Request, Staging, pending_update};
 use kv_crdt::skipped::SkippedWrites;
 use kv_crdt::{Absent, Clear, Context, Delta, Kind, Malformed, SlotCopy, Update, Wire};
+use kv_types::slot::Slot;
 
 use super::apply::check;
 use super::arrivals::Arrivals;

@@ -4,7 +4,7 @@
 //! expiration. Until then, clients must not mistake the remainder for the key. It keeps its atoms, and its entry gets
 //! an expiry time in the past.
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::stored::{Header, Name};
 use crate::keyspace::{At, Keyspace, Layer};

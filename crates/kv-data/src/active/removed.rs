@@ -4,8 +4,8 @@
 //! counters, the deleting command only moves their atoms to [`Layer::Removed`]. Until an element's reset has
 //! been written, a concurrent increment shows its writer's full subtotal.
 
-use kv_core::slot::SlotSet;
 use kv_crdt::{Atom, Change, Content, Place, Reset};
+use kv_types::slot::SlotSet;
 
 use super::Site;
 use super::copy::{batch_size, removal};

@@ -4,10 +4,10 @@
 //! current contents again under new dots, which the removal does not cover. The rewritten values keep their
 //! [rank](kv_crdt::lifetime::rank), so they lose against any value that a client wrote later.
 
-use kv_core::slot::SlotSet;
 use kv_crdt::lifetime::{Record, rank, rewritten, rewritten_ttl, written};
 use kv_crdt::note::Note;
 use kv_crdt::{Atom, Dot, Kind, Place, Register};
+use kv_types::slot::SlotSet;
 
 use super::Site;
 use super::copy::removal;

@@ -1,8 +1,8 @@
 //! Background retirement of old writer IDs. See [`kv_crdt::floor`] for the rules.
 
-use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_crdt::Delta;
 use kv_crdt::floor::Retirable;
+use kv_types::slot::{SLOT_COUNT, SlotSet};
 
 use super::{Site, is_upgraded};
 use crate::command::Ctx;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 
-use kv_core::slot::Slot;
 use kv_crdt::chunk::{Chunk, KeyUpdate, Location, Request, Staging};
 use kv_crdt::note::Note;
 use kv_crdt::{Atom, Clear, Context, Delta, Dot, Kind, Missing, Place, Update, Wire};
+use kv_types::slot::Slot;
 
 use super::apply::check;
 use super::copy::{Walk, with_bytes};

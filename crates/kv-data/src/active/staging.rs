@@ -1,8 +1,8 @@
 //! Applies [`Staging`] updates.
 
-use kv_core::slot::Slot;
 use kv_crdt::chunk::Staging;
 use kv_crdt::{Content, Delta, Dot, Kind, Malformed, Place, Register};
+use kv_types::slot::Slot;
 
 use super::Updates;
 use super::apply::{apply_delta, check, run};

@@ -1,11 +1,11 @@
 //! Background cleanup of expired keys and of reset records, which track removed increments. Each removal is
 //! replicated as an ordinary write, so the sites converge regardless of when it runs.
 
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::pending_update;
 use kv_crdt::deferred::DeferredRemoval;
 use kv_crdt::note::Note;
 use kv_crdt::{Atom, Context, Dot, Kind, Place, Register, Update, Wire};
+use kv_types::slot::{Slot, SlotSet};
 
 use super::copy::{Walk, removal};
 use super::eviction::evicted;

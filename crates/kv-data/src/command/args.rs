@@ -2,7 +2,7 @@
 
 use std::str;
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::CommandError;
 use crate::resp::{parse_f64, parse_i64};

@@ -1,6 +1,6 @@
 //! `FLUSHDB` on a master that is importing slots. The imported keys still belong to another shard, so they stay.
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::Ctx;
 use crate::keyspace::At;

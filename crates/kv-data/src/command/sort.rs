@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use kv_core::key_groups::KeyGroups;
+use kv_types::key_groups::KeyGroups;
 
 use super::data::loaded;
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};

@@ -3,7 +3,7 @@
 
 use std::io::{self, BufRead};
 
-use kv_core::id::Epoch;
+use kv_types::id::Epoch;
 
 use crate::keyspace::{Keyspace, Tracking};
 use crate::rdb::{

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 pub use super::value::{self, Collection, ValueRef};
 use super::value::{Bloom, PLACEHOLDER, Part, Sink, Stream, Tap, Value};

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Weak;
 
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::chunk::Location;
 use kv_crdt::floor::{Prefix, is_floor};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use super::{Address, ExpiryMode, Keyspace, Place, ResidentEntry, address_of};
 use crate::page::StringEntry;

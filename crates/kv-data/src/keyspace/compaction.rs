@@ -7,7 +7,7 @@
 
 use std::ops::ControlFlow;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::Keyspace;
 use crate::value::compaction::{Cursor, Mover};

@@ -1,8 +1,8 @@
 //! One database: a table of entries per slot.
 
 use foldhash::quality::RandomState;
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::WriteObserver;
 use super::groups::Placement;

@@ -1,6 +1,6 @@
 //! Key expiry.
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::{At, Keyspace};
 use crate::page::Page;

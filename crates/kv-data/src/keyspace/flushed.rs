@@ -1,6 +1,6 @@
 //! A database that was flushed while a snapshot still needed its contents.
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::db::Db;
 use super::table::Place;

@@ -3,8 +3,8 @@
 //! After a change, keys move to their new slots incrementally. In the meantime, lookups check both the old
 //! and the new slot.
 
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{Slot, key_slot};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{Slot, key_slot};
 
 use super::db::{Db, Seen};
 use super::{At, Entry, Keyspace};
@@ -193,8 +193,8 @@ impl Keyspace {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use kv_core::key_groups::KeyGroup;
-    use kv_core::slot::SLOT_COUNT;
+    use kv_types::key_groups::KeyGroup;
+    use kv_types::slot::SLOT_COUNT;
 
     use super::super::Expire;
     use super::*;

@@ -1,6 +1,6 @@
 //! Inserts keys loaded from a file or received from a master, without checking for expiry.
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::{At, Keyspace, Tracking, Usage, address_of};
 use crate::page::access::Generation;

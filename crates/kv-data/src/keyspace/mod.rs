@@ -39,8 +39,8 @@ mod sweep_tests;
 #[cfg(test)]
 pub(crate) mod tests;
 
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{Slot, SlotSet};
 
 pub(crate) use active::{Active, Layer, Position, StoredSlots};
 pub use changes::Changes;

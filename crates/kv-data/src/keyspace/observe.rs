@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::{FlushedDb, Keyspace, Page};
 use crate::resp::Budget;

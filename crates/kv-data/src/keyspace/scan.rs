@@ -1,6 +1,6 @@
 //! Iterates over the keys of a database or slot, with or without a cursor.
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::{At, Entry, Keyspace};
 

@@ -2,8 +2,8 @@
 
 use std::sync::OnceLock;
 
-use kv_core::capacity::SlotBytes;
-use kv_core::slot::Slot;
+use kv_types::capacity::SlotBytes;
+use kv_types::slot::Slot;
 
 use super::Keyspace;
 

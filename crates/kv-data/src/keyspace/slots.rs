@@ -1,6 +1,6 @@
 //! A bitmap for tracking non-empty slots.
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 const WORDS: usize = SLOT_COUNT as usize / 64;
 

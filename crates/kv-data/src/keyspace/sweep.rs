@@ -12,7 +12,7 @@
 use std::cmp::Ordering;
 
 use arrayvec::ArrayVec;
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 use smallvec::SmallVec;
 
 use super::eviction::{By, Policy};

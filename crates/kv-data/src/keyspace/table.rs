@@ -1,7 +1,7 @@
 //! The keys of one slot: a [`Pages`] table plus a count of the keys with a TTL.
 
 use foldhash::quality::RandomState;
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::WriteObserver;
 use crate::page::entry::{Entry, Meta};

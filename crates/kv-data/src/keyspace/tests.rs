@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 use proptest::prelude::*;
 
 use super::*;
@@ -283,7 +283,7 @@ proptest! {
                 _ => _ = keyspace.upsert_value(AT, &key, |hash: &mut Hash| hash.set(&[len as u8], &vec![0; len])),
             }
         }
-        let tables = (0..kv_core::slot::SLOT_COUNT).filter_map(|slot| keyspace.db(0)?.slot(slot));
+        let tables = (0..kv_types::slot::SLOT_COUNT).filter_map(|slot| keyspace.db(0)?.slot(slot));
         prop_assert_eq!(keyspace.used_memory(), tables.map(|table| table.recount()).sum::<usize>());
     }
 }

@@ -5,7 +5,7 @@
 //! affects results.
 
 use arrayvec::ArrayVec;
-use kv_core::slot::{Slot, key_slot};
+use kv_types::slot::{Slot, key_slot};
 
 use super::Keyspace;
 use crate::page::Page;

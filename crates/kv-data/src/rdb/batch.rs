@@ -6,8 +6,8 @@
 
 use std::ops::Range;
 
-use kv_core::slot::Slot;
 use kv_crdt::Dot;
+use kv_types::slot::Slot;
 
 use super::reader::Packing;
 use super::source::NOT_LZF;

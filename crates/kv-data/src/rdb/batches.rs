@@ -6,7 +6,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{Scope, ScopedJoinHandle};
 
-use kv_core::key_groups::KeyGroups;
+use kv_types::key_groups::KeyGroups;
 
 use super::batch::{Batch, Properties, Room};
 use super::source::NOT_LZF;

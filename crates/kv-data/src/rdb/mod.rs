@@ -30,7 +30,7 @@ mod tests;
 use std::sync::Arc;
 
 use crc_fast::CrcAlgorithm;
-use kv_core::id::Epoch;
+use kv_types::id::Epoch;
 
 #[doc(hidden)]
 pub use chunked::ChunkedValue;

@@ -4,7 +4,7 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-use kv_core::directive::{Settings, Value};
+use kv_types::directive::{Settings, Value};
 
 /// Minimum time to write each key.
 pub static SAVING: Pace = Pace(AtomicI64::new(0));

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::io::BufRead;
 use std::sync::Arc;
 
-use kv_core::id::Epoch;
 use kv_crdt::{Dot, Wire};
+use kv_types::id::Epoch;
 
 use super::collection::{Builder, collection};
 use super::raw::skip_value;

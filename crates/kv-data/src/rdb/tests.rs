@@ -30,7 +30,7 @@ fn write_as(keyspace: &Keyspace, aux: &AuxFields, format: Format) -> Vec<u8> {
     let mut finisher = Finisher::new(format);
     let mut out = Vec::new();
     for db in 0..keyspace.databases() {
-        for slot in 0..kv_core::slot::SLOT_COUNT {
+        for slot in 0..kv_types::slot::SLOT_COUNT {
             keyspace.iter_slot(db, slot).for_each(|entry| writer.write_entry(db, &entry.resident().unwrap()));
             out.append(&mut finisher.finish(writer.take(), false));
         }
@@ -130,7 +130,7 @@ fn check_made_content(loaded: &LoadedSnapshot) {
 #[test]
 fn what_is_written_is_read_back_and_nothing_beyond() {
     let aux = AuxFields {
-        redis_ver: Some(kv_core::REDIS_VERSION.into()),
+        redis_ver: Some(kv_types::REDIS_VERSION.into()),
         ctime: Some(1_700_000_000),
         used_mem: Some(1 << 33),
         repl_id: Some("0123456789abcdef0123456789abcdef01234567".into()),
@@ -198,7 +198,7 @@ fn a_piece_that_has_to_go_fast_is_not_compressed() {
     let piece = || {
         let mut writer = RdbWriter::new(&AuxFields::default(), keyspace.tracking());
         keyspace
-            .iter_slot(0, kv_core::slot::key_slot(b"k"))
+            .iter_slot(0, kv_types::slot::key_slot(b"k"))
             .for_each(|entry| writer.write_entry(0, &entry.resident().unwrap()));
         writer.finish();
         writer.take()

@@ -230,7 +230,7 @@ impl RdbWriter {
         let now = aux.ctime.and_then(|seconds| u64::try_from(seconds).ok()).unwrap_or(0).saturating_mul(1000);
         let mut writer = Self { out: Piece::default(), db: None, tracking, dialect: Dialect::default(), now };
         writer.out.bytes.extend_from_slice(format!("REDIS{WRITTEN_VERSION:04}").as_bytes());
-        writer.aux("redis-ver", Some(aux.redis_ver.as_deref().unwrap_or(kv_core::REDIS_VERSION)));
+        writer.aux("redis-ver", Some(aux.redis_ver.as_deref().unwrap_or(kv_types::REDIS_VERSION)));
         writer.aux("redis-bits", Some(usize::BITS));
         writer.aux("ctime", aux.ctime);
         writer.aux("used-mem", aux.used_mem);

@@ -331,7 +331,7 @@ fn inline(buffer: &[u8], start: usize, limits: &Limits, request: &mut Request) -
 
 /// Splits a line as `sdssplitargs` does: by spaces, with "..." (escapes \n \r \t \b \a \xHH) and '...' quotes.
 fn split_inline(line: &[u8]) -> Option<Vec<Vec<u8>>> {
-    kv_core::directive::split_args(line).ok()
+    kv_types::directive::split_args(line).ok()
 }
 
 #[cfg(test)]

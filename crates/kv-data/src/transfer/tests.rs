@@ -70,7 +70,7 @@ fn sample() -> Keyspace {
 
 fn each_entry(keyspace: &Keyspace, mut visit: impl FnMut(usize, &crate::keyspace::ResidentEntry<'_>)) {
     for db in (0..16).filter(|db| keyspace.len(*db) > 0) {
-        let entries = (0..kv_core::slot::SLOT_COUNT).flat_map(|slot| keyspace.iter_slot(db, slot));
+        let entries = (0..kv_types::slot::SLOT_COUNT).flat_map(|slot| keyspace.iter_slot(db, slot));
         entries.for_each(|entry| visit(db, &entry.resident().unwrap()));
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
 use kv_crdt::floor::Retirable;
 use kv_crdt::lifetime::written;
@@ -12,6 +11,7 @@ use kv_data::active::{self, Receiver, Sender, Site, Target};
 use kv_data::command::{Args, CommandResult, Ctx, Effects, Settings, row};
 use kv_data::keyspace::{ExpiryMode, Keyspace, Policy};
 use kv_data::resp::{Protocol, Reply};
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 /// The slot of the hash tag `{06S}`, which all keys have.
 const SLOT: Slot = 0;

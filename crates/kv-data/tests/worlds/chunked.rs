@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use fastrand::Rng;
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::chunk::{Chunk, Request, Staging};
 use kv_crdt::floor::{Prefix, Retirable};
 use kv_crdt::lifetime::Record;
@@ -16,6 +15,7 @@ use kv_data::active::{self, Migration, Receiver, Sender, Target};
 use kv_data::command::{Args, CommandResult, Ctx, ROWS};
 use kv_data::keyspace::{Keyspace, Policy};
 use kv_data::rdb::{self, AuxFields, Finisher, Format, RdbWriter};
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use crate::sites::{KEYS, Key, Master, Updates, key_of, number};
 use crate::{Node, listed};

@@ -8,12 +8,12 @@ mod chunked;
 #[path = "../../../kv-crdt/tests/worlds/sites/mod.rs"]
 mod sites;
 
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::{Admission, Context, Kind, SlotCopy, Update, Wire};
 use kv_data::active::{self, Walk};
 use kv_data::command::{Args, Ctx, Effects, ROWS, Settings};
 use kv_data::keyspace::{At, ExpiryMode, Keyspace, Policy};
 use kv_data::resp::{Protocol, Reply};
+use kv_types::slot::{Slot, SlotSet};
 use sites::{Command, ELEMENTS, KEYS, Key, Master, Updates, View, key_of, slot_of};
 
 const SETTINGS: Settings =

@@ -1,6 +1,6 @@
 //! Fault injection for sites and links.
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::world::{Entry, Event, HOUR, Shard, World};
 use super::{Master, SLOTS};

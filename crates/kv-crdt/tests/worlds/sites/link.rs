@@ -3,8 +3,8 @@
 
 use std::rc::Rc;
 
-use kv_core::slot::Slot;
 use kv_crdt::{Admission, SlotCopy, Update, Wire};
+use kv_types::slot::Slot;
 
 use super::oracle::Writes;
 use super::world::{Entry, Event, Site, World};

@@ -5,8 +5,8 @@ mod link;
 pub mod oracle;
 mod world;
 
-use kv_core::slot::Slot;
 use kv_crdt::{Admission, Context, Kind, Missing, SlotCopy, Wire};
+use kv_types::slot::Slot;
 
 use world::{Tally, World};
 

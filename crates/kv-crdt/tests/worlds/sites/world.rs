@@ -5,9 +5,9 @@ use std::fmt::Arguments;
 use std::rc::Rc;
 
 use fastrand::Rng;
-use kv_core::slot::Slot;
 use kv_crdt::protocol::MOST_SITES;
 use kv_crdt::{Dot, Kind, Missing, Update, Wire};
+use kv_types::slot::Slot;
 
 use super::link::Link;
 use super::oracle::{Has, Oracle, Writes};

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use kv_core::slot::{SLOT_COUNT, Slot};
 use kv_disk::Store;
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::Cold;
 use crate::keyspace::Page;

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use kv_core::slot::Slot;
 use kv_disk::Locator;
+use kv_types::slot::Slot;
 
 use super::Fetch;
 use super::spilling::LARGEST;

@@ -22,8 +22,8 @@ mod tests;
 
 use std::sync::Arc;
 
-use kv_core::slot::Slot;
 use kv_disk::Store;
+use kv_types::slot::Slot;
 
 pub(super) use accounts::Accounts;
 pub(super) use chunking::Running;

@@ -1,7 +1,7 @@
 //! Estimates the pinned memory of each slot: the memory that it still needs after all possible spilling.
 
-use kv_core::capacity::SlotBytes;
 use kv_disk::Locator;
+use kv_types::capacity::SlotBytes;
 
 use super::spilling::spillable_sizes;
 use crate::keyspace::{Keyspace, Page};
@@ -79,7 +79,7 @@ fn oversized_bytes(page: &Page, largest: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::slot::SlotSet;
+    use kv_types::slot::SlotSet;
 
     use super::super::tests::{AT, tiered};
     use crate::keyspace::Expire;

@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use kv_core::key_groups::KeyGroup;
+use kv_types::key_groups::KeyGroup;
 
 use super::*;
 use crate::keyspace::{At, Expire, Tracking};

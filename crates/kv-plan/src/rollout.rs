@@ -1,0 +1,126 @@
+//! Rolling restarts of nodes that were started from an older spec (image, storage, or directives that need
+//! a restart).
+//!
+//! Nodes restart one at a time: replicas first, then the master after a switchover. Each restart waits until
+//! all other nodes are in sync, so a shard is never missing more than one node, and a bad spec breaks only
+//! one replica. Shards without replicas stop during a restart, so they restart one at a time, and a bad spec stops only
+//! one shard.
+
+use kv_protocol::control::NodeReport;
+use kv_protocol::shard::ShardConfig;
+
+use crate::observed::Template;
+use crate::reason::{Departure, Reason};
+use crate::step::{Action, Step};
+use crate::view::{Seen, View};
+
+/// Maximum lag in bytes for a replica to count as in sync. More than a busy master sends between two reports,
+/// but far less than the lag of a rejoining replica.
+const MAX_LAG: u64 = 64 << 20;
+
+/// How long a name may still resolve to a pod's old address, in milliseconds. Kubernetes DNS caches records
+/// for 30 s.
+const DNS_MS: u64 = 32_000;
+
+/// Restarts an outdated node that cannot become ready, for example because of a bad image. Such a node has
+/// nothing to lose. Returns `None` if there is none.
+pub(super) fn repair(view: &View<'_>) -> Option<Step> {
+    let stuck = |seen: &&Seen<'_>| seen.node.template == Template::Stuck && !seen.answers && !seen.leaving();
+    view.nodes.iter().find(stuck).map(|seen| restart(seen, |node| Reason::Replacing { node }))
+}
+
+/// Restarts the next outdated replica if all nodes are in sync. When only the master is left, reports any DNS
+/// update that it is waiting for.
+pub(super) fn renew(view: &View<'_>) -> Option<Step> {
+    let config = view.config?;
+    let Some(seen) = next(view, config) else {
+        let is_due = view.node(config.master).is_some_and(is_outdated) && all_in_sync(view, config);
+        let node = unresolved(view).filter(|_| is_due)?.node.name.clone();
+        return Some(Step::Wait(Reason::NameSpreads { node }));
+    };
+    Some(restart(seen, |node| Reason::Renewing { node }))
+}
+
+/// Whether restarting the shard's node stops the shard.
+pub(super) fn restarts_in_place(view: &View<'_>) -> bool {
+    view.nodes_wanted() == 1 && view.spec.durable
+}
+
+/// Whether a shard is down and may be so because of an update, in which case no other shard may stop. An outdated node on
+/// a failed host says nothing about the new spec.
+pub(super) fn is_restarting(view: &View<'_>) -> bool {
+    let is_unrelated = view.nodes.iter().any(|seen| is_outdated(seen) && seen.node.site.machine_silent);
+    let is_up = !view.is_settling && view.config.is_some_and(|config| all_in_sync(view, config));
+    restarts_in_place(view) && view.workload_nodes.is_some() && !is_up && !is_unrelated
+}
+
+fn restart(seen: &Seen<'_>, reason: impl Fn(String) -> Reason) -> Step {
+    let node = seen.node.name.clone();
+    Step::Do(Action::Replace { node: node.clone(), template: seen.node.template }, reason(node))
+}
+
+/// The outdated replica with the highest ordinal, if all nodes are in sync. A replica with a failing sidecar
+/// goes first.
+///
+/// A shard's only node has no successor. It is restarted in place if it keeps its volume; otherwise a
+/// second node takes over first (`spare.rs`).
+fn next<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'a>> {
+    let alone = restarts_in_place(view);
+    let may_go = |seen: &&Seen<'_>| is_outdated(seen) && (alone || seen.id() != Some(config.master));
+    let found = view
+        .nodes
+        .iter()
+        .filter(may_go)
+        .max_by_key(|seen| (seen.node.site.sidecar_down, seen.node.ordinal))?;
+    all_in_sync(view, config).then_some(found)
+}
+
+/// Returns a departure if the serving master is the last outdated node and all nodes are in sync. A master
+/// that has already paused writes for the switchover steps down regardless.
+pub(super) fn departure(
+    view: &View<'_>,
+    config: &ShardConfig,
+    master: &Seen<'_>,
+    report: &NodeReport,
+) -> Option<Departure> {
+    let others = || view.nodes.iter().filter(|seen| seen.id() != Some(report.id));
+    let must_go = is_outdated(master) && others().next().is_some() && !others().any(is_outdated);
+    let may_go = must_go && (report.paused || (all_in_sync(view, config) && unresolved(view).is_none()));
+    may_go.then(|| Departure::Outdated { master: master.node.name.clone() })
+}
+
+/// Finds a restarted node whose host name may not resolve to its new address yet, if clients connect by host
+/// name.
+fn unresolved<'v, 'a>(view: &'v View<'a>) -> Option<&'v Seen<'a>> {
+    view.spec
+        .config
+        .get("cluster-preferred-endpoint-type")
+        .filter(|kind| kind.eq_ignore_ascii_case("hostname"))?;
+    let has_name =
+        |seen: &&Seen<'_>| seen.node.address.as_ref().is_some_and(|address| !address.hostname.is_empty());
+    let is_new =
+        |seen: &&Seen<'_>| !is_outdated(seen) && seen.report.is_some_and(|report| report.uptime_ms < DNS_MS);
+    view.nodes.iter().filter(has_name).find(is_new)
+}
+
+fn is_outdated(seen: &Seen<'_>) -> bool {
+    seen.node.template != Template::Current
+}
+
+/// Whether the shard has exactly the specified nodes, none is terminating, and each is in its configured role
+/// and nearly caught up. An updated node with a failing sidecar does not count, because the new spec may be
+/// the cause.
+fn all_in_sync(view: &View<'_>, config: &ShardConfig) -> bool {
+    let Some(master) = view.node(config.master).and_then(|seen| seen.report) else { return false };
+    let as_specified = view.nodes.len() == usize::from(view.nodes_wanted())
+        && view.nodes.iter().all(|seen| view.wants(seen.node.ordinal) && !seen.leaving());
+    let in_sync = |seen: &Seen<'_>| {
+        seen.report.is_some_and(|report| {
+            let member = config.member(report.id);
+            let follows = report.replid == master.replid && report.offset.abs_diff(master.offset) < MAX_LAG;
+            member.is_some_and(|member| view.in_place(config, member)) && follows
+        })
+    };
+    let is_broken = |seen: &Seen<'_>| seen.node.site.sidecar_down && !is_outdated(seen);
+    as_specified && !view.nodes.iter().any(is_broken) && view.nodes.iter().all(in_sync)
+}

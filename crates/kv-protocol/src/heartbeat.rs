@@ -1,0 +1,58 @@
+//! Heartbeats, which show that a node is alive while its data thread is too busy to reply.
+//!
+//! After `KV HEARTBEAT`, a connection moves from the data thread to a dedicated thread and accepts no other
+//! commands. That thread replies to each `KV HEARTBEAT [id epoch]` with a [`Heartbeat`] as JSON. By passing
+//! the arguments, the sender states that it is alive too. As with `KV PING`, the reply grants a lease if the
+//! sender is the master of that epoch. The first reply on a connection never grants one.
+//!
+//! Older releases reject the command, so their nodes appear unresponsive while busy.
+
+use std::fmt;
+
+use kv_types::id::{Epoch, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// The directive that carries `spec.failover.busyAfter`, in milliseconds.
+pub const BUSY_AFTER: &str = "kv-busy-after";
+
+/// The reply to `KV HEARTBEAT`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Heartbeat {
+    /// The replying node.
+    pub id: NodeId,
+    /// Whether the data thread is idle or has been busy for less than `busyAfter`. If false, the node is
+    /// considered unresponsive.
+    pub alive: bool,
+    /// Whether the sender was granted a lease.
+    pub granted: bool,
+    /// The epoch and master in the node's shard configuration; `None` if the node has no configuration.
+    pub config: Option<(Epoch, NodeId)>,
+    /// What the data thread is doing, if it has been busy for a while.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub busy: Option<Busy>,
+}
+
+/// The work that keeps a data thread from answering.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Busy {
+    /// How long the thread has been busy, in milliseconds.
+    pub for_ms: u64,
+    /// The name of the running command. `None` between commands and for constant-time commands.
+    pub command: Option<String>,
+    /// The id and the address of the command's client; `None` if the command comes from the replication stream.
+    pub client: Option<(u64, String)>,
+}
+
+impl fmt::Display for Busy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.command, &self.client) {
+            (Some(command), Some((id, address))) => write!(f, "{command} from client {id} at {address}"),
+            (Some(command), None) => write!(f, "{command} from the replication stream"),
+            (None, _) => f.write_str("a backlog of requests or internal tasks"),
+        }
+    }
+}
