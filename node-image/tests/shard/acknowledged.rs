@@ -5,7 +5,7 @@
 //!
 //! A restarted node loses its unsaved data. Fewer than `copies` nodes do so at a time, because that is the
 //! limit of the durability guarantee. Leases and clocks are covered by the kv-core simulation
-//! (`crates/kv-core/tests/worlds`).
+//! (`crates/kv-consensus/tests/worlds`).
 //!
 //! `WORLD=7 cargo test -p kv-node --test shard acknowledged::` replays one world, and `SEEDS=1000000` runs
 //! more of them.

@@ -13,7 +13,7 @@
 //! matches its spec (E). Each seed also simulates an archive (`backups.rs`). Loss reports must be accurate
 //! and complete (`losses.rs`).
 //!
-//! `WORLD=7 cargo test -p kv-core --test worlds` replays one seed. `SEEDS=20000` sets the number of seeds,
+//! `WORLD=7 cargo test -p kv-consensus --test worlds` replays one seed. `SEEDS=20000` sets the number of seeds,
 //! and `FROM=20000` the first seed.
 
 // Helper functions also panic to fail the test when an invariant is violated.
@@ -107,7 +107,7 @@ fn every_world_is_safe_and_converges() {
     let failed = failed.into_inner().expect("nobody panicked with it");
     assert!(
         failed.is_empty(),
-        "replay with WORLD=N cargo test -p kv-core --test worlds, N one of {failed:?}"
+        "replay with WORLD=N cargo test -p kv-consensus --test worlds, N one of {failed:?}"
     );
     let acked = acked.into_inner();
     assert!(
