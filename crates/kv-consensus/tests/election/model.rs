@@ -3,19 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use kv_core::control::{Consent, DataState, Link, LinkState, NodeReport, NodeState};
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::lease::{self, Failover};
-use kv_core::plan::{
-    Action, NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, plan_failover,
-};
-use kv_core::quorum::Acknowledge;
-use kv_core::rebalance::Rebalance;
-use kv_core::shard::{Member, Role, ShardConfig};
-use kv_core::slot::SlotSet;
-use kv_core::spec::PlannerSpec;
-use kv_core::standing::Standing;
-use kv_core::topology::Topology;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Action, NodeObserved, Observed, Presence, ShardObserved, Site, Step, Template, plan_failover};
+use kv_protocol::control::{Consent, DataState, Link, LinkState, NodeReport, NodeState};
+use kv_protocol::lease;
+use kv_protocol::shard::{Member, Role, ShardConfig};
+use kv_protocol::standing::Standing;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::policy::{Acknowledge, Failover};
+use kv_types::rebalance::Rebalance;
+use kv_types::slot::SlotSet;
+use kv_types::topology::Topology;
 
 const NODES: usize = 3;
 

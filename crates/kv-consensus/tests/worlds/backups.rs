@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
-use kv_core::backup::catalog::{Index, Manifest, Moment, Replay, expired, first_needed};
-use kv_core::backup::recorder::{Begun, Recorder};
-use kv_core::backup::stream::{Head, Mark, SnapshotStart, confirmed};
-use kv_core::slot::{SlotSet, even_share};
+use kv_protocol::backup::catalog::{Index, Manifest, Moment, Replay, expired, first_needed};
+use kv_protocol::backup::recorder::{Begun, Recorder};
+use kv_protocol::backup::stream::{Head, Mark, SnapshotStart, confirmed};
+use kv_types::slot::{SlotSet, even_share};
 
 const SHARDS: usize = 3;
 const NODES: usize = 3;

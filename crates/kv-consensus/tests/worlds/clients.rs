@@ -1,21 +1,45 @@
 //! Simulated clients. They write to any node that accepts writes, and record the acknowledgments.
 
-use kv_core::control::NodeState;
-use kv_core::owners::known_shards;
-use kv_core::shard::ShardConfig;
-use kv_core::spec::{Home, Preferred};
+use std::time::Duration;
+
+use kv_consensus::{Durability, Prospect, Timeout};
+use kv_protocol::control::NodeState;
+use kv_protocol::owners::known_shards;
+use kv_types::id::Epoch;
+use kv_types::policy::{Acknowledge, Home, Preferred};
 
 use crate::data::{Entry, Key, occupied_slots};
-use crate::node::Waiting;
-use crate::world::{World, say};
+use crate::node::{BUSY_AFTER_MS, Node};
+use crate::world::{World, instant, say};
+
+/// A write awaiting acknowledgment.
+#[derive(Clone, Copy, Debug)]
+pub struct Waiting {
+    pub entry: Entry,
+    /// The stream length including this write.
+    pub offset: usize,
+    /// When the client sent the write.
+    pub since: u64,
+    /// The newest epoch in which the shard had acknowledged a write at that time.
+    pub newest: Epoch,
+}
+
+impl Node {
+    fn admits_writes(&self, now: u64) -> bool {
+        let prospect = self.durability.prospect(|| self.standing(), &self.consensus.lease, instant(now));
+        self.may_originate(now) && !self.full && prospect == Prospect::Good
+    }
+}
 
 impl World {
     pub fn write(&mut self) {
         for i in 0..self.nodes.len() {
             let node = &self.nodes[i];
-            let takes =
-                node.acts(self.now) && node.may_originate(self.now) && !node.full && node.waiting.len() < 20;
-            if !takes || !self.rng.bool() {
+            if !node.acts(self.now)
+                || !node.admits_writes(self.now)
+                || node.waiting.len() >= 20
+                || !self.rng.bool()
+            {
                 continue;
             }
             let fresh = Key::new(self.next_key);
@@ -24,7 +48,8 @@ impl World {
             self.ledger.begin(entry);
             let node = &mut self.nodes[i];
             node.write(entry);
-            node.waiting.push(Waiting { entry, offset: node.data.len(), since: self.now });
+            let newest = self.ledger.newest(node.shard);
+            node.waiting.push(Waiting { entry, offset: node.data.len(), since: self.now, newest });
         }
     }
 
@@ -49,36 +74,83 @@ impl World {
         }
     }
 
-    pub fn acknowledge(&mut self) {
-        for i in 0..self.nodes.len() {
-            if !self.nodes[i].acts(self.now) {
-                continue;
-            }
-            self.nodes[i].expire(self.now);
-            let holds = self.nodes[i].config.as_ref().is_some_and(ShardConfig::holds_replies);
-            let done = self.nodes[i].acknowledge(self.now);
-            if self.nodes[i].state() == NodeState::Master && !holds {
-                self.ledger.forget();
-            }
-            for write in done {
-                let (shard, epoch) = (self.nodes[i].shard, self.nodes[i].epoch());
-                say!(self, "{} acknowledges {:?} under {epoch}", self.nodes[i].name, write.entry);
-                let promises = holds && write.offset <= self.nodes[i].durable;
-                let told = self.ledger.acknowledge(shard, epoch, write, promises);
-                told.unwrap_or_else(|broken| panic!("{}: {broken}\n{}", self.nodes[i].name, self.history()));
-                self.assert_only_one_serves(i, write);
-                self.losses.entry(shard).or_default().acknowledge(&self.nodes[i], write);
-            }
-            self.losses.entry(self.nodes[i].shard).or_default().forget_if_empty(&self.nodes[i]);
+    /// Checks the lease and sends the replies that may be sent, like the end of an event loop iteration.
+    pub fn send_replies(&mut self, i: usize) {
+        let (now, node) = (self.now, &mut self.nodes[i]);
+        if node.state() != NodeState::Master {
+            return;
+        }
+        if node.consensus.lease.needs_check(|| now) {
+            node.step(now, |consensus, cx| consensus.lease.check(cx));
+        }
+        let (config, lease) = (node.config.as_ref().expect("a master has a config"), &node.consensus.lease);
+        let acks = || node.feeds.iter().map(|feed| feed.ack);
+        let release =
+            node.durability.release((node.id, config), lease, node.data.len() as u64, acks, instant(now));
+        for read in &mut node.reads {
+            read.awaits_lease = Some(read.awaits_lease.unwrap_or(release.awaits_lease) && lease.is_lapsed());
+        }
+        if !config.holds_replies() {
+            self.ledger.forget();
+        }
+        self.acknowledge(i, release.offset);
+        self.answer_reads(i, release.offset);
+    }
+
+    /// Handles the replies that have been held for too long.
+    pub fn expire_replies(&mut self, i: usize) {
+        let (now, node) = (self.now, &mut self.nodes[i]);
+        let writes = node.waiting.iter().map(|write| write.since);
+        let Some(oldest) = writes.chain(node.reads.iter().map(|read| read.since)).min() else { return };
+        let timeout = Durability::timeout(node.context(now), Duration::from_millis(BUSY_AFTER_MS));
+        let is_late = |since: u64| Duration::from_millis(now - since) >= timeout;
+        if !is_late(oldest) {
+            return;
+        }
+        let mut durability = std::mem::take(&mut node.durability);
+        let outcome = durability.on_timeout(node.standing(), &node.consensus.lease);
+        node.durability = durability;
+        if outcome == Some(Timeout::Degraded) {
+            self.acknowledge(i, u64::MAX);
+            self.answer_reads(i, u64::MAX);
+        } else if outcome.is_some() {
+            node.waiting.retain(|write| !is_late(write.since));
+            node.reads.retain(|read| !is_late(read.since));
+        }
+    }
+
+    /// Acknowledges the writes up to `offset`.
+    fn acknowledge(&mut self, i: usize, offset: u64) {
+        let node = &mut self.nodes[i];
+        let done: Vec<_> = node.waiting.extract_if(.., |write| write.offset as u64 <= offset).collect();
+        let (shard, epoch) = (node.shard, node.epoch());
+        let is_quorum = matches!(Durability::mode(node.standing()), Some(Acknowledge::Quorum { .. }));
+        let report = node.durability.report(node.standing());
+        for write in done {
+            say!(self, "{} acknowledges {:?} under {epoch}", self.nodes[i].name, write.entry);
+            let promises = is_quorum
+                || report.is_some_and(|report| !report.degraded || write.offset as u64 <= report.durable);
+            let result = self.ledger.acknowledge(shard, epoch, write, promises);
+            result.unwrap_or_else(|broken| panic!("{}: {broken}\n{}", self.nodes[i].name, self.history()));
+            self.assert_only_one_serves(i, write);
+            self.losses.entry(shard).or_default().acknowledge(&self.nodes[i], write);
+        }
+    }
+
+    /// Asserts that no two masters of a shard hold a lease.
+    pub fn assert_one_lease(&self) {
+        let holders: Vec<_> =
+            self.nodes.iter().filter(|node| node.running && node.holds_lease(self.now)).collect();
+        if let Some([a, b]) = holders.array_windows().find(|[a, b]| a.shard == b.shard) {
+            panic!("{} and {} both hold a lease\n{}", a.name, b.name, self.history());
         }
     }
 
     /// Asserts that no other shard serves the slot for which this node acknowledges a write.
     fn assert_only_one_serves(&self, i: usize, write: Waiting) {
         let slot = write.entry.key().expect("a client's write has a key").slot;
-        let serves = |node: &crate::node::Node| {
-            node.acts(self.now) && node.takes_writes(slot) && node.holds_lease(self.now)
-        };
+        let serves =
+            |node: &Node| node.acts(self.now) && node.takes_writes(slot) && node.holds_lease(self.now);
         let mut others = self.nodes.iter().filter(|node| node.shard != self.nodes[i].shard);
         let other = others.find(|node| serves(node)).filter(|_| serves(&self.nodes[i]));
         if let Some(other) = other {
@@ -97,13 +169,17 @@ impl World {
         let broken = self.ledger.broken(|key| masters().any(|master| master.data.keys.contains_key(&key)));
         assert!(broken.is_none(), "{}\n{}", broken.unwrap_or_default(), self.history());
         for master in masters() {
+            assert!(master.admits_writes(self.now), "{} admits no writes\n{}", master.name, self.history());
             let own = &master.config.as_ref().expect("a master has a config").slots;
             let stray = master.data.keys.keys().find(|key| !own.contains(key.slot));
             assert!(stray.is_none(), "{} still has {stray:?}\n{}", master.name, self.history());
         }
         for node in &self.nodes {
-            let of_shard = |master: &&crate::node::Node| master.shard == node.shard;
+            let of_shard = |master: &&Node| master.shard == node.shard;
             let master = masters().find(of_shard).expect("each shard has a master");
+            let down =
+                node.consensus.peers.opinions(node.standing()).into_iter().find(|opinion| opinion.down);
+            assert!(down.is_none(), "{} still reports {down:?}\n{}", node.name, self.history());
             let log = &node.data.log;
             assert!(master.data.log.starts_with(log), "{} is no copy\n{}", node.name, self.history());
             let known = known_shards(node.config.as_ref(), node.map.as_ref());

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::id::Epoch;
-use kv_core::load::SlotLoads;
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_types::id::Epoch;
+use kv_types::load::SlotLoads;
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 /// Number of slots that contain keys. Enough for every migration batch to include some.
 const OCCUPIED: u32 = 32;

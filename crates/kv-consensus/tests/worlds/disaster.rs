@@ -1,9 +1,9 @@
 //! Disaster scenarios: only one node of a shard survives, and the user forces a failover.
 
-use kv_core::control::DataState;
-use kv_core::id::NodeId;
-use kv_core::plan::{Reason, ShardPlan, Step};
-use kv_core::quorum::Electorate;
+use kv_plan::{Reason, ShardPlan, Step};
+use kv_protocol::control::DataState;
+use kv_protocol::quorum::Electorate;
+use kv_types::id::NodeId;
 
 use crate::node::{Node, Place};
 use crate::world::{World, say};

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::{DataState, NodeState};
-use kv_core::lease::Failover;
-use kv_core::quorum::Acknowledge;
-use kv_core::rebalance::{Rebalance, Strategy};
-use kv_core::spec::{Home, PlannerSpec, Preferred};
-use kv_core::topology::Topology;
+use kv_plan::spec::PlannerSpec;
+use kv_protocol::control::DataState;
+use kv_types::policy::{Acknowledge, Failover, Home, Preferred};
+use kv_types::rebalance::{Rebalance, Strategy};
+use kv_types::topology::Topology;
 
 use crate::node::{Node, Place};
-use crate::world::{World, say};
+use crate::world::{TICK_MS, World, say};
 
 /// How long the preferred node must be in sync before failback.
 const FAILBACK_MS: u64 = 500;
@@ -28,7 +27,14 @@ pub struct Climate {
     resizes: bool,
     crashes: bool,
     freezes: bool,
+    /// Links drop all packets in one direction, and nodes are partitioned in one or both directions.
     cuts: bool,
+    /// Single connections stall, and nodes accept no new connections.
+    connection_faults: bool,
+    slow_links: bool,
+    slow_disks: bool,
+    /// Nodes run long commands, or are short of CPU time.
+    slow_processes: bool,
     pub operator_dies: bool,
     /// A shard loses more nodes than it can tolerate, and a user forces recovery.
     pub disasters: bool,
@@ -55,6 +61,10 @@ impl Climate {
             provider_forgets: mostly(),
             keeps_volumes: mostly(),
             busy: !mostly(),
+            connection_faults: rng.bool(),
+            slow_links: rng.bool(),
+            slow_disks: rng.u8(0..3) == 0,
+            slow_processes: rng.bool(),
             disasters,
             blackouts: false,
             shards: rng.u16(1..=4),
@@ -117,12 +127,14 @@ impl World {
     pub fn heal(&mut self) {
         say!(self, "all faults end");
         self.faults = false;
-        self.cut.clear();
+        self.network.heal();
         self.unseen.clear();
         self.operators.iter_mut().for_each(|operator| operator.unseen.clear());
         self.forgotten.clear();
         self.draining = None;
-        self.nodes.iter_mut().for_each(|node| (node.frozen_until, node.full) = (0, false));
+        for node in self.nodes.iter_mut().chain(self.volumes.values_mut()) {
+            (node.frozen_until, node.busy_until, node.slow_ms, node.disk_ms, node.full) = Default::default();
+        }
         if self.operators.iter().all(|operator| operator.replaced.is_some()) {
             self.replace_operator();
         }
@@ -131,7 +143,9 @@ impl World {
     pub fn inject(&mut self) {
         for i in 0..self.nodes.len() {
             self.hurt_node(i);
+            self.slow_down(i);
             self.hurt_links(i);
+            self.hurt_connections(i);
         }
         if self.climate.operator_dies && self.one_in(200) {
             if self.one_in(2) {
@@ -209,15 +223,72 @@ impl World {
                 self.lose_volume(i);
             }
         }
-        if self.one_in(500) && self.nodes[i].state() == NodeState::Replica {
-            say!(self, "{} is asked to lead", self.nodes[i].name);
-            self.nodes[i].asked_at = Some(self.now);
+        if self.one_in(500) && self.nodes[i].acts(self.now) {
+            let (node, now) = (&mut self.nodes[i], self.now);
+            let has_replica = !node.feeds.is_empty();
+            let result =
+                node.step(now, |consensus, cx| consensus.candidacy.request_switchover(cx, has_replica));
+            say!(self, "{} is asked for a switchover: {result:?}", self.nodes[i].name);
         }
         if self.climate.freezes && self.one_in(300) {
             let until = self.now + self.rng.u64(100..6000);
             say!(self, "{} is frozen until {until}", self.nodes[i].name);
             self.nodes[i].frozen_until = until;
         }
+    }
+
+    fn slow_down(&mut self, i: usize) {
+        if self.climate.slow_disks && self.one_in(150) {
+            self.nodes[i].disk_ms = if self.one_in(4) { self.rng.u64(50..2500) } else { 0 };
+            say!(self, "{} syncs in {} ms", self.nodes[i].name, self.nodes[i].disk_ms);
+        }
+        if !self.climate.slow_processes || !self.nodes[i].acts(self.now) {
+            return;
+        }
+        if self.one_in(100) {
+            self.nodes[i].slow_ms = if self.one_in(4) { self.rng.u64(100..1000) } else { 0 };
+            say!(self, "{} takes up to {} ms per iteration", self.nodes[i].name, self.nodes[i].slow_ms);
+        }
+        if self.one_in(400) {
+            let duration = self.rng.u64(100..6000);
+            say!(self, "{} runs a command for {duration} ms", self.nodes[i].name);
+            self.nodes[i].compute(self.now, duration);
+        } else if self.nodes[i].slow_ms > 0 && self.nodes[i].ticked + TICK_MS == self.now {
+            let duration = self.rng.u64(..self.nodes[i].slow_ms);
+            self.nodes[i].compute(self.now, duration);
+        }
+    }
+
+    fn hurt_connections(&mut self, i: usize) {
+        if !self.climate.connection_faults {
+            return;
+        }
+        let place = self.nodes[i].place();
+        if self.one_in(150) {
+            let fails = self.change(|world| &mut world.network.unconnectable, place);
+            say!(self, "new connections to {place:?} fail: {fails}");
+        }
+        if self.one_in(50) {
+            let own = self.network.connections.keys().filter(|route| route.0 == place);
+            let Some(route) = self.rng.choice(own.copied().collect::<Vec<_>>()) else { return };
+            say!(self, "{route:?} stalls");
+            self.network.connections.entry(route).and_modify(|connection| connection.is_stalled = true);
+        }
+    }
+
+    /// Cuts a node's inbound links, its outbound links or both, or restores them all.
+    fn partition(&mut self, place: Place) {
+        let [inbound, outbound] = [self.one_in(3), self.one_in(3)];
+        say!(self, "{place:?} is partitioned; inbound: {inbound}, outbound: {outbound}");
+        self.network.cut.retain(|(from, to)| *from != place && *to != place);
+        for other in self.nodes.iter().map(Node::place).filter(|other| *other != place) {
+            self.network.cut.extend(inbound.then_some((other, place)));
+            self.network.cut.extend(outbound.then_some((place, other)));
+        }
+        match inbound || outbound {
+            true => self.unseen.insert(place),
+            false => self.unseen.remove(&place),
+        };
     }
 
     pub fn lose_volume(&mut self, i: usize) {
@@ -229,11 +300,20 @@ impl World {
 
     fn hurt_links(&mut self, i: usize) {
         let place = self.nodes[i].place();
+        if self.climate.slow_links && self.one_in(100) {
+            let link = (place, self.nodes[self.rng.usize(..self.nodes.len())].place());
+            let delay = if self.one_in(3) { self.rng.u64(50..2000) } else { 0 };
+            say!(self, "{link:?} takes {delay} ms");
+            self.network.slow.insert(link, delay);
+        }
         if self.climate.cuts {
+            if self.one_in(400) {
+                self.partition(place);
+            }
             for j in 0..self.nodes.len() {
                 if i != j && self.one_in(200) {
                     let link = (place, self.nodes[j].place());
-                    let cut = self.change(|world| &mut world.cut, link);
+                    let cut = self.change(|world| &mut world.network.cut, link);
                     say!(self, "{link:?} cut: {cut}");
                 }
             }

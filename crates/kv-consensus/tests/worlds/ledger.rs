@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kv_core::id::Epoch;
+use kv_types::id::Epoch;
 
+use crate::clients::Waiting;
 use crate::data::{Entry, Key};
-use crate::node::Waiting;
 
 /// Number of recently written keys that clients read back.
 const RECENT: usize = 3;
@@ -16,6 +16,8 @@ pub struct Ledger {
     pub acked: u64,
     /// How many reads were answered.
     pub answered: u64,
+    /// How many masters were elected without an operator.
+    pub elected: u64,
     /// The keys of the most recent guaranteed writes.
     recent: VecDeque<Key>,
     /// For each shard, the newest epoch in which a write was acknowledged.
@@ -32,6 +34,11 @@ impl Ledger {
         }
     }
 
+    /// The newest epoch in which a shard has acknowledged a write.
+    pub fn newest(&self, shard: u16) -> Epoch {
+        self.newest.get(&shard).copied().unwrap_or_default()
+    }
+
     /// Records that a shard's master acknowledged a write in this epoch.
     pub fn acknowledge(
         &mut self,
@@ -41,10 +48,11 @@ impl Ledger {
         promises: bool,
     ) -> Result<(), String> {
         let newest = self.newest.entry(shard).or_default();
-        if epoch < *newest {
+        // A replicated write may be acknowledged late, because the next master has it too.
+        if epoch < if promises { write.newest } else { *newest } {
             return Err(format!("a write is acknowledged under {epoch}, and one was under {newest} before"));
         }
-        *newest = epoch;
+        *newest = epoch.max(*newest);
         self.acked += 1;
         match write.entry {
             _ if !promises => {}

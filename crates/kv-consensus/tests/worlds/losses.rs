@@ -3,13 +3,15 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::{DataState, NodeState};
-use kv_core::id::Epoch;
-use kv_core::plan::{Observed, Plan};
-use kv_core::shard::ShardConfig;
-use kv_core::terms::{Checkpoint, DataLoss, Position, Predecessor, RestartMonitor, Term, TermHistory};
+use kv_plan::restarts::{Checkpoint, RestartMonitor};
+use kv_plan::{Observed, Plan};
+use kv_protocol::control::{DataState, NodeState};
+use kv_protocol::shard::ShardConfig;
+use kv_protocol::terms::{DataLoss, Position, Predecessor, Term, TermHistory};
+use kv_types::id::Epoch;
 
-use crate::node::{Node, Waiting};
+use crate::clients::Waiting;
+use crate::node::Node;
 use crate::world::{World, say};
 
 /// The ground truth about a shard's data, and the state that operators have stored about it.
@@ -57,6 +59,9 @@ impl LossOracle {
     /// Records a write that this master has acknowledged.
     pub fn acknowledge(&mut self, master: &Node, write: Waiting) {
         let term = master.term.as_ref().expect("a master has a term");
+        if self.acknowledged_epoch > Some(master.epoch()) {
+            return; // a late acknowledgment from a former master
+        }
         if self.served.last().is_none_or(|(last, _)| last != term) {
             let before = self.acknowledged.len();
             self.acknowledged.retain(|write| master.has(write));

@@ -1,10 +1,14 @@
 //! Deterministic cluster simulation. Each seed defines a "world" that exercises elections by operators and
-//! nodes, leases, quorum writes, and slot migration during scaling. Network links fail, and nodes crash,
-//! freeze and lose data. All decisions are made by production code.
+//! nodes, leases, quorum writes, and slot migration during scaling. Nodes crash, freeze, slow down and lose data.
+//! Links and single connections fail in one or both directions, or are slow.
+//!
+//! The nodes run `kv_consensus`, and the operators run the planner. The keyspace, threads, sockets, disks, the nodes'
+//! part in slot migration and the operator's engine are models.
 //!
 //! Invariants checked throughout:
-//! - Once a write is acknowledged in an epoch, none is acknowledged in an older epoch, and no slot is served
-//!   by two shards (M).
+//! - At most one master of a shard holds a lease.
+//! - Once a write is acknowledged in an epoch, no later write is acknowledged in an older epoch, and no slot is
+//!   served by two shards (M).
 //! - Each epoch has one config.
 //! - A replica that does a partial resync has the same history as its upstream.
 //! - No read is stale.
@@ -20,6 +24,7 @@
 #![allow(clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod backups;
+mod calls;
 mod clients;
 mod data;
 mod disaster;
@@ -28,29 +33,22 @@ mod ledger;
 mod losses;
 mod moves;
 mod moving;
+mod network;
 mod node;
 mod operator;
-mod proposer;
 mod reads;
+mod replication;
 mod world;
 
 use std::num::NonZero;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use world::World;
 
 const SEEDS: u64 = 200;
 
-/// Stop after this many failing seeds.
-const ENOUGH: usize = 8;
-
-/// Returns how many writes were acknowledged, and how many reads were answered.
-fn run(seed: u64) -> (u64, u64) {
-    backups::run(seed);
-    let world = simulate(World::new(seed));
-    (world.ledger.acked, world.ledger.answered)
-}
+/// The lowest seed that has failed in any test of this process.
+static FIRST_FAILURE: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// Runs a simulation with fault injection, then without faults until the cluster converges.
 fn simulate(mut world: World) -> World {
@@ -74,65 +72,60 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-#[test]
-fn every_world_is_safe_and_converges() {
+/// Runs the selected seeds on all CPUs, and stops at the first that fails. `run` returns counts of events. Unless a
+/// single seed is replayed, the average of each count must reach its minimum, or the seeds have tested too little.
+fn run_seeds<const N: usize>(minimums: [(&str, f64); N], run: impl Fn(u64) -> [u64; N] + Sync) {
     if let Some(seed) = number("WORLD") {
         run(seed);
         return;
     }
-    let from = number("FROM").unwrap_or(0);
-    let seeds = number("SEEDS").unwrap_or(SEEDS);
-    let (next, acked, failed) = (AtomicU64::new(from), AtomicU64::new(0), Mutex::new(Vec::new()));
-    let answered = AtomicU64::new(0);
+    let (from, count) = (number("FROM").unwrap_or(0), number("SEEDS").unwrap_or(SEEDS));
+    let (next, has_failed) = (AtomicU64::new(from), AtomicBool::new(false));
+    let totals = [const { AtomicU64::new(0) }; N];
     let work = || {
-        while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed < from + seeds)
-        {
-            match std::panic::catch_unwind(|| run(seed)) {
-                Ok((writes, reads)) => {
-                    acked.fetch_add(writes, Ordering::Relaxed);
-                    answered.fetch_add(reads, Ordering::Relaxed);
+        let is_due = |seed: &u64| *seed < FIRST_FAILURE.load(Relaxed).min(from + count);
+        while let Some(seed) = Some(next.fetch_add(1, Relaxed)).filter(is_due) {
+            match std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run(seed))) {
+                Ok(counts) => {
+                    totals.iter().zip(counts).for_each(|(total, n)| _ = total.fetch_add(n, Relaxed))
                 }
                 Err(_) => {
-                    let mut failed = failed.lock().expect("nobody panics with it");
-                    failed.push(seed);
-                    if failed.len() >= ENOUGH {
-                        next.store(from + seeds, Ordering::Relaxed);
-                    }
+                    FIRST_FAILURE.fetch_min(seed, Relaxed);
+                    has_failed.store(true, Relaxed);
                 }
             }
         }
     };
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
     std::thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
-    let failed = failed.into_inner().expect("nobody panicked with it");
+    let failed = FIRST_FAILURE.load(Relaxed);
     assert!(
-        failed.is_empty(),
-        "replay with WORLD=N cargo test -p kv-consensus --test worlds, N one of {failed:?}"
+        !has_failed.into_inner(),
+        "replay with WORLD=N cargo test -p kv-consensus --test worlds, N one of [{failed}]"
     );
-    let acked = acked.into_inner();
-    assert!(
-        acked > seeds * 50,
-        "{acked} writes were acknowledged in {seeds} worlds: too few to tell anything"
-    );
-    let answered = answered.into_inner();
-    assert!(
-        answered > seeds * 50,
-        "{answered} reads were answered in {seeds} worlds: too few to tell anything"
-    );
+    assert!(failed == u64::MAX, "stopped because another simulation failed");
+    for ((what, minimum), total) in minimums.into_iter().zip(totals) {
+        let average = total.into_inner() as f64 / count as f64;
+        println!("{what} per world: {average:.2}");
+        assert!(average >= minimum, "too few {what} to test anything");
+    }
+}
+
+#[test]
+fn every_world_is_safe_and_converges() {
+    let minimums = [("acknowledged writes", 50.0), ("answered reads", 50.0), ("elections by nodes", 0.1)];
+    run_seeds(minimums, |seed| {
+        backups::run(seed);
+        let ledger = simulate(World::new(seed)).ledger;
+        [ledger.acked, ledger.answered, ledger.elected]
+    });
 }
 
 #[test]
 fn every_restart_that_loses_data_is_reported() {
-    let from = number("FROM").unwrap_or(0);
-    let seeds = number("WORLD").map_or(from..from + number("SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
-    let mut lossy_restarts = 0;
-    for seed in seeds.clone() {
+    run_seeds([("restarts that lost data", 0.5)], |seed| {
         let mut world = World::new(seed);
         (world.climate.blackouts, world.climate.reshards, world.climate.disasters) = (true, false, false);
-        let outcome = std::panic::catch_unwind(|| simulate(world));
-        let world = outcome.unwrap_or_else(|_| panic!("replay with WORLD=N, N one of [{seed}]"));
-        lossy_restarts += world.losses.values().map(losses::LossOracle::lossy_restarts).sum::<usize>();
-    }
-    println!("{lossy_restarts} restarts lost data");
-    assert!(lossy_restarts >= seeds.count() / 2, "too few restarts lost data to test anything");
+        [simulate(world).losses.values().map(losses::LossOracle::lossy_restarts).sum::<usize>() as u64]
+    });
 }

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use kv_core::control::{Completion, ExportReport, ImportReport, NodeState};
-use kv_core::id::NodeId;
-use kv_core::owners::leftovers;
-use kv_core::progress::Progress;
-use kv_core::shard::Transfer;
-use kv_core::slot::{Slot, SlotSet};
+use kv_protocol::control::{Completion, ExportReport, ImportReport, NodeState};
+use kv_protocol::owners::leftovers;
+use kv_protocol::shard::Transfer;
+use kv_types::id::NodeId;
+use kv_types::progress::Progress;
+use kv_types::slot::{Slot, SlotSet};
 
 use crate::data::{Entry, Key, occupied_slots};
 use crate::node::Node;
@@ -219,7 +219,7 @@ impl Node {
         let Some(config) = &self.config else { return };
         let own = !config.slots.is_disjoint(slots)
             || config.given.iter().any(|given| !given.slots.is_disjoint(slots));
-        let shards = kv_core::owners::known_shards(self.config.as_ref(), self.map.as_ref());
+        let shards = kv_protocol::owners::known_shards(self.config.as_ref(), self.map.as_ref());
         let source = shards.into_iter().find(|config| config.shard == from).map(|config| config.master);
         let Some(source) = source.filter(|_| !own) else { return };
         if let Some(import) = &self.moves.import

@@ -1,6 +1,7 @@
 //! Simulates the connections between source and target masters during slot migration.
 
 use crate::moves::Stage;
+use crate::network::Channel;
 use crate::world::World;
 
 impl World {
@@ -15,7 +16,7 @@ impl World {
             let (stage, source, number) = (import.stage, import.source, import.number);
             let source = self.index(source).filter(|j| *j != i);
             match stage {
-                Stage::Connecting => self.connect(i, source),
+                Stage::Connecting => self.request_export(i, source),
                 Stage::Streaming => self.transport(i, source, number),
                 Stage::Clearing | Stage::Over => {}
             }
@@ -24,9 +25,9 @@ impl World {
     }
 
     /// Asks the source master to export slots.
-    fn connect(&mut self, i: usize, source: Option<usize>) {
+    fn request_export(&mut self, i: usize, source: Option<usize>) {
         let now = self.now;
-        let Some(j) = source.filter(|j| self.connected(i, *j)) else {
+        let Some(j) = source.filter(|j| self.handshake(i, *j, Channel::Migration)) else {
             if self.one_in(10) {
                 self.nodes[i].fail_import("the source does not answer", now);
             }
@@ -50,7 +51,7 @@ impl World {
         let source = source.filter(|j| feeding(self, j));
         let (now, most) = (self.now, self.rng.usize(0..8));
         match source {
-            Some(j) if self.connected(i, j) => {
+            Some(j) if self.round_trip(i, j, Channel::Migration) => {
                 let [target, source] = self.nodes.get_disjoint_mut([i, j]).expect("two nodes");
                 let (Some(import), Some(export)) = (&mut target.moves.import, &mut source.moves.export)
                 else {

@@ -1,46 +1,41 @@
-//! A model of a node's shard and slot state: promises, config, replication stream, lease and acknowledgments.
-//! Decisions are delegated to production code.
+//! A simulated node process. It stores state and passes events to `kv_consensus`, which makes the decisions. The
+//! methods correspond to `server/shard/{lease,role}.rs` in the node.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
-use kv_core::control::{Consent, DataState, Durability, Link, LinkState, NodeReport, NodeState};
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::lease;
-use kv_core::load::SlotLoads;
-use kv_core::owners::{Owners, check_transfers};
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::{ClusterMap, Role, ShardConfig};
-use kv_core::slot::SlotSet;
-use kv_core::standing::{Standing, Unaccepted};
-use kv_core::terms::{Predecessor, Term, TermHistory};
+use kv_consensus::{
+    Consensus, Context, Durability, Freshness, HeartbeatState, PollBackoff, PollTargets, Proposal, Stream,
+};
+use kv_protocol::control::{Consent, DataState, Link, LinkState, NodeReport, NodeState};
+use kv_protocol::owners::{Owners, check_transfers};
+use kv_protocol::shard::{ClusterMap, Role, ShardConfig};
+use kv_protocol::standing::{Promise, Standing, Unaccepted};
+use kv_protocol::terms::{Predecessor, Term, TermHistory};
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::load::SlotLoads;
+use kv_types::slot::SlotSet;
 
+use crate::calls::{Election, Prober};
+use crate::clients::Waiting;
 use crate::data::{Data, Entry, loads};
 use crate::moves::Moves;
+use crate::network::{Channel, Process};
 use crate::reads::Read;
+use crate::replication::{Feed, Inbound};
+
+/// `kv-busy-after`: how long heartbeats vouch for a busy data thread.
+pub const BUSY_AFTER_MS: u64 = 4000;
 
 /// A node's shard index and ordinal.
 pub type Place = (u16, u16);
 
-/// A write awaiting acknowledgment.
-#[derive(Clone, Copy, Debug)]
-pub struct Waiting {
-    pub entry: Entry,
-    /// The stream length including this write.
-    pub offset: usize,
-    /// When the client sent the write.
-    pub since: u64,
-}
-
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Node {
     pub name: String,
     pub shard: u16,
     pub ordinal: u16,
     pub id: NodeId,
     pub running: bool,
-    /// The process is frozen (SIGSTOP) until this time.
-    pub frozen_until: u64,
     pub life: u32,
     /// The node was asked to shut down, and will exit soon.
     pub leaving: bool,
@@ -50,6 +45,17 @@ pub struct Node {
     pub storage: u32,
     /// Whether the volume is deleted when the node has stopped.
     pub discards_volume: bool,
+    // Faults.
+    /// The process is frozen (SIGSTOP) until this time.
+    pub frozen_until: u64,
+    /// The data thread is occupied until this time, while the other threads run.
+    pub busy_until: u64,
+    /// Heartbeats report the occupied data thread as alive until this time.
+    pub alive_until: u64,
+    /// The process is short of CPU time, so each event loop iteration takes up to this long.
+    pub slow_ms: u64,
+    /// How long an fsync takes.
+    pub disk_ms: u64,
     /// The disk is full.
     pub full: bool,
     // Persistent state.
@@ -60,41 +66,37 @@ pub struct Node {
     /// How much of the stream survives a crash.
     pub synced: usize,
     pub terms: TermHistory,
-    // Volatile state.
+    // The production state machines.
+    pub consensus: Consensus,
+    pub heartbeats: HeartbeatState,
+    pub durability: Durability,
+    pub freshness: Freshness,
+    // Threads and connections.
+    pub targets: Option<PollTargets>,
+    pub probers: Vec<Prober>,
+    pub election: Option<Election>,
+    /// The upstream that the node replicates from, or tries to.
+    pub parent: Option<NodeId>,
+    pub inbound: Option<Inbound>,
+    pub feeds: Vec<Feed>,
+    // Other volatile state.
     /// The term in which this process is the master.
     pub term: Option<Term>,
     pub data: Data,
     pub worth: DataState,
     pub owners: Owners,
     pub map_digest: String,
-    pub replid: u64,
-    pub previous: Option<(u64, usize)>,
+    pub replid: String,
+    pub previous: Option<(String, u64)>,
     pub confirmed: bool,
-    pub streaming: bool,
-    /// When replication resumed after a restart. Set while the node may still lack writes that it
-    /// acknowledged before the restart.
-    pub catching_up: Option<u64>,
     pub paused_until: u64,
     pub started: u64,
-    /// When the master last probed this node. The probe renews the lease that this node grants.
-    pub heard_master: u64,
-    /// When this node sent the last probe that the master answered. This grants no lease.
-    pub master_answered: u64,
-    pub granted: BTreeMap<NodeId, u64>,
-    pub witness: Option<u64>,
-    pub acked: BTreeMap<NodeId, (usize, Epoch)>,
-    pub durable: usize,
-    pub settle_at: usize,
-    /// SemiSync has timed out, so replies no longer wait for replicas.
-    pub degraded: bool,
-    pub barrier: usize,
+    /// When the event loop last ran.
+    pub ticked: u64,
     /// The stream length before a crash. Reset once the node has caught up.
     pub forgot: usize,
     pub waiting: Vec<Waiting>,
     pub reads: Vec<Read>,
-    pub propose_at: u64,
-    /// When a user asked this node to become the master.
-    pub asked_at: Option<u64>,
     pub moves: Moves,
     /// The per-slot load that the node reports for its shard.
     pub loads: SlotLoads,
@@ -102,15 +104,15 @@ pub struct Node {
 
 impl fmt::Display for Node {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, id, promised, renewing, worth, replid, streaming, synced, .. } = self;
+        let Self { name, id, promised, renewing, worth, replid, synced, .. } = self;
         let (state, epoch, length) = (self.state(), self.epoch(), self.data.len());
         let id = &id.to_string()[..6];
         write!(
             f,
             "{name} {id} {state:?} {epoch}/{promised} renewing={renewing} {worth:?} {replid}:{length}"
         )?;
-        write!(f, " of {} synced={synced} streaming={streaming}", self.data.write_epoch)?;
-        write!(f, " running={} frozen={}", self.running, self.frozen_until)?;
+        write!(f, " of {} synced={synced} streaming={}", self.data.write_epoch, self.inbound.is_some())?;
+        write!(f, " running={} frozen={} busy={}", self.running, self.frozen_until, self.busy_until)?;
         write!(f, " leaving={} template={} full={}", self.leaving, self.template, self.full)?;
         if let Some(config) = &self.config {
             let (slots, left) = (&config.slots, &config.left);
@@ -129,47 +131,11 @@ impl Node {
             ordinal,
             id,
             running: true,
-            frozen_until: 0,
-            life: 0,
-            leaving: false,
-            template: 0,
-            storage: 0,
-            discards_volume: false,
-            full: false,
-            promised: Epoch(0),
-            renewing: false,
-            config: None,
-            map: None,
-            synced: 0,
-            terms: TermHistory::default(),
-            term: None,
-            data: Data::default(),
-            worth: DataState::Empty,
-            owners: Owners::default(),
-            map_digest: String::new(),
-            replid: 0,
-            previous: None,
-            confirmed: false,
-            streaming: false,
-            catching_up: None,
-            paused_until: 0,
+            consensus: Consensus::new(now),
+            replid: id.to_string()[..6].to_owned(),
             started: now,
-            heard_master: now,
-            master_answered: now,
-            granted: BTreeMap::new(),
-            witness: None,
-            acked: BTreeMap::new(),
-            durable: 0,
-            settle_at: 0,
-            degraded: false,
-            barrier: 0,
-            forgot: 0,
-            waiting: Vec::new(),
-            reads: Vec::new(),
-            propose_at: 0,
-            asked_at: None,
-            moves: Moves::default(),
-            loads: SlotLoads::default(),
+            ticked: now,
+            ..Self::default()
         }
     }
 
@@ -177,33 +143,68 @@ impl Node {
         (self.shard, self.ordinal)
     }
 
-    pub fn asked_to_lead(&self, now: u64) -> bool {
-        self.asked_at.is_some_and(|at| now - at < 5000) && self.state() == NodeState::Replica
+    pub fn process(&self) -> Process {
+        (self.id, self.life)
     }
 
-    fn standing(&self) -> Standing<'_> {
+    pub fn standing(&self) -> Standing<'_> {
         let Self { id, promised, renewing, confirmed, .. } = *self;
         Standing { id, promised, renewing, config: self.config.as_ref(), confirmed }
+    }
+
+    pub fn context(&self, now: u64) -> Context<'_> {
+        let stream =
+            self.inbound.as_ref().map(|inbound| Stream { parent: self.parent, heard: inbound.heard });
+        Context { now, standing: self.standing(), stream, heartbeats: &self.heartbeats }
+    }
+
+    /// Passes an event to the node's state machine.
+    pub fn step<T>(&mut self, now: u64, event: impl FnOnce(&mut Consensus, Context<'_>) -> T) -> T {
+        let mut consensus = std::mem::take(&mut self.consensus);
+        let result = event(&mut consensus, self.context(now));
+        self.consensus = consensus;
+        result
     }
 
     pub fn epoch(&self) -> Epoch {
         self.standing().epoch()
     }
 
-    pub fn role(&self) -> Option<Role> {
-        self.standing().role()
-    }
-
     pub fn state(&self) -> NodeState {
         self.standing().state()
     }
 
-    pub fn parent(&self) -> Option<NodeId> {
-        self.config.as_ref()?.member(self.id)?.parent
+    pub fn holds_lease(&self, now: u64) -> bool {
+        self.state() == NodeState::Master && self.consensus.lease.is_held(self.context(now))
     }
 
-    pub fn acts(&self, now: u64) -> bool {
+    /// Whether the threads other than the data thread run.
+    pub fn runs(&self, now: u64) -> bool {
         self.running && self.frozen_until <= now
+    }
+
+    /// Whether the data thread handles events.
+    pub fn acts(&self, now: u64) -> bool {
+        self.runs(now) && self.busy_until <= now
+    }
+
+    /// What heartbeats say about the data thread.
+    pub fn is_alive(&self, now: u64) -> bool {
+        self.busy_until <= now || now < self.alive_until
+    }
+
+    pub fn busy_ms(&self, now: u64) -> u64 {
+        self.busy_until.saturating_sub(now)
+    }
+
+    /// Occupies the data thread with computation.
+    pub fn compute(&mut self, now: u64, duration: u64) {
+        (self.busy_until, self.alive_until) = (now + duration, now + BUSY_AFTER_MS);
+    }
+
+    /// Blocks the data thread for the duration of an fsync.
+    pub fn wait_for_disk(&mut self, now: u64) {
+        (self.busy_until, self.alive_until) = (self.busy_until.max(now + self.disk_ms), 0);
     }
 
     /// Simulates a crash, which loses all unsynced writes.
@@ -211,70 +212,127 @@ impl Node {
         self.running = false;
         self.forgot = self.forgot.max(self.data.len());
         self.data.cut(self.synced);
-        self.waiting.clear();
-        self.moves = Moves::default();
+        self.drop_replies();
+        (self.inbound, self.feeds, self.moves) = Default::default();
     }
 
-    pub fn start(&mut self, now: u64, history: u64) {
+    /// Starts a new process, whose replication history `replid` branches off the one in the files.
+    pub fn start(&mut self, now: u64, replid: String) {
+        let length = self.data.len();
         *self = Self {
             life: self.life + 1,
             template: self.template,
             storage: self.storage,
             full: self.full,
+            disk_ms: self.disk_ms,
             promised: self.promised,
             renewing: self.renewing,
             config: self.config.take(),
             map: self.map.take(),
             terms: std::mem::take(&mut self.terms),
-            synced: self.data.len(),
+            synced: length,
             loads: std::mem::take(&mut self.loads),
             forgot: self.forgot,
-            worth: if self.data.len() == 0 { DataState::Empty } else { DataState::Restored },
+            worth: if length == 0 { DataState::Empty } else { DataState::Restored },
             data: std::mem::take(&mut self.data),
-            replid: history,
+            previous: (length > 0).then(|| (self.replid.clone(), length as u64)),
+            replid,
             ..Self::new(self.place(), self.id, now)
         };
         self.owners = Owners::of(self.config.as_ref(), self.map.as_ref());
         if let Some(promise) = self.standing().restart(self.ordinal) {
             (self.promised, self.renewing) = (promise.epoch, promise.renewing);
         }
-    }
-
-    /// Whether the node has granted its master an unexpired lease, or is a master that holds one.
-    pub fn bound(&self, now: u64) -> bool {
-        let Some(config) = &self.config else { return false };
-        match self.state() {
-            NodeState::Master => self.holds_lease(now),
-            NodeState::Fenced if self.role() != Some(Role::Replica) => false,
-            NodeState::Replica | NodeState::Fenced => {
-                now.saturating_sub(self.heard_master) < config.failover.lease_ms
-            }
-            NodeState::Joining | NodeState::Blank => false,
+        if self.standing().role() == Some(Role::Replica) {
+            self.follow();
         }
+        self.update_threads(now);
     }
 
-    pub fn holds_lease(&self, now: u64) -> bool {
-        let Some(config) = &self.config else { return false };
-        now < lease::until(config, self.id, |id| self.granted.get(&id).copied(), self.witness)
-    }
-
-    pub fn prepare(&mut self, epoch: Epoch, consent: Consent, now: u64) {
-        let sticky = consent == Consent::IfSilent && epoch > self.promised && self.bound(now);
-        let renewal = self.config.as_ref().is_some_and(|config| consent.renews(config.epoch));
-        let Ok(Some(promise)) = self.standing().promise(epoch, renewal) else { return };
-        if sticky || self.full {
-            return;
+    /// Tells the polling and heartbeat threads about a new promise or configuration.
+    fn update_threads(&mut self, now: u64) {
+        let mut heartbeats = std::mem::take(&mut self.heartbeats);
+        heartbeats.publish(self.standing());
+        self.heartbeats = heartbeats;
+        let targets = PollTargets::of(self.standing());
+        let Some(targets) = targets.filter(|targets| self.targets.as_ref() != Some(targets)) else { return };
+        self.consensus.peers.retain(&targets.peers);
+        self.heartbeats.retain(|id| targets.peers.contains(id));
+        let old = std::mem::take(&mut self.probers);
+        for (&peer, channel) in
+            targets.peers.iter().flat_map(|id| [(id, Channel::Poll), (id, Channel::Heartbeat)])
+        {
+            let is_waiting =
+                old.iter().any(|old| (old.peer, old.channel) == (peer, channel) && old.is_waiting);
+            self.probers.push(Prober {
+                peer,
+                channel,
+                due: now,
+                is_waiting,
+                backoff: PollBackoff::default(),
+            });
         }
-        (self.promised, self.renewing) = (promise.epoch, promise.renewing);
-        if self.state() == NodeState::Fenced {
-            self.waiting.clear();
-            self.streaming = false;
+        self.targets = Some(targets);
+    }
+
+    /// Runs the periodic tasks. Returns a proposal if an election is due.
+    pub fn cron(&mut self, now: u64) -> Option<Proposal> {
+        let (mut consensus, cx) = (std::mem::take(&mut self.consensus), self.context(now));
+        let known = self.map.iter().flat_map(|map| &map.shards).filter(|config| config.shard == self.shard);
+        let newest = self.config.iter().chain(known).max_by_key(|config| config.epoch);
+        consensus.lease.tick(cx);
+        consensus.peers.observe(cx, newest, consensus.lease.is_isolated(), 300);
+        if let Some(config) = newest {
+            let members: Vec<_> = config.members.iter().map(|member| member.id).collect();
+            consensus.peers.judge(config, &members, now);
+        }
+        let proposal = consensus.propose(cx, newest);
+        self.consensus = consensus;
+        proposal
+    }
+
+    /// Fails the held replies, whose clients learn that the outcome is unknown.
+    fn drop_replies(&mut self) {
+        self.waiting.clear();
+        self.reads.clear();
+    }
+
+    /// Persists a promise. Returns false if the disk is full.
+    fn store_promise(&mut self, promise: Promise, now: u64) -> bool {
+        if !self.full {
+            (self.promised, self.renewing) = (promise.epoch, promise.renewing);
+            self.wait_for_disk(now);
+            self.update_threads(now);
+        }
+        !self.full
+    }
+
+    /// `KV PREPARE`. Returns whether the node has promised the epoch.
+    pub fn prepare(&mut self, epoch: Epoch, consent: Consent, now: u64) -> bool {
+        let Ok(renewal) = self.consensus.vote(self.context(now), epoch, consent) else { return false };
+        let Ok(promise) = self.standing().promise(epoch, renewal) else { return false };
+        if promise.is_some_and(|promise| !self.store_promise(promise, now)) {
+            return false;
+        }
+        if self.standing().is_fenced() {
+            self.drop_replies();
+            self.inbound = None;
             self.settle_moves(now);
         }
+        true
     }
 
-    /// Returns whether the config was accepted.
-    pub fn accept(&mut self, config: &ShardConfig, now: u64, history: u64) -> bool {
+    /// `KV PAUSE`. Returns whether the node is the master of `epoch`.
+    pub fn pause(&mut self, epoch: Epoch, until: u64) -> bool {
+        let serves = self.state() == NodeState::Master && self.epoch() == epoch;
+        if serves {
+            self.paused_until = until;
+        }
+        serves
+    }
+
+    /// `KV ACCEPT`. Returns whether the config was accepted. A promoted replica starts the history `replid`.
+    pub fn accept(&mut self, config: &ShardConfig, now: u64, replid: String) -> bool {
         let was_master = self.state() == NodeState::Master;
         if let Some(present) = self
             .config
@@ -291,55 +349,52 @@ impl Node {
         match self.standing().accept(config) {
             Ok(false) => return true,
             Ok(true) if !self.full => {}
-            Err(Unaccepted::Unasked(promise)) if !self.full => {
-                (self.promised, self.renewing) = (promise.epoch, promise.renewing);
+            Err(Unaccepted::Unasked(promise)) => {
+                self.store_promise(promise, now);
                 return false;
             }
             _ => return false,
         }
         let before = self.config.replace(config.clone());
+        self.confirmed = true;
+        self.store_promise(Promise { epoch: config.epoch, renewing: false }, now);
         if before.as_ref().is_none_or(|old| (&old.slots, &old.given) != (&config.slots, &config.given)) {
             let given = config.given.iter().map(|given| &given.slots);
             self.loads = loads(&given.fold(config.slots.clone(), SlotSet::union));
         }
-        self.promised = config.epoch;
-        self.renewing = false;
-        self.confirmed = true;
-        self.paused_until = 0;
-        self.record_term_change(was_master, before.as_ref().map(Predecessor::of), now);
         self.owners = Owners::of(self.config.as_ref(), self.map.as_ref());
-        let same_voters = before.as_ref().is_some_and(|old| {
-            old.electorates().collect::<Vec<_>>() == config.electorates().collect::<Vec<_>>()
-        });
-        if before.as_ref().map(|old| old.master) != Some(config.master) {
-            self.streaming = false;
+        if before.as_ref().is_some_and(|old| old.master != config.master) {
+            self.inbound = None;
+            self.consensus.candidacy.on_new_master(now);
         }
-        if !was_master || before.map(|old| old.failover) != Some(config.failover) {
-            self.granted.clear();
-            self.witness = None;
-        }
-        if self.role() == Some(Role::Master) {
-            if !was_master {
-                self.forgot = 0;
-                self.previous = Some((self.replid, self.data.len()));
-                self.replid = history;
-                self.worth = DataState::Live;
-                self.catching_up = None;
-                self.acked.clear();
-                self.degraded = false;
-            }
-            self.data.push(Entry::Barrier(config.epoch));
-            self.barrier = self.data.len();
-        } else {
-            self.heard_master = now;
-            self.waiting.clear();
-        }
-        if !(was_master && same_voters) {
-            self.settle_at = self.data.len();
-            self.durable = 0;
-        }
+        self.record_term_change(was_master, before.as_ref().map(Predecessor::of), now);
+        self.take_role(was_master, replid);
+        self.step(now, |consensus, cx| consensus.on_config(cx, was_master, before.map(|old| old.failover)));
         self.settle_moves(now);
         true
+    }
+
+    fn take_role(&mut self, was_master: bool, replid: String) {
+        match self.standing().role() {
+            Some(Role::Master) => {
+                if self.parent.take().is_some() {
+                    self.branch(replid, self.data.len() as u64);
+                }
+                (self.inbound, self.worth, self.forgot) = (None, DataState::Live, 0);
+                self.data.push(Entry::Barrier(self.epoch()));
+                self.durability.on_barrier(self.epoch(), self.data.len() as u64);
+            }
+            Some(Role::Replica) => self.follow(),
+            None => (self.parent, self.inbound) = (None, None),
+        }
+        let (mut feeds, mut durability) =
+            (std::mem::take(&mut self.feeds), std::mem::take(&mut self.durability));
+        feeds.retain(|feed| self.is_parent_of(feed.ack.node));
+        durability.on_config(self.standing(), self.data.len() as u64, was_master);
+        (self.feeds, self.durability, self.paused_until) = (feeds, durability, 0);
+        if self.state() != NodeState::Master {
+            self.drop_replies();
+        }
     }
 
     /// Applies a cluster map, keeping the newest config of each shard.
@@ -354,140 +409,37 @@ impl Node {
         self.settle_moves(now);
     }
 
-    /// Replicates up to `most` entries from a reachable upstream, and acknowledges the new offset.
-    pub fn follow(&mut self, parent: &mut Self, most: usize, now: u64) {
-        let feeds = matches!(parent.state(), NodeState::Master | NodeState::Replica)
-            && parent.worth == DataState::Live
-            && (parent.state() == NodeState::Master || parent.streaming);
-        // A replica sends its epoch when it attaches. An upstream rejects it if the upstream is behind, or is
-        // configured to serve other replicas.
-        if self.state() != NodeState::Replica || !feeds || parent.epoch() < self.epoch() {
-            self.streaming = false;
-            return;
-        }
-        // A node that starts a new replication history disconnects its replicas.
-        if !self.streaming || self.replid != parent.replid {
-            self.attach(parent, now);
-        }
-        let from = self.data.len().min(parent.data.len());
-        let to = (from + most).min(parent.data.len());
-        parent.data.log[from..to].iter().for_each(|entry| self.data.push(*entry));
-        if parent.state() == NodeState::Master {
-            if self.data.len() == parent.data.len() {
-                self.forgot = 0;
-            }
-            parent.acked.insert(self.id, (self.data.len(), self.epoch()));
-        }
-    }
-
-    fn attach(&mut self, parent: &Self, now: u64) {
-        let own = self.data.len();
-        let same_past = match parent.previous {
-            _ if self.replid == parent.replid => true,
-            Some((replid, switch)) => replid == self.replid && own <= switch,
-            None => false,
-        };
-        let is_relay = parent.state() == NodeState::Replica;
-        if same_past && is_relay && own > parent.data.len() {
-            // The upstream will catch up shortly.
-            self.streaming = false;
-            return;
-        }
-        if same_past && own <= parent.data.len() && self.worth >= DataState::Restored {
-            let same = self.data.log[..] == parent.data.log[..own];
-            assert!(same, "{} goes on at {} with another past", self.name, parent.name);
-            if self.worth == DataState::Restored {
-                self.catching_up = Some(now);
-            }
-        } else {
-            self.data = parent.data.clone();
-            self.worth = DataState::Live;
-            self.catching_up = None;
-        }
-        if self.replid != parent.replid {
-            self.previous = parent.previous.filter(|(id, _)| *id == self.replid);
-            self.replid = parent.replid;
-        }
-        self.streaming = true;
-    }
-
-    /// Handles the stream position that the master reported in reply to a probe sent at `asked`.
-    pub fn note_caught_up(&mut self, (replid, offset): (u64, usize), asked: u64) {
-        let since = self.catching_up.filter(|since| asked >= *since && self.streaming);
-        if since.is_some() && replid == self.replid && self.data.len() >= offset {
-            self.catching_up = None;
-            self.worth = DataState::Live;
-        }
-    }
-
-    /// Returns the pending writes that this master may acknowledge now.
-    pub fn acknowledge(&mut self, now: u64) -> Vec<Waiting> {
-        let Some(config) = self.config.as_ref().filter(|_| self.state() == NodeState::Master) else {
-            return Vec::new();
-        };
-        let holds_replies = config.holds_replies();
-        let held = |id: NodeId| match self.acked.get(&id) {
-            _ if id == self.id => Some(self.data.len() as u64),
-            Some((offset, epoch)) if *epoch == config.epoch => Some(*offset as u64),
-            _ => None,
-        };
-        let reached = Some(config.durable(held) as usize).filter(|reached| *reached >= self.barrier);
-        self.durable = self.durable.max(reached.unwrap_or(0));
-        // Clients are told that the outcome of these writes is unknown.
-        if let Acknowledge::Quorum { timeout_ms, .. } = config.acknowledge {
-            self.waiting.retain(|write| now - write.since < timeout_ms);
-        }
-        if !self.holds_lease(now) {
-            return Vec::new();
-        }
-        if let Acknowledge::SemiSync { timeout_ms, .. } = config.acknowledge {
-            let is_late = |write: &Waiting| write.offset > self.durable && now - write.since >= timeout_ms;
-            let recovers = self.durable == self.data.len();
-            self.degraded = !recovers && (self.degraded || self.waiting.iter().any(is_late));
-        } else {
-            self.degraded = false;
-        }
-        let durable = if holds_replies && !self.degraded { self.durable } else { self.data.len() };
-        let (done, waiting) = self.waiting.iter().partition(|write| write.offset <= durable);
-        self.waiting = waiting;
-        done
-    }
-
+    /// The node's report, without the slot loads that only the operator reads.
     pub fn report(&self, uid: &ClusterUid, now: u64) -> NodeReport {
-        let state = if self.streaming { LinkState::Streaming } else { LinkState::Connecting };
-        let link = Link { parent: self.parent(), state, silent_ms: 0 };
-        let master = self.state() == NodeState::Master;
-        let holds = self.config.as_ref().is_some_and(ShardConfig::holds_replies);
+        let state = if self.inbound.is_some() { LinkState::Streaming } else { LinkState::Connecting };
+        let cx = self.context(now);
+        let requested = self.consensus.candidacy.requested(cx);
         NodeReport {
             run_id: self.life.to_string(),
             promised: self.promised,
             renewing: self.renewing,
             config: self.config.clone(),
             state: self.state(),
-            link: (self.state() == NodeState::Replica).then_some(link),
-            replid: self.replid.to_string(),
+            link: self.parent.map(|_| Link { parent: self.parent, state, silent_ms: 0 }),
+            replid: self.replid.clone(),
             offset: self.data.len() as u64,
             data: self.worth,
             write_epoch: self.data.write_epoch,
             keys: self.data.keys.len() as u64,
             paused: self.paused_until > now,
             leaving: self.leaving,
-            asked_to_lead: self.asked_to_lead(now),
+            asked_to_lead: requested == Some(Role::Replica),
+            asked_to_yield: requested == Some(Role::Master),
             map_digest: self.map_digest.clone(),
             uptime_ms: now - self.started,
             disk_error: self.full.then(|| "full".to_owned()),
             clock_ms: now,
-            bound: self.bound(now),
-            isolated: master && !self.holds_lease(now),
-            durability: (master && holds).then_some(Durability {
-                durable: self.durable as u64,
-                settled: self.durable >= self.settle_at,
-                degraded: self.degraded,
-            }),
+            bound: self.consensus.bound(cx).is_some(),
+            isolated: self.consensus.lease.is_isolated(),
+            peers: self.consensus.peers.opinions(cx.standing),
+            durability: self.durability.report(cx.standing),
             export: self.export_report(),
             import: self.import_report(),
-            loads: master.then(|| self.loads.clone()),
-            commands: master.then(|| self.loads.clone()),
             ..NodeReport::blank(self.id, self.name.clone(), uid.clone(), self.shard)
         }
     }

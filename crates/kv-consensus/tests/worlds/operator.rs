@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::control::{Consent, NodeReport};
-use kv_core::id::NodeId;
-use kv_core::plan::check::check_plan;
-use kv_core::plan::{
+use kv_plan::check::check_plan;
+use kv_plan::restarts::RestartMonitor;
+use kv_plan::spec::Replacements;
+use kv_plan::{
     Action, NodeObserved, Observed, Presence, ShardObserved, ShardPlan, Site, Step, Template, Vote,
     plan_cluster,
 };
-use kv_core::shard::{ClusterMap, ShardConfig};
-use kv_core::sizing::volume::Replacements;
-use kv_core::terms::{RestartMonitor, TermHistory};
+use kv_protocol::control::{Consent, NodeReport, NodeState};
+use kv_protocol::shard::{ClusterMap, ShardConfig};
+use kv_protocol::terms::TermHistory;
+use kv_types::id::{Epoch, NodeId};
 
 use crate::node::{Node, Place};
 use crate::world::{World, say};
@@ -101,7 +102,7 @@ impl World {
             match late.what {
                 Message::Step(step) => {
                     say!(self, "late: {step:?}");
-                    self.execute(&step, None);
+                    self.execute(&step);
                 }
                 Message::Map(targets, map, digest) => self.tell_map(&targets, &map, &digest),
             }
@@ -219,12 +220,14 @@ impl World {
                 *heard = Heard { granted: std::mem::take(&mut heard.granted), ..fresh() };
             }
             if reached {
-                heard.report = Some(node.report(&self.uid, self.now));
+                let loads = (node.state() == NodeState::Master).then(|| node.loads.clone());
+                heard.report =
+                    Some(NodeReport { commands: loads.clone(), loads, ..node.report(&self.uid, self.now) });
                 heard.terms.clone_from(&node.terms);
                 heard.at = self.now;
                 heard.first = heard.first.min(self.now);
             }
-            if reached && node.streaming {
+            if reached && node.inbound.is_some() {
                 operator.steady.entry(node.place()).or_insert(self.now);
             } else {
                 operator.steady.remove(&node.place());
@@ -310,7 +313,7 @@ impl World {
         let Some(heard) = operator.heard.get_mut(&self.nodes[i].place()) else { return };
         let Some(report) = heard.report.as_ref().filter(|report| report.id == config.master) else { return };
         heard.granted.insert(config.master, heard.at);
-        let same = report.run_id == self.nodes[i].life.to_string() && self.nodes[i].epoch() == config.epoch;
+        let same = report.run_id == self.nodes[i].life.to_string();
         // A lease granted by a replaced operator starts no later than its replacement.
         let latest = operator.replaced.map_or(u64::MAX, |(since, _)| since);
         if heard.first > latest {
@@ -318,8 +321,7 @@ impl World {
         }
         let clock = report.clock_ms.min(latest);
         if same && self.operator_reaches(i) {
-            let node = &mut self.nodes[i];
-            node.witness = node.witness.max(Some(clock));
+            self.nodes[i].step(self.now, |consensus, cx| consensus.lease.on_witness(cx, config.epoch, clock));
         }
     }
 
@@ -348,7 +350,7 @@ impl World {
         {
             node.discards_volume |= self.spec.volumes.outdated.contains(name);
         }
-        self.execute(&shard.step, None);
+        self.execute(&shard.step);
     }
 
     fn be_late(&mut self, what: Message) {
@@ -368,46 +370,46 @@ impl World {
 
     fn tell_map(&mut self, targets: &[NodeId], map: &ClusterMap, digest: &str) {
         for id in targets {
-            if let Some(i) = self.delivered(*id, None) {
+            if let Some(i) = self.delivered(*id) {
                 let now = self.now;
                 self.nodes[i].take_map(map, digest, now);
             }
         }
     }
 
-    /// Executes a step, subject to message loss. `by` is the sending node, or `None` for an operator.
-    pub fn execute(&mut self, step: &Step, by: Option<usize>) {
+    /// Executes a step, subject to message loss.
+    fn execute(&mut self, step: &Step) {
         let Step::Do(action, _) = step else { return };
         match action {
             Action::Prepare { epoch, nodes, consent } => {
                 for id in nodes {
-                    if let Some(j) = self.delivered(*id, by) {
-                        self.nodes[j].prepare(*epoch, *consent, self.now);
+                    if let Some(j) = self.delivered(*id) {
+                        self.prepare(j, *epoch, *consent);
                     }
                 }
             }
             Action::Accept { config, first, then } => {
-                if self.accept(config, *first, by) {
-                    let ends = by.is_none() && self.ends_midway();
+                if self.send_config(config, *first) {
+                    let ends = self.ends_midway();
                     for id in then {
                         if !ends || self.rng.bool() {
-                            self.accept(config, *id, by);
+                            self.send_config(config, *id);
                         }
                     }
                 }
             }
             Action::Pause { master, epoch, milliseconds, .. } => {
-                if let Some(j) = self.serving(*master, *epoch, by) {
-                    self.nodes[j].paused_until = self.now + milliseconds;
+                if let Some(j) = self.delivered(*master) {
+                    self.nodes[j].pause(*epoch, self.now + milliseconds);
                 }
             }
             Action::Import { master, epoch, from, slots } => {
-                if let Some(j) = self.serving(*master, *epoch, by) {
+                if let Some(j) = self.serving(*master, *epoch) {
                     self.nodes[j].begin_import(*from, slots, self.now);
                 }
             }
             Action::Hold { master, epoch, to, slots, milliseconds } => {
-                if let Some(j) = self.serving(*master, *epoch, by) {
+                if let Some(j) = self.serving(*master, *epoch) {
                     let id = self.new_number();
                     // Shorter pauses are more likely to expire before the step that depends on them.
                     let most = if self.faults { self.rng.u64(0..=*milliseconds) } else { *milliseconds };
@@ -436,37 +438,17 @@ impl World {
     }
 
     /// Returns the recipient's index if the message arrives and the node is the serving master in `epoch`.
-    fn serving(&mut self, id: NodeId, epoch: kv_core::id::Epoch, by: Option<usize>) -> Option<usize> {
-        let j = self.delivered(id, by)?;
-        let serves = self.nodes[j].state() == kv_core::control::NodeState::Master;
-        (serves && self.nodes[j].epoch() == epoch).then_some(j)
+    fn serving(&mut self, id: NodeId, epoch: Epoch) -> Option<usize> {
+        self.delivered(id)
+            .filter(|j| self.nodes[*j].state() == NodeState::Master && self.nodes[*j].epoch() == epoch)
     }
 
-    fn delivered(&mut self, id: NodeId, by: Option<usize>) -> Option<usize> {
-        let j = self.index(id)?;
-        let arrives = match by {
-            None => self.operator_reaches(j),
-            Some(i) => self.reaches(i, j) && self.nodes[j].acts(self.now),
-        };
-        arrives.then_some(j)
+    fn delivered(&mut self, id: NodeId) -> Option<usize> {
+        self.index(id).filter(|j| self.operator_reaches(*j))
     }
 
-    /// Sends a config to a node. Returns whether the sender learns that it was accepted.
-    fn accept(&mut self, config: &ShardConfig, id: NodeId, by: Option<usize>) -> bool {
-        let Some(j) = self.delivered(id, by) else { return false };
-        let history = self.new_number();
-        let accepted = self.nodes[j].accept(config, self.now, history);
-        self.losses.entry(config.shard).or_default().note_config(&self.nodes[j]);
-        let rivals = |node: &&Node| {
-            let other = node.config.as_ref().filter(|other| other.shard == config.shard);
-            other.is_some_and(|other| other.epoch == config.epoch && other != config)
-        };
-        let rival = accepted.then(|| self.nodes.iter().find(rivals)).flatten();
-        assert!(rival.is_none(), "two configs under epoch {}\n{}", config.epoch, self.history());
-        let told = match by {
-            None => !(self.faults && self.one_in(20)),
-            Some(i) => self.reaches(j, i),
-        };
-        accepted && told
+    /// Sends a config to a node. Returns whether the operator learns that it was accepted.
+    fn send_config(&mut self, config: &ShardConfig, id: NodeId) -> bool {
+        self.delivered(id).is_some_and(|j| self.accept(j, config)) && !(self.faults && self.one_in(20))
     }
 }

@@ -1,21 +1,31 @@
-//! The simulated environment: time, the network, background activity of the nodes, and the replies that
-//! clients received. All randomness derives from one seed.
+//! The simulated environment: time, the nodes' event loops, and the replies that clients
+//! received. All randomness derives from one seed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
-use kv_core::control::NodeState;
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::plan::{ShardPlan, Vote};
-use kv_core::shard::ShardConfig;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{ShardPlan, Vote};
+use kv_protocol::control::Consent;
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
 
+use crate::calls::Call;
 use crate::faults::Climate;
 use crate::ledger::Ledger;
 use crate::losses::LossOracle;
+use crate::network::Network;
 use crate::node::{Node, Place};
 use crate::operator::{Late, Operator};
 
 pub const TICK_MS: u64 = 50;
+
+/// Converts a simulated time. Only the differences between the results matter.
+pub fn instant(now: u64) -> Instant {
+    static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    *ORIGIN + Duration::from_millis(now)
+}
 
 /// Logs an event if tracing is enabled for this simulation.
 macro_rules! say {
@@ -39,8 +49,9 @@ pub struct World {
     pub rng: fastrand::Rng,
     pub uid: ClusterUid,
     pub now: u64,
-    /// Directed links that drop all messages.
-    pub cut: BTreeSet<(Place, Place)>,
+    pub network: Network,
+    /// Requests between nodes that are in progress.
+    pub calls: Vec<Call>,
     /// The running operators. The last is the leader; earlier ones may not have noticed yet that they were
     /// replaced.
     pub operators: Vec<Operator>,
@@ -94,7 +105,8 @@ impl World {
             rng,
             uid: ClusterUid("sim".into()),
             now: 10_000,
-            cut: BTreeSet::new(),
+            network: Network::default(),
+            calls: Vec::new(),
             operators: vec![Operator::new(0, BTreeSet::new())],
             operator_ends: false,
             unseen: BTreeSet::new(),
@@ -140,15 +152,63 @@ impl World {
         }
         self.provide();
         self.restart();
+        self.wake();
         self.read();
         self.write();
-        self.ping();
         self.replicate();
         self.move_slots();
-        self.acknowledge();
-        self.answer_reads();
-        self.propose();
-        self.operate()
+        self.exchange();
+        (0..self.nodes.len()).for_each(|i| self.maintain(i));
+        let is_settled = self.operate();
+        self.assert_one_lease();
+        is_settled
+    }
+
+    /// Starts an event loop iteration on every node whose data thread is free.
+    fn wake(&mut self) {
+        let now = self.now;
+        for node in self.nodes.iter_mut().filter(|node| node.acts(now)) {
+            let late_ms = (now - std::mem::replace(&mut node.ticked, now)).saturating_sub(TICK_MS);
+            if late_ms > 0 {
+                node.step(now, |consensus, cx| consensus.on_stall(cx, late_ms));
+            }
+        }
+    }
+
+    /// Ends a node's event loop iteration: sends replies and runs the periodic tasks.
+    fn maintain(&mut self, i: usize) {
+        let now = self.now;
+        if !self.nodes[i].acts(now) {
+            return;
+        }
+        self.nodes[i].expire(now);
+        self.send_replies(i);
+        let proposal = self.nodes[i].cron(now);
+        if let Some(proposal) = proposal {
+            self.start_election(i, proposal);
+        }
+        self.expire_replies(i);
+        self.losses.entry(self.nodes[i].shard).or_default().forget_if_empty(&self.nodes[i]);
+    }
+
+    /// Delivers `KV PREPARE`. Returns whether the node has promised the epoch.
+    pub fn prepare(&mut self, i: usize, epoch: Epoch, consent: Consent) -> bool {
+        self.send_replies(i);
+        self.nodes[i].prepare(epoch, consent, self.now)
+    }
+
+    /// Delivers `KV ACCEPT`. Returns whether the node has accepted the config.
+    pub fn accept(&mut self, i: usize, config: &ShardConfig) -> bool {
+        self.send_replies(i);
+        let replid = self.new_number().to_string();
+        let accepted = self.nodes[i].accept(config, self.now, replid);
+        self.losses.entry(config.shard).or_default().note_config(&self.nodes[i]);
+        let is_rival = |other: &ShardConfig| {
+            (other.shard, other.epoch) == (config.shard, config.epoch) && other != config
+        };
+        let has_rival = accepted && self.nodes.iter().filter_map(|node| node.config.as_ref()).any(is_rival);
+        assert!(!has_rival, "two configs under epoch {}\n{}", config.epoch, self.history());
+        accepted
     }
 
     fn restart(&mut self) {
@@ -164,92 +224,15 @@ impl World {
                 }
                 self.nodes[i].template = self.template;
             } else if !self.nodes[i].running && self.one_in(40) {
-                let history = self.new_number();
-                self.nodes[i].start(self.now, history);
+                say!(self, "{} starts", self.nodes[i].name);
+                let replid = self.new_number().to_string();
+                self.nodes[i].start(self.now, replid);
             }
         }
-    }
-
-    /// Whether a message from one node reaches another.
-    pub fn reaches(&mut self, from: usize, to: usize) -> bool {
-        let lost = self.faults && self.one_in(20);
-        let link = (self.nodes[from].place(), self.nodes[to].place());
-        from == to || (!lost && !self.cut.contains(&link))
-    }
-
-    /// Whether both nodes are running and can reach each other.
-    pub fn connected(&mut self, a: usize, b: usize) -> bool {
-        let act = self.nodes[a].acts(self.now) && self.nodes[b].acts(self.now);
-        act && self.reaches(a, b) && self.reaches(b, a)
     }
 
     pub fn index(&self, id: NodeId) -> Option<usize> {
         self.nodes.iter().position(|node| node.id == id)
-    }
-
-    /// The nodes in each shard probe each other, with simulated latency.
-    fn ping(&mut self) {
-        for i in 0..self.nodes.len() {
-            let config = self.nodes[i].config.as_ref().filter(|_| self.nodes[i].acts(self.now));
-            let Some(config) = config else { continue };
-            let voters: Vec<NodeId> = config.electorates().flat_map(|electorate| electorate.voters).collect();
-            let (master, epoch) = (config.master, config.epoch);
-            let others: Vec<usize> =
-                voters.into_iter().filter_map(|id| self.index(id)).filter(|j| *j != i).collect();
-            for j in others {
-                if !self.reaches(i, j) || !self.nodes[j].acts(self.now) {
-                    continue;
-                }
-                // Some replies are delayed. The lease still counts from when the probe was sent.
-                let slow = self.faults && self.one_in(8);
-                let asked = self.now - self.rng.u64(if slow { 49..600 } else { 20..49 });
-                let heard = self.rng.u64(asked..self.now);
-                let of_master = |other: &ShardConfig| other.master == master && other.epoch == epoch;
-                let same = self.nodes[j].config.as_ref().is_some_and(of_master)
-                    && (self.nodes[j].promised == epoch || self.nodes[j].renewing);
-                if same && master == self.nodes[i].id && self.nodes[i].state() != NodeState::Fenced {
-                    self.nodes[j].heard_master = self.nodes[j].heard_master.max(heard);
-                }
-                if same && self.reaches(j, i) {
-                    self.hear(i, j, asked);
-                }
-            }
-        }
-    }
-
-    /// Node `i` receives the reply to its probe from node `j`.
-    fn hear(&mut self, i: usize, j: usize, asked: u64) {
-        let [node, other] = self.nodes.get_disjoint_mut([i, j]).expect("two nodes");
-        let granted = node.granted.entry(other.id).or_default();
-        *granted = asked.max(*granted);
-        node.terms.merge(&other.terms);
-        if other.state() == NodeState::Master {
-            node.master_answered = node.master_answered.max(asked);
-            node.note_caught_up((other.replid, other.data.len()), asked);
-        }
-    }
-
-    pub fn replicate(&mut self) {
-        for i in 0..self.nodes.len() {
-            let parent = self.nodes[i].parent().and_then(|id| self.index(id));
-            let Some(p) = parent.filter(|p| *p != i && self.nodes[i].acts(self.now)) else { continue };
-            if !self.connected(i, p) {
-                // The connection may be merely slow, in which case it resumes later.
-                if self.one_in(3) || !self.nodes[p].running {
-                    self.nodes[i].streaming = false;
-                }
-                continue;
-            }
-            let most = self.rng.usize(0..8);
-            let [child, parent] = self.nodes.get_disjoint_mut([i, p]).expect("two nodes");
-            child.follow(parent, most, self.now);
-        }
-        for i in 0..self.nodes.len() {
-            // Without per-write fsync, sync occasionally, as with `appendfsync everysec`.
-            if self.nodes[i].running && (self.climate.syncs || self.one_in(20)) {
-                self.nodes[i].synced = self.nodes[i].data.len();
-            }
-        }
     }
 
     pub fn new_id(&mut self) -> NodeId {

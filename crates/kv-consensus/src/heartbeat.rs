@@ -1,0 +1,138 @@
+//! The leases that are granted and collected through heartbeats. See [`kv_protocol::heartbeat`].
+
+use std::collections::BTreeMap;
+
+use kv_protocol::heartbeat::{Busy, Heartbeat};
+use kv_protocol::standing::Standing;
+use kv_types::id::{Epoch, NodeId};
+
+use crate::voter::grantee;
+
+/// What is known about a peer from its heartbeat replies. Timestamps are the send times of the requests.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Heard {
+    /// When the peer was last seen alive.
+    pub alive: u64,
+    /// When the peer was last seen busy.
+    pub busy: Option<u64>,
+    /// Epoch and time of the last lease that the peer granted to this node.
+    pub granted: Option<(Epoch, u64)>,
+    /// The epoch and master in the peer's shard configuration.
+    config: Option<(Epoch, NodeId)>,
+}
+
+/// The state that the data thread shares with the heartbeat threads.
+///
+/// The data thread must call [`HeartbeatState::stop_granting`] before it decides on a promise or a configuration,
+/// and [`HeartbeatState::publish`] afterwards. It then sees every granted lease, and none is granted after the
+/// promise.
+#[derive(Clone, Debug, Default)]
+pub struct HeartbeatState {
+    id: NodeId,
+    /// The epoch and master in this node's shard configuration.
+    config: Option<(Epoch, NodeId)>,
+    grantee: Option<(Epoch, NodeId)>,
+    granted: u64,
+    heard: BTreeMap<NodeId, Heard>,
+}
+
+impl HeartbeatState {
+    /// Adopts the node's current promises and configuration.
+    pub fn publish(&mut self, standing: Standing<'_>) {
+        self.id = standing.id;
+        self.config = standing.config.map(|config| (config.epoch, config.master));
+        self.grantee = grantee(standing);
+    }
+
+    /// Stops granting leases until the next [`HeartbeatState::publish`].
+    pub fn stop_granting(&mut self) {
+        self.grantee = None;
+    }
+
+    /// Forgets the nodes for which `is_peer` returns false.
+    pub fn retain(&mut self, is_peer: impl Fn(&NodeId) -> bool) {
+        self.heard.retain(|id, _| is_peer(id));
+    }
+
+    /// Answers a heartbeat. `from` is the sender's epoch and ID, if it provided them. `alive` and `busy` describe
+    /// this node's data thread.
+    pub fn reply(
+        &mut self,
+        from: Option<(Epoch, NodeId)>,
+        alive: bool,
+        busy: Option<Busy>,
+        now: u64,
+    ) -> Heartbeat {
+        let mut reply = Heartbeat::default();
+        (reply.id, reply.config, reply.alive, reply.busy) = (self.id, self.config, alive, busy);
+        reply.granted = alive && from.is_some() && from == self.grantee;
+        if reply.granted {
+            self.granted = now;
+        }
+        reply
+    }
+
+    /// Records the reply to a heartbeat that was sent in `epoch` at the time `sent`.
+    pub fn on_reply(&mut self, reply: &Heartbeat, epoch: Epoch, sent: u64) {
+        let heard = self.heard.entry(reply.id).or_default();
+        heard.config = reply.config;
+        if reply.alive {
+            heard.alive = sent;
+            heard.busy = reply.busy.as_ref().map(|_| sent).or(heard.busy);
+        }
+        if reply.granted {
+            heard.granted = Some((epoch, sent));
+        }
+    }
+
+    /// What the peer `id` has replied so far.
+    pub(crate) fn heard(&self, id: NodeId) -> Heard {
+        self.heard.get(&id).copied().unwrap_or_default()
+    }
+
+    /// Whether this node is the master in its own configuration while a peer has a newer configuration with a
+    /// different master.
+    #[must_use]
+    pub fn is_replaced(&self) -> bool {
+        let Some((epoch, master)) = self.config else { return false };
+        let mut others = self.heard.values().filter_map(|heard| heard.config);
+        master == self.id && others.any(|(newer, master)| newer > epoch && master != self.id)
+    }
+
+    /// When this node last granted a lease in a heartbeat reply.
+    pub(crate) fn granted(&self) -> u64 {
+        self.granted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_protocol::shard::ShardConfig;
+    use kv_types::id::ClusterUid;
+    use kv_types::slot::SlotSet;
+
+    use super::*;
+
+    #[test]
+    fn only_a_living_voter_without_a_newer_promise_grants_and_only_to_its_master() {
+        let [id, master, other] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 20]));
+        let config =
+            ShardConfig::new(ClusterUid("u".into()), 0, Epoch(7), master, Vec::new(), SlotSet::all());
+        let standing =
+            Standing { id, promised: Epoch(7), renewing: false, config: Some(&config), confirmed: true };
+        let (mut state, from) = (HeartbeatState::default(), Some((Epoch(7), master)));
+        state.publish(standing);
+        for from in [None, Some((Epoch(6), master)), Some((Epoch(8), master)), Some((Epoch(7), other))] {
+            assert!(!state.reply(from, true, None, 10).granted, "{from:?}");
+        }
+        assert!(!state.reply(from, false, None, 10).granted);
+        assert_eq!(state.granted(), 0);
+
+        assert!(state.reply(from, true, Some(Busy::default()), 20).granted);
+        assert_eq!(state.granted(), 20);
+        state.stop_granting();
+        assert!(!state.reply(from, true, None, 30).granted);
+        state.publish(Standing { promised: Epoch(8), ..standing });
+        assert!(!state.reply(from, true, None, 40).granted);
+    }
+}
