@@ -124,7 +124,7 @@ mod tests {
     fn seeds_restore_and_their_mutations_do_not_panic() {
         let seeds = seeds();
         seeds.iter().for_each(|seed| restore(seed[0], &seed[1..]).unwrap());
-        crate::mutate::check_seeds(check, &seeds, 100);
+        kv_testkit::check_seeds(check, &seeds, 100);
     }
 
     /// The fuzzer's byte mutations rarely reach these fields, because the index has a length prefix.

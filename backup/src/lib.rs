@@ -38,8 +38,4 @@ mod state;
 mod store;
 mod time;
 
-#[cfg(test)]
-#[path = "../../fuzz/mutate.rs"]
-mod mutate;
-
 pub use cli::main;

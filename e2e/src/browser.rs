@@ -14,12 +14,12 @@ const MISSING: i32 = 3;
 /// missing.
 ///
 /// # Errors
-/// If the test fails, or if it cannot run and `CI` is set.
+/// If the test fails.
 pub async fn test(program: &str, argument: impl AsRef<OsStr>) -> Result<()> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("browser");
     let installed = Command::new(folder.join("install")).arg("--browser").status().await?;
-    if installed.code() == Some(MISSING) && std::env::var_os("CI").is_none() {
-        eprintln!("*** NOT TESTED: Node.js or Chromium is not installed, so {program} was not run ***");
+    if installed.code() == Some(MISSING) {
+        kv_testkit::skip_outside_ci(&format!("{program} needs Node.js and Chromium"));
         return Ok(());
     }
     if !installed.success() {

@@ -90,12 +90,7 @@ pub async fn start_with(
     for program in programs {
         match Client::start(settings, *program, addresses, master).await? {
             Some(client) => clients.push(client),
-            None if std::env::var_os("CI").is_some() => {
-                return Err(Error::Unexpected(format!("{} is not installed", program.0)));
-            }
-            None => {
-                eprintln!("*** NOT TESTED: {} is not installed, so {program} was not run ***", program.0);
-            }
+            None => kv_testkit::skip_outside_ci(&format!("{program} needs {}", program.0)),
         }
     }
     if clients.is_empty() {

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-use crate::cluster::kind::eventually;
+use crate::cluster::eventually;
 use crate::cluster::view::View;
 use crate::cluster::{Cluster, Error, Result, manifest};
 use crate::scenario::{SETTLE_WITHIN, median};

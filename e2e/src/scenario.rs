@@ -7,7 +7,7 @@ use futures::stream::{StreamExt, TryStreamExt};
 
 use crate::cluster::truth::lies;
 use crate::cluster::view::View;
-use crate::cluster::{Cluster, Error, Ledger, Result, info_number};
+use crate::cluster::{Cluster, Error, Ledger, POLL, Result, info_number};
 use crate::ledger::Report;
 use crate::ledger::check::Suspect;
 use crate::ledger::outage::Outage;
@@ -36,6 +36,27 @@ pub struct Size {
 pub async fn settled<C: Cluster>(cluster: &C, size: Size) -> Result<View> {
     let what = format!("a converged cluster with {} shards of {} nodes", size.shards, size.nodes);
     cluster.wait(&what, SETTLE_WITHIN, |view| view.settled(size.shards, size.nodes)).await
+}
+
+/// Waits until `check` holds. Panics after [`SETTLE_WITHIN`].
+pub async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
+    poll(Duration::from_millis(20), what, async || check().await.then_some(())).await;
+}
+
+/// Waits until `check` returns a value. It polls less often than [`until`], so `check` may start a process.
+pub async fn until_some<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
+    poll(POLL, what, async || check()).await
+}
+
+async fn poll<T>(interval: Duration, what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
+    let began = Instant::now();
+    loop {
+        if let Some(found) = check().await {
+            return found;
+        }
+        assert!(began.elapsed() < SETTLE_WITHIN, "timed out waiting for: {what}");
+        tokio::time::sleep(interval).await;
+    }
 }
 
 /// The measurements of one master failure.
@@ -159,12 +180,6 @@ pub async fn write_and_read(access: &Access, keys: usize) -> Result<usize> {
 pub fn number(variable: &str, default: u64) -> Result<u64> {
     let Ok(text) = std::env::var(variable) else { return Ok(default) };
     text.parse().map_err(|_| Error::Unexpected(format!("{variable} must be a number, but is {text:?}")))
-}
-
-/// Returns `long` if `KV_TEST_LONG` is set, as in `make test-long`, and `short` otherwise.
-#[must_use]
-pub fn short_or_long<T>(short: T, long: T) -> T {
-    if std::env::var_os("KV_TEST_LONG").is_some() { long } else { short }
 }
 
 /// The median of `times`.

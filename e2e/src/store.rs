@@ -2,16 +2,15 @@
 //! telemetry disabled.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
+use kv_testkit::{Child, free_port, skip_outside_ci};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cluster::{Error, POLL, Programs, Result};
-use crate::peer::servers::Process;
 use crate::scenario::SETTLE_WITHIN;
 
 /// The S3 access key ID and Azure account name.
@@ -27,7 +26,7 @@ const NO_INSTALLER: i32 = 3;
 
 /// An object store. Its process and files are removed on drop.
 pub struct Store {
-    server: Option<Process>,
+    server: Option<Child>,
     folder: TempDir,
     url: String,
     /// The server's URL, or that of a proxy in front of it.
@@ -65,7 +64,7 @@ impl Store {
     /// # Errors If the server does not start.
     pub fn seaweedfs() -> Result<Option<Self>> {
         let Some(mut command) = install("seaweedfs")? else { return Ok(None) };
-        let ports @ [.., port, _] = free_ports::<8>()?;
+        let ports @ [.., port, _] = [(); 8].map(|()| free_port());
         let mut store = Self::s3(port)?;
         let credentials = json!([{"accessKey": USER, "secretKey": SECRET}]);
         let users = json!({"identities": [{"name": USER, "credentials": credentials, "actions": ["Admin"]}]});
@@ -90,7 +89,7 @@ impl Store {
     /// # Errors If the server does not start.
     pub fn rclone() -> Result<Option<Self>> {
         let Some(mut command) = install("rclone")? else { return Ok(None) };
-        let [port] = free_ports()?;
+        let port = free_port();
         let mut store = Self::s3(port)?;
         command.args(["serve", "s3", ".", "--config=", "--cache-dir=cache"]);
         command.arg(format!("--addr=127.0.0.1:{port}")).arg(format!("--auth-key={USER},{SECRET}"));
@@ -104,7 +103,7 @@ impl Store {
     /// # Errors If the server does not start.
     pub fn azurite() -> Result<Option<Self>> {
         let Some(mut command) = install("azurite")? else { return Ok(None) };
-        let [port] = free_ports()?;
+        let port = free_port();
         let endpoint = format!("http://127.0.0.1:{port}/{USER}");
         let mut create = Command::new("node");
         create.arg(format!("{SCRIPTS}/container.js")).args([endpoint.as_str(), USER, SECRET, BUCKET]);
@@ -131,9 +130,9 @@ impl Store {
         let (path, began) = (self.folder.path().join("log"), Instant::now());
         let log = File::create(&path)?;
         command.current_dir(self.folder.path()).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let server = self.server.insert(Process::start(command)?);
+        let server = self.server.insert(Child::spawn(command)?);
         while let Err(error) = output(request) {
-            if server.runs().is_err() || began.elapsed() > SETTLE_WITHIN {
+            if server.try_wait()?.is_some() || began.elapsed() > SETTLE_WITHIN {
                 let output = format!("{error}; server log: {}", std::fs::read_to_string(&path)?);
                 return Err(Error::Command { command: format!("{command:?}"), output });
             }
@@ -156,7 +155,7 @@ impl Store {
     /// The server's PID.
     #[must_use]
     pub fn pid(&self) -> Option<u32> {
-        self.server.as_ref().map(Process::id)
+        self.server.as_ref().map(|server| server.id())
     }
 
     /// The path to the objects of a [directory store](Store::folder).
@@ -226,23 +225,12 @@ fn install(name: &str) -> Result<Option<Command>> {
     let said = Command::new(format!("{SCRIPTS}/install")).arg(name).stderr(Stdio::inherit()).output()?;
     match said.status.code() {
         Some(0) => Ok(Some(Command::new(Path::new(String::from_utf8_lossy(&said.stdout).trim_end())))),
-        Some(NO_INSTALLER) if std::env::var_os("CI").is_none() => {
-            eprintln!("*** NOT TESTED: {name} is not installed; e2e/stores/install says what that needs ***");
+        Some(NO_INSTALLER) => {
+            skip_outside_ci(&format!("{name} is not installed; e2e/stores/install says what that needs"));
             Ok(None)
         }
         _ => Err(Error::Unexpected(format!("e2e/stores/install {name}: {}", said.status))),
     }
-}
-
-/// Finds distinct, currently unused ports.
-fn free_ports<const N: usize>() -> Result<[u16; N]> {
-    let (mut ports, mut held) = ([0; N], Vec::new());
-    for port in &mut ports {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        *port = listener.local_addr()?.port();
-        held.push(listener);
-    }
-    Ok(ports)
 }
 
 /// Runs a command and returns its standard output.

@@ -1,12 +1,9 @@
-#[path = "../../../fuzz/mutate.rs"]
-mod mutate;
-
 use super::fuzz::Block;
 use super::*;
 
 #[test]
 fn fuzz_seeds() {
-    mutate::check_seeds(fuzz::check, &fuzz::seeds(), 30);
+    kv_testkit::check_seeds(fuzz::check, &fuzz::seeds(), 30);
 }
 
 #[test]

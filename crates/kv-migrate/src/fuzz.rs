@@ -173,7 +173,7 @@ fn dump(payload: &[u8]) -> Option<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutate::check_seeds;
+    use kv_testkit::check_seeds;
 
     #[test]
     fn seeds_are_accepted_and_their_mutations_do_not_panic() {

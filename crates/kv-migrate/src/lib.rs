@@ -41,10 +41,6 @@ mod target;
 mod worker;
 mod writers;
 
-#[cfg(test)]
-#[path = "../../../fuzz/mutate.rs"]
-mod mutate;
-
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

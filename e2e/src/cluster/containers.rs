@@ -203,7 +203,7 @@ impl Containers {
         let started = binaries.path().join("started");
         let meter = Arc::new(Meter { parent: Parent::create(), started, usage: Mutex::default() });
         if meter.parent.is_none() {
-            eprintln!("NOT TESTED: memory limits are not enforced, because creating cgroups needs root");
+            kv_testkit::skip("memory limits are not enforced, because creating cgroups needs root");
         }
         let (stop, stopped) = channel();
         let containers = Self { binaries, meter: Arc::clone(&meter), _stop_sampling: stop };

@@ -31,10 +31,6 @@ use crate::stock;
 /// data.
 pub const FULL: u64 = 16 * 1024;
 
-/// Number of ports reserved from the base port, which exceeds any test's node count. The health, Sentinel and
-/// proxy ports are `OFFSETS` above these.
-const PORTS: u16 = 40;
-const OFFSETS: [u16; 4] = [0, 1500, 3000, 4500];
 const WATCH: Duration = Duration::from_millis(500);
 const STOP_WITHIN: Duration = Duration::from_secs(30);
 
@@ -169,7 +165,7 @@ impl Local {
         containers: Option<Arc<Containers>>,
     ) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-e2e-").tempdir()?;
-        let (base_port, _port_reservation) = reserve_ports()?;
+        let (base_port, _port_reservation) = kv_testkit::reserve_cluster_ports();
         let said = Arc::new(Mutex::new(Vec::new()));
         let (tell, master) = watch::channel(None);
         let watcher =
@@ -605,23 +601,4 @@ async fn look_on(
         }
         tokio::time::sleep(WATCH).await;
     }
-}
-
-/// Returns the start of a free port range, and a listener on its last port that keeps other tests away. Each
-/// concurrent nextest slot has its own range. The fallback is a random range that, with all offsets, lies
-/// below those ranges and above the ports of the operator's tests.
-fn reserve_ports() -> Result<(u16, TcpListener)> {
-    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
-    let own = slot.map(|slot| 26_000 + slot % 32 * PORTS);
-    for base in
-        own.into_iter().chain(std::iter::repeat_with(|| 20_300 + fastrand::u16(..28) * PORTS).take(200))
-    {
-        let last = base + PORTS - 1;
-        let Ok(reservation) = TcpListener::bind(("127.0.0.1", last)) else { continue };
-        let mut ports = (base..last).flat_map(|port| OFFSETS.map(|offset| port + offset));
-        if ports.all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok()) {
-            return Ok((base, reservation));
-        }
-    }
-    Err(Error::Unexpected(format!("no {PORTS} free ports in a row between 20300 and 21400")))
 }

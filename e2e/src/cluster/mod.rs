@@ -28,14 +28,6 @@ pub(crate) const POLL: Duration = Duration::from_millis(150);
 /// An error from operating on a test cluster, or from waiting for it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A required binary has not been built.
-    #[error("{program} is not in {folder}: build it first (cargo build --workspace), or set KV_BIN_DIR")]
-    NoProgram {
-        /// The binary's name.
-        program: String,
-        /// The directory that was searched.
-        folder: String,
-    },
     /// A program failed.
     #[error("{command}: {output}")]
     Command {
@@ -134,6 +126,29 @@ pub trait Cluster {
                 _ => tokio::time::sleep(POLL).await,
             }
         }
+    }
+}
+
+/// Polls `done` until it returns `Ok(Ok(_))`. Its last error is included in the timeout message.
+///
+/// # Errors
+/// If the condition is not met within `within`.
+pub async fn eventually<T>(
+    what: &str,
+    within: Duration,
+    done: impl AsyncFn() -> Result<std::result::Result<T, String>>,
+) -> Result<T> {
+    let started = Instant::now();
+    loop {
+        let last = match done().await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(last)) => last,
+            Err(error) => error.to_string(),
+        };
+        if started.elapsed() > within {
+            return Err(Error::TooLate { what: what.to_owned(), waited_s: within.as_secs(), last });
+        }
+        tokio::time::sleep(POLL).await;
     }
 }
 

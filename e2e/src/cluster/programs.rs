@@ -14,22 +14,9 @@ impl Programs {
     /// Uses `KV_BIN_DIR` if set, or else the build directory of the running binary.
     ///
     /// # Errors
-    /// If a required binary is missing.
+    /// If a binary is missing or stale.
     pub fn find() -> Result<Self> {
-        let folder = match std::env::var_os("KV_BIN_DIR") {
-            Some(folder) => PathBuf::from(folder),
-            None => built_into()?,
-        };
-        let folder = std::path::absolute(folder)?;
-        for program in ["kv-operator", "kv-node"] {
-            if !folder.join(program).is_file() {
-                return Err(Error::NoProgram {
-                    program: program.into(),
-                    folder: folder.display().to_string(),
-                });
-            }
-        }
-        Ok(Self(folder))
+        kv_testkit::binaries::find(&["kv-operator", "kv-node"]).map(Self).map_err(Error::Unexpected)
     }
 
     /// Builds the binaries of an earlier release from the repository's history, unless they are cached.
@@ -47,12 +34,4 @@ impl Programs {
     pub fn path(&self, program: &str) -> PathBuf {
         self.0.join(program)
     }
-}
-
-/// The build output directory. Test binaries are in its `deps` subdirectory.
-fn built_into() -> Result<PathBuf> {
-    let me = std::env::current_exe()?;
-    let folder = me.parent().unwrap_or(Path::new("."));
-    let up = folder.ends_with("deps").then(|| folder.parent()).flatten();
-    Ok(up.unwrap_or(folder).to_owned())
 }

@@ -5,9 +5,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::Command;
 
-use super::kind::{Kind, eventually};
+use super::kind::Kind;
 use super::local::{Local, output};
-use super::{Cluster, Error, Programs, Result};
+use super::{Cluster, Error, Programs, Result, eventually};
 use crate::scenario::SETTLE_WITHIN;
 
 /// The `restore` command of a cluster with `spec.backup`. Times are Unix times in milliseconds.

@@ -1,11 +1,12 @@
 //! Benchmark server processes, pinned to a core and given their own ports and directories.
 
 use std::fs::File;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use kv_testkit::{Child, free_port};
 use tempfile::TempDir;
 
 use super::link::Link;
@@ -84,20 +85,13 @@ fn failed(program: &Path, problem: &dyn std::fmt::Display) -> Error {
 pub struct Process(Child);
 
 impl Process {
-    /// Starts a command.
-    ///
-    /// # Errors If the process cannot be started.
-    pub fn start(command: &mut Command) -> Result<Self> {
-        command.spawn().map(Self).map_err(|error| failed(command.get_program().as_ref(), &error))
-    }
-
     /// Starts `program` on these cores.
     ///
     /// # Errors If the process cannot be started.
     pub fn on_cores(cores: &[usize], program: &Path, set_up: impl FnOnce(&mut Command)) -> Result<Self> {
         let mut command = on_cores(cores, program);
         set_up(&mut command);
-        command.spawn().map(Self).map_err(|error| failed(program, &error))
+        Ok(Self(Child::spawn(&mut command)?))
     }
 
     /// The process ID.
@@ -114,14 +108,6 @@ impl Process {
             None => Ok(()),
             Some(status) => Err(Error::Unexpected(format!("the process exited: {status}"))),
         }
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        // These fail only if the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 
@@ -160,7 +146,7 @@ impl Server {
     }
 
     fn start_in(program: &Program, folder: TempDir, settings: &[&str]) -> Result<Self> {
-        let address = loopback(free_port()?);
+        let address = loopback(free_port());
         let output = File::create(folder.path().join("log"))?;
         let errors = output.try_clone()?;
         let process = Process::on_cores(program.cores, &program.path, |command| {
@@ -309,13 +295,6 @@ pub(super) fn move_to(core: usize, pid: u32) -> Result<()> {
 
 pub(super) fn loopback(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
-}
-
-/// Finds a currently unused port.
-///
-/// # Errors If no port is available.
-pub fn free_port() -> Result<u16> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
 }
 
 #[cfg(test)]

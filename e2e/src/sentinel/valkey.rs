@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use kv_testkit::free_port;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -14,7 +15,6 @@ use super::World;
 use super::writer::MASTER;
 use crate::cluster::{Error, POLL, Result};
 use crate::ledger::route::Access;
-use crate::peer::servers::free_port;
 use crate::scenario::SETTLE_WITHIN;
 
 const SERVERS: usize = 3;
@@ -48,7 +48,7 @@ impl Valkey {
             Self { program: program.to_owned(), servers: Vec::new(), sentinels: Vec::new(), _folder: folder };
         let mut first = None;
         for _ in 0..SERVERS {
-            let port = free_port()?;
+            let port = free_port();
             let replicaof = first.map(|first| format!("replicaof 127.0.0.1 {first}\n")).unwrap_or_default();
             let text = format!("save \"\"\nprotected-mode no\nrepl-diskless-sync-delay 0\n{replicaof}");
             let server = this.spawn(port, &text, &[])?;
@@ -62,7 +62,7 @@ impl Valkey {
                  sentinel down-after-milliseconds {MASTER} 2000\n\
                  sentinel failover-timeout {MASTER} 10000\n"
             );
-            let sentinel = this.spawn(free_port()?, &text, &["--sentinel"])?;
+            let sentinel = this.spawn(free_port(), &text, &["--sentinel"])?;
             this.sentinels.push(sentinel);
         }
         Ok(this)

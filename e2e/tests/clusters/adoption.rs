@@ -13,6 +13,7 @@ use kv_e2e::cluster::view::{Node, Shard, View};
 use kv_e2e::cluster::{Cluster, Programs, Result, patient_manifest};
 use kv_e2e::scenario::{self, Size};
 use kv_e2e::turnover::{self, Route, Server, Writer};
+use kv_testkit::peers::{self, Peer};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -27,25 +28,6 @@ struct Redis {
     process: Child,
     port: u16,
     _folder: TempDir,
-}
-
-/// Debian's Redis, plus any servers built by `scripts/install/peer`.
-pub fn programs() -> Result<Vec<PathBuf>> {
-    let ours = Programs::find()?.path("kv-node");
-    let built = ours.ancestors().nth(2).expect("a target folder").join("peer/bin");
-    let mut programs = vec![PathBuf::from("redis-server")];
-    for name in ["valkey", "redis"] {
-        let program = built.join(format!("{name}-server"));
-        if program.exists() {
-            programs.push(program);
-        } else {
-            let text =
-                format!("\nNOT RUN with {}: scripts/install/peer {name} builds it\n", program.display());
-            // Write directly, to bypass the test harness's output capture.
-            std::io::stderr().write_all(text.as_bytes())?;
-        }
-    }
-    Ok(programs)
 }
 
 impl Redis {
@@ -168,7 +150,7 @@ async fn cut_over(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> {
-    for program in programs()? {
+    for Peer { program, .. } in peers::all() {
         println!("{}", program.display());
         let redis = Redis::start(&program, &[]);
         let mut local = Local::up(&spec(1, Some(alone(&redis)))).await?;
@@ -215,7 +197,7 @@ async fn the_masters_of_a_redis_cluster_are_taken_over_from_together() -> Result
     /// The second master's first slot. An even split avoids rebalancing.
     const SECOND: u16 = SLOT_COUNT / 2;
     let args = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"];
-    for program in programs()? {
+    for Peer { program, .. } in peers::all() {
         println!("{}", program.display());
         let sources = [0..SECOND, SECOND..SLOT_COUNT].map(|slots| {
             let redis = Redis::start(&program, &args);

@@ -6,7 +6,8 @@ mod advised;
 use kv_e2e::clients::{self, Client, Program};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
-use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled, short_or_long};
+use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
+use kv_testkit::short_or_long;
 use serde_json::{Map, Value, json};
 
 /// The name of an application in the table, and the program that uses it.

@@ -13,7 +13,7 @@ const PAYLOAD: &[u8] = b"\x07\x81\x92\xf7\xb1\x6a\x6a\x65\x78\x01\x05\x05hello\x
 pub fn is_unavailable() -> bool {
     let is_unavailable = std::env::var_os("KV_BIN_DIR").is_some();
     if is_unavailable {
-        eprintln!("NOT TESTED: the binaries in KV_BIN_DIR have no test-only value type");
+        kv_testkit::skip("the binaries in KV_BIN_DIR have no test-only value type");
     }
     is_unavailable
 }

@@ -2,7 +2,8 @@
 
 use kv_e2e::cluster::Result;
 use kv_e2e::failovers;
-use kv_e2e::scenario::{number, short_or_long};
+use kv_e2e::scenario::number;
+use kv_testkit::short_or_long;
 
 /// `KV_FAILOVERS` sets the number of failovers, and `SEED` replays a run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -20,7 +20,7 @@ async fn up() -> Result<Local> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_client_writes_and_reads_all_slots() -> Result<()> {
     let local = up().await?;
-    let keys = scenario::short_or_long(5000, 100_000);
+    let keys = kv_testkit::short_or_long(5000, 100_000);
     assert_eq!(scenario::write_and_read(&local.access().await?, keys).await?, keys);
     Ok(())
 }

@@ -5,7 +5,8 @@ use kv_e2e::clients::{self, Program};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::service::MasterService;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
-use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled, short_or_long};
+use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
+use kv_testkit::short_or_long;
 use nix::sys::signal::Signal;
 use serde_json::json;
 

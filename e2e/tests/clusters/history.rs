@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use kv_e2e::cluster::Result;
 use kv_e2e::history::{self, Options, checker};
-use kv_e2e::scenario::{number, short_or_long};
+use kv_e2e::scenario::number;
+use kv_testkit::short_or_long;
 
 fn has_go() -> bool {
     let has_go = checker::is_available();
     if !has_go {
-        assert!(std::env::var_os("CI").is_none(), "Go 1.24 is not installed");
-        eprintln!("*** NOT TESTED: Go 1.24 is not installed, so no history was checked ***");
+        kv_testkit::skip_outside_ci("the checker needs Go 1.24");
     }
     has_go
 }

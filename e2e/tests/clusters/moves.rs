@@ -21,15 +21,15 @@ async fn settled(local: &Local, shards: usize) -> Result<View> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shards_come_and_go_without_a_lost_or_a_refused_write() -> Result<()> {
-    let rest = scenario::short_or_long(json!({"rebalance": {"batchSlots": 2048}}), json!({}));
+    let rest = kv_testkit::short_or_long(json!({"rebalance": {"batchSlots": 2048}}), json!({}));
     let mut local = Local::up(&with(3, &rest)).await?;
     settled(&local, 3).await?;
     let access = local.access().await?;
-    let keys = scenario::short_or_long(2000, 20_000);
+    let keys = kv_testkit::short_or_long(2000, 20_000);
     assert_eq!(scenario::write_and_read(&access, keys).await?, keys);
     let stock = local.stock(true).await?;
     let mut ledger = local.patient_ledger().await?;
-    for shards in scenario::short_or_long(vec![2, 4], vec![5, 3, 1, 4]) {
+    for shards in kv_testkit::short_or_long(vec![2, 4], vec![5, 3, 1, 4]) {
         local.apply(&with(shards, &rest)).await?;
         settled(&local, shards).await?;
         ledger.acknowledged(scenario::SETTLE_WITHIN).await?;
@@ -116,7 +116,7 @@ async fn shards_get_their_shares_by_weight_and_by_memory() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_of_mind_and_the_loss_of_masters_and_operator_lose_nothing() -> Result<()> {
     let seed = scenario::number("SEED", 1)?;
-    let rounds = scenario::number("KV_E2E_MOVES", scenario::short_or_long(1, 4))?;
+    let rounds = scenario::number("KV_E2E_MOVES", kv_testkit::short_or_long(1, 4))?;
     println!("SEED={seed} KV_E2E_MOVES={rounds}");
     let rest = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
     let manifest = |shards: usize| manifest("moves", shards, 1, &rest);

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use kv_core::slot::{even_share, key_slot};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
-use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled, short_or_long};
+use kv_e2e::scenario::until;
+use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
+use kv_testkit::short_or_long;
 use redis::{Connection, FromRedisValue, cmd};
 use serde_json::{Value, json};
 
@@ -20,15 +22,6 @@ fn ask<T: FromRedisValue>(connection: &mut Connection, request: &str) -> redis::
     let mut command = redis::Cmd::new();
     request.split(' ').for_each(|word| _ = command.arg(word));
     command.query(connection)
-}
-
-/// Polls until a condition is true.
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let start = Instant::now();
-    while !holds().await {
-        assert!(start.elapsed() < SETTLE_WITHIN, "waited in vain until {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await; // polling interval
-    }
 }
 
 /// Checks that a subscriber receives messages in order when they are published from a script, from a transaction and

@@ -22,7 +22,7 @@ async fn moment(random: &mut fastrand::Rng, within_ms: u64) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_converges_though_its_operator_is_killed_at_any_moment() -> Result<()> {
     let seed = scenario::number("SEED", 1)?;
-    let rounds = scenario::number("KV_E2E_KILLS", scenario::short_or_long(3, 9))?;
+    let rounds = scenario::number("KV_E2E_KILLS", kv_testkit::short_or_long(3, 9))?;
     println!("SEED={seed} KV_E2E_KILLS={rounds}");
     let mut random = fastrand::Rng::with_seed(seed);
 

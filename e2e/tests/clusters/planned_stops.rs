@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use kv_e2e::cluster::kind::eventually;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Ledger, Result, manifest};
+use kv_e2e::cluster::{Cluster, Ledger, Result, eventually, manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Result, patient_manifest};
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
+use kv_testkit::until;
 use redis::{Connection, Value};
 use serde_json::json;
 
@@ -35,15 +36,6 @@ fn send(connection: &mut Connection, commands: &str) {
 fn ask(connection: &mut Connection, commands: &str) -> String {
     send(connection, commands);
     commands.lines().map(|_| text(connection.recv_response().unwrap())).collect::<Vec<_>>().join(", ")
-}
-
-#[track_caller]
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < SETTLE_WITHIN, "waited in vain until {what}");
-        std::thread::sleep(Duration::from_millis(10)); // polling interval
-    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -21,7 +21,7 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
     let mut ledger = local.patient_ledger().await?;
     ledger.acknowledged(SETTLE_WITHIN).await?;
     let mut held = Vec::new();
-    for round in 0..scenario::short_or_long(3, 10) {
+    for round in 0..kv_testkit::short_or_long(3, 10) {
         let shard = round % SHARDS;
         let view = local.view().await?;
         let master = view.master(shard).expect("a master").to_owned();
@@ -83,7 +83,7 @@ async fn a_switchover_aborts_no_watched_transaction() -> Result<()> {
         let (address, stop) = (address.clone(), Arc::clone(&stop));
         std::thread::spawn(move || create_watched_keys(&address, prefix, &stop))
     });
-    for _ in 0..scenario::short_or_long(3, 20) {
+    for _ in 0..kv_testkit::short_or_long(3, 20) {
         local.switchover(0, None).await?;
         scenario::settled(&local, size).await?;
     }

@@ -3,10 +3,10 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{Patch, PatchParams};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::faults::Fault;
-use kv_e2e::cluster::kind::{Kind, eventually};
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Result, patient_manifest};
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 

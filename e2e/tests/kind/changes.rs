@@ -5,8 +5,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Secret};
 use kube::ResourceExt;
 use kube::api::PostParams;
-use kv_e2e::cluster::kind::{Kind, eventually, owned};
-use kv_e2e::cluster::{Cluster, Result, patient_manifest};
+use kv_e2e::cluster::kind::{Kind, owned};
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 

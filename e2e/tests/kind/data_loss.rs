@@ -2,10 +2,10 @@
 
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::{DeleteParams, ListParams};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::absent::NoOperator;
 use kv_e2e::cluster::kind::faults::Process;
-use kv_e2e::cluster::kind::{Kind, eventually};
-use kv_e2e::cluster::{Cluster, Result, manifest};
+use kv_e2e::cluster::{Cluster, Result, eventually, manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::json;
 

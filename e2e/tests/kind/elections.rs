@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kube::api::{Patch, PatchParams};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::absent::{NoApiServer, NoOperator};
 use kv_e2e::cluster::kind::faults::{CutOff, Process};
-use kv_e2e::cluster::kind::{Kind, eventually};
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Ledger, Result, info_number, manifest};
+use kv_e2e::cluster::{Cluster, Ledger, Result, eventually, info_number, manifest};
 use kv_e2e::peer::stats::percentile;
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
@@ -171,7 +171,7 @@ async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result
     let syncs = scenario::full_syncs(&kind, &before).await?;
     let mut ledger = kind.patient_ledger().await?;
     let mut held = Vec::new();
-    for round in 0..usize::try_from(scenario::number("KV_E2E_SWITCHOVERS", scenario::short_or_long(3, 20))?)
+    for round in 0..usize::try_from(scenario::number("KV_E2E_SWITCHOVERS", kv_testkit::short_or_long(3, 20))?)
         .expect("a size")
     {
         let shard = round % SIZE.shards;

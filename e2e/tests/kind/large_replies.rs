@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::ListParams;
-use kv_e2e::cluster::kind::{Kind, eventually};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Result, patient_manifest};
-use kv_e2e::scenario::{SETTLE_WITHIN, short_or_long};
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
+use kv_e2e::scenario::SETTLE_WITHIN;
+use kv_testkit::short_or_long;
 use serde_json::json;
 
 /// Each batch adds 500 fields of 10 kB, which makes 140 MB in all.

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use kube::ResourceExt;
 use kv_e2e::cluster::kind::faults::Cordoned;
-use kv_e2e::cluster::kind::{Kind, eventually, owned};
+use kv_e2e::cluster::kind::{Kind, owned};
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Result};
+use kv_e2e::cluster::{Cluster, Result, eventually};
 use kv_e2e::scenario::{SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{ListParams, Patch, PatchParams};
-use kv_e2e::cluster::kind::{Kind, eventually};
-use kv_e2e::cluster::{Cluster, Result, manifest, patient_manifest};
+use kv_e2e::cluster::kind::Kind;
+use kv_e2e::cluster::{Cluster, Result, eventually, manifest, patient_manifest};
 use kv_e2e::reshard;
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::json;
@@ -25,7 +25,7 @@ async fn slots_move_to_new_shards_and_back_without_a_lost_or_a_refused_write() -
     kind.apply(&patient_manifest(NAME, FIRST, 1, &json!({}))).await?;
     let before = scenario::settled(&kind, size(FIRST)).await?;
     let mut ledger = kind.patient_ledger().await?;
-    let more = scenario::short_or_long(3, 4);
+    let more = kv_testkit::short_or_long(3, 4);
     for shards in [more, FIRST] {
         // Use the scale subresource, as `kubectl scale` and autoscalers do.
         let wanted = Patch::Merge(json!({"spec": {"replicas": shards}}));

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use kv_e2e::cluster::kind::{Kind, eventually};
-use kv_e2e::cluster::{Cluster, Result, info_number, patient_manifest};
+use kv_e2e::cluster::kind::Kind;
+use kv_e2e::cluster::{Cluster, Result, eventually, info_number, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 use tokio::process::Command;

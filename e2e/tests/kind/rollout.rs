@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use kv_e2e::cluster::kind::{Kind, eventually};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Result, patient_manifest};
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 

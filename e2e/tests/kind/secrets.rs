@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Secret};
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kv_e2e::cluster::kind::absent::NoOperator;
-use kv_e2e::cluster::kind::{Kind, eventually, owned};
-use kv_e2e::cluster::{Cluster, Result, patient_manifest};
+use kv_e2e::cluster::kind::{Kind, owned};
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 

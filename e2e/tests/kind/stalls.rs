@@ -9,9 +9,10 @@ use kube::api::{DeleteParams, ListParams};
 use kube::{Api, ResourceExt};
 use kv_e2e::cluster::kind::absent::{NoApiServer, stall_api_server};
 use kv_e2e::cluster::kind::faults::Process;
-use kv_e2e::cluster::kind::{Kind, OPERATOR_NAMESPACE, eventually};
-use kv_e2e::cluster::{Cluster, Result, patient_manifest};
-use kv_e2e::scenario::{self, SETTLE_WITHIN, Size, number, short_or_long};
+use kv_e2e::cluster::kind::{Kind, OPERATOR_NAMESPACE};
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
+use kv_e2e::scenario::{self, SETTLE_WITHIN, Size, number};
+use kv_testkit::short_or_long;
 use serde_json::json;
 
 const SIZE: Size = Size { shards: 1, nodes: 2 };

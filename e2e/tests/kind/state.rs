@@ -7,9 +7,9 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret, Service};
 use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Resource, ResourceExt};
-use kv_e2e::cluster::kind::{Kind, eventually};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Programs, Result, info_number, patient_manifest};
+use kv_e2e::cluster::{Cluster, Programs, Result, eventually, info_number, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 

@@ -4,9 +4,9 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams, PostParams};
 use kube::{Api, Client, Config};
-use kv_e2e::cluster::kind::{Kind, OPERATOR_NAMESPACE, eventually};
+use kv_e2e::cluster::kind::{Kind, OPERATOR_NAMESPACE};
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Result, patient_manifest};
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 

@@ -57,7 +57,7 @@ async fn no_request_fails_while_password_certificate_and_ca_change() -> Result<(
         &secrets,
         &targets,
         "secret",
-        scenario::number("KV_TLS_ROTATIONS", scenario::short_or_long(1, 2))?,
+        scenario::number("KV_TLS_ROTATIONS", kv_testkit::short_or_long(1, 2))?,
     )
     .await?;
     println!("{outcome}");

@@ -3,9 +3,9 @@
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams};
-use kv_e2e::cluster::kind::{Kind, eventually};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Programs, Result, patient_manifest};
+use kv_e2e::cluster::{Cluster, Programs, Result, eventually, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 use tokio::process::Command;

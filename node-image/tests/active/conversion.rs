@@ -3,13 +3,13 @@
 use kv_core::backup::orders::Problem;
 use kv_crdt::note::Note;
 use kv_data::active::is_converting;
+use kv_testkit::content::{assert_same, content};
+use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::{Process, until};
 
-use crate::link::{Master, join};
-use crate::nodes::{DATABASES, FILL, run, site};
-use crate::site::Site;
-use crate::support::content::{assert_same, content};
-use crate::support::shard::{Shard, accept, config, tell_map};
-use crate::support::{Process, until};
+use super::link::{Master, join};
+use super::nodes::{DATABASES, FILL, run, site};
+use super::site::Site;
 
 /// Asks a master to convert its keys. Returns the reason and the message while it cannot replicate.
 fn convert(node: &Process, are_peers_empty: bool) -> Option<String> {

@@ -3,7 +3,7 @@
 use kv_data::active::{forget_tombstones, tombstones_memory};
 use kv_data::keyspace::Policy;
 
-use crate::site::{Site, heal, pair};
+use super::site::{Site, heal, pair};
 
 /// Two sites with the same keys in one slot, after the first has evicted `{k}a`.
 fn evicted() -> [Site; 2] {

@@ -3,12 +3,12 @@
 use kv_core::slot::SlotSet;
 use kv_data::active::{Migration, Updates};
 use kv_data::keyspace::Policy;
+use kv_testkit::{eventually, until};
 
-use crate::large::{merge, wait_for_replica};
-use crate::link::Master;
-use crate::nodes::{run, site};
-use crate::site::{Site, heal};
-use crate::support::{eventually, until};
+use super::large::{merge, wait_for_replica};
+use super::link::Master;
+use super::nodes::{run, site};
+use super::site::{Site, heal};
 
 const KEYS: [&str; 5] = ["{t}string", "{t}counter", "{t}hash", "{t}list", "{t}gone"];
 

@@ -1,9 +1,9 @@
 //! Tests that a flush at one site removes what that site has seen, at all sites.
 
-use crate::large::wait_for_replica;
-use crate::link::Master;
-use crate::nodes::{run, site};
-use crate::site::{Site, heal, pair};
+use super::large::wait_for_replica;
+use super::link::Master;
+use super::nodes::{run, site};
+use super::site::{Site, heal, pair};
 
 #[test]
 fn a_flush_reaches_the_replica_and_the_other_site_but_spares_other_databases_and_unseen_writes() {

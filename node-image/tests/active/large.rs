@@ -1,14 +1,14 @@
 //! Slots and keys that are too large to copy or delete in one step.
 
 use kv_core::slot::{SlotSet, key_slot};
+use kv_testkit::content::{assert_same, content};
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::{accept, config, tell_map};
+use kv_testkit::{Process, until};
 use redis::RedisResult;
 
-use crate::link::{Master, join};
-use crate::nodes::{run, site};
-use crate::support::content::{assert_same, content};
-use crate::support::pair::Pair;
-use crate::support::shard::{accept, config, tell_map};
-use crate::support::{Process, until};
+use super::link::{Master, join};
+use super::nodes::{run, site};
 
 /// Calls `redis.call(arguments)` for each `i` up to `count`. `v` is a string of 4 kB.
 fn fill(node: &Process, count: usize, arguments: &str) {

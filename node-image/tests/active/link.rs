@@ -3,9 +3,8 @@
 use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::State;
+use kv_testkit::{Process, eventually};
 use redis::{FromRedisValue, RedisResult, Value};
-
-use crate::support::{Process, eventually};
 
 /// Assigns a node to site `eu` or `us`. `eu` is the primary site.
 pub fn join(node: &Process, site: &str) {

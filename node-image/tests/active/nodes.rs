@@ -4,13 +4,13 @@ use kv_core::id::Epoch;
 use kv_core::slot::{SlotSet, key_slot};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Context, Dot, SlotCopy, Wire as _};
+use kv_testkit::content::{assert_same, content};
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::wire::{Wire, blocked};
+use kv_testkit::{Process, until};
 
-use crate::link::{Master, join};
-use crate::support::content::{assert_same, content};
-use crate::support::pair::Pair;
-use crate::support::shard::{Shard, accept, config, streaming, tell_map};
-use crate::support::wire::{Wire, blocked};
-use crate::support::{Process, until};
+use super::link::{Master, join};
 
 /// Starts a site that has not heard from the other site yet.
 fn new_site(name: &str, args: &[&str], replicas: usize) -> Shard {
@@ -411,7 +411,7 @@ fn a_writer_id_is_released_once_and_only_a_node_with_all_its_writes_adopts_it() 
     run(b.0, "DEL n");
     let (origin, bytes) = (old.state().origin, old.0.info("kv_site_slot_metadata_bytes"));
     old.0.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
-    crate::large::wait_for_replica(old.0, new.0);
+    crate::active::large::wait_for_replica(old.0, new.0);
     let release = || old.ask::<String>("KV SITE RELEASE", &[]).unwrap();
     let adopts =
         |node: Master<'_>, id: &str| node.ask::<String>("KV SITE ADOPT", &[id.as_bytes()]).unwrap() == "true";

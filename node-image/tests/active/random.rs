@@ -8,12 +8,12 @@ use kv_data::command::row::Merge;
 use kv_data::command::{Flags, ROWS};
 use kv_data::keyspace::ExpiryMode;
 use kv_data::resp::Protocol;
+use kv_testkit::commands::generate::Generator;
+use kv_testkit::commands::reply::Reply;
 
+use super::site::{Site, heal, pair};
 use crate::commands::content::{Content, contents};
-use crate::commands::generate::Generator;
 use crate::commands::node::{Node, words};
-use crate::commands::reply::Reply;
-use crate::site::{Site, heal, pair};
 
 /// Additional templates for long strings, short TTLs and more conflicts.
 const MORE: &str = "
@@ -32,7 +32,7 @@ XACKDEL $r G IDS 8 $q $q $q $q $q $q $q $q
 ";
 
 fn seeds(short: u64, long: u64) -> impl Iterator<Item = u64> {
-    let count = if std::env::var_os("KV_TEST_LONG").is_some() { long } else { short };
+    let count = kv_testkit::short_or_long(short, long);
     let seeds =
         std::env::var("SEED").map(|seed| seed.parse().unwrap()).map_or(0..count, |seed| seed..seed + 1);
     seeds.inspect(|seed| println!("SEED={seed}"))

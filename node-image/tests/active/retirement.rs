@@ -4,13 +4,13 @@ use kv_core::id::Epoch;
 use kv_core::slot::{Slot, SlotSet, key_slot};
 use kv_crdt::floor::Prefix;
 use kv_crdt::{Context, Wire as _};
+use kv_testkit::content::{assert_same, content};
+use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::{CLOCK, until};
 
-use crate::large::wait_for_replica;
-use crate::link::{Master, join};
-use crate::nodes::{run, site};
-use crate::support::content::{assert_same, content};
-use crate::support::shard::{Shard, accept, config, tell_map};
-use crate::support::{CLOCK, until};
+use super::large::wait_for_replica;
+use super::link::{Master, join};
+use super::nodes::{run, site};
 
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 

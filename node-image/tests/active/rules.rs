@@ -7,10 +7,10 @@ use kv_data::command::ROWS;
 use kv_data::command::row::Merge;
 use kv_data::keyspace::ExpiryMode;
 use kv_data::resp::Protocol;
+use kv_testkit::commands::reply::Reply;
 
+use super::site::{START_MS, Site, heal};
 use crate::commands::node::Node;
-use crate::commands::reply::Reply;
-use crate::site::{START_MS, Site, heal};
 
 /// Replicates `both` to two sites, runs `earlier` on the primary and `later` on the other site concurrently,
 /// and then syncs the sites.

@@ -10,10 +10,10 @@ use kv_data::command::{Args, CommandResult, Ctx, Effects, ROWS, Settings};
 use kv_data::keyspace::{ExpiryMode, Keyspace, Policy};
 use kv_data::rdb::{self, AuxFields, Finisher, Format, RdbWriter};
 use kv_data::resp::{Protocol, Reply as Writer};
+use kv_testkit::commands::reply::Reply;
 
 use crate::commands::content::{Contents, contents};
 use crate::commands::node::DATABASES;
-use crate::commands::reply::Reply;
 
 pub const START_MS: u64 = 1_800_000_000_000;
 

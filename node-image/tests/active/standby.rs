@@ -6,13 +6,13 @@ use kv_core::sites::{
     Batch, Discarded, Forced, Order, Place, Position, Record, Restarts, SiteRole, Stage, Status,
 };
 use kv_core::slot::{SlotSet, key_slot};
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::accept;
+use kv_testkit::{Process, eventually, tiering, until};
 use serde::de::DeserializeOwned;
 
-use crate::link::Master;
-use crate::nodes::run;
-use crate::support::pair::Pair;
-use crate::support::shard::accept;
-use crate::support::{Process, eventually, tiering, until};
+use super::link::Master;
+use super::nodes::run;
 
 fn configure(node: &Process, primary: &str) {
     let directives = serde_json::json!({"kv-site": "eu", "kv-site-primary": primary});

@@ -1,10 +1,11 @@
 //! Clients, replication and snapshots that compete for the same memory.
 
-use crate::client::Client;
-use crate::shard::{FULL, MB, Proxy, Shard, number};
-use crate::support::group::Group;
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::cgroup::Group;
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
+
+use super::client::Client;
+use super::shard::{FULL, MB, Proxy, Shard, number};
 
 #[test]
 fn simultaneous_large_requests_are_served_or_refused_and_their_connections_remain_usable() {
@@ -84,7 +85,7 @@ fn a_replica_aborts_its_snapshot_rather_than_run_out_of_memory() {
         let Some(group) = Group::with_memory(32 << 20) else { return };
         let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
         let replica = Process::node(&["--appendonly", "yes"]);
-        group.take(&replica);
+        group.take(replica.pid());
         let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
         let mut client = Client::connect(master.port).unwrap();
         let mut add_key = |n: usize| {

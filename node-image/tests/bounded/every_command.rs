@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 
-use crate::client::Client;
-use crate::shard::{FULL, LIMIT, MB, Proxy, Shard};
-use crate::support::Process;
+use kv_testkit::Process;
+
+use super::client::Client;
+use super::shard::{FULL, LIMIT, MB, Proxy, Shard};
 
 /// More than a full node has free, and about the longest argument that an empty node accepts.
 const VALUE: usize = 20 * MB;
@@ -137,7 +138,7 @@ impl Bench {
                 let request = expand(builder, first..first + batch, padding);
                 let is_final =
                     |result: &io::Result<_>| !result.as_ref().is_err_and(|it| it.to_string().contains("OOM"));
-                crate::support::eventually(builder, || Some(client.require(&request)).filter(is_final))?;
+                kv_testkit::eventually(builder, || Some(client.require(&request)).filter(is_final))?;
             }
         }
         match self.setup.memory {

@@ -2,8 +2,9 @@
 
 use std::io;
 
-use crate::shard::{FULL, MB, Shard};
-use crate::support::{Process, until};
+use kv_testkit::{Process, until};
+
+use super::shard::{FULL, MB, Shard};
 
 /// Comma-separated requests that create a value in `k`. `@` is the huge element.
 const VALUES: [&str; 10] = [

@@ -4,9 +4,10 @@ use std::io;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use crate::client::Client;
-use crate::support::group::Group;
-use crate::support::{Process, eventually, free_port, until};
+use kv_testkit::cgroup::Group;
+use kv_testkit::{Process, eventually, free_port, until};
+
+use super::client::Client;
 
 pub const MB: usize = 1 << 20;
 pub const LIMIT: usize = 96 * MB;
@@ -60,7 +61,7 @@ impl Shard {
             format!("--maxmemory {MAXMEMORY} --appendonly yes --repl-diskless-sync-delay 0 {directives}");
         let [master, replica] = groups.each_ref().map(|group| {
             let node = Process::node(&args.split_whitespace().collect::<Vec<_>>());
-            group.take(&node);
+            group.take(node.pid());
             until("the node knows its limit", || number(&node, "kv_budget_limit").unwrap() == LIMIT);
             node
         });
@@ -150,8 +151,7 @@ pub struct Proxy {
 impl Proxy {
     pub fn start(master: &Process) -> Self {
         let (group, port) = (Group::with_memory(PROXY_LIMIT).unwrap(), free_port());
-        let binary = Path::new(env!("CARGO_BIN_EXE_kv-node")).with_file_name("kv-proxy");
-        assert!(binary.exists(), "this test needs `cargo build -p kv-proxy`");
+        let binary = kv_testkit::binaries::find(&["kv-proxy"]).unwrap().join("kv-proxy");
         let child = Command::new("sh")
             .args(["-c", r#"echo $$ >"$0" && exec "$@""#])
             .args([group.process_list(), binary])

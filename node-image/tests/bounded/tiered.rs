@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-use crate::client::Client;
-use crate::shard::{FULL, Shard};
+use super::client::Client;
+use super::shard::{FULL, Shard};
 
 fn start() -> Option<(Shard, Client)> {
     let shard = Shard::start("--kv-tiering yes")?;

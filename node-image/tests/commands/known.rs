@@ -1,11 +1,10 @@
 //! Known differences from other servers' replies. docs/reference/compatibility.md lists those for Valkey.
 
 use kv_node::resp::{parse_f64, parse_i64};
+use kv_testkit::commands::generate::expires_soon;
+use kv_testkit::commands::reply::Reply;
 
 use Kind::{Redis7, Redis8, Valkey};
-
-use super::generate::expires_soon;
-use super::reply::Reply;
 
 /// The reference servers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,5 @@
-//! Shared by the differential tests and the fuzzers: a random command generator, an in-process command
-//! executor, and comparisons of the results.
-#![allow(dead_code, missing_docs, reason = "each user takes a part of it")]
+//! Shared by the differential tests and the fuzzers: an in-process command executor, and comparisons of its results.
 
 pub mod content;
-pub mod generate;
 pub mod known;
 pub mod node;
-pub mod reply;

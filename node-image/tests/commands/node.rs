@@ -3,8 +3,7 @@
 use kv_node::command::{Args, Ctx, Effects, Handler, Settings, table};
 use kv_node::keyspace::{ExpiryMode, Keyspace, Lapse};
 use kv_node::resp::{Protocol, Reply as Writer};
-
-use super::reply::Reply;
+use kv_testkit::commands::reply::Reply;
 
 pub const DATABASES: usize = 4;
 

@@ -2,22 +2,23 @@
 
 use std::io::{BufReader, Write};
 use std::os::unix::net::UnixStream;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use kv_node::resp::encode;
+use kv_testkit::commands::reply::Reply;
+use kv_testkit::{Child, eventually};
 
-use crate::Argv;
+use super::Argv;
 use crate::commands::known::Kind;
 use crate::commands::node::DATABASES;
-use crate::commands::reply::Reply;
 
 /// Maximum number of entries per stream block.
 pub const BLOCK_ENTRIES: usize = 5;
 
 /// A server process that is killed on drop.
 pub struct Redis {
-    process: Child,
+    _process: Child,
     stream: BufReader<UnixStream>,
     _dir: tempfile::TempDir,
 }
@@ -26,7 +27,8 @@ impl Redis {
     pub fn start(program: &str, args: &[&str]) -> Self {
         let dir = tempfile::tempdir().expect("a directory for the server");
         let socket = dir.path().join("redis.sock");
-        let mut process = Command::new(program)
+        let mut command = Command::new(program);
+        command
             .args(["--port", "0", "--save", "", "--appendonly", "no", "--databases", &DATABASES.to_string()])
             // Use small blocks, so that each stream spans several blocks.
             .args(["--stream-node-max-entries", &BLOCK_ENTRIES.to_string()])
@@ -34,22 +36,14 @@ impl Redis {
             .arg("--unixsocket")
             .arg(&socket)
             .current_dir(dir.path())
-            .stdout(Stdio::null())
-            .spawn()
-            .expect("redis-server must be installed for this test (Debian: apt-get install redis-server)");
-        let deadline = Instant::now() + Duration::from_secs(20);
-        let stream = loop {
-            match UnixStream::connect(&socket) {
-                Ok(stream) => break stream,
-                Err(error) if Instant::now() > deadline => {
-                    let _ = process.kill();
-                    panic!("{program} does not listen on its socket: {error}");
-                }
-                Err(_) => std::thread::sleep(Duration::from_millis(10)),
-            }
-        };
+            .stdout(Stdio::null());
+        let mut process = Child::spawn(&mut command).unwrap();
+        let stream = eventually("the server listens", || {
+            assert_eq!(process.try_wait().unwrap(), None, "{program} has exited");
+            UnixStream::connect(&socket).ok()
+        });
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("a timeout");
-        Self { process, stream: BufReader::new(stream), _dir: dir }
+        Self { _process: process, stream: BufReader::new(stream), _dir: dir }
     }
 
     /// Detects the server type. Must be called before switching to RESP3.
@@ -74,7 +68,7 @@ impl Redis {
     }
 
     pub fn ask(&mut self, words: &[&str]) -> Reply {
-        let commands = [crate::argv(words)];
+        let commands = [crate::differential::argv(words)];
         self.send(&commands);
         self.receive(&commands).remove(0)
     }
@@ -106,11 +100,4 @@ impl Redis {
 
 fn may_wait(command: &Argv) -> bool {
     matches!(command[0][..], [b'B', b'L' | b'R' | b'Z', ..])
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
 }

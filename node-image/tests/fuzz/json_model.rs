@@ -3,10 +3,10 @@
 use fastrand::Rng;
 use kv_node::keyspace::ExpiryMode;
 use kv_node::resp::Protocol;
+use kv_testkit::commands::reply::Reply;
 use serde_json::{Value, json};
 
 use crate::commands::node::Node;
-use crate::commands::reply::Reply;
 
 /// A value of roughly `bytes` bytes.
 fn value(random: &mut Rng, bytes: usize) -> Value {
@@ -95,7 +95,7 @@ fn edit(random: &mut Rng, target: &mut Value, path: &str) -> String {
 
 #[test]
 fn edits_of_long_documents_match_the_model() {
-    let count = if std::env::var_os("KV_TEST_LONG").is_some() { 500 } else { 8 };
+    let count = kv_testkit::short_or_long(8, 500);
     for seed in
         std::env::var("SEED").map(|seed| seed.parse().unwrap()).map_or(0..count, |seed| seed..seed + 1)
     {

@@ -11,11 +11,10 @@ use kv_core::continuity::{COPY_KEPT, DECISION_DIRECTIVE, Decision, copy_id};
 use kv_core::control::{DataState, LinkState, NodeReport};
 use kv_core::shard::ShardConfig;
 use kv_core::source::{Source, Writers};
+use kv_testkit::peers;
+use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::{Process, Run, until};
 use redis::RedisResult;
-
-use crate::servers;
-use crate::support::shard::{Shard, accept, config, tell_map};
-use crate::support::{Process, Run, until};
 
 const KEYS: usize = 1000;
 
@@ -71,7 +70,7 @@ fn number(node: &Process, field: &str) -> u64 {
 
 #[test]
 fn it_is_read_while_it_follows_and_written_once_all_is_here() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let source = source(&peer);
         let shard = shard(&source, Writers::Pause, 1);
         let (master, replica) = (&shard.nodes[0], &shard.nodes[1]);
@@ -123,7 +122,7 @@ fn it_is_read_while_it_follows_and_written_once_all_is_here() {
 
 #[test]
 fn another_node_goes_on_to_follow_where_the_master_stood() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let source = source(&peer);
         let mut shard = shard(&source, Writers::Pause, 2);
         until("the master is in sync", || follows(&shard.nodes[0]));
@@ -160,7 +159,7 @@ fn decide(node: &Process, decision: Decision) {
 
 #[test]
 fn a_source_that_has_lost_writes_replaces_the_copy_only_after_a_decision() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let mut source = source(&peer);
         let shard = shard(&source, Writers::Pause, 0);
         let master = shard.master();
@@ -239,7 +238,7 @@ fn a_copy_that_breaks_off_leaves_what_was_there() {
 
 #[test]
 fn all_databases_are_adopted_and_count_as_keys_outside_the_slots() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let source = source(&peer);
         let mut connection = source.connect();
         let () = connection.run(&["FLUSHALL"]).unwrap();
@@ -262,7 +261,7 @@ fn all_databases_are_adopted_and_count_as_keys_outside_the_slots() {
 
 #[test]
 fn what_has_no_place_here_is_named() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let source = source(&peer);
         let mut connection = source.connect();
         let () = connection.run(&["SELECT", "3"]).unwrap();
@@ -285,7 +284,7 @@ fn what_has_no_place_here_is_named() {
 
 #[test]
 fn a_source_that_is_written_to_is_not_cut_over_from_if_its_writers_are_said_to_be_stopped() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let source = source(&peer);
         let shard = shard(&source, Writers::Stopped, 0);
         let master = &shard.nodes[0];
@@ -313,7 +312,7 @@ fn a_source_that_is_written_to_is_not_cut_over_from_if_its_writers_are_said_to_b
 
 #[test]
 fn it_logs_in_and_says_what_it_may_not_do() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let source = source(&peer);
         let () =
             source.run(&["ACL", "SETUSER", "copy", "on", ">secret", "+psync", "+replconf", "+ping"]).unwrap();
@@ -376,7 +375,7 @@ fn there_is_no_cut_over_while_keys_are_outside_the_slots() {
 
 #[test]
 fn a_library_that_does_not_load_prevents_the_cutover_until_it_is_deleted() {
-    let source = source(&servers::all()[0]);
+    let source = source(&peers::all()[0]);
     let shard = shard(&source, Writers::Pause, 0);
     let master = shard.master();
     until("the master is in sync", || follows(master));

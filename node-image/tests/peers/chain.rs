@@ -1,12 +1,12 @@
 //! A replication chain whose links can be cut.
 
+use kv_testkit::content::{content, difference, fill};
+use kv_testkit::peers::Peer;
+use kv_testkit::proxy::Proxy;
+use kv_testkit::{Process, eventually, until};
 use redis::Connection;
 
-use crate::load::{Load, bulk};
-use crate::servers::Peer;
-use crate::support::content::{content, difference, fill};
-use crate::support::proxy::Proxy;
-use crate::support::{Process, eventually, until};
+use super::load::{Load, bulk};
 
 /// Which implementation runs at a position in the chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

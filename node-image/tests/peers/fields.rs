@@ -1,15 +1,15 @@
 //! Replicates hashes with expiring fields from a peer through a node to another peer, in both snapshots and
 //! the stream.
 
-use crate::servers;
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::peers;
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 
 const TIMES: &str = "HPEXPIRETIME hash FIELDS 4 a b c d";
 
 #[test]
 fn fields_that_expire_pass_through_a_node() {
-    let peers = servers::all();
+    let peers = peers::all();
     let fit = |peer: &&servers::Peer| Wire::connect(&peer.start(&[])).run("HSETEX h FIELDS 1 f v") == ":1";
     let peers: Vec<_> = peers.iter().filter(fit).collect();
     for (first, last) in peers.iter().flat_map(|first| peers.iter().map(move |last| (first, last))) {

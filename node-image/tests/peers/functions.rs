@@ -1,11 +1,11 @@
 //! Tests that function libraries are replicated with the data, both from and to Redis and Valkey.
 
-use crate::servers;
-use crate::support::{Process, until};
+use kv_testkit::peers;
+use kv_testkit::{Process, until};
 
 #[test]
 fn functions_pass_through_a_node() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let load = |server: &Process, name: &str| {
             let code = format!(
                 "#!lua name={name}\nredis.register_function{{function_name='{name}', \

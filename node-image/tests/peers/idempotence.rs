@@ -1,12 +1,12 @@
 //! Idempotent stream writes with Redis as a replica.
 
-use crate::servers;
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::peers;
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 
 #[test]
 fn a_replica_applies_the_retry_of_a_trimmed_entry_without_an_error() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let replica = peer.start(&[]);
         let write = "XADD s IDMP p a * f v";
         if Wire::connect(&replica).run(write).starts_with('-') {

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use kv_testkit::content::{DATABASES, LATER};
 use redis::{Connection, Pipeline};
-
-use crate::support::content::{DATABASES, LATER};
 
 /// Creates `count` keys of all types, some with a TTL.
 pub fn bulk(connection: &mut Connection, count: usize) {

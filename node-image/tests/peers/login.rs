@@ -1,7 +1,7 @@
 //! Tests for replica authentication.
 
-use crate::servers;
-use crate::support::{Process, Run, until};
+use kv_testkit::peers;
+use kv_testkit::{Process, Run, until};
 
 fn is_up(replica: &Process) -> bool {
     replica.info("master_link_status") == "up"
@@ -17,7 +17,7 @@ fn assert_follows(master_password: &str, master: &Process, replica: &Process) {
 
 #[test]
 fn a_node_logs_in_at_a_peer() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let master = peer.start(&["--requirepass", "open", "--repl-diskless-sync-delay", "0"]);
         let mut admin = master.connect();
         let () = admin.run(&["AUTH", "open"]).unwrap();
@@ -42,7 +42,7 @@ fn a_node_logs_in_at_a_peer() {
 #[test]
 fn a_peer_logs_in_at_a_node() {
     let master = Process::node(&["--requirepass", "open"]);
-    for peer in servers::all() {
+    for peer in peers::all() {
         let follow =
             |more: &[&str]| peer.start(&[&["--replicaof", "127.0.0.1", &master.port_text()], more].concat());
         assert_follows("open", &master, &follow(&["--masterauth", "open"]));

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::load::Load;
-use crate::servers::{self, Peer};
-use crate::support::content::{content, difference};
-use crate::support::{Process, Run, eventually, until};
+use kv_testkit::content::{content, difference};
+use kv_testkit::peers::{self, Peer};
+use kv_testkit::{Process, Run, eventually, until};
+
+use super::load::Load;
 
 const ARGS: [&str; 4] = ["--repl-diskless-sync-delay", "0", "--repl-ping-replica-period", "1"];
 
@@ -35,7 +36,7 @@ fn assert_changes_places(old: &Process, new: &Process) {
 
 #[test]
 fn a_failover_under_writes_there_and_back() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         for ours_first in [false, true] {
             let [first, second] = pair(&peer, ours_first);
             let load = Load::start(first.port, 1);
@@ -60,7 +61,7 @@ fn a_failover_under_writes_there_and_back() {
 
 #[test]
 fn a_failover_waits_for_a_replica_and_can_be_given_up() {
-    let peer = &servers::all()[0];
+    let peer = &peers::all()[0];
     let [master, replica] = pair(peer, true);
     let mut connection = master.connect();
     replica.signal(rustix::process::Signal::STOP);
@@ -81,7 +82,7 @@ fn a_failover_waits_for_a_replica_and_can_be_given_up() {
 
 #[test]
 fn failover_refuses_what_redis_refuses() {
-    let peer = &servers::all()[0];
+    let peer = &peers::all()[0];
     let lone = [peer.start(&[]), Process::node(&[])];
     let pairs = [pair(peer, false), pair(peer, true)];
     let texts = |servers: [&Process; 2], args: &[&str]| {

@@ -1,8 +1,8 @@
 //! Tests with peers that have or send unsupported data. The node reports it and stops replicating, without
 //! applying anything partially.
 
-use crate::servers;
-use crate::support::{Process, Run, until};
+use kv_testkit::peers;
+use kv_testkit::{Process, Run, until};
 
 fn follow(master: &Process, more: &[&str]) -> Process {
     Process::node(&[&["--replicaof", "127.0.0.1", &master.port_text()], more].concat())
@@ -22,7 +22,7 @@ fn number(server: &Process, field: &str) -> u64 {
 
 #[test]
 fn what_does_not_fit_is_named_and_nothing_of_its_snapshot_is_served() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         let source = master(&peer);
         let () = source.run(&["SET", "before", "1"]).unwrap();
         let replica = follow(&source, &["--databases", "9"]);
@@ -49,7 +49,7 @@ fn what_does_not_fit_is_named_and_nothing_of_its_snapshot_is_served() {
 
 #[test]
 fn an_unknown_command_ends_the_link_and_is_neither_kept_nor_passed_on() {
-    for peer in servers::all() {
+    for peer in peers::all() {
         // The source replicates a renamed command under its new name, which the replica does not know.
         let renamed = ["--rename-command", "SETRANGE", "NOVELTY", "--repl-diskless-sync-delay", "0"];
         let source = peer.start(&renamed);

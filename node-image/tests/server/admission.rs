@@ -4,8 +4,8 @@ use std::fs;
 use std::net::{IpAddr, TcpStream, UdpSocket};
 use std::process::Command;
 
-use crate::support::wire::Wire;
-use crate::support::{CONF, Process, Run, free_port, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{CONF, Process, Run, free_port, until};
 use redis::{Connection, RedisResult};
 
 /// Authenticates and runs a write.
@@ -133,7 +133,7 @@ fn own_address() -> Option<IpAddr> {
 #[test]
 fn without_a_password_only_this_machine_is_let_in() {
     let Some(ip) = own_address() else {
-        return eprintln!("NOT TESTED: protected mode needs an address other than loopback");
+        return kv_testkit::skip("protected mode needs an address other than loopback");
     };
     let reply = |args: &[&str]| {
         let node = Process::node(&[&["--bind", "0.0.0.0"], args].concat());

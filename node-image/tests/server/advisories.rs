@@ -1,9 +1,10 @@
 //! Regression tests based on published Redis and Valkey security advisories. docs/internals/advisories.md maps advisories
 //! to tests.
 
-use crate::blooms::{OF_REDIS, value_of};
-use crate::support::wire::{Wire, blocked, expect};
-use crate::support::{Process, until};
+use kv_testkit::wire::{Wire, blocked, expect};
+use kv_testkit::{Process, until};
+
+use super::blooms::{OF_REDIS, value_of};
 
 #[test]
 fn extreme_numbers_get_ordinary_replies() {

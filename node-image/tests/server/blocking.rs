@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::shard::{Shard, accept, config};
-use crate::support::wire::{Wire, blocked, compare};
-use crate::support::{Process, until};
+use kv_testkit::shard::{Shard, accept, config};
+use kv_testkit::wire::{Wire, blocked, compare};
+use kv_testkit::{Process, until};
 
 #[test]
 fn each_command_waits_and_replies_as_in_redis() {

@@ -1,10 +1,9 @@
 //! Bloom filters.
 
 use kv_core::slot::{SlotSet, key_slot};
-
-use crate::support::pair::Pair;
-use crate::support::wire::{Wire, expect};
-use crate::support::{Process, until};
+use kv_testkit::pair::Pair;
+use kv_testkit::wire::{Wire, expect};
+use kv_testkit::{Process, until};
 
 #[test]
 fn filters_are_created_filled_and_described() {

@@ -1,10 +1,9 @@
 //! Tests for scripts that exceed `busy-reply-threshold`: the replies to other clients, and the isolation of
 //! partial writes.
 
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 use rustix::process::Signal;
-
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
 
 const ENDLESS: &str = "while true do pcall(function() while true do end end) end";
 

@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::PathBuf;
 
-use crate::support::tiering::{KEYS, TIERED, digest, segments, until_within_maxmemory, write};
-use crate::support::{Process, eventually, until};
-use crate::tiering::restarts::{rewrite, rewritten};
+use kv_testkit::tiering::{KEYS, TIERED, digest, segments, until_within_maxmemory, write};
+use kv_testkit::{Process, eventually, until};
+
+use super::tiering::restarts::{rewrite, rewritten};
 
 const DEFAULT_AOF: [&str; 6] =
     ["--appendonly", "yes", "--appendfilename", "appendonly.aof", "--appenddirname", "appendonlydir"];

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use crate::support::{Process, until};
+use kv_testkit::{Process, until};
 
 fn kv_node(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_kv-node")).args(args).output().unwrap()

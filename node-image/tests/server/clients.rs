@@ -1,7 +1,7 @@
 //! Tests for listing, pausing and killing clients.
 
-use crate::support::wire::{Wire, compare, expect};
-use crate::support::{Process, until};
+use kv_testkit::wire::{Wire, compare, expect};
+use kv_testkit::{Process, until};
 
 #[test]
 fn the_rules_are_those_of_redis() {

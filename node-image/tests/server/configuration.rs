@@ -4,11 +4,10 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use kv_testkit::wire::{Wire, expect};
+use kv_testkit::{Process, until};
 use redis::RedisResult;
 use rustix::process::Signal;
-
-use crate::support::wire::{Wire, expect};
-use crate::support::{Process, until};
 
 /// Starts a node in `dir` with `input` on standard input.
 fn fed(dir: &Path, args: &[&str], input: &[u8]) -> Child {

@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, until};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// File descriptors that a process needs in addition to the connections.

@@ -4,8 +4,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::support::volume::Volume;
-use crate::support::{Process, Run, eventually, free_port, until};
+use kv_testkit::volume::Volume;
+use kv_testkit::{Process, Run, eventually, free_port, until};
 use redis::Connection;
 
 /// A node that keeps its files on a volume.

@@ -1,7 +1,7 @@
 //! Tests for what survives on disk after a kill.
 
-use crate::support::wire::{Wire, expect};
-use crate::support::{CLOCK, Process, Run, until};
+use kv_testkit::wire::{Wire, expect};
+use kv_testkit::{CLOCK, Process, Run, until};
 
 #[test]
 fn with_appendfsync_always_nothing_acknowledged_is_lost() {

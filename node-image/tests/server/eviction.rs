@@ -1,6 +1,6 @@
 //! `maxmemory`: which keys are evicted, and that replicas drop the same keys.
 
-use crate::support::{Process, eventually};
+use kv_testkit::{Process, eventually};
 use redis::{Commands, Connection};
 
 const VALUE: &str =

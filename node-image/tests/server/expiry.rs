@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::support::wire::{Wire, expect};
-use crate::support::{Process, Run, until};
+use kv_testkit::wire::{Wire, expect};
+use kv_testkit::{Process, Run, until};
 use redis::Connection;
 
 /// Sets keys, with a TTL in milliseconds if `ttl` is above 0.

@@ -1,10 +1,9 @@
 //! Tests for hash field expiry.
 
 use kv_core::slot::{SlotSet, key_slot};
-
-use crate::support::pair::Pair;
-use crate::support::wire::{Wire, expect};
-use crate::support::{Process, Run, until};
+use kv_testkit::pair::Pair;
+use kv_testkit::wire::{Wire, expect};
+use kv_testkit::{Process, Run, until};
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 

@@ -1,8 +1,7 @@
 //! The estimated hit rates for other values of `maxmemory`, compared with real runs.
 
+use kv_testkit::Process;
 use redis::Connection;
-
-use crate::support::Process;
 
 const KEYS: usize = 40_000;
 const REQUESTS: usize = 100_000;
@@ -56,7 +55,7 @@ fn more_memory_gains_nothing_for_keys_that_were_deleted_or_have_expired() {
     for_each_key(&["GET"]);
     assert_eq!(node.info("kv_estimated_hits_4x"), "0");
     for_each_key(&["SET", &value, "PX", "1000"]);
-    crate::support::until("all keys expire", || node.run::<usize>(&["DBSIZE"]).unwrap() == 0);
+    kv_testkit::until("all keys expire", || node.run::<usize>(&["DBSIZE"]).unwrap() == 0);
     for_each_key(&["GET"]);
     assert_eq!(node.info("kv_estimated_hits_4x"), "0");
     for_each_key(&["SET", &value]);
@@ -89,7 +88,7 @@ fn the_idle_time_is_an_error_unless_it_is_recorded() {
     let () = node.run(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]).unwrap();
     let _: String = node.run(&["GET", "k"]).unwrap();
     let () = node.run(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]).unwrap();
-    crate::support::until("the last recorded access is out of date", || idle().is_err());
+    kv_testkit::until("the last recorded access is out of date", || idle().is_err());
 }
 
 #[test]

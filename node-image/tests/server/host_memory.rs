@@ -3,10 +3,9 @@
 use std::io::Write as _;
 use std::process::Command;
 
+use kv_testkit::shard::{accept, config, long_lease, streaming, tell_map};
+use kv_testkit::{Process, Run as _, eventually, until};
 use rustix::process::Signal;
-
-use crate::support::shard::{accept, config, long_lease, streaming, tell_map};
-use crate::support::{Process, Run as _, eventually, until};
 
 const MOUNT: [&str; 5] =
     ["--map-root-user", "--mount", "sh", "-c", r#"mount --bind "$0" /proc/meminfo && exec "$@""#];
@@ -23,11 +22,7 @@ fn on_full_host(mut node: Process) -> Option<Process> {
     let args = [&MOUNT[..], &[&file]].concat();
     let can_mount = Command::new("unshare").args(&args).arg("true").status().is_ok_and(|it| it.success());
     if !can_mount || kv_cgroup::memory(std::path::Path::new("/")).is_some() {
-        let test = std::thread::current().name().unwrap_or_default().to_owned();
-        let text =
-            format!("\nNOT RUN: {test}: it needs a mount namespace, and a cgroup without a memory limit\n");
-        // Bypass the test harness's output capture.
-        std::io::stderr().write_all(text.as_bytes()).unwrap();
+        kv_testkit::skip("it needs a mount namespace, and a cgroup without a memory limit");
         return None;
     }
     node.kill();

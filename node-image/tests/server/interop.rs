@@ -1,7 +1,7 @@
 //! Tests that a data directory moves intact from a real server to the node and back.
 
-use crate::support::content::{assert_same, content, fill};
-use crate::support::{Process, Run, until};
+use kv_testkit::content::{assert_same, content, fill};
+use kv_testkit::{Process, Run, until};
 
 /// A round trip in which each server reads what the other wrote, and adds to it.
 fn there_and_back(program: &str, args: &[&str]) {
@@ -120,7 +120,7 @@ fn the_single_append_only_file_of_an_old_redis_is_taken_over() {
 #[test]
 fn so_do_the_peer_that_is_named_and_the_node() {
     let Ok(peer) = std::env::var("KV_PEER") else {
-        return eprintln!("NOT TESTED: KV_PEER names no valkey-server");
+        return kv_testkit::skip("KV_PEER names no valkey-server");
     };
     WAYS.iter().for_each(|args| there_and_back(&peer, args));
 }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, until};
 
 const MB: usize = 1024 * 1024;
 

@@ -1,11 +1,10 @@
 //! JSON documents.
 
 use kv_core::slot::key_slot;
-
-use crate::support::pair::Pair;
-use crate::support::tiering::{ALL_COLD, digest, until_all_cold};
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::pair::Pair;
+use kv_testkit::tiering::{ALL_COLD, digest, until_all_cold};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 

@@ -1,8 +1,8 @@
 //! A request that needs more memory than the container has fails with `OOM`, and changes nothing.
 
-use crate::support::group::Group;
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::cgroup::Group;
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 
 const LIMIT: u64 = 72 << 20;
 
@@ -19,7 +19,7 @@ pub struct Container {
 impl Container {
     pub fn start(args: &[&str]) -> Option<Self> {
         let (group, node) = (Group::with_memory(LIMIT)?, Process::node(args));
-        group.take(&node);
+        group.take(node.pid());
         // Wait for the node's cached memory limit to expire. The node had no limit when it started.
         std::thread::sleep(std::time::Duration::from_millis(100));
         Some(Self { node, _group: group })

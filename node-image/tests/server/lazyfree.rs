@@ -1,6 +1,6 @@
 //! Tests that large values are freed on a background thread, as configured.
 
-use crate::support::{Process, Run, until};
+use kv_testkit::{Process, Run, until};
 
 #[test]
 fn unlink_frees_elsewhere_whatever_the_directives_say() {

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, until};
 
 const MB: usize = 1024 * 1024;
 
@@ -447,7 +447,7 @@ fn the_idle_are_closed_and_who_reads_is_not_idle() {
 
 #[test]
 fn the_health_port_bears_floods_and_comes_back_after_the_files_ran_out() {
-    let port = crate::support::free_port();
+    let port = kv_testkit::free_port();
     let node = Process::node(&["--kv-health-port", &port.to_string()]);
     let is_well = || {
         let ask = || {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use crate::support::group::Group;
-use crate::support::proxy::Proxy;
-use crate::support::shard::{Shard, streaming, tell_map_at};
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
 use kv_core::control::DataState;
+use kv_testkit::cgroup::Group;
+use kv_testkit::proxy::Proxy;
+use kv_testkit::shard::{Shard, streaming, tell_map_at};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, until};
 use rustix::process::Signal;
 
 const MB: u64 = 1 << 20;
@@ -38,7 +38,7 @@ fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
     let Some(group) = Group::with_memory(LIMIT) else { return };
     let quick = ["--appendonly", "yes", "--rdbcompression", "no", "--rdbchecksum", "no"];
     let (master, mut replica) = (Process::node(&[]), Process::node(&quick));
-    group.take(&replica);
+    group.take(replica.pid());
     fill(&master, "new", OLD);
     fill(&replica, "old", OLD);
     let slow = Proxy::slow(master.port, Duration::from_millis(2));
@@ -62,7 +62,7 @@ fn a_replica_frees_old_data_first_where_there_is_no_room_for_both() {
     replica.restart();
     assert!(replica.run::<String>(&["GET", "old:1"]).is_ok());
 
-    group.take(&replica);
+    group.take(replica.pid());
     let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
     until("the new data are there", || replica.info("master_link_status") == "up");
     assert_eq!(replica.run::<u64>(&["DBSIZE"]).unwrap(), OLD as u64 * 500);
@@ -87,7 +87,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
     let slow = Proxy::slow(shard.master().port, Duration::from_millis(2));
     let master = shard.master().report().id;
     shard.nodes[1].spawn_again();
-    group.take(&shard.nodes[1]);
+    group.take(shard.nodes[1].pid());
     let answers = |node: &Process| node.try_connect().is_ok_and(|mut it| it.run::<String>(&["PING"]).is_ok());
     until("it has its data", || answers(&shard.nodes[1]));
     let nodes = [&shard.nodes[0], &shard.nodes[1]];
@@ -118,7 +118,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
 fn a_master_whose_memory_is_short_goes_on_while_a_replica_gets_what_is_written_anew() {
     let Some(group) = Group::with_memory(LIMIT) else { return };
     let master = Process::node(&[]);
-    group.take(&master);
+    group.take(master.pid());
     fill(&master, "key", OLD);
     let slow = Proxy::slow(master.port, Duration::from_millis(5));
     let replica = Process::node(&["--replicaof", "127.0.0.1", &slow.port_text()]);
@@ -137,7 +137,7 @@ fn a_master_whose_memory_is_short_waits_for_no_replica_that_hangs() {
     let master = Process::node(&[]);
     let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
     until("it streams", || replica.info("master_link_status") == "up");
-    group.take(&master);
+    group.take(master.pid());
     replica.signal(Signal::STOP);
     (0..3).for_each(|_| fill(&master, "key", OLD));
     assert!(said(&master, "is not reading: closing its connection"));
@@ -150,7 +150,7 @@ fn a_master_whose_memory_is_short_waits_for_no_replica_that_hangs() {
 fn a_master_whose_memory_is_short_waits_for_no_tool_that_stops_reading_its_snapshot() {
     let Some(group) = Group::with_memory(LIMIT) else { return };
     let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
-    group.take(&master);
+    group.take(master.pid());
     fill(&master, "key", OLD);
     let mut tool = Wire::connect(&master);
     assert_eq!(tool.run("REPLCONF capa eof"), "+OK");
@@ -286,7 +286,7 @@ fn a_node_without_maxmemory_refuses_or_evicts_before_its_container_is_full() {
     for (policy, refuses) in [("noeviction", true), ("allkeys-lru", false)] {
         let Some(group) = Group::with_memory(LIMIT) else { return };
         let node = Process::node(&["--maxmemory-policy", policy]);
-        group.take(&node);
+        group.take(node.pid());
         assert_eq!(send(&node, values("SET", 5000, 120)) > 0, refuses, "{policy}");
         let limit: u64 = node.info("kv_memory_limit").parse().unwrap();
         assert!((LIMIT * 3 / 4..LIMIT + 8 * MB).contains(&limit), "{policy}: {limit}");
@@ -306,7 +306,7 @@ fn a_full_cache_lives_through_a_slow_snapshot_while_large_values_replace_small_o
         "--rdbcompression",
         "no",
     ]);
-    group.take(&master);
+    group.take(master.pid());
     assert_eq!(send(&master, values("SET", 500, 60)), 0);
     let slow = Proxy::slow(master.port, Duration::from_millis(2));
     let replica = Process::node(&["--replicaof", "127.0.0.1", &slow.port_text()]);
@@ -322,7 +322,7 @@ fn a_full_cache_lives_through_a_slow_snapshot_while_large_values_replace_small_o
 fn clients_that_do_not_read_are_closed_before_the_container_is_full() {
     let Some(group) = Group::with_memory(LIMIT) else { return };
     let node = Process::node(&[]);
-    group.take(&node);
+    group.take(node.pid());
     let () = node.run(&["SET", "large", &"x".repeat(500_000)]).unwrap();
     let requests = redis::cmd("GET").arg("large").get_packed_command().repeat(400);
     let mut idle: Vec<_> = (0..150).map(|_| node.connect()).collect();

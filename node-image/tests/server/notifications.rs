@@ -1,8 +1,8 @@
 //! Tests that keyspace notifications match those of a real Redis.
 
-use crate::support::Process;
-use crate::support::shard::Shard;
-use crate::support::wire::{Wire, compare};
+use kv_testkit::Process;
+use kv_testkit::shard::Shard;
+use kv_testkit::wire::{Wire, compare};
 
 /// Write commands of every kind. All of them must succeed.
 const COMMANDS: &str = "

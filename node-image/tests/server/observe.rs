@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::wire::{Wire, compare};
-use crate::support::{Process, until};
+use kv_testkit::wire::{Wire, compare};
+use kv_testkit::{Process, until};
 
 #[test]
 fn what_was_slow_is_logged_and_the_log_is_bounded() {
@@ -207,7 +207,7 @@ fn what_held_the_node_up_is_remembered() {
 fn a_replica_shows_its_monitors_what_the_parent_sends() {
     let master = Process::node(&[]);
     let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    crate::support::until("the replica follows", || replica.info("master_link_status") == "up");
+    kv_testkit::until("the replica follows", || replica.info("master_link_status") == "up");
     let mut monitor = Wire::connect(&replica);
     assert_eq!(monitor.run("MONITOR"), "+OK");
     Wire::connect(&master).run("SET k v");
@@ -223,7 +223,7 @@ fn expired_keys_stay_while_the_periodic_work_is_paused() {
     assert_eq!(client.run("BLPOP nothing 0.03"), client.run("BLPOP nothing 0.001"));
     assert_eq!(client.run("DBSIZE"), ":1");
     client.run("DEBUG PAUSE-CRON 0");
-    crate::support::until("the key is removed", || client.run("DBSIZE") == ":0");
+    kv_testkit::until("the key is removed", || client.run("DBSIZE") == ":0");
 }
 
 #[test]

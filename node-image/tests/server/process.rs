@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, eventually, free_port, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, eventually, free_port, until};
 use rustix::process::{Pid, Signal, getsid, kill_process, test_kill_process};
 
 #[test]

@@ -1,7 +1,7 @@
 //! Pub/Sub tests: parity with Redis, replication and limits.
 
-use crate::support::wire::{Wire, compare, transcript};
-use crate::support::{Process, until};
+use kv_testkit::wire::{Wire, compare, transcript};
+use kv_testkit::{Process, until};
 
 const SCRIPT: &str = "a SUBSCRIBE x y
     a <

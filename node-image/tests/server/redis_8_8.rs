@@ -1,9 +1,10 @@
 //! Writes that Redis 8.6 and 8.8 added for existing types. The expected replies were observed in Redis 8.8.
 
-use crate::support::tiering::{ALL_COLD, ELEMENTS, LARGE, TIERED, fill_large, number};
-use crate::support::wire::{Wire, expect};
-use crate::support::{Process, until};
-use crate::tiering::restarts::rewrite;
+use kv_testkit::tiering::{ALL_COLD, ELEMENTS, LARGE, TIERED, fill_large, number};
+use kv_testkit::wire::{Wire, expect};
+use kv_testkit::{Process, until};
+
+use super::tiering::restarts::rewrite;
 
 #[test]
 fn increx_applies_bounds_and_ttls() {

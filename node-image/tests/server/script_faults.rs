@@ -1,7 +1,7 @@
 //! Scripts that crashed or hung some version of Redis, Lua or this node.
 
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 use rustix::process::Signal;
 
 /// Returns the script's error, or `None` on success. Asserts that the node still responds.

@@ -1,11 +1,11 @@
 //! Tests that scripts reply as in Redis, are replicated and persisted atomically, and are routed by their
 //! keys.
 
-use crate::support::{Process, until};
+use kv_testkit::{Process, until};
 use redis::Value;
 
 /// One command per line, with arguments separated by `|`. Lines that start with `3` use RESP3.
-const SCRIPTS: &str = include_str!("../support/scripts.txt");
+const SCRIPTS: &str = include_str!("scripts.txt");
 
 fn commands() -> impl Iterator<Item = (bool, Vec<String>)> {
     let lines = SCRIPTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -211,7 +211,7 @@ fn a_library_keeps_what_it_knows_and_harms_nobody() {
 
 #[test]
 fn a_script_that_declares_no_writes_runs_while_writes_are_paused() {
-    use crate::support::wire::Wire;
+    use kv_testkit::wire::Wire;
     let node = Process::node(&[]);
     let mut client = Wire::connect(&node);
     let script = ["EVAL", "#!lua flags=no-writes\nreturn 7", "0"];
@@ -235,7 +235,7 @@ fn samples_of_replies_are_those_of_redis() {
             assert_eq!(reply(&node, three, &words), reply(&redis, three, &words), "{name}");
         }
     }
-    assert_eq!(crate::support::wire::Wire::connect(&node).run("DEBUG PROTOCOL double"), "\"3.141\"");
+    assert_eq!(kv_testkit::wire::Wire::connect(&node).run("DEBUG PROTOCOL double"), "\"3.141\"");
 }
 
 #[test]
@@ -255,7 +255,7 @@ fn a_refusal_in_a_script_counts_as_one_error() {
         ["redis.pcall('SET', 'k', 1)", "redis.call('SET', 'k', 1)", "return redis.pcall('SET', 'k', 1)"]
     {
         node.run::<()>(&["CONFIG", "RESETSTAT"]).unwrap();
-        let mut client = crate::support::wire::Wire::connect(&node);
+        let mut client = kv_testkit::wire::Wire::connect(&node);
         client.send(&["EVAL", script, "0"]);
         let failed = format!("failed_calls={}", u8::from(client.read().starts_with('-')));
         let stats: String = node.run(&["INFO", "commandstats"]).unwrap();

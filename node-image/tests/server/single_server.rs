@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::pair::Pair;
-use crate::support::shard::{Shard, accept, config, tell_map};
-use crate::support::wire::{Wire, blocked};
-use crate::support::{FREE, Process, until};
 use kv_core::slot::SlotSet;
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::wire::{Wire, blocked};
+use kv_testkit::{FREE, Process, until};
 
 /// Typical queue, cache and lock commands, with keys in many slots. `redis-server` supports all of them.
 const SESSION: &str = "\
@@ -42,8 +42,8 @@ a DBSIZE\n";
 #[test]
 fn clients_that_know_no_cluster_see_what_one_server_does() {
     let (redis, shard) = (Process::redis(&[]), Shard::new(1, |_| {}));
-    let theirs = crate::support::wire::transcript(&redis, SESSION);
-    assert_eq!(crate::support::wire::transcript(shard.master(), SESSION), theirs);
+    let theirs = kv_testkit::wire::transcript(&redis, SESSION);
+    assert_eq!(kv_testkit::wire::transcript(shard.master(), SESSION), theirs);
     assert!(theirs.iter().any(|line| line.contains("GET other -> \"1\"")), "{theirs:#?}");
 
     // The replica has the data of every database, and serves it after a failover.

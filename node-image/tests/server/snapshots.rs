@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
-use crate::support::wire::expect;
-use crate::support::{Process, eventually, until};
+use kv_testkit::wire::expect;
+use kv_testkit::{Process, eventually, until};
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
 /// Pipelines commands so that they run in one tick, and returns the first line of each reply.

@@ -4,11 +4,11 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use crate::support::proxy::Proxy;
-use crate::support::shard::{Shard, accept, config, long_lease, streaming, tell_map_at};
-use crate::support::wire::Wire;
-use crate::support::{FREE, Process, Run, until};
 use kv_core::control::{DataState, LinkState};
+use kv_testkit::proxy::Proxy;
+use kv_testkit::shard::{Shard, accept, config, long_lease, streaming, tell_map_at};
+use kv_testkit::wire::Wire;
+use kv_testkit::{FREE, Process, Run, until};
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
 

@@ -1,8 +1,9 @@
 //! Long replies are streamed in bounded memory, and show the data at the time of the command.
 
-use crate::large_replies::{COUNT, Container, VALUE_BYTES, all_numbers, assert_refused, fill};
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
+
+use super::large_replies::{COUNT, Container, VALUE_BYTES, all_numbers, assert_refused, fill};
 
 const TIERED: [&str; 4] = ["--kv-tiering", "yes", "--maxmemory", "32mb"];
 
@@ -30,7 +31,7 @@ fn check_types(args: &[&str]) {
         ("XADD k 1-# f @", "XREVRANGE k + -", "XDEL k 1-#"),
         ("SET # @", &format!("MGET {}", all_numbers()), "SET # v"),
     ];
-    let skipped = if std::env::var_os("KV_TEST_LONG").is_some() { 0 } else { 3 };
+    let skipped = kv_testkit::short_or_long(3, 0);
     for (template, read, write) in cases.into_iter().skip(skipped) {
         println!("{template}");
         let Some(Container { node, .. }) = &Container::start(args) else { return };

@@ -1,8 +1,8 @@
 //! Stream tests: blocking reads, consumer groups, and behavior across restarts, on replicas and in scripts.
 
-use crate::support::content::{assert_same, content, fill};
-use crate::support::wire::{Wire, blocked, compare, expect, transcript};
-use crate::support::{Process, Run, until};
+use kv_testkit::content::{assert_same, content, fill};
+use kv_testkit::wire::{Wire, blocked, compare, expect, transcript};
+use kv_testkit::{Process, Run, until};
 
 #[test]
 fn who_waits_gets_entries_as_in_redis() {

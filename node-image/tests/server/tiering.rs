@@ -7,15 +7,14 @@ mod parts;
 pub mod restarts;
 mod space;
 
-use redis::Value;
-
-use crate::support::content::{LATER, assert_same, content, fill};
-use crate::support::tiering::{
+use kv_testkit::content::{LATER, assert_same, content, fill};
+use kv_testkit::tiering::{
     ALL_COLD, KEYS, MAXMEMORY, TIERED, VALUE_LEN, bytes_of_segments, check, configure, delete, digest, key,
     number, on_disk, until_all_cold, until_within_maxmemory, write,
 };
-use crate::support::wire::{Wire, transcript};
-use crate::support::{Process, until};
+use kv_testkit::wire::{Wire, transcript};
+use kv_testkit::{Process, until};
+use redis::Value;
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use crate::support::content::{assert_same, content, fill};
-use crate::support::{FREE, Process, free_port, until};
+use kv_testkit::content::{assert_same, content, fill};
+use kv_testkit::{FREE, Process, free_port, until};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 use tokio_rustls::rustls::version::{TLS12, TLS13};

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::support::wire::Wire;
-use crate::support::{Process, Run};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run};
 use redis::Value;
 
 /// INFO field names, grouped by section.

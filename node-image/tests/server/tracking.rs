@@ -2,12 +2,11 @@
 
 use kv_core::quorum::Acknowledge;
 use kv_core::slot::{SlotSet, key_slot};
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::{Shard, accept, config, long_lease};
+use kv_testkit::wire::{Wire, compare};
+use kv_testkit::{Process, until};
 use rustix::process::Signal;
-
-use crate::support::pair::Pair;
-use crate::support::shard::{Shard, accept, config, long_lease};
-use crate::support::wire::{Wire, compare};
-use crate::support::{Process, until};
 
 const ALL: &str = r#">["invalidate" _]"#;
 

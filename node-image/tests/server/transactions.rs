@@ -4,11 +4,12 @@ use std::io::{BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::commands::generate::Generator;
+use kv_testkit::commands::generate::Generator;
+use kv_testkit::commands::reply::Reply;
+use kv_testkit::wire::{Wire, compare};
+use kv_testkit::{Process, Run, until};
+
 use crate::commands::known::{self, Kind};
-use crate::commands::reply::Reply;
-use crate::support::wire::{Wire, compare};
-use crate::support::{Process, Run, until};
 
 /// Redis 7.0 does not name the command, and does not abort the transaction on a nested MULTI or WATCH.
 #[test]
@@ -159,7 +160,7 @@ fn replies_are_those_of_redis_in_resp3() {
         a HGETALL h
         a EXEC";
     let (redis, node) = (Process::redis(&[]), Process::node(&[]));
-    let after_hello = |server| crate::support::wire::transcript(server, script).split_off(1);
+    let after_hello = |server| kv_testkit::wire::transcript(server, script).split_off(1);
     assert_eq!(after_hello(&redis), after_hello(&node));
 }
 

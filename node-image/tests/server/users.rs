@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use crate::support::wire::{Wire, transcript};
-use crate::support::{CONF, FREE, Process};
+use kv_testkit::wire::{Wire, transcript};
+use kv_testkit::{CONF, FREE, Process};
 
 /// Runs a script as [`transcript`] does. Each line ends with ` => ` and a substring of the expected reply.
 fn play(node: &Process, script: &str) {

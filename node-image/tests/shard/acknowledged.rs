@@ -7,7 +7,7 @@
 //! limit of the durability guarantee. Leases and clocks are covered by the kv-core simulation
 //! (`crates/kv-consensus/tests/worlds`).
 //!
-//! `WORLD=7 cargo test -p kv-node --test shard acknowledged::` replays one world, and `SEEDS=1000000` runs
+//! `WORLD=7 cargo test -p kv-node --test node shard::acknowledged::` replays one world, and `SEEDS=1000000` runs
 //! more of them.
 
 use std::collections::BTreeMap;

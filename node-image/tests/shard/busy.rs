@@ -8,11 +8,10 @@ use kv_core::heartbeat::Heartbeat;
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
+use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, eventually, until};
 use rustix::process::Signal;
-
-use crate::support::shard::{Shard, accept, config, streaming, tell_map};
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, eventually, until};
 
 const ENDLESS: &str = "redis.call('incr', KEYS[1]) while true do end";
 

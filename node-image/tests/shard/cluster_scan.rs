@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use kv_core::slot::key_slot;
+use kv_testkit::shard::{accept, config, tell_map};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 
-use crate::support::shard::{accept, config, tell_map};
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
-use crate::unmanaged::{Client, id, owners, pair};
+use super::unmanaged::{Client, id, owners, pair};
 
 /// Runs a scan to completion and returns the keys.
 fn scan(client: &mut Client, options: &[&str]) -> BTreeSet<String> {

@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use kv_core::control::NodeState;
-
-use crate::support::shard::{Shard, streaming};
-use crate::support::wire::Wire;
-use crate::support::{Process, tiering, until};
+use kv_testkit::shard::{Shard, streaming};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, tiering, until};
 
 fn shard() -> Shard {
     shard_with(&[])

@@ -6,13 +6,13 @@ use std::net::TcpListener;
 
 use kv_core::shard::{ClusterMap, Transfer};
 use kv_core::slot::{SlotSet, key_slot};
+use kv_testkit::content::{assert_same, content, fill};
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::address;
+use kv_testkit::wire::{Wire, blocked};
+use kv_testkit::{Process, Run, eventually, until};
 
-use crate::support::content::{assert_same, content, fill};
-use crate::support::pair::Pair;
-use crate::support::shard::address;
-use crate::support::wire::{Wire, blocked};
-use crate::support::{Process, Run, eventually, until};
-use crate::unmanaged::{id, pair};
+use super::unmanaged::{id, pair};
 
 /// The slot for hash tag `{x}`.
 fn slots() -> SlotSet {

@@ -1,11 +1,11 @@
 //! Tests that nodes elect a new master themselves when no operator is running.
 
-use crate::support::shard::{Shard, accept, config, streaming, tell_map};
-use crate::support::{Process, eventually, until};
 use kv_core::control::NodeState;
 use kv_core::lease::{Failover, OnIsolation};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
+use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::{Process, eventually, until};
 use rustix::process::Signal;
 
 fn short(config: &mut ShardConfig) {
@@ -90,8 +90,8 @@ fn who_asks_a_master_to_step_down_has_time_to_elect_another_one() {
 fn a_shard_that_was_restarted_as_a_whole_goes_on_with_its_data() {
     let mut shard = Shard::with(&["--appendonly", "yes"], 2, short);
     let () = shard.master().run(&["SET", "a", "1"]).unwrap();
-    shard.nodes.iter_mut().for_each(crate::support::Process::kill);
-    shard.nodes.iter_mut().for_each(crate::support::Process::restart);
+    shard.nodes.iter_mut().for_each(kv_testkit::Process::kill);
+    shard.nodes.iter_mut().for_each(kv_testkit::Process::restart);
     let leader = eventually("a new master", || shard.leader(&[0, 1, 2]));
     until("it takes writes", || shard.nodes[leader].run::<String>(&["SET", "b", "1"]).is_ok());
     assert_eq!(shard.nodes[leader].report().config.unwrap().members.len(), 3);

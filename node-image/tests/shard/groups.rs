@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 use kv_core::key_groups::protocol::{Order, Report, Stage, State};
 use kv_core::key_groups::{KeyGroup, KeyGroups};
 use kv_core::slot::{SlotSet, key_slot};
-
-use crate::support::content::{assert_same, content, fill};
-use crate::support::pair::Pair;
-use crate::support::shard::{Shard, accept, config};
-use crate::support::wire::{Wire, blocked};
-use crate::support::{Process, Run, eventually, until};
+use kv_testkit::content::{assert_same, content, fill};
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::{Shard, accept, config};
+use kv_testkit::wire::{Wire, blocked};
+use kv_testkit::{Process, Run, eventually, until};
 
 fn groups(prefix: &str) -> KeyGroups {
     vec![KeyGroup::new(prefix, None)].try_into().unwrap()

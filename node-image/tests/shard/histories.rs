@@ -6,7 +6,7 @@
 //! as unmanaged nodes can, and nodes load snapshots of any age. At the end, all nodes replicate from one
 //! master and must have the same data.
 //!
-//! `WORLD=7 cargo test -p kv-node --test shard histories::` replays one world, and `SEEDS=1000000` runs more
+//! `WORLD=7 cargo test -p kv-node --test node shard::histories::` replays one world, and `SEEDS=1000000` runs more
 //! of them.
 
 use std::ops::Range;

@@ -3,14 +3,14 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::shard::{Shard, accept, config};
-use crate::support::wire::Wire;
-use crate::support::{CLOCK, Process, Run, until};
 use kv_core::control::{NodeReport, NodeState};
 use kv_core::id::Epoch;
 use kv_core::lease::{Failover, OnIsolation};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
+use kv_testkit::shard::{Shard, accept, config};
+use kv_testkit::wire::Wire;
+use kv_testkit::{CLOCK, Process, Run, until};
 use redis::Connection;
 use rustix::process::Signal;
 

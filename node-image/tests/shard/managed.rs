@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::support::proxy::Proxy;
-use crate::support::shard::{accept, address, config, streaming, tell_map, tell_map_at};
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
 use kv_core::control::{DataState, NodeState};
 use kv_core::id::Epoch;
 use kv_core::pulse::Answer;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::{SLOT_COUNT, SlotSet, key_slot};
+use kv_testkit::proxy::Proxy;
+use kv_testkit::shard::{accept, address, config, streaming, tell_map, tell_map_at};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, until};
 
 /// Starts a master and a replica at epoch 1.
 fn shard() -> (Process, Process) {
@@ -500,7 +500,7 @@ fn a_node_of_another_cluster_is_not_fed() {
 fn a_directory_belongs_to_one_node() {
     let (a, _b) = shard();
     let output = std::process::Command::new(env!("CARGO_BIN_EXE_kv-node"))
-        .args(["--port", &crate::support::free_port().to_string(), "--dir", a.dir.path().to_str().unwrap()])
+        .args(["--port", &kv_testkit::free_port().to_string(), "--dir", a.dir.path().to_str().unwrap()])
         .output()
         .unwrap();
     assert!(!output.status.success());

@@ -3,9 +3,9 @@
 
 use std::net::TcpListener;
 
-use crate::support::content::{Content, assert_same, content, fill, rounded};
-use crate::support::wire::{Wire, compare};
-use crate::support::{Process, Run, until};
+use kv_testkit::content::{Content, assert_same, content, fill, rounded};
+use kv_testkit::wire::{Wire, compare};
+use kv_testkit::{Process, Run, until};
 
 #[test]
 fn replies_are_those_of_redis() {
@@ -59,7 +59,7 @@ fn keys(server: &Process) -> Vec<String> {
 
 #[test]
 fn keys_of_every_type_go_to_other_servers_and_back() {
-    for peer in crate::servers::all() {
+    for peer in kv_testkit::peers::all() {
         let (node, other) = (Process::node(&[]), peer.start(&["--requirepass", "secret"]));
         fill(&mut node.connect(), "k");
         let all = first(&node);

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use kv_core::slot::key_slot;
+use kv_testkit::content::{assert_same, fill};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, eventually, until};
 use rustix::process::Signal;
 
-use crate::support::content::{assert_same, fill};
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, eventually, until};
-use crate::unmanaged::{End, first, id, owners, pair, send_all, start};
+use super::unmanaged::{End, first, id, owners, pair, send_all, start};
 
 const DURABLE: [&str; 2] = ["--appendonly", "yes"];
 const DEBUG: [&str; 4] = ["--enable-debug-command", "yes", "--repl-diskless-sync-delay", "0"];

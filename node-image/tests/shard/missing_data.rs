@@ -1,9 +1,8 @@
 //! A node that should have data, but has not received it yet, never looks like an empty database.
 
 use kv_core::source::{Source, Writers};
-
-use crate::support::shard::{Shard, accept, config, tell_map};
-use crate::support::{Process, free_port, until};
+use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::{Process, free_port, until};
 
 const READS: [&[&str]; 11] = [
     &["DBSIZE"],

@@ -1,7 +1,7 @@
 //! Tests for commands and options that are newer than the reference Redis used by the other tests.
 
-use crate::support::wire::{Wire, expect, transcript};
-use crate::support::{Process, until};
+use kv_testkit::wire::{Wire, expect, transcript};
+use kv_testkit::{Process, until};
 
 #[test]
 fn they_do_what_valkey_9_and_redis_8_say() {

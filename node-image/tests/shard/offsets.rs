@@ -1,7 +1,7 @@
 //! `WAITOFFSET`: read-your-writes consistency on replicas.
 
-use crate::support::shard::{Shard, accept, config, tell_map};
-use crate::support::{Process, Run, until};
+use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::{Process, Run, until};
 use redis::{Connection, RedisResult, Value};
 use rustix::process::Signal;
 

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::support::proxy::Proxy;
-use crate::support::shard::{Shard, tell_map_at};
-use crate::support::wire::Wire;
-use crate::support::{eventually, until};
 use fastrand::Rng;
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
+use kv_testkit::proxy::Proxy;
+use kv_testkit::shard::{Shard, tell_map_at};
+use kv_testkit::wire::Wire;
+use kv_testkit::{eventually, until};
 
 const NODES: usize = 3;
 

@@ -1,11 +1,10 @@
 //! Tests that a managed node loads its newest data and has its last directives, whatever has changed across a restart.
 
+use kv_testkit::cgroup::Group;
+use kv_testkit::shard::{accept, config};
+use kv_testkit::tiering::{KEYS, check, until_within_maxmemory, write};
+use kv_testkit::{Process, until};
 use serde_json::{Value, json};
-
-use crate::support::group::Group;
-use crate::support::shard::{accept, config};
-use crate::support::tiering::{KEYS, check, until_within_maxmemory, write};
-use crate::support::{Process, until};
 
 /// The only node of a shard with a volume. The test acts as the operator.
 struct Lone {

@@ -3,13 +3,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::support::proxy::Proxy;
-use crate::support::shard::{Shard, accept, config, long_lease, tell_map, tell_map_at};
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
 use kv_core::control::NodeReport;
 use kv_core::quorum::{Acknowledge, Electorate};
 use kv_core::shard::ShardConfig;
+use kv_testkit::proxy::Proxy;
+use kv_testkit::shard::{Shard, accept, config, long_lease, tell_map, tell_map_at};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 use rustix::process::Signal;
 
 const LONG: u64 = 3_600_000;

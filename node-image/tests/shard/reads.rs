@@ -3,11 +3,10 @@
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
+use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 use rustix::process::Signal;
-
-use crate::support::shard::{Shard, accept, config, tell_map};
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
 
 const QUORUM: Acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 3_600_000 };
 const SEMI_SYNC: Acknowledge = Acknowledge::SemiSync { replicas: 1, timeout_ms: 3_600_000 };

@@ -1,8 +1,8 @@
 //! Tests the master's side of replication: snapshots, memory usage and replica status reporting.
 
-use crate::support::content::{assert_same, content};
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
+use kv_testkit::content::{assert_same, content};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, until};
 
 fn value(node: &Process, key: &str) -> Option<String> {
     node.run(&["GET", key]).unwrap()
@@ -13,7 +13,7 @@ fn replica_of(parent: &Process) -> Process {
 }
 
 fn fill(node: &Process) {
-    crate::support::content::fill(&mut node.connect(), "key");
+    kv_testkit::content::fill(&mut node.connect(), "key");
 }
 
 fn assert_equal(a: &Process, b: &Process) {
@@ -196,7 +196,7 @@ fn info_has_every_field_that_redis_has() {
         replicas.iter().all(is_up)
             && masters.iter().all(|master| master.info("slave1").contains("state=online"))
     });
-    let port = crate::support::free_port().to_string();
+    let port = kv_testkit::free_port().to_string();
     let lost = start(&port);
     for [theirs, ours] in [
         [&fresh[0], &fresh[1]],
@@ -246,7 +246,7 @@ fn a_replica_announces_itself_as_it_is_told() {
 
 #[test]
 fn a_stale_replica_refuses_reads_if_so_configured() {
-    let port = crate::support::free_port().to_string();
+    let port = kv_testkit::free_port().to_string();
     let args = ["--replica-serve-stale-data", "no"];
     let servers = [Process::redis(&args), Process::node(&args)];
     servers.iter().for_each(|server| server.run(&["REPLICAOF", "127.0.0.1", &port]).unwrap());

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use crate::support::{Process, Run, until};
+use kv_testkit::{Process, Run, until};
 
 fn value(node: &Process, key: &str) -> Option<String> {
     node.run(&["GET", key]).unwrap()
@@ -235,7 +235,7 @@ fn a_replica_with_too_few_databases_stops_instead_of_losing_writes() {
 
 /// The first word of the PSYNC reply, or the entire error.
 fn psync(server: &Process, replid: &str, offset: u64) -> String {
-    let mut wire = crate::support::wire::Wire::connect(server);
+    let mut wire = kv_testkit::wire::Wire::connect(server);
     assert_eq!(wire.run("REPLCONF capa eof capa psync2"), "+OK");
     let answer = wire.run(&format!("PSYNC {replid} {offset}"));
     if answer.starts_with('-') { answer } else { answer.split(' ').next().unwrap().to_owned() }
@@ -284,7 +284,7 @@ fn psync_is_answered_as_redis_answers() {
     let ours = answers(&first, &ours);
     assert_eq!(ours, theirs);
     assert!(ours.contains(&"+CONTINUE".to_owned()) && ours.contains(&"+FULLRESYNC".to_owned()), "{ours:?}");
-    let port = crate::support::free_port().to_string();
+    let port = kv_testkit::free_port().to_string();
     let lost = ["--replicaof", "127.0.0.1", &port];
     let [theirs, ours] = [Process::redis(&lost), Process::node(&lost)].map(|server| psync(&server, "?", 0));
     assert_eq!(ours, theirs);
@@ -295,7 +295,7 @@ fn psync_is_answered_as_redis_answers() {
 fn a_tool_gets_the_stream_without_the_data() {
     let node = Process::node(&[]);
     let () = node.run(&["SET", "earlier", "1"]).unwrap();
-    let mut tool = crate::support::wire::Wire::connect(&node);
+    let mut tool = kv_testkit::wire::Wire::connect(&node);
     tool.send(&["REPLCONF", "rdb-filter-only", ""]);
     assert_eq!(tool.read(), "+OK");
     tool.send(&["SYNC"]);
@@ -309,14 +309,14 @@ fn blocked_clients_and_new_scripts_outlast_a_failover_that_is_aborted() {
     let (master, replica) = (Process::node(&[]), Process::node(&[]));
     let () = replica.run(&["REPLICAOF", "127.0.0.1", &master.port_text()]).unwrap();
     until("the replica is online", || master.info("slave0").contains("state=online"));
-    let mut worker = crate::support::wire::Wire::connect(&master);
+    let mut worker = kv_testkit::wire::Wire::connect(&master);
     worker.send(&["BRPOP", "jobs", "0"]);
     until("the worker waits", || master.info("blocked_clients") == "1");
     replica.signal(rustix::process::Signal::STOP);
     let () =
         master.run(&["FAILOVER", "TO", "127.0.0.1", &replica.port_text(), "TIMEOUT", "1", "FORCE"]).unwrap();
     until("the replica is asked", || master.info("master_failover_state") == "failover-in-progress");
-    let mut producer = crate::support::wire::Wire::connect(&master);
+    let mut producer = kv_testkit::wire::Wire::connect(&master);
     assert_eq!(producer.run("PING"), "+PONG");
     producer.send(&["EVAL", "return redis.call('LPUSH', KEYS[1], 'a')", "1", "jobs"]);
     let () = master.run(&["FAILOVER", "ABORT"]).unwrap();

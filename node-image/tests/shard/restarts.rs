@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::shard::{Shard, accept, config, streaming, tell_map};
-use crate::support::{Process, Run, until};
 use kv_core::control::DataState;
+use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::{Process, Run, until};
 
 const DURABLE: [&str; 2] = ["--appendonly", "yes"];
 

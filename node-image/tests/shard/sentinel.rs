@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::process::{Child, Command, Stdio};
 
-use crate::support::shard::{Shard, accept, address, config, tell_map};
-use crate::support::wire::Wire;
-use crate::support::{FREE, Process, SECRET, eventually, free_port, until};
 use kv_core::control::NodeState;
 use kv_core::lease::{Failover, OnIsolation};
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::SlotSet;
+use kv_testkit::shard::{Shard, accept, address, config, tell_map};
+use kv_testkit::wire::Wire;
+use kv_testkit::{FREE, Process, SECRET, eventually, free_port, until};
 use rustix::process::Signal;
 
 fn shard(replicas: usize) -> Shard {
@@ -462,7 +462,7 @@ fn a_failover_can_be_asked_for_at_any_node_and_loses_nothing() {
     until("they know", || shard.nodes.iter().all(|node| master_port(node) == Some(shard.nodes[leader].port)));
     // A replica that receives the command becomes the master itself.
     let replica = 3 - leader;
-    until("it follows", || crate::support::shard::streaming(&shard.nodes[replica]));
+    until("it follows", || kv_testkit::shard::streaming(&shard.nodes[replica]));
     // Failovers are rate-limited so that clients can keep up.
     until("it takes the wish", || sentinel(&shard.nodes[replica]).run("SENTINEL FAILOVER s") == "+OK");
     until("it leads", || shard.leader(&[0, 1, 2]) == Some(replica));

@@ -1,14 +1,14 @@
 //! Tests that snapshots finish, and are written and loaded in bounded memory, whatever happens to the data meanwhile.
 
 use kv_core::backup::stream::SnapshotStart;
-
-use crate::stream::Reader;
-use crate::support::group::Group;
-use crate::support::shard::{Shard, long_lease, streaming};
-use crate::support::tiering::{
+use kv_testkit::cgroup::Group;
+use kv_testkit::shard::{Shard, long_lease, streaming};
+use kv_testkit::tiering::{
     ALL_COLD, KEYS, TIERED, check, configure, damage, digest, fill_large, number, until_all_cold, write,
 };
-use crate::support::{Process, until};
+use kv_testkit::{Process, until};
+
+use super::stream::Reader;
 
 const MB: u64 = 1 << 20;
 const COMMON: [&str; 4] = ["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes"];

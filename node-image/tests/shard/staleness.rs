@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::shard::Shard;
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, until};
+use kv_testkit::shard::Shard;
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, until};
 use redis::RedisResult;
 use rustix::process::Signal;
 

@@ -2,12 +2,11 @@
 
 use kv_core::backup::stream::{Head, Mark, SnapshotStart};
 use kv_core::quorum::Acknowledge;
+use kv_testkit::shard::Shard;
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, eventually, until};
 use redis::{Connection, FromRedisValue, RedisResult};
 use rustix::process::Signal;
-
-use crate::support::shard::Shard;
-use crate::support::wire::Wire;
-use crate::support::{Process, eventually, until};
 
 pub struct Reader(Connection);
 

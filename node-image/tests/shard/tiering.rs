@@ -2,16 +2,15 @@
 //! `maxmemory`.
 
 use kv_core::slot::key_slot;
-
-use crate::support::content::fill;
-use crate::support::group::Group;
-use crate::support::pair::Pair;
-use crate::support::shard::Shard;
-use crate::support::tiering::{
+use kv_testkit::cgroup::Group;
+use kv_testkit::content::fill;
+use kv_testkit::pair::Pair;
+use kv_testkit::shard::Shard;
+use kv_testkit::tiering::{
     ALL_COLD, ELEMENTS, KEYS, LARGE, MAXMEMORY, TIERED, VALUE_LEN, check, configure, damage, digest, element,
     fill_large, key, number, until_all_cold, until_within_maxmemory, value, write,
 };
-use crate::support::{Process, Run, until};
+use kv_testkit::{Process, Run, until};
 
 const AT_ONCE: [&str; 4] = ["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes"];
 
@@ -152,8 +151,8 @@ fn assert_containers_hold(megabytes: usize, maxmemory: &str, fill: impl FnOnce(&
         [&AT_ONCE[..], &["--kv-tiering", "yes", "--maxmemory", maxmemory, "--appendonly", "yes"]].concat();
     let master = Process::node(&args);
     let replica = replica_of(&master, &args);
-    first.take(&master);
-    second.take(&replica);
+    first.take(master.pid());
+    second.take(replica.pid());
     fill(&master, count);
     until_in_sync(&replica, &master);
     assert!(number(&replica, "aof_rewrites") > 1);

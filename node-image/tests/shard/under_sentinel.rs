@@ -2,8 +2,8 @@
 
 use std::process::{Child, Command, Stdio};
 
-use crate::support::wire::Wire;
-use crate::support::{CONF, Process, Run, eventually, free_port, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{CONF, Process, Run, eventually, free_port, until};
 use tempfile::TempDir;
 
 struct Sentinel {

@@ -5,11 +5,11 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::support::content::{Content, assert_same, content, fill, rounded};
-use crate::support::shard::{accept, config, streaming, tell_map};
-use crate::support::wire::Wire;
-use crate::support::{Process, Run, eventually, until};
 use kv_core::slot::key_slot;
+use kv_testkit::content::{Content, assert_same, content, fill, rounded};
+use kv_testkit::shard::{accept, config, streaming, tell_map};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run, eventually, until};
 use redis::{Connection, FromRedisValue, RedisResult};
 
 pub fn start(args: &[&str]) -> Process {
@@ -259,7 +259,7 @@ pub fn owners(node: &Process) -> BTreeMap<u16, u16> {
 
 #[test]
 fn slots_go_to_real_servers_and_back() {
-    for peer in crate::servers::all() {
+    for peer in kv_testkit::peers::all() {
         let (source, back) = (Process::node(&[]), Process::node(&[]));
         let theirs = peer.start(&["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"]);
         let node = start(&[]);

@@ -1,8 +1,9 @@
 //! Tests how an unmanaged cluster handles the loss of a node.
 
-use crate::support::wire::Wire;
-use crate::support::{Process, eventually, until};
-use crate::unmanaged::{id, owners, start};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, eventually, until};
+
+use super::unmanaged::{id, owners, start};
 
 const QUICK: [&str; 4] = ["--cluster-node-timeout", "1000", "--repl-diskless-sync-delay", "0"];
 

@@ -3,14 +3,11 @@
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use kv_testkit::{short_or_long, timeout};
 use redis::Commands;
 use serde_json::Value;
 
-use crate::harness::{Cluster, SOON, eventually, master, runs, signal};
-
-fn rounds(short: u64, long: u64) -> u64 {
-    if std::env::var_os("KV_TEST_LONG").is_some() { long } else { short }
-}
+use crate::harness::{Cluster, eventually, master, runs, signal};
 
 fn start(replicas: usize, rest: &str) -> Cluster {
     let cluster = Cluster::ready(&format!(
@@ -37,7 +34,7 @@ fn write(cluster: &Cluster, key: u64, replicas: usize) {
 }
 
 fn try_connect(port: u16) -> Option<redis::Connection> {
-    redis::Client::open(("127.0.0.1", port)).unwrap().get_connection_with_timeout(SOON).ok()
+    redis::Client::open(("127.0.0.1", port)).unwrap().get_connection_with_timeout(timeout()).ok()
 }
 
 fn keys(cluster: &Cluster) -> u64 {
@@ -145,18 +142,18 @@ fn every_total_loss_is_reported(replicas: usize, rounds: u64) {
 
 #[test]
 fn every_total_loss_of_two_nodes_is_reported() {
-    every_total_loss_is_reported(1, rounds(4, 52));
+    every_total_loss_is_reported(1, short_or_long(4, 52));
 }
 
 #[test]
 fn every_total_loss_of_three_nodes_is_reported() {
-    every_total_loss_is_reported(2, rounds(2, 48));
+    every_total_loss_is_reported(2, short_or_long(2, 48));
 }
 
 #[test]
 fn failovers_that_lose_nothing_report_no_loss() {
     let (mut cluster, mut restarted) = (start(2, ""), Vec::new());
-    for round in 1..=rounds(2, 100) {
+    for round in 1..=short_or_long(2, 100) {
         write(&cluster, round, 2);
         let (name, nodes) = (master(&cluster.wait_ready(), 0), Node::all(&cluster, 2));
         let old = nodes.iter().find(|node| node.name == name).unwrap();

@@ -6,12 +6,10 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use kv_testkit::timeout;
 use redis::Connection;
 use serde_json::Value;
 use tempfile::TempDir;
-
-/// Timeout for any awaited event. It is long enough for a busy host.
-pub const SOON: Duration = Duration::from_secs(150);
 
 /// A master and a replica, with a timeout long enough that slowness is not mistaken for a failure.
 pub const PATIENT_PAIR: &str = "{shards: 1, replicasPerShard: 1, failover: {downAfter: 15s}}";
@@ -25,54 +23,36 @@ pub struct Cluster {
     up: Option<Child>,
     /// Where `up` posts notifications.
     pub notify_url: String,
+    _port_reservation: TcpListener,
     _alone: MutexGuard<'static, ()>,
 }
 
-/// Finds the node binary, from $KV_NODE or next to the operator.
+/// The node binary: `KV_NODE`, or else the one that the workspace has built.
 pub fn node_program() -> PathBuf {
-    let beside = Path::new(env!("CARGO_BIN_EXE_kv-operator")).with_file_name("kv-node");
-    let program = std::env::var_os("KV_NODE").map_or(beside, PathBuf::from);
-    assert!(program.is_file(), "no {}: run `cargo build -p kv-node`, or set KV_NODE", program.display());
-    program
-}
-
-/// Finds the start of a free port range. Concurrent tests start searching at different ports.
-pub fn free_base_port() -> u16 {
-    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u32>().ok());
-    let mut port = 14_500 + u16::try_from(slot.unwrap_or_else(std::process::id) % 30).unwrap() * 40;
-    loop {
-        let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if (port..port + 10).all(|port| [0, 1500, 4500].iter().all(|offset| free(port + offset))) {
-            return port;
-        }
-        port += 10;
-    }
+    let built = || kv_testkit::binaries::find(&["kv-node"]).unwrap().join("kv-node");
+    std::env::var_os("KV_NODE").map_or_else(built, PathBuf::from)
 }
 
 /// Polling interval. Most polls spawn a process.
 const POLL: Duration = Duration::from_millis(150);
 
-/// Polls until `look` returns a value.
-pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + SOON;
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "{what}: not within {SOON:?}");
-        std::thread::sleep(POLL);
-    }
+/// Polls until `check` returns a value.
+#[track_caller]
+pub fn eventually<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
+    kv_testkit::eventually_every(POLL, what, check)
 }
 
 impl Cluster {
     /// Creates an empty cluster directory without starting anything.
     pub fn new() -> Self {
         let alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+        let (base_port, _port_reservation) = kv_testkit::reserve_cluster_ports();
         Self {
             dir: tempfile::tempdir().unwrap(),
-            base_port: free_base_port(),
+            base_port,
             up: None,
             notify_url: String::new(),
+            _port_reservation,
             _alone: alone,
         }
     }
@@ -186,7 +166,7 @@ impl Cluster {
     /// Waits until the cluster is ready and its status satisfies `holds`.
     pub fn wait_for(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + timeout();
         loop {
             if let Some(status) = self.status() {
                 let cluster = &status["cluster"];
@@ -199,7 +179,7 @@ impl Cluster {
                 }
                 last = status;
             }
-            assert!(Instant::now() < deadline, "{what}: not within {SOON:?}\n{last:#}\n{}", self.said());
+            assert!(Instant::now() < deadline, "{what}: timed out\n{last:#}\n{}", self.said());
             std::thread::sleep(POLL);
         }
     }
@@ -248,7 +228,7 @@ pub fn master(status: &Value, shard: usize) -> String {
 }
 
 pub fn connect(port: u16) -> Connection {
-    redis::Client::open(("127.0.0.1", port)).unwrap().get_connection_with_timeout(SOON).unwrap()
+    redis::Client::open(("127.0.0.1", port)).unwrap().get_connection_with_timeout(timeout()).unwrap()
 }
 
 /// Whether a process is running. Zombies do not count.

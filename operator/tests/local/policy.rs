@@ -3,10 +3,11 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 
+use kv_testkit::timeout;
 use redis::Commands;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, PATIENT_PAIR, SOON, connect, eventually, master, signal};
+use crate::harness::{Cluster, PATIENT_PAIR, connect, eventually, master, signal};
 
 #[test]
 fn masters_come_back_to_where_they_should_live() {
@@ -34,7 +35,7 @@ fn masters_come_back_to_where_they_should_live() {
 fn take_notification(listener: &TcpListener) -> Value {
     let (mut stream, _) = eventually("a notification", || listener.accept().ok());
     stream.set_nonblocking(false).unwrap();
-    stream.set_read_timeout(Some(SOON)).unwrap();
+    stream.set_read_timeout(Some(timeout())).unwrap();
     let mut reader = BufReader::new(stream.try_clone().unwrap());
     let mut length = 0;
     loop {

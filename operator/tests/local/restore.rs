@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use kv_core::slot::key_slot;
+use kv_testkit::timeout;
 use redis::cmd;
 use rustix::fs::{CWD, RenameFlags};
 use serde_json::Value;
 
 use crate::backup::{assert_filled, condition, destroy, fill, json, proxy, spec, start, store, wait_reason};
-use crate::harness::{Cluster, SOON, connect, eventually, node_program, runs, signal};
+use crate::harness::{Cluster, connect, eventually, node_program, runs, signal};
 
 /// Returns a backed-up cluster that contains `kept:` keys, and its `store` field.
 fn archived(shards: u16, fields: &str) -> (Cluster, String) {
@@ -230,7 +231,7 @@ fn a_failing_store_leaves_the_cluster_ready_and_drills_run_by_their_schedule() {
     assert!(!cluster.run(&["backup"]).status.success());
 
     std::fs::remove_file(folder).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(60) + SOON;
+    let deadline = Instant::now() + Duration::from_secs(60) + timeout();
     while !cluster.said().contains("DrillPassed: a drill restored and verified 100 keys") {
         assert!(Instant::now() < deadline, "no drill has passed");
         std::thread::sleep(Duration::from_millis(200));

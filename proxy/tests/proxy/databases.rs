@@ -2,8 +2,9 @@
 //! `e2e/tests/clusters/databases.rs` for multi-shard tests.
 
 use kv_core::slot::key_slot;
+use kv_testkit::until;
 
-use crate::support::{Proxy, Server, key_of, until};
+use crate::support::{Proxy, Server, key_of};
 
 #[test]
 fn nothing_runs_after_a_refused_select_where_the_servers_have_no_databases() {

@@ -3,9 +3,10 @@
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use kv_testkit::until;
 use rustix::process::Signal;
 
-use crate::support::{Client, Proxy, Server, key_of, until};
+use crate::support::{Client, Proxy, Server, key_of};
 
 #[test]
 fn a_write_in_flight_is_never_sent_twice_and_a_read_is() {

@@ -1,7 +1,9 @@
 //! Key commands against Redis backends, which have no proxy support: multi-shard scripts, retried blocking
 //! commands, and eviction with replica reads.
 
-use crate::support::{Client, Proxy, Server, key_of, until};
+use kv_testkit::until;
+
+use crate::support::{Client, Proxy, Server, key_of};
 
 /// Waits until a client of the server has been blocked for a second or more, and returns its id.
 fn blocked(server: &mut Client) -> String {

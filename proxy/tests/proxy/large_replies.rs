@@ -1,15 +1,17 @@
 //! Requests and replies that exceed the proxy's memory, and reads that may have crashed a node.
 
+use kv_testkit::cgroup::Group;
+use kv_testkit::until;
 use rustix::process::Signal;
 
-use crate::support::{Group, Proxy, Server, key_of, until};
+use crate::support::{Proxy, Server, key_of};
 
 const LIMIT: u64 = 96 << 20;
 const BUDGET: u32 = 32 << 20;
 
 fn limited_proxy(group: &Group, server: &Server) -> Proxy {
     let proxy = Proxy::start(server, "threads: 1\nmaxWait: 1m");
-    group.take(&proxy.process);
+    group.take(proxy.process.id());
     until("the budget follows the limit", || proxy.metric("memory_budget_bytes", &[]) == Some(BUDGET.into()));
     proxy
 }

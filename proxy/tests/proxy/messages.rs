@@ -1,6 +1,8 @@
 //! Subscriptions and `MONITOR` across shards and link failures.
 
-use crate::support::{Proxy, Server, key_of, until};
+use kv_testkit::until;
+
+use crate::support::{Proxy, Server, key_of};
 
 #[test]
 fn a_subscriber_gets_each_message_and_each_notification_once() {

@@ -1,8 +1,9 @@
 //! One shard has a prolonged outage while another keeps serving.
 
+use kv_testkit::until;
 use rustix::process::Signal;
 
-use crate::support::{Proxy, Server, key_of, until};
+use crate::support::{Proxy, Server, key_of};
 
 #[test]
 fn a_shard_without_a_master_holds_up_nothing_of_the_others() {

@@ -1,6 +1,8 @@
 //! Blocking pops whose keys span shards.
 
-use crate::support::{Proxy, Server, key_of, until};
+use kv_testkit::until;
+
+use crate::support::{Proxy, Server, key_of};
 
 #[test]
 fn with_split_a_pop_waits_for_keys_of_several_shards() {

@@ -3,10 +3,11 @@
 use std::process::Command;
 use std::sync::Arc;
 
+use kv_testkit::{free_port, until};
 use rustix::process::Signal;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto};
 
-use crate::support::{Client, Proxy, Server, free_port, until};
+use crate::support::{Client, Proxy, Server};
 
 #[test]
 fn sigterm_lets_open_requests_and_transactions_finish() {
@@ -30,7 +31,7 @@ fn sigterm_lets_open_requests_and_transactions_finish() {
     inside.expect("INCR a\nEXEC", "QUEUED, [1 2]");
     assert_eq!(inside.next(), "closed");
     drop((idle, slow, inside, blocked));
-    assert!(proxy.process.0.wait().unwrap().success());
+    assert!(proxy.process.wait().unwrap().success());
 }
 
 #[test]

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Client, Proxy, Relay, Server, until};
+use kv_testkit::until;
+
+use crate::support::{Client, Proxy, Relay, Server};
 
 /// Waits until a replica's weight metric is labelled with `reason`, and returns the weight.
 fn weight(proxy: &Proxy, replica: &Server, reason: &str) -> f64 {

@@ -1,6 +1,8 @@
 //! Server report commands and `timeout`. The proxy must look like a single server without replicas.
 
-use crate::support::{Proxy, Server, key_of, until};
+use kv_testkit::until;
+
+use crate::support::{Proxy, Server, key_of};
 
 #[test]
 fn the_reports_of_all_shards_become_one() {

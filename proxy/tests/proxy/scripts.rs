@@ -1,8 +1,9 @@
 //! Scripts and functions reach every shard that needs them.
 
+use kv_testkit::until;
 use rustix::process::Signal;
 
-use crate::support::{Proxy, Server, key_of, until};
+use crate::support::{Proxy, Server, key_of};
 
 #[test]
 fn evalsha_works_on_every_shard_without_the_permission_to_load_scripts() {

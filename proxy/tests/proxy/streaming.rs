@@ -1,8 +1,9 @@
 //! Long replies pass through the proxy in constant memory, and without delaying other clients.
 
+use kv_testkit::until;
 use rustix::process::Signal;
 
-use crate::support::{Client, Proxy, Server, key_of, until};
+use crate::support::{Client, Proxy, Server, key_of};
 
 /// Every long reply in these tests is larger than this budget.
 const SETTINGS: &str = "maxMemory: 16Mi\nmaxWait: 1m";

@@ -1,8 +1,9 @@
 //! Every master counts the subscribers, and each message reaches them once.
 
+use kv_testkit::until;
 use rustix::process::Signal;
 
-use crate::support::{Proxy, Server, key_of, until};
+use crate::support::{Proxy, Server, key_of};
 
 #[test]
 fn scripts_and_transactions_of_each_shard_count_the_subscribers_of_all_proxies() {

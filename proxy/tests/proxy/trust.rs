@@ -3,9 +3,10 @@
 use std::net::TcpListener;
 
 use kv_core::slot::key_slot;
+use kv_testkit::until;
 use rustix::process::Signal;
 
-use crate::support::{Proxy, Server, key_of, until};
+use crate::support::{Proxy, Server, key_of};
 
 const FORGER: &str = "redis.call('incr', KEYS[1]) return {err=ARGV[1]}";
 

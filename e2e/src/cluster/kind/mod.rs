@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 use super::local::output;
 use super::truth::Said;
 use super::view::View;
-use super::{Cluster, Error, Ledger, POLL, Programs, Result};
+use super::{Cluster, Error, Ledger, POLL, Programs, Result, eventually};
 use crate::ledger::Clock;
 
 pub mod absent;
@@ -358,29 +358,6 @@ fn history(namespace: &str) -> String {
         text += &format!("kubectl {}\n{}\n", arguments.join(" "), String::from_utf8_lossy(&output));
     }
     text
-}
-
-/// Polls `done` until it returns `Ok(Ok(_))`. Its last error is included in the timeout message.
-///
-/// # Errors
-/// If the condition is not met within `within`.
-pub async fn eventually<T>(
-    what: &str,
-    within: Duration,
-    done: impl AsyncFn() -> Result<std::result::Result<T, String>>,
-) -> Result<T> {
-    let started = Instant::now();
-    loop {
-        let last = match done().await {
-            Ok(Ok(value)) => return Ok(value),
-            Ok(Err(last)) => last,
-            Err(error) => error.to_string(),
-        };
-        if started.elapsed() > within {
-            return Err(Error::TooLate { what: what.to_owned(), waited_s: within.as_secs(), last });
-        }
-        tokio::time::sleep(POLL).await;
-    }
 }
 
 fn resource() -> ApiResource {

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::net::SocketAddr;
 
+use kv_testkit::free_port;
 use serde_json::json;
 
 use super::shard::{PASSWORD, Shard};
 use crate::cluster::{Programs, Result};
 use crate::peer::CLIENT_CORE;
 use crate::peer::link::Link;
-use crate::peer::servers::{Process, Program, Server, free_port, loopback, move_to, until};
+use crate::peer::servers::{Process, Program, Server, loopback, move_to, until};
 use crate::peer::throughput::Target;
 use crate::peer::tls::Tls;
 
@@ -50,7 +51,7 @@ impl Alike {
         let shard = Shard {
             master: Target::process(master.address, master.pid),
             replicas: replicas.iter().map(|node| node.address).collect(),
-            proxy: loopback(free_port()?),
+            proxy: loopback(free_port()),
             tls: tls.cloned(),
         };
         self.0.push(proxy(&shard)?);
@@ -58,7 +59,7 @@ impl Alike {
     }
 
     fn node(&mut self, program: &Program, tls: Option<&Tls>) -> Result<Node> {
-        let (bus, tls_port) = (free_port()?, free_port()?);
+        let (bus, tls_port) = (free_port(), free_port());
         let common = format!(
             "--cluster-enabled yes --cluster-port {bus} --appendonly yes --appendfsync everysec \
              --masterauth {PASSWORD} --repl-diskless-sync-delay 0"

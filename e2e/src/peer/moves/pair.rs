@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use kv_testkit::free_port;
 use serde_json::{Value, json};
 
-use super::super::servers::{Program, Server, free_port};
+use super::super::servers::{Program, Server};
 use super::SECOND;
 use crate::cluster::local::Local;
 use crate::cluster::{Cluster, Error, Result, manifest};
@@ -128,7 +129,7 @@ impl Plain {
         let program = program.everywhere();
         let appendonly = if files { "yes" } else { "no" };
         let start = || {
-            let bus = free_port()?.to_string();
+            let bus = free_port().to_string();
             // Otherwise a master that loses its last slot may become a replica before it receives its own
             // SETSLOT.
             let stays = ["--cluster-allow-replica-migration", "no"];

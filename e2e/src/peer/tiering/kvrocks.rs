@@ -4,11 +4,13 @@ use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
+use kv_testkit::free_port;
+
 use super::load::Target;
 use crate::cluster::Result;
 use crate::peer::ALL_CORES;
 use crate::peer::container::Container;
-use crate::peer::servers::{Process, Server, free_port};
+use crate::peer::servers::{Process, Server};
 
 pub(super) struct Kvrocks {
     server: Server,
@@ -19,7 +21,7 @@ impl Kvrocks {
     /// Starts Kvrocks with half of `memory` for the block cache, and a sixteenth for each write buffer.
     pub(super) fn start(program: &Path, memory: usize) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-peer-").tempdir()?;
-        let (port, config) = (free_port()?, folder.path().join("kvrocks.conf"));
+        let (port, config) = (free_port(), folder.path().join("kvrocks.conf"));
         let (dir, cache, buffer) = (folder.path().display(), memory >> 21, (memory >> 24).max(1));
         let settings = format!(
             "bind 127.0.0.1\nport {port}\ndir {dir}\nworkers {}\nrocksdb.block_cache_size {cache}\nrocksdb.write_buffer_size {buffer}\n",

@@ -5,14 +5,16 @@ use std::process::{Command, Stdio};
 
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result};
-use kv_e2e::peer::servers::Process;
 use kv_e2e::scenario::settled;
 use kv_e2e::store::Store;
+use kv_testkit::{Child, faketime};
 use serde_json::json;
 
 use super::ledger::Writers;
 use super::restored::{self, export, export_to, shown, times_in};
-use super::{NAME, PAUSE, SMALL, archiving, check, fails, finish, kill_backup, now_ms, under_writes, until};
+use super::{
+    NAME, PAUSE, SMALL, archiving, check, fails, finish, kill_backup, now_ms, under_writes, until_some,
+};
 
 /// The sorted paths under a directory that contain `part`.
 pub(super) fn files(folder: &Path, part: &str) -> Vec<PathBuf> {
@@ -110,8 +112,10 @@ async fn retention_deletes_objects_and_keeps_the_promised_span() -> Result<()> {
     make_backup(&local).await?;
     writers.write(3000).await;
     make_backup(&local).await?;
-    until("the deletion of the first backup", || old.iter().all(|object| !object.exists()).then_some(()))
-        .await;
+    until_some("the deletion of the first backup", || {
+        old.iter().all(|object| !object.exists()).then_some(())
+    })
+    .await;
     let ledger = finish(&local, writers).await?;
     drop(local);
     let error = export(&store, &["--time", &shown(old_ms)]).err().expect("an error").to_string();
@@ -121,14 +125,6 @@ async fn retention_deletes_objects_and_keeps_the_promised_span() -> Result<()> {
     check(&ledger, &export(&store, &["--time", &shown(from_ms)])?);
     check(&ledger, &export(&store, &[])?);
     Ok(())
-}
-
-/// The path of the libfaketime library.
-fn faketime() -> String {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/libfaketime");
-    let output = Command::new(script).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -155,16 +151,17 @@ async fn a_clock_that_jumps_ahead_and_back_deletes_nothing_and_stops_nothing() -
         .env("FAKETIME_TIMESTAMP_FILE", &clock);
     command
         .envs(["FAKETIME_NO_CACHE", "FAKETIME_DONT_FAKE_MONOTONIC", "NO_FAKE_STAT"].map(|name| (name, "1")));
-    let process = Process::start(&mut command)?;
+    let process = Child::spawn(&mut command)?;
     let archived = async |from_ms: u64| {
         let last = || Some(times_in(&store.kv_backup(&["list"]).ok()?)[1]);
-        until("a new moment", || last().filter(|time| (from_ms..from_ms + DAY_MS).contains(time))).await
+        until_some("a new moment", || last().filter(|time| (from_ms..from_ms + DAY_MS).contains(time))).await
     };
     archived(now_ms()).await;
     set_clock("+30d")?;
     archived(now_ms() + 30 * DAY_MS + 3000).await;
     set_clock("+0")?;
-    until("a new backup", || (files(&store.objects(), ".json").len() > backups.len()).then_some(())).await;
+    until_some("a new backup", || (files(&store.objects(), ".json").len() > backups.len()).then_some(()))
+        .await;
     let new_ms = archived(now_ms() + 1000).await;
     drop(process);
     let ledger = writers.stop().await;

@@ -92,7 +92,7 @@ impl Writers {
         let from = self.ledger.lock().unwrap().0.len();
         let acked =
             || self.ledger.lock().unwrap().0[from..].iter().filter(|times| times.acked.is_some()).count();
-        super::until("acknowledged writes", || (acked() >= count).then_some(())).await;
+        super::until_some("acknowledged writes", || (acked() >= count).then_some(())).await;
     }
 
     pub async fn stop(mut self) -> Ledger {

@@ -18,6 +18,7 @@ use k8s_openapi::jiff::Timestamp;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
+use kv_e2e::scenario::until_some;
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use kv_e2e::store::Store;
 use nix::sys::signal::{Signal, kill};
@@ -79,18 +80,6 @@ fn check(ledger: &Ledger, restored: &Restored) {
     assert!(!ledger.allows(&restored.data, restored.time_ms).unwrap().is_empty());
 }
 
-/// Polls until `look` returns a value.
-async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let began = Instant::now();
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        assert!(began.elapsed() < SETTLE_WITHIN, "{what} did not come");
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-}
-
 /// Waits until a condition is False for this reason, and returns its message.
 async fn fails(local: &Local, kind: &str, reason: &str) -> Result<String> {
     let says =
@@ -103,9 +92,9 @@ async fn fails(local: &Local, kind: &str, reason: &str) -> Result<String> {
 
 /// Kills the cluster's `kv-backup`, and returns its command line.
 async fn kill_backup(local: &Local) -> Vec<String> {
-    let (pid, words) = until("kv-backup", || local.backup_process()).await;
+    let (pid, words) = until_some("kv-backup", || local.backup_process()).await;
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
-    until("the end of kv-backup", || {
+    until_some("the end of kv-backup", || {
         local.backup_process().is_none_or(|(other, _)| other != pid).then_some(())
     })
     .await;

@@ -7,8 +7,9 @@ use fastrand::Rng;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, manifest, patient_manifest};
-use kv_e2e::scenario::{self, SETTLE_WITHIN, Size, median, settled, short_or_long};
+use kv_e2e::scenario::{self, SETTLE_WITHIN, Size, median, settled};
 use kv_e2e::store::Store;
+use kv_testkit::short_or_long;
 use serde_json::{Value, json};
 
 use super::ledger::Writers;

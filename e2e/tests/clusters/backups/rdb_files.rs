@@ -12,7 +12,6 @@ use redis::{Connection, RedisResult, Value, cmd};
 use serde_json::json;
 
 use super::{fails, kill_backup};
-use crate::adoption::programs;
 
 const FILES: [&str; 3] = ["0.rdb", "1.rdb", "2.rdb"];
 const DATABASES: [usize; 2] = [0, 3];
@@ -89,7 +88,8 @@ fn read(server: &mut Connection, data: &mut Data) -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_rdb_files_are_imported_into_five_shards() -> Result<()> {
     let (store, size) = (Store::folder()?, Size { shards: 5, nodes: 1 });
-    let programs = programs()?.into_iter().cycle().take(FILES.len()).enumerate();
+    let programs =
+        kv_testkit::peers::all().into_iter().map(|peer| peer.program).cycle().take(FILES.len()).enumerate();
     let servers =
         programs.map(|(index, program)| source(program, &store, index)).collect::<Result<Vec<_>>>()?;
     let manifest = |excluded: &[&str]| {

@@ -20,7 +20,7 @@ use serde_json::json;
 use self::proxy::{Faults, Proxy};
 use super::ledger::Writers;
 use super::restored::{self, export, shown};
-use super::{PAUSE, SMALL, archiving, check, fails, finish, kill_backup, under_writes, until};
+use super::{PAUSE, SMALL, archiving, check, fails, finish, kill_backup, under_writes, until_some};
 
 const KEY: &str = "a key of thirty-two characters or more";
 
@@ -148,7 +148,7 @@ async fn after_encryption_is_enabled_only_earlier_recovery_points_need_the_opt_i
     let before = shown(local.archived().await?);
     store.key = Some(KEY);
     local.apply(&archiving(&store, SMALL, json!({}))).await?;
-    until("an encrypted backup", || {
+    until_some("an encrypted backup", || {
         store
             .kv_backup(&["list", "--allow-unencrypted"])
             .ok()
@@ -288,7 +288,7 @@ async fn the_cluster_serves_within_its_memory_while_the_store_is_full() -> Resul
     let disk = Disk(store.objects());
     if let Err(error) = disk.mount("size=4m") {
         assert!(std::env::var_os("CI").is_none(), "{error}");
-        eprintln!("*** NOT TESTED: a full store needs root: {error} ***");
+        kv_testkit::skip(&format!("a full store needs root: {error}"));
         return Ok(());
     }
     serves_on(&store, || Ok(()), || disk.mount("remount,size=500m")).await

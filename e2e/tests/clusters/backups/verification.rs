@@ -5,16 +5,16 @@ use std::process::{Command, Stdio};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result};
-use kv_e2e::peer::servers::Process;
 use kv_e2e::scenario::SETTLE_WITHIN;
 use kv_e2e::store::Store;
+use kv_testkit::Child;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use super::archive::files;
 use super::restored::export;
-use super::{NAME, check, finish, kill_backup, now_ms, under_writes, until};
+use super::{NAME, check, finish, kill_backup, now_ms, under_writes, until_some};
 
 async fn backup_names(local: &Local) -> Result<Vec<String>> {
     let listed = local.json("backups").await?;
@@ -39,8 +39,8 @@ async fn an_emptied_store_is_reported_and_gets_a_new_backup() -> Result<()> {
     let (local, writers) = under_writes(&store, json!({})).await?;
     let old = backup_names(&local).await?;
     std::fs::rename(store.objects().join(NAME), store.objects().with_file_name("gone"))?;
-    until("a new backup", || files(&store.objects(), ".json").pop()).await;
-    until("the warning", || local.log().contains("ObjectMissing").then_some(())).await;
+    until_some("a new backup", || files(&store.objects(), ".json").pop()).await;
+    until_some("the warning", || local.log().contains("ObjectMissing").then_some(())).await;
     restorable(&local, "BackedUp").await?;
     let ledger = finish(&local, writers).await?;
     assert!(backup_names(&local).await?.iter().all(|name| !old.contains(name)));
@@ -60,7 +60,7 @@ async fn a_drill_finds_silent_corruption_and_is_repeated_after_the_repair() -> R
     std::fs::File::options().write(true).open(&part)?.set_modified(written)?;
     let error = local.cli(&["drill"]).await.unwrap_err().to_string();
     assert!(error.contains("is damaged"), "{error}");
-    until("the repeated drill", || {
+    until_some("the repeated drill", || {
         let log = std::fs::read_to_string(local.dir().join("kv-backup/backup.log")).ok()?;
         log.split_once("the drill failed")?.1.contains("the drill has passed").then_some(())
     })
@@ -79,7 +79,7 @@ async fn a_log_that_outgrows_the_snapshots_starts_a_backup() -> Result<()> {
     for _ in 0..40 {
         redis::cmd("SET").arg("large").arg(vec![b'x'; 1 << 20]).exec(&mut client)?;
     }
-    until("a second backup", || (files(&store.objects(), ".json").len() == 2).then_some(())).await;
+    until_some("a second backup", || (files(&store.objects(), ".json").len() == 2).then_some(())).await;
     Ok(())
 }
 
@@ -94,11 +94,13 @@ async fn a_terminating_archiver_continues_until_its_successor_takes_over() -> Re
     settings["backup"]["handoverMs"] = json!(3_600_000);
     settings["listen"] = json!("127.0.0.1:0");
     std::fs::write(&words[3], settings.to_string())?;
-    let start = || Process::start(Command::new(&words[0]).args(&words[1..]).stdin(Stdio::null()));
+    let start = || Child::spawn(Command::new(&words[0]).args(&words[1..]).stdin(Stdio::null()));
     let archived = async || {
         let (since, last) = (now_ms(), || store.kv_backup(&["list"]).ok());
-        until("a recovery point", || (super::restored::times_in(&last()?).get(1)? > &since).then_some(()))
-            .await;
+        until_some("a recovery point", || {
+            (super::restored::times_in(&last()?).get(1)? > &since).then_some(())
+        })
+        .await;
     };
 
     let _old = start()?;
@@ -110,7 +112,7 @@ async fn a_terminating_archiver_continues_until_its_successor_takes_over() -> Re
     }
     let _new = start()?;
     let is_running = || std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|words| !words.is_empty());
-    until("the exit of the old process", || (!is_running()).then_some(())).await;
+    until_some("the exit of the old process", || (!is_running()).then_some(())).await;
     let ledger = writers.stop().await;
     archived().await;
     check(&ledger, &export(&store, &[])?);
@@ -127,12 +129,12 @@ async fn a_kept_backup_outlives_retention_until_it_is_released_at_scale() -> Res
         local.cli(arguments).await?;
         writers.write(200).await;
     }
-    until("the deletion of a later backup", || (!exists("expiring")).then_some(())).await;
+    until_some("the deletion of a later backup", || (!exists("expiring")).then_some(())).await;
     let ledger = finish(&local, writers).await?;
     assert_eq!(local.json("backups").await?["kept"], json!(["kept"]));
     check(&ledger, &export(&store, &["--backup", "kept"])?);
     local.cli(&["backups", "--release", "kept"]).await?;
-    until("the deletion of the released backup", || (!exists("kept")).then_some(())).await;
+    until_some("the deletion of the released backup", || (!exists("kept")).then_some(())).await;
     check(&ledger, &export(&store, &[])?);
     Ok(())
 }

@@ -4,13 +4,7 @@
 //!
 //! `SEED` replays a failure, and `KV_PROXY_COMMANDS` sets the number of requests.
 
-#[allow(dead_code, reason = "the node's tests use the rest")]
-#[path = "../../../../node-image/tests/commands/generate.rs"]
-mod generate;
 mod refusals;
-#[allow(dead_code, reason = "the node's tests use the rest")]
-#[path = "../../../../node-image/tests/commands/reply.rs"]
-mod reply;
 mod requests;
 
 use std::collections::BTreeMap;
@@ -20,8 +14,9 @@ use std::net::TcpStream;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Programs, Result, patient_manifest};
 use kv_e2e::peer::servers::{Program, Server};
-use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled, short_or_long};
-use reply::Reply;
+use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
+use kv_testkit::commands::reply::Reply;
+use kv_testkit::short_or_long;
 use requests::{CALL, COUNT_AND_CALL, LIBRARY, Request, Requests, Words, name, words};
 use serde_json::json;
 

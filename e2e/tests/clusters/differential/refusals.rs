@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use kv_core::slot::{Slot, key_slot};
+use kv_testkit::commands::reply::Reply;
 
 use super::Connection;
-use super::reply::Reply;
 use super::requests::{GROUP, PREFIXES, Request, Words, name, words};
 
 const CROSS_SLOT: &str = "CROSSSLOT";

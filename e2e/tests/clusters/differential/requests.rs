@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::generate::{Generator, Source, expires_soon};
+use kv_testkit::commands::generate::{Generator, Source, expires_soon};
 
 pub type Words = Vec<Vec<u8>>;
 

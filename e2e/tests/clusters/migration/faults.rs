@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use kv_e2e::cluster::Result;
+use kv_testkit::until;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use super::servers::{Server, until};
+use super::servers::Server;
 use super::sources::load;
 use super::{Target, with};
 

@@ -1,11 +1,12 @@
 //! Writes that reach the source during or after the cutover.
 
 use kv_e2e::cluster::Result;
+use kv_testkit::until;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use super::servers::{Server, command, connect, until};
+use super::servers::{Server, command, connect};
 use super::{Target, with};
 
 /// The number that follows `prefix` in the reply to `INFO`.

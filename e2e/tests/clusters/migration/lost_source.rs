@@ -1,12 +1,13 @@
 //! The source loses its data, so that the cluster has the only copy.
 
 use kv_e2e::cluster::{Cluster, Result};
+use kv_testkit::until;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use super::data::{SINGLE_KEY, contents, fill};
-use super::servers::{Server, command, connect, until};
+use super::servers::{Server, command, connect};
 use super::{Target, WITHIN, with};
 
 const KEPT: &[&str] = &["is being kept", "source abandon", "source recopy"];

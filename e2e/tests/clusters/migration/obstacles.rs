@@ -1,9 +1,10 @@
 //! Nothing is left out without the user's consent, and the source stays fenced.
 
 use kv_e2e::cluster::{Cluster, Result};
+use kv_testkit::until;
 use serde_json::{Value, json};
 
-use super::servers::{Server, command, connect, until};
+use super::servers::{Server, command, connect};
 use super::{Target, WITHIN, check, with};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use kv_testkit::{free_port, until};
 use redis::{Connection, FromRedisValue, RedisResult};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -22,18 +23,6 @@ pub fn command(line: &str) -> redis::Cmd {
     let mut command = redis::Cmd::new();
     command.arg(line.split(' ').collect::<Vec<_>>());
     command
-}
-
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < WITHIN, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
-fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
 
 /// Runs a script in `scripts/install`, and returns the path that it prints.

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use kv_e2e::cluster::Result;
+use kv_testkit::until;
 use serde_json::{Value, json};
 
 use super::data::{REDIS_ONLY, SINGLE_KEY, STREAMS, Writer, fill};
-use super::servers::{Server, command, connect, until};
+use super::servers::{Server, command, connect};
 use super::{Target, check, with};
 
 /// Fills the servers, and keeps writing to them.

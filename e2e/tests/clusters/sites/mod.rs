@@ -19,6 +19,7 @@ use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::ledger::route::Access;
+use kv_e2e::scenario::until;
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -34,14 +35,6 @@ const EU: usize = 0;
 const US: usize = 1;
 
 const ONE: Size = Size { shards: 1, nodes: 1 };
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let began = Instant::now();
-    while !holds().await {
-        assert!(began.elapsed() < SETTLE_WITHIN, "{what} did not come");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
 
 async fn connect(address: &str) -> RedisResult<MultiplexedConnection> {
     Access::default().connect(address, SETTLE_WITHIN).await

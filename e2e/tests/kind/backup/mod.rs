@@ -11,8 +11,8 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Namespace;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams};
-use kv_e2e::cluster::kind::{Kind, eventually};
-use kv_e2e::cluster::{Cluster, Programs, Result, patient_manifest};
+use kv_e2e::cluster::kind::Kind;
+use kv_e2e::cluster::{Cluster, Programs, Result, eventually, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 

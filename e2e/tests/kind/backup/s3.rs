@@ -7,8 +7,8 @@ use std::process::Command;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::PostParams;
-use kv_e2e::cluster::Result;
-use kv_e2e::cluster::kind::{Kind, eventually};
+use kv_e2e::cluster::kind::Kind;
+use kv_e2e::cluster::{Result, eventually};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 use tempfile::TempDir;

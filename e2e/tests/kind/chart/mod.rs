@@ -12,8 +12,8 @@ use std::process::{Command, Stdio};
 
 use k8s_openapi::api::core::v1::Event;
 use kube::api::ListParams;
-use kv_e2e::cluster::kind::{Kind, eventually};
-use kv_e2e::cluster::{Error, Result};
+use kv_e2e::cluster::kind::Kind;
+use kv_e2e::cluster::{Error, Result, eventually};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use tempfile::TempDir;
 

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use kube::api::{ListParams, PostParams};
+use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::absent::NoOperator;
 use kv_e2e::cluster::kind::faults::Process;
-use kv_e2e::cluster::kind::{Kind, eventually};
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Result, manifest};
+use kv_e2e::cluster::{Cluster, Result, eventually, manifest};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 

@@ -6,8 +6,7 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 
-use kv_e2e::cluster::Result;
-use kv_e2e::cluster::kind::eventually;
+use kv_e2e::cluster::{Result, eventually};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 use tempfile::TempDir;

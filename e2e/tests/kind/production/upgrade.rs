@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::time::Instant;
 
-use kv_e2e::cluster::kind::eventually;
-use kv_e2e::cluster::{Cluster, Ledger, Result};
+use kv_e2e::cluster::{Cluster, Ledger, Result, eventually};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::json;
 

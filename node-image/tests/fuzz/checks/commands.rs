@@ -12,10 +12,10 @@ use kv_node::persist::rdb::{AuxFields, Finisher, Format, load_snapshot};
 use kv_node::persist::snapshot::Walker;
 use kv_node::resp::Protocol;
 use kv_node::value::Limits;
+use kv_testkit::commands::generate::{ANY, Generator, Source};
 
 use super::Bytes;
 use crate::commands::content::{self, Content, Contents, contents, snapshot};
-use crate::commands::generate::{ANY, Generator, Source};
 use crate::commands::node::{DATABASES, Effect, Node, words};
 
 /// Maximum steps per input. This bounds the run time and is plenty to expose a bug.

@@ -4,10 +4,10 @@
 
 use kv_node::keyspace::ExpiryMode;
 use kv_node::resp::Protocol;
+use kv_testkit::commands::reply::Reply;
 use serde_json::Value;
 
 use crate::commands::node::Node;
-use crate::commands::reply::Reply;
 
 /// Each of these runs on a fresh copy of the document. `P` stands for the path, and `V` for the value.
 const COMMANDS: &str = "GET k INDENT V P .;MGET k k P;RESP k P;TYPE k P;OBJKEYS k P;STRLEN k P;ARRINDEX k P V;\

@@ -10,7 +10,7 @@ pub mod scripts;
 pub mod segments;
 pub mod updates;
 
-use crate::commands::generate::Source;
+use kv_testkit::commands::generate::Source;
 
 /// Fuzzer input used as a source of choices. Once it is exhausted, every choice is 0.
 pub struct Bytes<'a>(pub &'a [u8]);

@@ -4,10 +4,10 @@
 use kv_node::keyspace::{ExpiryMode, Keyspace};
 use kv_node::persist::rdb::{AuxFields, RdbErrorKind, load_snapshot};
 use kv_node::resp::Protocol;
+use kv_testkit::commands::reply::Reply;
 
 use crate::commands::content::{self, contents, snapshot};
 use crate::commands::node::Node;
-use crate::commands::reply::Reply;
 
 /// The RDB trailer: an EOF marker and a disabled checksum.
 const END: [u8; 9] = [0xff, 0, 0, 0, 0, 0, 0, 0, 0];

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use crate::support::tiering::{ALL_COLD, key, number, until_all_cold, value, write};
-use crate::support::wire::{Wire, transcript, transcript_with};
-use crate::support::{Process, Run, until};
+use kv_testkit::tiering::{ALL_COLD, key, number, until_all_cold, value, write};
+use kv_testkit::wire::{Wire, transcript, transcript_with};
+use kv_testkit::{Process, Run, until};
 
 /// Spills all values in databases 0 and 1, including those that no command has touched since they were
 /// loaded.

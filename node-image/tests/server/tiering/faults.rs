@@ -1,10 +1,10 @@
 //! Tests with a disk that returns corrupt data or fails writes.
 
-use crate::support::tiering::{
+use kv_testkit::tiering::{
     ALL_COLD, KEYS, TIERED, check, damage, number, try_write, until_all_cold, value, write,
 };
-use crate::support::wire::Wire;
-use crate::support::{Process, eventually, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, eventually, until};
 
 #[test]
 fn a_damaged_value_is_an_error_that_names_its_key() {

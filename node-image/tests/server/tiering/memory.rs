@@ -2,12 +2,11 @@
 
 use std::ops::Range;
 
+use kv_testkit::cgroup::Group;
+use kv_testkit::tiering::{KEYS, MAXMEMORY, TIERED, check, key, number, write};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 use redis::RedisResult;
-
-use crate::support::group::Group;
-use crate::support::tiering::{KEYS, MAXMEMORY, TIERED, check, key, number, write};
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
 
 fn cache() -> Process {
     let node = Process::node(&[&TIERED[..], &["--maxmemory-policy", "allkeys-lru"]].concat());
@@ -46,7 +45,7 @@ fn reads_of_more_than_the_container_holds_take_turns_or_are_streamed() {
     const COUNT: usize = 300;
     let Some(group) = Group::with_memory(64 << 20) else { return };
     let node = Process::node(&["--kv-tiering", "yes", "--maxmemory", "48mb"]);
-    group.take(&node);
+    group.take(node.pid());
     (0..COUNT).for_each(|n| set_of_length(&node, &key(n), LEN));
 
     let mut clients: Vec<_> = (0..COUNT).map(|_| Wire::connect(&node)).collect();

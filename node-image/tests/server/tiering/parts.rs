@@ -3,14 +3,15 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use super::DEBUG;
-use super::restarts::rewrite;
-use crate::support::tiering::{
+use kv_testkit::tiering::{
     ALL_COLD, ELEMENTS, IN_PARTS, LARGE, MAXMEMORY, TIERED, bytes_of_segments, configure, digest, element,
     fill_large, number, segments, until_within_maxmemory,
 };
-use crate::support::wire::Wire;
-use crate::support::{Process, until};
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
+
+use super::DEBUG;
+use super::restarts::rewrite;
 
 /// A node with tiering and one without, with the same large collections.
 fn filled(args: &[&str]) -> (Process, Process) {

@@ -1,11 +1,12 @@
 //! AOFs and RDB snapshots with tiering enabled.
 
-use super::{DEBUG, fill_rare_types, rare_types};
-use crate::support::tiering::{
+use kv_testkit::tiering::{
     KEYS, MAXMEMORY, TIERED, VALUE_LEN, check, configure, delete, digest, key, number,
     until_within_maxmemory, write,
 };
-use crate::support::{Process, until};
+use kv_testkit::{Process, until};
+
+use super::{DEBUG, fill_rare_types, rare_types};
 
 /// Starts a node with three times as much data as `maxmemory`, and a freshly rewritten AOF.
 pub fn rewritten() -> Process {

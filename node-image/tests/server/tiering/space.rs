@@ -1,10 +1,10 @@
 //! Tests for disk usage and for a full volume.
 
-use crate::support::tiering::{
+use kv_testkit::tiering::{
     KEYS, TIERED, VALUE_LEN, bytes_of_segments, check, configure, delete, key, number, try_write, write,
 };
-use crate::support::volume::Volume;
-use crate::support::{Process, eventually, until};
+use kv_testkit::volume::Volume;
+use kv_testkit::{Process, eventually, until};
 
 /// `kv-tiering-volume-size`, in bytes.
 const VOLUME: u64 = 16 << 20;

@@ -3,8 +3,6 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
-use super::PATIENCE;
-
 pub trait Stream: Read + Write + Send {}
 impl<T: Read + Write + Send> Stream for T {}
 
@@ -13,7 +11,7 @@ pub struct Client(BufReader<Box<dyn Stream>>);
 impl Client {
     pub fn socket(port: u16) -> TcpStream {
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(kv_testkit::timeout())).unwrap();
         stream.set_nodelay(true).unwrap();
         stream
     }

@@ -1,72 +1,23 @@
 //! Servers, proxies and clients for the tests. Processes are killed on drop.
 
 mod client;
-#[path = "../../../../node-image/tests/support/group.rs"]
-mod group;
 mod relay;
 
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
 
 pub use client::Client;
-pub use group::Group;
+use kv_testkit::{Child, free_port, until};
 pub use relay::Relay;
-use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-
-/// How long a test waits for any event.
-pub const PATIENCE: Duration = Duration::from_secs(60);
-
-/// Polls until `holds` returns true.
-#[track_caller]
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !holds() {
-        assert!(start.elapsed() < PATIENCE, "waited in vain until {what}");
-        std::thread::sleep(Duration::from_millis(10)); // poll interval
-    }
-}
-
-pub struct Process(pub Child);
-
-impl Process {
-    pub fn pid(&self) -> u32 {
-        self.0.id()
-    }
-
-    /// The peak resident memory in bytes.
-    pub fn peak_memory(&self) -> usize {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let kilobytes = status.split_once("VmHWM:").unwrap().1.split_whitespace().next().unwrap();
-        kilobytes.parse::<usize>().unwrap() << 10
-    }
-
-    pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).unwrap();
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// A redis-server.
 pub struct Server {
-    pub process: Process,
+    pub process: Child,
     pub port: u16,
     bus_port: u16,
     _folder: TempDir,
-}
-
-/// A free port below the ephemeral range.
-pub fn free_port() -> u16 {
-    let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    std::iter::repeat_with(|| fastrand::u16(2000..6000)).find(is_free).unwrap()
 }
 
 impl Server {
@@ -79,13 +30,13 @@ impl Server {
             );
             let mut command = Command::new("redis-server");
             command.args(["--save", ""]).args(common.split(' ')).args(directives.split_whitespace());
-            let child = command.current_dir(&folder).arg("--logfile").arg("log").spawn();
-            let mut process = Process(child.expect("redis-server; `make tools` installs it"));
+            let child = Child::spawn(command.current_dir(&folder).arg("--logfile").arg("log"));
+            let mut process = child.expect("redis-server; `make tools` installs it");
             let is_up = || {
                 std::fs::read_to_string(folder.path().join("log"))
                     .is_ok_and(|log| log.contains("Ready to accept"))
             };
-            until("the server has started or failed", || is_up() || process.0.try_wait().unwrap().is_some());
+            until("the server has started or failed", || is_up() || process.try_wait().unwrap().is_some());
             if is_up() {
                 return Self { process, port, bus_port, _folder: folder };
             }
@@ -164,7 +115,7 @@ impl Server {
 
 /// A kv-proxy.
 pub struct Proxy {
-    pub process: Process,
+    pub process: Child,
     pub port: u16,
     health_port: u16,
     _folder: TempDir,
@@ -178,8 +129,8 @@ impl Proxy {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv-proxy"));
         command.args("--config proxy.yaml --listen 127.0.0.1:0 --health-listen 127.0.0.1:0".split(' '));
         command.args(ports.iter().map(|port| format!("127.0.0.1:{port}"))).env_remove("KV_PASSWORD");
-        let mut process = Process(command.current_dir(&folder).stderr(Stdio::piped()).spawn().unwrap());
-        let mut log = BufReader::new(process.0.stderr.take().unwrap()).lines().map_while(Result::ok);
+        let mut process = Child::spawn(command.current_dir(&folder).stderr(Stdio::piped())).unwrap();
+        let mut log = BufReader::new(process.stderr.take().unwrap()).lines().map_while(Result::ok);
         let mut port_after = |words: &str| -> u16 {
             let line = log.by_ref().inspect(|line| eprintln!("{line}")).find(|line| line.contains(words));
             line.expect("the proxy starts").rsplit(':').next().unwrap().parse().unwrap()

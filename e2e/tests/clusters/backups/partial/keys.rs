@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::io::AsyncReadExt;
 
 use super::super::restored::{data_of, shown};
-use super::super::{SMALL, kill_backup, now_ms, until};
+use super::super::{SMALL, kill_backup, now_ms, until_some};
 use super::{connect, fill, manifest, master_address, refused, run_at, says, start, total_keys, up};
 
 async fn flush(local: &Local) -> Result<()> {
@@ -66,7 +66,7 @@ async fn deleted_keys_of_every_type_come_back_and_existing_ones_are_overwritten_
     run_at::<()>(&node, 0, &format!("SET user:short old PXAT {expiry}"))?;
     run_at::<()>(&node, 0, &format!("HPEXPIREAT fields {expiry} FIELDS 1 short"))?;
     let time = local.archived().await?;
-    until("the expiry", || (now_ms() > expiry).then_some(())).await;
+    until_some("the expiry", || (now_ms() > expiry).then_some(())).await;
     run_at::<()>(&node, 0, "DEL bloom")?;
     let data = data_of(&local).await?;
     flush(&local).await?;
@@ -109,7 +109,7 @@ async fn blocked_restore(local: &Local) -> Result<Vec<String>> {
     run_at::<()>(&second, 0, "CLIENT PAUSE 3600000 WRITE")?;
     let arguments = ["--keys", "*", "--replace", "--yes", "--time", &time];
     let _command = start(local, &arguments).await?;
-    until("the keys of shard 0", || (run_at(&first, 0, "DBSIZE") == Ok(keys)).then_some(())).await;
+    until_some("the keys of shard 0", || (run_at(&first, 0, "DBSIZE") == Ok(keys)).then_some(())).await;
     Ok(arguments.map(str::to_owned).to_vec())
 }
 
@@ -130,7 +130,7 @@ async fn an_interrupted_restore_resumes_without_overwriting_newer_writes() -> Re
     kill_backup(&local).await;
     local.start_operator()?;
     let paused = master_address(&local, 1).await?;
-    until("the operator", || local.backup_process()).await;
+    until_some("the operator", || local.backup_process()).await;
     // The command must find the restore unfinished, and has done so once it has printed something.
     let mut command = local.restore_command().await?;
     let command = command.args(arguments).stderr(Stdio::piped()).stdout(Stdio::piped());

@@ -1,6 +1,7 @@
 //! Partitions, and a site that is killed.
 
-use kv_e2e::scenario::{number, short_or_long};
+use kv_e2e::scenario::number;
+use kv_testkit::short_or_long;
 
 use super::*;
 

@@ -8,8 +8,8 @@ use kv_core::shard::{ClusterMap, ShardConfig, Transfer};
 use kv_core::slot::SlotSet;
 use redis::RedisResult;
 
-use super::shard::{accept, address, config};
-use super::{Process, until};
+use crate::shard::{accept, address, config};
+use crate::{Process, until};
 
 /// Two single-node shards. The first starts with all slots.
 pub struct Pair {

@@ -7,6 +7,8 @@ use std::process::Command;
 
 use tempfile::TempDir;
 
+use crate::{skip, skip_outside_ci};
+
 /// A dedicated file system, unmounted on drop.
 pub struct Volume {
     dir: TempDir,
@@ -54,7 +56,7 @@ impl Volume {
         let is_enforced = chattr("+i", probe.path()).is_ok() && probe.write_all(b"x").is_err();
         _ = chattr("-i", probe.path());
         if !is_enforced {
-            std::io::stderr().write_all(b"\nNOT RUN: a device failure needs TMPDIR on ext4\n").unwrap();
+            skip("a device failure needs TMPDIR on ext4");
         }
         volume.fails_device = is_enforced;
         is_enforced.then_some(volume)
@@ -73,12 +75,7 @@ impl Volume {
         match mount(dir.path().to_str().unwrap()) {
             Ok(()) => Some(Self { dir, mounts: 1, image, fails_device: false }),
             Err(error) => {
-                let name = std::thread::current().name().unwrap_or_default().to_owned();
-                let text =
-                    format!("\nNOT RUN: {name}: nothing can be mounted here (it takes root): {error}\n");
-                assert!(std::env::var_os("CI").is_none(), "{text}");
-                // Bypass the test harness's output capture.
-                std::io::stderr().write_all(text.as_bytes()).unwrap();
+                skip_outside_ci(&format!("mounting needs root: {error}"));
                 None
             }
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 
-use super::{Process, patience, until};
+use crate::{Process, timeout, until};
 
 pub struct Wire(BufReader<TcpStream>);
 
@@ -16,7 +16,7 @@ impl Wire {
 
     pub fn to(port: u16) -> Self {
         let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(patience())).unwrap();
+        stream.set_read_timeout(Some(timeout())).unwrap();
         Self(BufReader::new(stream))
     }
 

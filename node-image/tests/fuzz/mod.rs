@@ -1,23 +1,11 @@
 //! Runs the fuzz checks on seeds, random inputs and past findings. The fuzzers themselves are in
 //! `fuzz/`.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test says what it expects"
-)]
-
 mod checks;
-#[path = "../commands/mod.rs"]
-mod commands;
 mod json_model;
-#[path = "../../../fuzz/mutate.rs"]
-mod mutate;
 
 use checks::{aof, commands as table, json, rdb, resp, scripts, segments, updates};
-use mutate::check_seeds;
+use kv_testkit::check_seeds;
 
 #[test]
 fn requests() {

@@ -9,7 +9,7 @@ use kv_core::slot::SlotSet;
 
 use rustix::process::Signal;
 
-use super::{Process, until};
+use crate::{Process, until};
 
 pub fn config(epoch: u64, master: &Process, replicas: &[&Process]) -> ShardConfig {
     let id = |node: &Process| node.report().id;

@@ -1,4 +1,4 @@
-//! Runs a fuzz check without a fuzzer. The tests of several crates include this file.
+//! Runs a fuzz check without a fuzzer.
 
 /// Checks the seeds and random mutations of them. `SEED` replays a failure.
 pub fn check_seeds(check: fn(&[u8]), seeds: &[Vec<u8>], changed: usize) {

@@ -17,11 +17,8 @@
 //!
 //! `KV_CRASH_ROUNDS` sets the number of crashes. `SEED` replays the random choices, but not thread
 //! scheduling.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod model;
-#[path = "../support/mod.rs"]
-mod support;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -30,11 +27,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use kv_testkit::tiering::{self, ALL_COLD};
+use kv_testkit::volume::Volume;
+use kv_testkit::{Process, Run, until};
 use model::{Entry, Model, Step, Value, always_changes_data, draw, is_short_lived};
 use redis::{Connection, RedisResult};
-use support::tiering::{self, ALL_COLD};
-use support::volume::Volume;
-use support::{Process, Run, until};
 
 const WRITERS: usize = 4;
 

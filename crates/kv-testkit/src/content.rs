@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use redis::{Connection, Pipeline, Value};
 
-use super::{Process, Run};
+use crate::{Process, Run};
 
 /// Far in the future, in Unix milliseconds.
 pub const LATER: &str = "4102444800123";

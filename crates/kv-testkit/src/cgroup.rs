@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::{Process, until};
+use crate::{skip_outside_ci, until};
 
 /// A dedicated cgroup, removed on drop once its processes have exited. The fields are its directory and its limit file.
 pub struct Group(PathBuf, &'static str);
@@ -23,17 +23,12 @@ impl Group {
             .and_then(|()| std::fs::File::options().write(true).open(group.0.join(limit)))
             .and_then(|mut file| write!(file, "{bytes}"));
         if let Err(error) = made {
-            let test = std::thread::current().name().unwrap_or_default().to_owned();
-            let text = format!("\nNOT RUN: {test}: no memory can be limited here (it takes root): {error}\n");
-            assert!(std::env::var_os("CI").is_none(), "{text}");
-            // Bypass the test harness's output capture.
-            std::io::stderr().write_all(text.as_bytes()).unwrap();
+            skip_outside_ci(&format!("limiting memory needs root: {error}"));
             return None;
         }
         Some(group)
     }
 
-    #[allow(dead_code)] // the proxy's tests share this file
     pub fn set_limit(&self, bytes: u64) {
         std::fs::write(self.0.join(self.1), bytes.to_string()).unwrap();
     }
@@ -44,8 +39,8 @@ impl Group {
     }
 
     /// Moves a process into the cgroup. Only its subsequent allocations count.
-    pub fn take(&self, process: &Process) {
-        std::fs::write(self.process_list(), process.pid().to_string()).unwrap();
+    pub fn take(&self, pid: u32) {
+        std::fs::write(self.process_list(), pid.to_string()).unwrap();
     }
 }
 

@@ -1,6 +1,5 @@
 //! Black-box tests of a single server: commands, authentication, limits, persistence, memory and
 //! introspection.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod admission;
 mod advisories;
@@ -10,8 +9,6 @@ mod busy_scripts;
 mod cleanup;
 mod cli;
 mod clients;
-#[path = "../commands/mod.rs"]
-mod commands;
 mod configuration;
 mod connections;
 mod disk;
@@ -40,8 +37,6 @@ mod snapshots;
 mod stopping;
 mod streamed_replies;
 mod streams;
-#[path = "../support/mod.rs"]
-mod support;
 mod tiering;
 mod tls;
 mod tools;

@@ -11,18 +11,6 @@
 //! | `KV_TEST_ALL_COLD` | makes that node spill values to disk after each command |
 //! | `KV_DIFFERENTIAL_SKIP` | comma-separated commands to skip |
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::expect_used,
-    clippy::panic,
-    clippy::indexing_slicing,
-    reason = "a test says what it expects"
-)]
-
-#[path = "../support/all_cold.rs"]
-mod all_cold;
-#[path = "../commands/mod.rs"]
-mod commands;
 mod redis;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -34,14 +22,14 @@ use kv_node::command::{Args, Flags, Handler, table};
 use kv_node::keyspace::ExpiryMode;
 use kv_node::resp::Protocol;
 use kv_node::value::Limits;
+use kv_testkit::commands::generate::{ANY, Generator};
+use kv_testkit::commands::reply::Reply;
+use kv_testkit::tiering::{ALL_COLD, IN_PARTS};
 use proptest::prelude::*;
 
-use all_cold::{ALL_COLD, IN_PARTS};
-use commands::content::{contents, of_key};
-use commands::generate::{ANY, Generator};
-use commands::known::{self, Kind};
-use commands::node::{Node, words};
-use commands::reply::Reply;
+use crate::commands::content::{contents, of_key};
+use crate::commands::known::{self, Kind};
+use crate::commands::node::{Node, words};
 use redis::{BLOCK_ENTRIES, Redis};
 
 type Argv = Vec<Vec<u8>>;

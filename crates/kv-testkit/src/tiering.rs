@@ -8,14 +8,31 @@ use std::sync::LazyLock;
 
 use redis::{Connection, RedisResult};
 
-pub use super::all_cold::*;
-use super::{Process, until};
+use crate::{Process, until};
 
 /// The `maxmemory` of [`TIERED`], in bytes.
 pub const MAXMEMORY: u64 = 2 << 20;
 
 /// Spills values to disk when memory is full.
 pub const TIERED: [&str; 6] = ["--kv-tiering", "yes", "--maxmemory", "2mb", "--enable-debug-command", "yes"];
+
+/// Spills each command's values to disk right after it runs.
+pub const ALL_COLD: [&str; 6] = ["--kv-tiering", "yes", "--kv-tiering-all-cold", "yes", "--maxmemory", "4gb"];
+
+/// Combined with [`ALL_COLD`], disables the compact encodings so that even the smallest collections are
+/// chunked.
+pub const IN_PARTS: [&str; 10] = [
+    "--hash-max-listpack-entries",
+    "0",
+    "--set-max-intset-entries",
+    "0",
+    "--set-max-listpack-entries",
+    "0",
+    "--zset-max-listpack-entries",
+    "0",
+    "--list-max-listpack-size",
+    "1",
+];
 
 /// The length of each [`value`].
 pub const VALUE_LEN: usize = 4000;

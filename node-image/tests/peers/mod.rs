@@ -3,8 +3,6 @@
 //! `KV_PEER_KEYS` sets the number of keys (default 500), and `KV_PEERS` is a colon-separated list of server
 //! binaries. A failure prints its seed, which `SEED` replays.
 
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
-
 mod adopt;
 mod chain;
 mod fields;
@@ -13,24 +11,22 @@ mod idempotence;
 mod load;
 mod login;
 mod moves;
-mod servers;
-#[path = "../support/mod.rs"]
-mod support;
 mod unfit;
 
 use std::time::Instant;
 
 use Who::{Ours, Theirs};
 use chain::{Chain, Data, Who};
+use kv_testkit::peers;
 
 /// Puts a chain through every kind of disruption under load, comparing the data after each phase.
 fn matrix(order: &[Who]) {
     let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
     eprintln!("SEED={seed}");
-    for peer in servers::all() {
+    for peer in peers::all() {
         for data in [Data::Nothing, Data::Much] {
             let began = Instant::now();
-            let mut chain = Chain::start(order, &peer, data, servers::keys());
+            let mut chain = Chain::start(order, &peer, data, peers::keys());
             let synchronised = began.elapsed();
             chain.write(seed);
             (0..order.len() - 1).for_each(|index| chain.cut(index));

@@ -1,16 +1,15 @@
 //! Finds the Redis and Valkey binaries to test against.
 
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
-use crate::support::Process;
+use crate::{Process, binaries, skip};
 
 /// A Redis or Valkey binary.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub name: String,
-    program: PathBuf,
+    pub program: PathBuf,
 }
 
 /// The binaries in the colon-separated `KV_PEERS`. Defaults to Debian's Redis, which is always installed,
@@ -20,16 +19,13 @@ pub fn all() -> Vec<Peer> {
         return named.split(':').map(PathBuf::from).map(Peer::new).collect();
     }
     let mut programs = vec![PathBuf::from("redis-server")];
-    let built = Path::new(env!("CARGO_BIN_EXE_kv-node")).ancestors().nth(2).unwrap().join("peer/bin");
+    let built = binaries::build_dir().with_file_name("peer/bin");
     for name in ["valkey", "redis"] {
         let program = built.join(format!("{name}-server"));
         if program.exists() {
             programs.push(program);
         } else {
-            let text =
-                format!("\nNOT RUN with {}: scripts/install/peer {name} builds it\n", program.display());
-            // Write directly to bypass the test harness's output capture.
-            std::io::stderr().write_all(text.as_bytes()).unwrap();
+            skip(&format!("{} is missing: scripts/install/peer {name} builds it", program.display()));
         }
     }
     programs.into_iter().map(Peer::new).collect()

@@ -1,35 +1,17 @@
 //! Runs nodes and real Redis servers as child processes, each with a free port and a temporary directory.
-#![allow(dead_code, missing_docs, reason = "each test uses a part of it")]
 
-mod all_cold;
-pub mod content;
-pub mod group;
-pub mod pair;
-pub mod proxy;
-pub mod shard;
-pub mod tiering;
-pub mod volume;
-pub mod wire;
-
-use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::LazyLock;
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
 
 use kv_core::control::NodeReport;
 use redis::{Connection, FromRedisValue, RedisResult};
 use tempfile::TempDir;
 
-/// Timeout for any awaited event. `KV_TEST_PATIENCE` (seconds) raises it for tests with large datasets.
-fn patience() -> Duration {
-    let seconds = std::env::var("KV_TEST_PATIENCE").ok().and_then(|text| text.parse().ok());
-    Duration::from_secs(seconds.unwrap_or(120))
-}
+use crate::{Child, binaries, cgroup, eventually, free_port, tiering, timeout};
 
-/// The binary under test. `KV_TEST_IO_THREADS` sets the default `io-threads` for every node.
+/// The node that Cargo builds for the tests of `kv-node`. `KV_TEST_IO_THREADS` sets the default `io-threads` for every node.
 /// `KV_TEST_ALL_COLD` makes nodes spill each command's values to disk right after it runs.
-const NODE: &str = env!("CARGO_BIN_EXE_kv-node");
+static NODE: LazyLock<String> = LazyLock::new(|| binaries::build_dir().join("kv-node").display().to_string());
 
 /// Placeholder for a free port. Each occurrence gets a different one.
 pub const FREE: &str = "{free}";
@@ -54,21 +36,9 @@ pub struct Process {
     program: String,
 }
 
-/// Finds a free port below the ephemeral range, so that no outgoing connection can take it. Concurrent
-/// nextest tests use disjoint ranges, so one test cannot take the port of another's restarting node.
-pub fn free_port() -> u16 {
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(fastrand::u16(..)));
-    let slot = std::env::var("NEXTEST_TEST_GLOBAL_SLOT").ok().and_then(|slot| slot.parse::<u16>().ok());
-    let (first, count) = slot.map_or((10_000, 8192), |slot| (10_000 + slot % 16 * 256, 256));
-    (0..count)
-        .map(|_| first + NEXT.fetch_add(1, Ordering::Relaxed) % count)
-        .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
-        .expect("a free port")
-}
-
 impl Process {
     pub fn node(args: &[&str]) -> Self {
-        Self::start(NODE, args)
+        Self::start(&NODE, args)
     }
 
     /// Starts a real Redis from the Debian redis-server package.
@@ -97,10 +67,10 @@ impl Process {
     fn start_on(program: &str, args: &[&str], port: u16) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mut all = vec!["--port".to_owned(), port.to_string(), "--dir".to_owned()];
-        if let Some(threads) = std::env::var("KV_TEST_IO_THREADS").ok().filter(|_| program == NODE) {
+        if let Some(threads) = std::env::var("KV_TEST_IO_THREADS").ok().filter(|_| program == *NODE) {
             all.splice(0..0, ["--io-threads".to_owned(), threads]);
         }
-        if program == NODE && tiering::is_all_cold() {
+        if program == *NODE && tiering::is_all_cold() {
             all.splice(0..0, tiering::ALL_COLD.map(str::to_owned));
         }
         all.extend([dir.path().to_str().unwrap().to_owned(), "--save".to_owned(), String::new()]);
@@ -155,7 +125,7 @@ impl Process {
     }
 
     /// Like [`Self::spawn_again`], inside a cgroup.
-    pub fn spawn_again_in(&mut self, group: &group::Group) {
+    pub fn spawn_again_in(&mut self, group: &cgroup::Group) {
         let list = group.process_list().display().to_string();
         self.spawn_again_through("sh", &["-c", r#"echo $$ >"$0" && exec "$@""#, &list]);
     }
@@ -198,8 +168,7 @@ impl Process {
     }
 
     pub fn signal(&self, signal: rustix::process::Signal) {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, signal).unwrap();
+        self.child.signal(signal);
     }
 
     pub fn pid(&self) -> u32 {
@@ -208,10 +177,7 @@ impl Process {
 
     /// Resident memory in bytes.
     pub fn resident(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        // Exclude the executable's pages, which the kernel may drop at any time.
-        let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
-        line.split_whitespace().next().unwrap().parse::<u64>().unwrap() * 1024
+        self.child.resident() as u64
     }
 
     /// Limits the process's file size to simulate a full disk. `None` removes the limit.
@@ -249,7 +215,7 @@ impl Process {
     }
 
     pub fn try_connect(&self) -> RedisResult<Connection> {
-        redis::Client::open(("127.0.0.1", self.port))?.get_connection_with_timeout(patience() / 6)
+        redis::Client::open(("127.0.0.1", self.port))?.get_connection_with_timeout(timeout() / 15)
     }
 
     pub fn connect(&self) -> Connection {
@@ -305,18 +271,13 @@ fn spawn(program: &str, args: &[String], dir: &TempDir) -> Child {
         command.env("LD_PRELOAD", faketime()).env("FAKETIME_TIMESTAMP_FILE", clock);
         command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
     }
-    command
-        .args(args)
-        .stdin(Stdio::null())
-        .stdout(log.try_clone().unwrap())
-        .stderr(log)
-        .spawn()
-        .unwrap_or_else(|error| panic!("cannot start {program}: {error}"))
+    Child::spawn(command.args(args).stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log))
+        .unwrap()
 }
 
 /// The path of the libfaketime library.
-fn faketime() -> String {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/test/libfaketime");
+pub fn faketime() -> String {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/test/libfaketime");
     let output = Command::new(script).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap().trim_end().to_owned()
@@ -324,8 +285,6 @@ fn faketime() -> String {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
         if std::thread::panicking() {
             eprintln!("--- log of {} on port {}\n{}", self.program, self.port, self.log());
         }
@@ -341,21 +300,4 @@ impl Run for Connection {
         let (name, rest) = args.split_first().unwrap();
         redis::cmd(name).arg(rest).query(self)
     }
-}
-
-/// Polls until `check` returns `Some`.
-pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + patience();
-    loop {
-        if let Some(found) = check() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(10)); // poll interval
-    }
-}
-
-/// Waits until `check` holds.
-pub fn until(what: &str, mut check: impl FnMut() -> bool) {
-    eventually(what, || check().then_some(()));
 }

@@ -1,5 +1,4 @@
 //! Multi-node tests: replication, elections, leases and slot migration, and their effect on clients.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod acknowledged;
 mod busy;
@@ -29,14 +28,9 @@ mod replicas;
 mod replication;
 mod restarts;
 mod sentinel;
-#[path = "../peers/servers.rs"]
-#[allow(dead_code, reason = "shared with the tests of replication")]
-mod servers;
 mod snapshots;
 mod staleness;
 mod stream;
-#[path = "../support/mod.rs"]
-mod support;
 mod tiering;
 mod under_sentinel;
 mod unmanaged;

@@ -1,0 +1,12 @@
+//! The node's integration tests. They form one binary, so that they are linked once.
+#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+
+mod active;
+mod bounded;
+mod commands;
+mod crash;
+mod differential;
+mod fuzz;
+mod peers;
+mod server;
+mod shard;
