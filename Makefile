@@ -31,8 +31,7 @@ help: ## List the targets
 
 .PHONY: programs
 programs: toolchain # the binaries for a local sample; the operator is built without Kubernetes support
-	@export RUSTC_WRAPPER=$${RUSTC_WRAPPER-$$PWD/scripts/build/quick-rustc}
-	cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator $(FOR_BACKUPS) --no-default-features --config .cargo/up.toml
+	@cargo build --release --locked -p kv-node -p kv-proxy -p kv-operator $(FOR_BACKUPS) --no-default-features --config .cargo/up.toml
 
 .PHONY: build
 build: toolchain ## Build release binaries
@@ -81,12 +80,13 @@ images: ## Build the images, and load them into the kind cluster if there is one
 ##@ Check
 
 .PHONY: test
-test: toolchain ## Run the short tests that need no Kubernetes: unit, property and process tests
+test: toolchain ## Run the quick tests, before every commit (TIER=slow: also whole clusters under faults, as CI does)
 	$(TOOLS_ENV)
-	scripts/test/run
+	scripts/test/run $(or $(TIER),quick)
 
 .PHONY: test-local
-test-local: test # former name
+test-local: TIER = slow
+test-local: test # former name of `make test TIER=slow`
 
 .PHONY: deployed
 deployed: toolchain # deploys this checkout's operator to a kind cluster
@@ -97,13 +97,13 @@ deployed: toolchain # deploys this checkout's operator to a kind cluster
 .PHONY: test-kind
 test-kind: deployed ## Run the short end-to-end tests on kind, creating the kind cluster if needed
 	$(KIND_ENV)
-	scripts/nextest --profile kind
+	scripts/nextest kind
 
 .PHONY: test-monitoring
 test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prometheus, on a kind cluster
 	$(call tools_env,prometheus)
 	$(KIND_ENV)
-	scripts/nextest --profile long-kind monitoring::
+	scripts/nextest long-kind monitoring::
 
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
@@ -123,7 +123,7 @@ test-long: toolchain ## Run every test at full size, including those on kind
 	scripts/test/memcheck
 	$(MAKE) deployed
 	$(KIND_ENV)
-	scripts/nextest --profile long-kind
+	scripts/nextest long-kind
 
 .PHONY: test-release
 test-release: export KV_KIND_NAME = kvcluster-release
@@ -183,8 +183,7 @@ explore: toolchain ## Run the randomised tests of the node with a new seed (SEED
 	export SEED=$${SEED:-$$(od -An -N4 -tu4 /dev/urandom | tr -d ' ')}
 	echo "SEED=$$SEED"
 	KV_TEST_LONG=1 PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --lib
-	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace $(addprefix --test ,differential fuzz crash peers)
-	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --test server --test shard -- transactions:: partitions::
+	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --test node -- differential:: fuzz:: crash:: peers:: transactions:: partitions::
 
 .PHONY: swarm
 swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and faults on local clusters (SEED=1 SEEDS=1 JOBS=6 WITHOUT=FEATURE,... UPGRADE_FROM=COMMIT)
@@ -196,7 +195,7 @@ soak: export KV_PROFILE ?= dist
 soak: export KV_E2E_PACE_MS ?= 10
 soak: micromamba deployed ## Run the shipped binaries on kind under faults, and check for leaks (KV_E2E_SOAK_MINUTES=120)
 	$(KIND_ENV)
-	scripts/nextest --profile soak --no-capture
+	scripts/nextest soak --no-capture
 
 .PHONY: fuzz
 fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain

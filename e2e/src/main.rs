@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use kv_core::slot::SlotSet;
 use kv_e2e::cluster::Error;
 use kv_e2e::ledger::route::Access;
 use kv_e2e::ledger::{Options, wire};
@@ -15,10 +14,11 @@ use kv_e2e::peer::{self, Scale};
 use kv_e2e::scenario::Size;
 use kv_e2e::turnover::{self, Route, Server, Writer};
 use kv_e2e::{detection, failovers, fanout, fleet, history, measure, plain, sentinel, stock, swarm};
+use kv_types::slot::SlotSet;
 
 /// End-to-end test clients and benchmarks for kvcluster.
 #[derive(Parser)]
-#[command(version = kv_core::commit::version())]
+#[command(version = kv_types::commit::version())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,
@@ -263,7 +263,7 @@ enum Bench {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    kv_core::commit::set(option_env!("KV_COMMIT"));
+    kv_types::commit::set(option_env!("KV_COMMIT"));
     let result = match Arguments::parse().command {
         Command::Ledger { seed, password_file, pace_us, lanes, cluster_lanes, patient } => {
             let access = password(password_file).map(|password| Access { seeds: seed, password });

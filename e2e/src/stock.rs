@@ -2,7 +2,7 @@
 //! and verified afterwards.
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use kv_core::control::digest;
+use kv_types::digest::digest;
 use redis::cluster_async::ClusterConnection;
 use redis::{RedisResult, Value};
 

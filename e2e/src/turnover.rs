@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{SlotSet, key_slot};
+use kv_types::slot::{SlotSet, key_slot};
 use redis::{Connection, RedisResult};
 
 use crate::cluster::{Error, Result};

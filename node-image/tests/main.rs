@@ -2,11 +2,10 @@
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod active;
-mod bounded;
 mod commands;
-mod crash;
 mod differential;
 mod fuzz;
 mod peers;
 mod server;
 mod shard;
+mod slow;

@@ -1,6 +1,5 @@
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use kv_testkit::until;
 
@@ -87,10 +86,10 @@ fn a_segment_outlives_older_pins_and_the_file_that_names_it() {
     ledger.keep(pin, true);
     ledger.unpin(pin);
     ledger.release(named);
-    assert_eq!(ledger.take_dead(|_| false), []);
+    assert!(ledger.take_dead(|_| false).is_empty());
     let pin = ledger.pin();
     ledger.keep(pin, false);
-    assert_eq!(ledger.take_dead(|_| false), [], "the earlier file may still be loaded");
+    assert!(ledger.take_dead(|_| false).is_empty(), "the earlier file may still be loaded");
     ledger.keep(pin, true);
     assert_eq!(ledger.take_dead(|_| false), [late.segment, named.segment]);
 }
@@ -102,7 +101,7 @@ fn the_sparsest_segment_is_compacted_when_there_is_much_garbage() {
     let garbage = alone(&mut ledger, 4 << 20);
     ledger.append(Locator::new(garbage.segment, garbage.end() as u32, 100, 0));
     alone(&mut ledger, 10);
-    assert_eq!(ledger.victims(usize::MAX), []);
+    assert!(ledger.victims(usize::MAX).is_empty());
     ledger.release(garbage);
     assert_eq!(ledger.victims(usize::MAX), [garbage.segment]);
 }

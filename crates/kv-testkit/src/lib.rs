@@ -12,7 +12,8 @@
     clippy::expect_used,
     clippy::panic,
     clippy::indexing_slicing,
-    reason = "a failure here fails the test"
+    clippy::new_without_default,
+    reason = "this is test code"
 )]
 
 pub mod binaries;

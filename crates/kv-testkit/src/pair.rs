@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::NodeReport;
-use kv_core::id::Epoch;
-use kv_core::shard::{ClusterMap, ShardConfig, Transfer};
-use kv_core::slot::SlotSet;
+use kv_protocol::control::NodeReport;
+use kv_protocol::shard::{ClusterMap, ShardConfig, Transfer};
+use kv_types::id::Epoch;
+use kv_types::slot::SlotSet;
 use redis::RedisResult;
 
 use crate::shard::{accept, address, config};

@@ -3,7 +3,7 @@
 use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 
-use kv_core::control::NodeReport;
+use kv_protocol::control::NodeReport;
 use redis::{Connection, FromRedisValue, RedisResult};
 use tempfile::TempDir;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::{LinkState, NodeState};
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::shard::{ClusterMap, Member, NodeAddress, ShardConfig};
-use kv_core::slot::SlotSet;
+use kv_protocol::control::{LinkState, NodeState};
+use kv_protocol::shard::{ClusterMap, Member, NodeAddress, ShardConfig};
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::slot::SlotSet;
 
 use rustix::process::Signal;
 
@@ -25,7 +25,7 @@ pub fn long_lease(config: &mut ShardConfig) {
     (config.failover.lease_ms, config.failover.down_after_ms) = (300_000, 400_000);
 }
 
-pub fn accept(node: &Process, config: &ShardConfig) -> redis::RedisResult<kv_core::control::NodeReport> {
+pub fn accept(node: &Process, config: &ShardConfig) -> redis::RedisResult<kv_protocol::control::NodeReport> {
     node.control(&["ACCEPT", &serde_json::to_string(config).unwrap()])
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 use tokio::time::sleep;
 
 use super::processor::{Spinners, Throttle};

@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams};
 use kube::runtime::{WatchStreamExt, watcher};
 use kube::{Client, ResourceExt};
-use kv_core::control::digest;
-use kv_core::id::ClusterUid;
+use kv_types::digest::digest;
+use kv_types::id::ClusterUid;
 use serde_json::json;
 
 use super::node::Identity;

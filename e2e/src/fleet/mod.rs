@@ -10,8 +10,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kv_core::id::{Epoch, NodeId};
-use kv_core::pulse;
+use kv_protocol::pulse;
+use kv_types::id::{Epoch, NodeId};
 
 pub mod command;
 pub mod kubelet;
@@ -235,9 +235,9 @@ pub fn address(number: u32, port: u16) -> SocketAddrV4 {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::id::ClusterUid;
-    use kv_core::shard::{Member, ShardConfig};
-    use kv_core::slot::SlotSet;
+    use kv_protocol::shard::{Member, ShardConfig};
+    use kv_types::id::ClusterUid;
+    use kv_types::slot::SlotSet;
 
     use super::*;
 

@@ -3,14 +3,15 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::control::{
+use kv_protocol::control::{
     Consent, DataState, FedReplica, Link, LinkState, NodeReport, NodeState, STALE_EPOCH, STICKY, Usage,
-    WRONG_CLUSTER, digest,
+    WRONG_CLUSTER,
 };
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::opinion::{Opinion, Trouble};
-use kv_core::shard::{Role, ShardConfig};
-use kv_core::standing::{Standing, Unaccepted};
+use kv_protocol::opinion::{Opinion, Trouble};
+use kv_protocol::shard::{Role, ShardConfig};
+use kv_protocol::standing::{Standing, Unaccepted};
+use kv_types::digest::digest;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
 
 /// A node's identity.
 #[derive(Clone, Debug)]
@@ -186,7 +187,7 @@ impl Node {
         };
         NodeReport {
             run_id: self.run_id.clone(),
-            version: kv_core::VERSION.to_owned(),
+            version: kv_types::VERSION.to_owned(),
             promised: self.promised,
             renewing: self.renewing,
             config: self.config.clone(),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 use redis::RedisError;
 use redis::aio::MultiplexedConnection;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 use redis::{RedisResult, Value};
 
 use super::Error;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, IntoConnectionInfo, RedisResult, Value};
 
@@ -167,7 +167,7 @@ pub fn hash_tags(routes: &Routes, count: usize) -> Vec<Vec<String>> {
     // Tags hash uniformly, so 100 attempts per slot cover practically all slots.
     for n in 0..u32::from(SLOT_COUNT) * 100 {
         let tag = format!("t{n}");
-        let slot = kv_core::slot::key_slot(tag.as_bytes());
+        let slot = kv_types::slot::key_slot(tag.as_bytes());
         let place = routes.shards.iter().zip(&mut tags).find(|(shard, _)| shard.slots.contains(slot));
         if let Some((_, of_shard)) = place.filter(|(_, of_shard)| of_shard.len() < count)
             && !used.contains(slot)
@@ -218,7 +218,7 @@ mod tests {
         for (shard, tags) in routes.shards.iter().zip(&tags) {
             assert_eq!(tags.len(), 8);
             for tag in tags {
-                assert!(shard.slots.contains(kv_core::slot::key_slot(format!("x:{{{tag}}}").as_bytes())));
+                assert!(shard.slots.contains(kv_types::slot::key_slot(format!("x:{{{tag}}}").as_bytes())));
             }
         }
     }

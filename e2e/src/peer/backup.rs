@@ -8,7 +8,7 @@ mod stream;
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::even_share;
+use kv_types::slot::even_share;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -7,7 +7,7 @@ mod probe;
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 
 use super::servers::Program;
 use super::stats::percentile;

@@ -8,7 +8,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::LazyLock;
 
-use kv_core::slot::{Slot, key_slot};
+use kv_types::slot::{Slot, key_slot};
 use redis::Cmd;
 
 use super::plan::{KEY_GROUP, Plan};

@@ -1,19 +1,18 @@
 //! Live migration from a running Redis to a local cluster, under write load.
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::{Node, Shard, View};
-use kv_e2e::cluster::{Cluster, Programs, Result, patient_manifest};
+use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::scenario::{self, Size};
 use kv_e2e::turnover::{self, Route, Server, Writer};
 use kv_testkit::peers::{self, Peer};
+use kv_types::slot::{SLOT_COUNT, SlotSet};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -193,74 +192,6 @@ async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_masters_of_a_redis_cluster_are_taken_over_from_together() -> Result<()> {
-    /// The second master's first slot. An even split avoids rebalancing.
-    const SECOND: u16 = SLOT_COUNT / 2;
-    let args = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"];
-    for Peer { program, .. } in peers::all() {
-        println!("{}", program.display());
-        let sources = [0..SECOND, SECOND..SLOT_COUNT].map(|slots| {
-            let redis = Redis::start(&program, &args);
-            redis.serve(&slots);
-            (redis, slots)
-        });
-        let masters = sources.iter().map(|(redis, slots)| {
-            let slots = format!("{}-{}", slots.start, slots.end - 1);
-            json!({"host": "127.0.0.1", "port": redis.port, "slots": [slots]})
-        });
-        let masters: Vec<_> = masters.collect();
-        let source = json!({"masters": masters, "secretRef": {"name": "old"}});
-        let mut local = Local::up(&spec(2, Some(source))).await?;
-        put_secret(&local).await?;
-        let mut routes = Vec::new();
-        for (shard, (redis, slots)) in sources.iter().enumerate() {
-            routes.push(route(redis, slots.clone().collect(), &local, shard).await?);
-        }
-        let expected = turnover::fill(&routes, KEYS)?;
-        let writer = Writer::start(routes.clone());
-        local.wait("both shards follow", WITHIN, follows).await?;
-        cut_over(&mut local, 2, (&routes, expected, writer)).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_speaks_tls_is_taken_over_from() -> Result<()> {
-    // A self-signed certificate, which is common, acts as its own CA. It also serves as the node's
-    // certificate.
-    let signed = rcgen::generate_simple_self_signed(["old.example".to_owned()]).expect("a certificate");
-    let folder = tempfile::tempdir()?;
-    let file = |name: &str| folder.path().join(name).display().to_string();
-    std::fs::write(file("tls.crt"), signed.cert.pem())?;
-    std::fs::write(file("tls.key"), signed.signing_key.serialize_pem())?;
-    let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
-    let (certificate, key, tls_port) = (file("tls.crt"), file("tls.key"), port.to_string());
-    let args = ["--tls-port", &tls_port, "--tls-cert-file", &certificate, "--tls-key-file", &key];
-    let redis =
-        Redis::start(Path::new("redis-server"), &[&args[..], &["--tls-ca-cert-file", &certificate]].concat());
-
-    let mut source = alone(&redis);
-    source["port"] = port.into();
-    source["tls"] = json!({"secretRef": {"name": "old-tls"}});
-    let mut local = Local::up(&spec(1, Some(source))).await?;
-    put_secret(&local).await?;
-    let told =
-        |view: &View| view.condition("Degraded").is_some_and(|it| it.message.contains("tls.secretRef"));
-    local.wait("the missing certificates are named", WITHIN, told).await?;
-    let secret = local.dir().join("secrets/old-tls");
-    std::fs::create_dir_all(&secret)?;
-    for (from, to) in [("tls.crt", "ca.crt"), ("tls.key", "tls.key"), ("tls.crt", "tls.crt")] {
-        std::fs::copy(file(from), secret.join(to))?;
-    }
-
-    let routes = vec![route(&redis, SlotSet::all(), &local, 0).await?];
-    let expected = turnover::fill(&routes, KEYS)?;
-    let writer = Writer::start(routes.clone());
-    local.wait("it follows", WITHIN, follows).await?;
-    cut_over(&mut local, 1, (&routes, expected, writer)).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_source_is_refused_by_a_cluster_that_has_data() -> Result<()> {
     let redis = Redis::start(Path::new("redis-server"), &[]);
     let mut local = Local::up(&spec(1, None)).await?;
@@ -276,4 +207,78 @@ async fn a_source_is_refused_by_a_cluster_that_has_data() -> Result<()> {
     local.apply(&spec(1, None)).await?;
     scenario::settled(&local, SIZE).await?;
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_masters_of_a_redis_cluster_are_taken_over_from_together() -> Result<()> {
+        /// The second master's first slot. An even split avoids rebalancing.
+        const SECOND: u16 = SLOT_COUNT / 2;
+        let args = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"];
+        for Peer { program, .. } in peers::all() {
+            println!("{}", program.display());
+            let sources = [0..SECOND, SECOND..SLOT_COUNT].map(|slots| {
+                let redis = Redis::start(&program, &args);
+                redis.serve(&slots);
+                (redis, slots)
+            });
+            let masters = sources.iter().map(|(redis, slots)| {
+                let slots = format!("{}-{}", slots.start, slots.end - 1);
+                json!({"host": "127.0.0.1", "port": redis.port, "slots": [slots]})
+            });
+            let masters: Vec<_> = masters.collect();
+            let source = json!({"masters": masters, "secretRef": {"name": "old"}});
+            let mut local = Local::up(&spec(2, Some(source))).await?;
+            put_secret(&local).await?;
+            let mut routes = Vec::new();
+            for (shard, (redis, slots)) in sources.iter().enumerate() {
+                routes.push(route(redis, slots.clone().collect(), &local, shard).await?);
+            }
+            let expected = turnover::fill(&routes, KEYS)?;
+            let writer = Writer::start(routes.clone());
+            local.wait("both shards follow", WITHIN, follows).await?;
+            cut_over(&mut local, 2, (&routes, expected, writer)).await?;
+        }
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_source_that_speaks_tls_is_taken_over_from() -> Result<()> {
+        // A self-signed certificate, which is common, acts as its own CA. It also serves as the node's
+        // certificate.
+        let signed = rcgen::generate_simple_self_signed(["old.example".to_owned()]).expect("a certificate");
+        let folder = tempfile::tempdir()?;
+        let file = |name: &str| folder.path().join(name).display().to_string();
+        std::fs::write(file("tls.crt"), signed.cert.pem())?;
+        std::fs::write(file("tls.key"), signed.signing_key.serialize_pem())?;
+        let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
+        let (certificate, key, tls_port) = (file("tls.crt"), file("tls.key"), port.to_string());
+        let args = ["--tls-port", &tls_port, "--tls-cert-file", &certificate, "--tls-key-file", &key];
+        let redis = Redis::start(
+            Path::new("redis-server"),
+            &[&args[..], &["--tls-ca-cert-file", &certificate]].concat(),
+        );
+
+        let mut source = alone(&redis);
+        source["port"] = port.into();
+        source["tls"] = json!({"secretRef": {"name": "old-tls"}});
+        let mut local = Local::up(&spec(1, Some(source))).await?;
+        put_secret(&local).await?;
+        let told =
+            |view: &View| view.condition("Degraded").is_some_and(|it| it.message.contains("tls.secretRef"));
+        local.wait("the missing certificates are named", WITHIN, told).await?;
+        let secret = local.dir().join("secrets/old-tls");
+        std::fs::create_dir_all(&secret)?;
+        for (from, to) in [("tls.crt", "ca.crt"), ("tls.key", "tls.key"), ("tls.crt", "tls.crt")] {
+            std::fs::copy(file(from), secret.join(to))?;
+        }
+
+        let routes = vec![route(&redis, SlotSet::all(), &local, 0).await?];
+        let expected = turnover::fill(&routes, KEYS)?;
+        let writer = Writer::start(routes.clone());
+        local.wait("it follows", WITHIN, follows).await?;
+        cut_over(&mut local, 1, (&routes, expected, writer)).await
+    }
 }

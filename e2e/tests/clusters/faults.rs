@@ -1,4 +1,4 @@
-//! Local clusters under load, and with a full disk. The swarm test covers other master failures.
+//! Local clusters with a full disk. The swarm test covers other master failures.
 
 use std::time::Duration;
 
@@ -15,14 +15,6 @@ async fn up() -> Result<Local> {
     let local = Local::up(&patient_manifest("faults", SIZE.shards, SIZE.nodes - 1, &json!({}))).await?;
     scenario::settled(&local, SIZE).await?;
     Ok(local)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_client_writes_and_reads_all_slots() -> Result<()> {
-    let local = up().await?;
-    let keys = kv_testkit::short_or_long(5000, 100_000);
-    assert_eq!(scenario::write_and_read(&local.access().await?, keys).await?, keys);
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,12 +1,12 @@
 //! Key group changes that migrate keys, combined with other operations.
 
-use kv_core::slot::key_slot;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::ledger::route::Access;
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use kv_e2e::store::Store;
+use kv_types::slot::key_slot;
 use redis::aio::MultiplexedConnection;
 use redis::{cmd, pipe};
 use serde_json::{Value, json};
@@ -109,50 +109,55 @@ async fn a_change_is_previewed_and_waits_for_enough_memory() -> Result<()> {
     shop.check(true).await
 }
 
-#[tokio::test]
-async fn blocked_clients_follow_their_keys_while_groups_and_shards_change_in_one_edit() -> Result<()> {
-    let mut shop = Filled::start(2, 10, json!({"rebalance": {"batchSlots": 8192}})).await?;
-    let mut waiting = Vec::new();
-    for number in 0..8 {
-        let (mut client, pop) =
-            (connect(&shop.local).await?, redis::Cmd::blpop(format!("job:queue:{number}"), 0.0));
-        waiting.push(tokio::spawn(async move { pop.query_async::<(String, usize)>(&mut client).await }));
+mod long {
+    use super::*;
+
+    #[tokio::test]
+    async fn blocked_clients_follow_their_keys_while_groups_and_shards_change_in_one_edit() -> Result<()> {
+        let mut shop = Filled::start(2, 10, json!({"rebalance": {"batchSlots": 8192}})).await?;
+        let mut waiting = Vec::new();
+        for number in 0..8 {
+            let (mut client, pop) =
+                (connect(&shop.local).await?, redis::Cmd::blpop(format!("job:queue:{number}"), 0.0));
+            waiting.push(tokio::spawn(async move { pop.query_async::<(String, usize)>(&mut client).await }));
+        }
+        shop.edit(json!({"shards": 3, "keyGroups": [{"prefix": "job:"}]})).await?;
+        shop.check(true).await?;
+        let mut client = connect(&shop.local).await?;
+        for (number, popped) in waiting.into_iter().enumerate() {
+            cmd("RPUSH").arg(format!("job:queue:{number}")).arg(number).exec_async(&mut client).await?;
+            assert_eq!(popped.await.unwrap()?.1, number);
+        }
+        shop.edit(json!({"shards": 2, "keyGroups": []})).await?;
+        shop.check(false).await
     }
-    shop.edit(json!({"shards": 3, "keyGroups": [{"prefix": "job:"}]})).await?;
-    shop.check(true).await?;
-    let mut client = connect(&shop.local).await?;
-    for (number, popped) in waiting.into_iter().enumerate() {
-        cmd("RPUSH").arg(format!("job:queue:{number}")).arg(number).exec_async(&mut client).await?;
-        assert_eq!(popped.await.unwrap()?.1, number);
+
+    #[tokio::test]
+    async fn a_half_finished_change_can_be_restored_and_undone() -> Result<()> {
+        let store = Store::folder()?;
+        let slowly = json!({"maxBytesPerSecond": "1Mi"});
+        let mut shop =
+            Filled::start(4, 100_000, json!({"backup": store.spec(json!({})), "rebalance": slowly})).await?;
+        shop.local.archived().await?;
+        shop.edit(json!({"keyGroups": [{"prefix": "job:"}]})).await?;
+        let has_moved = |view: &View| {
+            view.status
+                .shards
+                .iter()
+                .any(|shard| shard.slots.iter().any(|it| it.ends_with("-4094") || it.ends_with("-8190")))
+        };
+        shop.local.wait("a migrated staging slot", SETTLE_WITHIN, has_moved).await?;
+        shop.edit(json!({"rebalance": {"paused": true}})).await?;
+        shop.says("Progressing", "paused").await?;
+        shop.says("Progressing", "keys are being migrated").await?;
+        shop.check_values().await?;
+        shop.local.archived().await?;
+
+        let cluster =
+            patient_manifest("copy", 2, 0, &json!({"restore": store.spec(json!({"cluster": "shop"}))}));
+        Filled { local: shop.local.beside(&cluster)?, cluster, bytes: shop.bytes }.check(true).await?;
+
+        shop.edit(json!({"keyGroups": [], "rebalance": {}})).await?;
+        shop.check(false).await
     }
-    shop.edit(json!({"shards": 2, "keyGroups": []})).await?;
-    shop.check(false).await
-}
-
-#[tokio::test]
-async fn a_half_finished_change_can_be_restored_and_undone() -> Result<()> {
-    let store = Store::folder()?;
-    let slowly = json!({"maxBytesPerSecond": "1Mi"});
-    let mut shop =
-        Filled::start(4, 100_000, json!({"backup": store.spec(json!({})), "rebalance": slowly})).await?;
-    shop.local.archived().await?;
-    shop.edit(json!({"keyGroups": [{"prefix": "job:"}]})).await?;
-    let has_moved = |view: &View| {
-        view.status
-            .shards
-            .iter()
-            .any(|shard| shard.slots.iter().any(|it| it.ends_with("-4094") || it.ends_with("-8190")))
-    };
-    shop.local.wait("a migrated staging slot", SETTLE_WITHIN, has_moved).await?;
-    shop.edit(json!({"rebalance": {"paused": true}})).await?;
-    shop.says("Progressing", "paused").await?;
-    shop.says("Progressing", "keys are being migrated").await?;
-    shop.check_values().await?;
-    shop.local.archived().await?;
-
-    let cluster = patient_manifest("copy", 2, 0, &json!({"restore": store.spec(json!({"cluster": "shop"}))}));
-    Filled { local: shop.local.beside(&cluster)?, cluster, bytes: shop.bytes }.check(true).await?;
-
-    shop.edit(json!({"keyGroups": [], "rebalance": {}})).await?;
-    shop.check(false).await
 }

@@ -1,14 +1,12 @@
 //! Through the proxy, pub/sub and configuration behave as on a single server, even while masters and shards
 //! change.
 
-use std::time::{Duration, Instant};
-
-use kv_core::slot::{even_share, key_slot};
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::scenario::until;
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use kv_testkit::short_or_long;
+use kv_types::slot::{even_share, key_slot};
 use redis::{Connection, FromRedisValue, cmd};
 use serde_json::{Value, json};
 
@@ -143,53 +141,57 @@ async fn all_have(local: &Local, name: &str, value: &str) -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn directives_functions_scripts_and_users_reach_later_nodes() -> Result<()> {
-    let mut local = Local::up(&sessions(1, 0, &json!({"hz": "11"}))).await?;
-    settled(&local, Size { shards: 1, nodes: 1 }).await?;
-    let address = local.proxy().await?;
-    let mut client = connect(&address);
-    ask::<()>(&mut client, "CONFIG SET notify-keyspace-events E$ maxmemory-samples 7")?;
-    let refusal = ask::<()>(&mut client, "CONFIG SET hz 12").unwrap_err().to_string();
-    assert!(refusal.contains("spec.config"), "{refusal}");
-    ask::<()>(&mut client, "ACL SETUSER app on >pw ~* +@all")?;
-    local.run("sessions-0-0", &["CONFIG", "SET", "lfu-log-factor", "3"]).await?;
+mod long {
+    use super::*;
 
-    // Only the node's file has the directives now.
-    local.kill_operator().await?;
-    local.kill("sessions-0-0").await?;
-    local.start_operator()?;
-    let mut client = connect(&local.proxy().await?);
-    until("the node serves again", async || ask::<()>(&mut client, "SET a 1").is_ok()).await;
-    let sha: String = cmd("SCRIPT").arg("LOAD").arg("return 1").query(&mut client)?;
-    let library = "#!lua name=lib\nredis.register_function('two', function() return 2 end)";
-    cmd("FUNCTION").arg("LOAD").arg(library).exec(&mut client)?;
-    let replicas = short_or_long(0, 1);
-    local.apply(&sessions(2, replicas, &json!({"hz": "11"}))).await?;
-    let size = Size { shards: 2, nodes: replicas + 1 };
-    settled(&local, size).await?;
-    all_have(&local, "notify-keyspace-events", "$E").await?;
-    all_have(&local, "lfu-log-factor", "10").await?;
-    ask::<()>(&mut client, "AUTH app pw")?;
-    for key in ["a", "b"] {
-        assert_eq!(ask::<u8>(&mut client, &format!("EVALSHA {sha} 1 {key}"))?, 1);
-        assert_eq!(ask::<u8>(&mut client, &format!("FCALL two 1 {key}"))?, 2);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn directives_functions_scripts_and_users_reach_later_nodes() -> Result<()> {
+        let mut local = Local::up(&sessions(1, 0, &json!({"hz": "11"}))).await?;
+        settled(&local, Size { shards: 1, nodes: 1 }).await?;
+        let address = local.proxy().await?;
+        let mut client = connect(&address);
+        ask::<()>(&mut client, "CONFIG SET notify-keyspace-events E$ maxmemory-samples 7")?;
+        let refusal = ask::<()>(&mut client, "CONFIG SET hz 12").unwrap_err().to_string();
+        assert!(refusal.contains("spec.config"), "{refusal}");
+        ask::<()>(&mut client, "ACL SETUSER app on >pw ~* +@all")?;
+        local.run("sessions-0-0", &["CONFIG", "SET", "lfu-log-factor", "3"]).await?;
+
+        // Only the node's file has the directives now.
+        local.kill_operator().await?;
+        local.kill("sessions-0-0").await?;
+        local.start_operator()?;
+        let mut client = connect(&local.proxy().await?);
+        until("the node serves again", async || ask::<()>(&mut client, "SET a 1").is_ok()).await;
+        let sha: String = cmd("SCRIPT").arg("LOAD").arg("return 1").query(&mut client)?;
+        let library = "#!lua name=lib\nredis.register_function('two', function() return 2 end)";
+        cmd("FUNCTION").arg("LOAD").arg(library).exec(&mut client)?;
+        let replicas = short_or_long(0, 1);
+        local.apply(&sessions(2, replicas, &json!({"hz": "11"}))).await?;
+        let size = Size { shards: 2, nodes: replicas + 1 };
+        settled(&local, size).await?;
+        all_have(&local, "notify-keyspace-events", "$E").await?;
+        all_have(&local, "lfu-log-factor", "10").await?;
+        ask::<()>(&mut client, "AUTH app pw")?;
+        for key in ["a", "b"] {
+            assert_eq!(ask::<u8>(&mut client, &format!("EVALSHA {sha} 1 {key}"))?, 1);
+            assert_eq!(ask::<u8>(&mut client, &format!("FCALL two 1 {key}"))?, 2);
+        }
+
+        for (config, samples) in [(json!({"maxmemory-samples": "9"}), "9"), (json!({}), "5")] {
+            local.apply(&sessions(2, replicas, &config)).await?;
+            all_have(&local, "maxmemory-samples", samples).await?;
+        }
+        // A value that the spec overrode does not come back after a restart, but a newly set value takes effect.
+        local.kill("sessions-0-0").await?;
+        all_have(&local, "notify-keyspace-events", "$E").await?;
+        all_have(&local, "maxmemory-samples", "5").await?;
+        settled(&local, size).await?;
+        ask::<()>(&mut client, "CONFIG SET maxmemory-samples 8")?;
+        all_have(&local, "maxmemory-samples", "8").await?;
+
+        local.apply(&sessions(2, replicas, &json!({"timeout": "1"}))).await?;
+        let end = client.recv_response().unwrap_err();
+        assert!(!end.is_timeout(), "an idle client stays: {end}");
+        Ok(())
     }
-
-    for (config, samples) in [(json!({"maxmemory-samples": "9"}), "9"), (json!({}), "5")] {
-        local.apply(&sessions(2, replicas, &config)).await?;
-        all_have(&local, "maxmemory-samples", samples).await?;
-    }
-    // A value that the spec overrode does not come back after a restart, but a newly set value takes effect.
-    local.kill("sessions-0-0").await?;
-    all_have(&local, "notify-keyspace-events", "$E").await?;
-    all_have(&local, "maxmemory-samples", "5").await?;
-    settled(&local, size).await?;
-    ask::<()>(&mut client, "CONFIG SET maxmemory-samples 8")?;
-    all_have(&local, "maxmemory-samples", "8").await?;
-
-    local.apply(&sessions(2, replicas, &json!({"timeout": "1"}))).await?;
-    let end = client.recv_response().unwrap_err();
-    assert!(!end.is_timeout(), "an idle client stays: {end}");
-    Ok(())
 }

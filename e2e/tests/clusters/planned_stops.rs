@@ -122,14 +122,6 @@ async fn the_end_of_a_chain_takes_over_if_its_middle_fails() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_hundred_stops_lose_nothing_at_scale() -> Result<()> {
-    let faults = [Replicas::Healthy, Replicas::Slow, Replicas::Frozen, Replicas::Partitioned].repeat(10);
-    let shapes = [(1, "Star"), (2, "Star"), (3, "Star"), (2, "Chain"), (3, "Chain")];
-    let runs = shapes.map(|(replicas, topology)| loses_nothing(replicas, topology, &faults));
-    futures::future::try_join_all(runs).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_operator_waits_too_until_the_user_accepts_the_loss() -> Result<()> {
     let mut local = Local::up(&spec(1, "Star", "Abort")).await?;
     scenario::settled(&local, Size { shards: 1, nodes: 2 }).await?;
@@ -153,4 +145,16 @@ async fn the_next_operator_waits_too_until_the_user_accepts_the_loss() -> Result
         Ok(if is_reported { Ok(()) } else { Err(receipt.to_string()) })
     })
     .await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn two_hundred_stops_lose_nothing_at_scale() -> Result<()> {
+        let faults = [Replicas::Healthy, Replicas::Slow, Replicas::Frozen, Replicas::Partitioned].repeat(10);
+        let shapes = [(1, "Star"), (2, "Star"), (3, "Star"), (2, "Chain"), (3, "Chain")];
+        let runs = shapes.map(|(replicas, topology)| loses_nothing(replicas, topology, &faults));
+        futures::future::try_join_all(runs).await.map(drop)
+    }
 }

@@ -1,11 +1,11 @@
 //! Non-cluster-aware clients use the proxy of a local cluster during failovers and resharding.
 
-use kv_core::slot::key_slot;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::plain::Load;
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
 use kv_testkit::short_or_long;
+use kv_types::slot::key_slot;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 

@@ -1,8 +1,6 @@
 //! The proxy and nodes preserve single-server semantics for scripts on multi-shard clusters, retried blocking
 //! reads, and replica reads.
 
-use std::time::{Duration, Instant};
-
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Result, patient_manifest};
 use kv_e2e::scenario::{SETTLE_WITHIN, Size, settled};
@@ -27,7 +25,7 @@ fn text(value: Value) -> String {
 
 /// Sends commands, one per line, in a single write.
 fn send(connection: &mut Connection, commands: &str) {
-    let words = commands.lines().map(|line| kv_core::directive::split_args(line.as_bytes()).unwrap());
+    let words = commands.lines().map(|line| kv_types::directive::split_args(line.as_bytes()).unwrap());
     let bytes: Vec<u8> = words.flat_map(|words| redis::Cmd::new().arg(words).get_packed_command()).collect();
     connection.send_packed_command(&bytes).unwrap();
 }

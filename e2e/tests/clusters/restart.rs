@@ -1,6 +1,5 @@
-//! Local clusters that are stopped, started again, taken over and removed.
+//! Local clusters that are restarted, or taken over by another operator.
 
-use std::path::Path;
 use std::time::Duration;
 
 use kv_e2e::cluster::local::Local;
@@ -41,24 +40,6 @@ async fn all_nodes_restarted_at_once_form_the_cluster_again_with_its_data() -> R
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    scenario::settled(&local, SIZE).await?;
-    let report = ledger.finish(READ_WITHIN).await?;
-    assert!(report.verdict.clean(), "{report}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_cluster_comes_up_again_with_its_data() -> Result<()> {
-    let mut local = up().await?;
-    let mut ledger = local.patient_ledger().await?;
-    ledger.acknowledged(READ_WITHIN).await?;
-    ledger.stop().await?;
-    let before = local.processes().await?;
-    assert!(local.stop_operator().await?, "the operator ended with an error: {}", local.log());
-    for process in &before {
-        assert!(!Path::new(&format!("/proc/{}", process.pid)).exists(), "{} still runs", process.node);
-    }
-    local.start_operator()?;
     scenario::settled(&local, SIZE).await?;
     let report = ledger.finish(READ_WITHIN).await?;
     assert!(report.verdict.clean(), "{report}");

@@ -20,22 +20,30 @@ fn passes(seed: u64, only: &[Feature]) {
     .unwrap();
 }
 
-#[test]
-fn tiered_data_reaches_a_standby_and_a_restore() {
-    passes(96, &[Tiering, Backup, Standby, Ttls, StopMaster]);
+mod long {
+    use super::*;
+
+    #[test]
+    fn tiered_data_reaches_a_standby_and_a_restore() {
+        passes(96, &[Tiering, Backup, Standby, Ttls, StopMaster]);
+    }
+
+    #[test]
+    fn active_sites_converge_after_resharding() {
+        passes(39, &[ActiveActive, Proxy, KeyGroups, SemiSync, Resharding, Ttls]);
+    }
+
+    #[test]
+    fn lost_keys_a_lost_shard_and_a_lost_cluster_come_back() {
+        passes(10, &[Backup, Databases, Ttls, KeyRestore, ShardRestore, ClusterLoss]);
+    }
 }
 
-#[test]
-fn active_sites_converge_after_resharding() {
-    passes(39, &[ActiveActive, Proxy, KeyGroups, SemiSync, Resharding, Ttls]);
-}
+mod exclusive {
+    use super::*;
 
-#[test]
-fn quorum_loses_nothing_with_a_killed_or_frozen_master() {
-    passes(50, &[Quorum, Proxy, Hibernation, KillMaster, FreezeMaster]);
-}
-
-#[test]
-fn lost_keys_a_lost_shard_and_a_lost_cluster_come_back() {
-    passes(10, &[Backup, Databases, Ttls, KeyRestore, ShardRestore, ClusterLoss]);
+    #[test]
+    fn quorum_loses_nothing_with_a_killed_or_frozen_master() {
+        passes(50, &[Quorum, Proxy, Hibernation, KillMaster, FreezeMaster]);
+    }
 }

@@ -92,34 +92,38 @@ async fn a_switchover_aborts_no_watched_transaction() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_cannot_lead_is_not_waited_for_and_writes_go_on() -> Result<()> {
-    let local = Local::up(&patient_manifest("shop", 1, 1, &json!({}))).await?;
-    let size = Size { shards: 1, nodes: 2 };
-    scenario::settled(&local, size).await?;
-    let error = local.switchover(0, Some("shop-0-9")).await.unwrap_err().to_string();
-    assert!(error.contains("shard 0 has no node shop-0-9; it has shop-0-0, shop-0-1"), "{error}");
-    let error = local.switchover(7, None).await.unwrap_err().to_string();
-    assert!(error.contains("there is no shard 7"), "{error}");
-    let master = local.view().await?.master(0).expect("a master").to_owned();
-    let printed = local.switchover(0, Some(&master)).await?;
-    assert!(printed.contains(&format!("{master} is the master")), "{printed}");
+mod long {
+    use super::*;
 
-    // With a frozen target, the request is eventually withdrawn and never pauses writes.
-    let replica = if master == "shop-0-0" { "shop-0-1" } else { "shop-0-0" };
-    let mut ledger = local.patient_ledger().await?;
-    local.freeze(replica).await?;
-    let error = local.switchover_within(0, Some(replica), 5).await.unwrap_err().to_string();
-    assert!(error.contains("did not become master of shard 0 within 5 s"), "{error}");
-    let asked = |view: &kv_e2e::cluster::view::View| {
-        view.condition("Ready").is_some_and(|ready| ready.message.contains("was asked to take over"))
-    };
-    local.wait("the operator has seen that", SETTLE_WITHIN, |view| !asked(view)).await?;
-    local.thaw(replica).await?;
-    scenario::settled(&local, size).await?;
-    assert_eq!(local.view().await?.master(0), Some(&*master), "the wish was taken back");
-    ledger.acknowledged(SETTLE_WITHIN).await?;
-    let report = ledger.finish(Duration::from_secs(60)).await?;
-    assert!(report.verdict.clean(), "{report}");
-    Ok(())
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn who_cannot_lead_is_not_waited_for_and_writes_go_on() -> Result<()> {
+        let local = Local::up(&patient_manifest("shop", 1, 1, &json!({}))).await?;
+        let size = Size { shards: 1, nodes: 2 };
+        scenario::settled(&local, size).await?;
+        let error = local.switchover(0, Some("shop-0-9")).await.unwrap_err().to_string();
+        assert!(error.contains("shard 0 has no node shop-0-9; it has shop-0-0, shop-0-1"), "{error}");
+        let error = local.switchover(7, None).await.unwrap_err().to_string();
+        assert!(error.contains("there is no shard 7"), "{error}");
+        let master = local.view().await?.master(0).expect("a master").to_owned();
+        let printed = local.switchover(0, Some(&master)).await?;
+        assert!(printed.contains(&format!("{master} is the master")), "{printed}");
+
+        // With a frozen target, the request is eventually withdrawn and never pauses writes.
+        let replica = if master == "shop-0-0" { "shop-0-1" } else { "shop-0-0" };
+        let mut ledger = local.patient_ledger().await?;
+        local.freeze(replica).await?;
+        let error = local.switchover_within(0, Some(replica), 5).await.unwrap_err().to_string();
+        assert!(error.contains("did not become master of shard 0 within 5 s"), "{error}");
+        let asked = |view: &kv_e2e::cluster::view::View| {
+            view.condition("Ready").is_some_and(|ready| ready.message.contains("was asked to take over"))
+        };
+        local.wait("the operator has seen that", SETTLE_WITHIN, |view| !asked(view)).await?;
+        local.thaw(replica).await?;
+        scenario::settled(&local, size).await?;
+        assert_eq!(local.view().await?.master(0), Some(&*master), "the wish was taken back");
+        ledger.acknowledged(SETTLE_WITHIN).await?;
+        let report = ledger.finish(Duration::from_secs(60)).await?;
+        assert!(report.verdict.clean(), "{report}");
+        Ok(())
+    }
 }

@@ -41,32 +41,6 @@ async fn cli(local: &Local, port: u16, words: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_request_fails_while_password_certificate_and_ca_change() -> Result<()> {
-    let login = json!({"password": "secret"});
-    let mut local = Local::up(&with_secrets(rotation::cluster(0, 0), &[("login", &login)])).await?;
-    let view = scenario::settled(&local, Size { shards: 1, nodes: 3 }).await?;
-    let mut before = local.processes().await?;
-    before.sort_by_key(|process| Some(process.node.as_str()) != view.master(0));
-    let target = |port| Target { address: format!("127.0.0.1:{port}"), name: "127.0.0.1".into() };
-    let targets: Vec<_> = before.iter().map(|process| target(process.port)).collect();
-    let secrets = Folder(local.dir().join("secrets"));
-    let outcome =
-        rotation::rotate(&mut local, &secrets, &targets, "secret", scenario::number("KV_TLS_ROTATIONS", 1)?)
-            .await?;
-    println!("{outcome}");
-    assert_eq!(outcome.failures, [""; 0]);
-    for process in before {
-        assert_eq!(
-            local.process(&process.node).await?.pid,
-            process.pid,
-            "{} was not restarted",
-            process.node
-        );
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_moves_to_tls_and_back_without_a_refused_request() -> Result<()> {
     let size = Size { shards: 1, nodes: 2 };
     let shop = |tls: Value| {
@@ -171,33 +145,70 @@ async fn with_client_certificates_a_cluster_outlives_bad_secrets_and_its_master_
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_state_or_a_wrong_rule_opens_nothing_and_locks_out_no_operator() -> Result<()> {
-    let size = Size { shards: 1, nodes: 1 };
-    let shop = |rest: Value| patient_manifest("shop", 1, 0, &rest);
-    let mut local =
-        Local::up(&shop(json!({"tls": {}, "users": [{"name": "default", "rules": "+@all -@al"}]}))).await?;
-    secure(&local, "TlsOnly", "").await?;
-    let (port, state) = (local.process("shop-0-0").await?.port, local.dir().join("secrets/shop-tls-state"));
-    assert!(cli(&local, port, "--tls --cacert shop-ca/ca.crt DBSIZE").await.contains("NOAUTH"));
+mod long {
+    use super::*;
 
-    local.stop_operator().await?;
-    fs::remove_dir_all(&state)?;
-    local.apply(&shop(json!({"tls": {"secretRef": {"name": "missing"}}}))).await?;
-    local.start_operator()?;
-    let is_held =
-        |view: &View| view.condition("Degraded").is_some_and(|one| one.message.contains("kv-tls-file"));
-    local.wait("a node that does not start in plaintext", SETTLE_WITHIN, is_held).await?;
-    local.apply(&shop(json!({"tls": {}}))).await?;
-    scenario::settled(&local, size).await?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_request_fails_while_password_certificate_and_ca_change() -> Result<()> {
+        let login = json!({"password": "secret"});
+        let mut local = Local::up(&with_secrets(rotation::cluster(0, 0), &[("login", &login)])).await?;
+        let view = scenario::settled(&local, Size { shards: 1, nodes: 3 }).await?;
+        let mut before = local.processes().await?;
+        before.sort_by_key(|process| Some(process.node.as_str()) != view.master(0));
+        let target = |port| Target { address: format!("127.0.0.1:{port}"), name: "127.0.0.1".into() };
+        let targets: Vec<_> = before.iter().map(|process| target(process.port)).collect();
+        let secrets = Folder(local.dir().join("secrets"));
+        let outcome = rotation::rotate(
+            &mut local,
+            &secrets,
+            &targets,
+            "secret",
+            scenario::number("KV_TLS_ROTATIONS", 1)?,
+        )
+        .await?;
+        println!("{outcome}");
+        assert_eq!(outcome.failures, [""; 0]);
+        for process in before {
+            assert_eq!(
+                local.process(&process.node).await?.pid,
+                process.pid,
+                "{} was not restarted",
+                process.node
+            );
+        }
+        Ok(())
+    }
 
-    local.kill_operator().await?;
-    fs::remove_dir_all(&state)?;
-    local.apply(&shop(json!({}))).await?;
-    local.start_operator()?;
-    let is_plain =
-        |view: &View| view.condition("Secure").is_none() && view.holds("UpToDate") && view.settled(1, 1);
-    local.wait("a node without TLS", SETTLE_WITHIN, is_plain).await?;
-    assert_eq!(cli(&local, port, "SET a b").await, "OK");
-    Ok(())
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_lost_state_or_a_wrong_rule_opens_nothing_and_locks_out_no_operator() -> Result<()> {
+        let size = Size { shards: 1, nodes: 1 };
+        let shop = |rest: Value| patient_manifest("shop", 1, 0, &rest);
+        let mut local =
+            Local::up(&shop(json!({"tls": {}, "users": [{"name": "default", "rules": "+@all -@al"}]})))
+                .await?;
+        secure(&local, "TlsOnly", "").await?;
+        let (port, state) =
+            (local.process("shop-0-0").await?.port, local.dir().join("secrets/shop-tls-state"));
+        assert!(cli(&local, port, "--tls --cacert shop-ca/ca.crt DBSIZE").await.contains("NOAUTH"));
+
+        local.stop_operator().await?;
+        fs::remove_dir_all(&state)?;
+        local.apply(&shop(json!({"tls": {"secretRef": {"name": "missing"}}}))).await?;
+        local.start_operator()?;
+        let is_held =
+            |view: &View| view.condition("Degraded").is_some_and(|one| one.message.contains("kv-tls-file"));
+        local.wait("a node that does not start in plaintext", SETTLE_WITHIN, is_held).await?;
+        local.apply(&shop(json!({"tls": {}}))).await?;
+        scenario::settled(&local, size).await?;
+
+        local.kill_operator().await?;
+        fs::remove_dir_all(&state)?;
+        local.apply(&shop(json!({}))).await?;
+        local.start_operator()?;
+        let is_plain =
+            |view: &View| view.condition("Secure").is_none() && view.holds("UpToDate") && view.settled(1, 1);
+        local.wait("a node without TLS", SETTLE_WITHIN, is_plain).await?;
+        assert_eq!(cli(&local, port, "SET a b").await, "OK");
+        Ok(())
+    }
 }

@@ -154,40 +154,6 @@ async fn everywhere(local: &Local, login: (&str, &str), line: &str, wanted: &str
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_that_a_client_makes_at_one_node_belong_to_the_cluster() -> Result<()> {
-    let (kept, gone, size) = (("kept", "pass"), ("gone", "pass"), Size { shards: 2, nodes: 3 });
-    let mut local = Local::up(&patient_manifest("made", 2, 1, &json!({}))).await?;
-    let view = scenario::settled(&local, Size { nodes: 2, ..size }).await?;
-    let (first, other) = (view.master(0).unwrap(), view.master(1).unwrap());
-    for name in ["kept", "gone"] {
-        local.run(first, &["ACL", "SETUSER", name, "on", ">pass", "+ping", "(+get ~app:*)"]).await?;
-    }
-    everywhere(&local, gone, "PING", "OK").await?;
-
-    local.apply(&patient_manifest("made", 2, 2, &json!({}))).await?;
-    scenario::settled(&local, size).await?;
-    everywhere(&local, gone, "PING", "OK").await?;
-
-    // The node on which the users were created is replaced, misses a deletion, and returns with its old user
-    // table.
-    local.freeze(first).await?;
-    let replaced = |view: &View| view.master(0).is_some_and(|master| master != first);
-    local.wait("another master", scenario::SETTLE_WITHIN, replaced).await?;
-    local.run(other, &["ACL", "DELUSER", "gone"]).await?;
-    local.kill(first).await?;
-    scenario::settled(&local, size).await?;
-    everywhere(&local, gone, "PING", "WRONGPASS").await?;
-
-    // After this, the users exist only in the nodes' files.
-    assert!(local.stop_operator().await?, "{}", local.log());
-    local.start_operator()?;
-    scenario::settled(&local, size).await?;
-    everywhere(&local, kept, "PING", "OK").await?;
-    everywhere(&local, kept, "GET other", "NOPERM").await?;
-    everywhere(&local, gone, "PING", "WRONGPASS").await
-}
-
 /// A cluster whose `default` user is disabled. The user `app` has the ACL rules `rules`, and its password is in the
 /// Secret named `secret`. Only the Secret `app` is created.
 fn with_app(rules: &str, secret: &str) -> Value {
@@ -233,4 +199,42 @@ async fn a_user_of_the_spec_keeps_its_rules_against_clients_and_wrong_specs() ->
     }
     local.apply(&with_app("+get", "app")).await?;
     everywhere(&local, app, "PING", "NOPERM").await
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn users_that_a_client_makes_at_one_node_belong_to_the_cluster() -> Result<()> {
+        let (kept, gone, size) = (("kept", "pass"), ("gone", "pass"), Size { shards: 2, nodes: 3 });
+        let mut local = Local::up(&patient_manifest("made", 2, 1, &json!({}))).await?;
+        let view = scenario::settled(&local, Size { nodes: 2, ..size }).await?;
+        let (first, other) = (view.master(0).unwrap(), view.master(1).unwrap());
+        for name in ["kept", "gone"] {
+            local.run(first, &["ACL", "SETUSER", name, "on", ">pass", "+ping", "(+get ~app:*)"]).await?;
+        }
+        everywhere(&local, gone, "PING", "OK").await?;
+
+        local.apply(&patient_manifest("made", 2, 2, &json!({}))).await?;
+        scenario::settled(&local, size).await?;
+        everywhere(&local, gone, "PING", "OK").await?;
+
+        // The node on which the users were created is replaced, misses a deletion, and returns with its old user
+        // table.
+        local.freeze(first).await?;
+        let replaced = |view: &View| view.master(0).is_some_and(|master| master != first);
+        local.wait("another master", scenario::SETTLE_WITHIN, replaced).await?;
+        local.run(other, &["ACL", "DELUSER", "gone"]).await?;
+        local.kill(first).await?;
+        scenario::settled(&local, size).await?;
+        everywhere(&local, gone, "PING", "WRONGPASS").await?;
+
+        // After this, the users exist only in the nodes' files.
+        assert!(local.stop_operator().await?, "{}", local.log());
+        local.start_operator()?;
+        scenario::settled(&local, size).await?;
+        everywhere(&local, kept, "PING", "OK").await?;
+        everywhere(&local, kept, "GET other", "NOPERM").await?;
+        everywhere(&local, gone, "PING", "WRONGPASS").await
+    }
 }

@@ -73,24 +73,32 @@ async fn killed_containers_and_deleted_pods_are_reported() -> Result<()> {
     expect_losses_and_write(&kind, 2).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_an_operator_the_next_one_reports_the_loss() -> Result<()> {
-    let kind = start("unseen-loss").await?;
-    let absent = NoOperator::begin(&kind).await?;
-    kill_containers(&kind).await?;
-    eventually("the nodes elect a master", SETTLE_WITHIN, async || {
-        for pod in PODS {
-            if kind.ask(pod, &["DEL", "key"]).await.is_ok_and(|reply| reply.trim() == "0") {
-                return Ok(Ok(()));
-            }
+mod long {
+    use super::*;
+
+    mod exclusive {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn without_an_operator_the_next_one_reports_the_loss() -> Result<()> {
+            let kind = start("unseen-loss").await?;
+            let absent = NoOperator::begin(&kind).await?;
+            kill_containers(&kind).await?;
+            eventually("the nodes elect a master", SETTLE_WITHIN, async || {
+                for pod in PODS {
+                    if kind.ask(pod, &["DEL", "key"]).await.is_ok_and(|reply| reply.trim() == "0") {
+                        return Ok(Ok(()));
+                    }
+                }
+                Ok(Err("no node accepts writes".to_owned()))
+            })
+            .await?;
+            absent.end().await?;
+            expect_losses_and_write(&kind, 1).await?;
+            let absent = NoOperator::begin(&kind).await?;
+            delete_pods(&kind).await?;
+            absent.end().await?;
+            expect_losses_and_write(&kind, 2).await
         }
-        Ok(Err("no node accepts writes".to_owned()))
-    })
-    .await?;
-    absent.end().await?;
-    expect_losses_and_write(&kind, 1).await?;
-    let absent = NoOperator::begin(&kind).await?;
-    delete_pods(&kind).await?;
-    absent.end().await?;
-    expect_losses_and_write(&kind, 2).await
+    }
 }

@@ -10,9 +10,9 @@ use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::long::tiering;
+use crate::long::volumes::told;
 use crate::plain::Clients;
-use crate::tiering;
-use crate::volumes::told;
 
 const NAME: &str = "shop";
 const SIZE: Size = Size { shards: 1, nodes: 2 };
@@ -84,148 +84,6 @@ async fn memory_doubles_and_halves_without_a_restart() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_qos_class_needs_a_rolling_update_during_which_plain_clients_get_no_error() -> Result<()> {
-    let mut kind = Kind::new("qos").await?;
-    let mut manifest = with_memory(96);
-    kind.apply(&manifest).await?;
-    scenario::settled(&kind, SIZE).await?;
-    let before = containers(&kind).await?;
-    let mut clients = Clients::start(&kind, "shop-master").await?;
-    clients.go_on("Burstable").await?;
-
-    manifest["spec"]["resources"] = json!({"limits": {"cpu": "300m", "memory": "96Mi"}});
-    kind.apply(&manifest).await?;
-    kind.wait("the reason for the restart", SETTLE_WITHIN, |view| {
-        view.condition("UpToDate")
-            .is_some_and(|one| one.reason == "ResizeNeedsRestart" && one.message.contains("QOS"))
-    })
-    .await?;
-    kind.wait("the rolling update", SETTLE_WITHIN, |view| view.settled(1, 2) && view.holds("UpToDate"))
-        .await?;
-    assert!(containers(&kind).await?.iter().all(|container| !before.contains(container)));
-    clients.go_on("Guaranteed").await?;
-    clients.finish_without_errors().await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_size_that_fits_no_host_stops_no_shard() -> Result<()> {
-    let size = Size { shards: 3, nodes: 1 };
-    let manifest = |memory: &str| {
-        let resources = json!({"requests": {"cpu": "10m"}, "limits": {"memory": memory}});
-        patient_manifest(NAME, 3, 0, &json!({"resources": resources}))
-    };
-    let mut kind = Kind::new("oversize").await?;
-    kind.apply(&manifest("96Mi")).await?;
-    scenario::settled(&kind, size).await?;
-
-    let before = containers(&kind).await?;
-    kind.apply(&manifest("500Gi")).await?;
-    let message = told(&kind, "Degraded", "ResourcesExceedHosts").await?;
-    assert!(message.contains("500.00Gi"), "{message}");
-    assert_eq!(containers(&kind).await?, before);
-
-    // A pod that is deleted in the meantime returns with the old size.
-    let deleted = kind.pod("shop-0-0").await?.uid();
-    kind.delete_pod("shop-0-0", None).await?;
-    eventually("the new pod runs", SETTLE_WITHIN, async || {
-        let is_new = |pod: &Pod| {
-            pod.name_any() == "shop-0-0" && pod.uid() != deleted && json!(pod.status)["phase"] == "Running"
-        };
-        Ok(if kind.pods().await?.iter().any(is_new) { Ok(()) } else { Err("not yet".to_owned()) })
-    })
-    .await?;
-
-    kind.apply(&manifest("96Mi")).await?;
-    kind.wait("the revert", SETTLE_WITHIN, |view| {
-        view.settled(size.shards, size.nodes) && view.holds("UpToDate") && !view.holds("Degraded")
-    })
-    .await?;
-    let after = containers(&kind).await?;
-    assert_eq!(
-        before.iter().filter(|container| after.contains(container)).count(),
-        2,
-        "{before:?} {after:?}"
-    );
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_autoscaler_resizes_pods_and_a_new_pod_gets_the_same_size() -> Result<()> {
-    let mut kind = Kind::new("autoscaling").await?;
-    let mut manifest = with_memory(64);
-    manifest["spec"]["autoscaling"] = json!({"memory": {"min": "64Mi", "max": "96Mi"}});
-    kind.apply(&manifest).await?;
-    let view = scenario::settled(&kind, SIZE).await?;
-    let before = containers(&kind).await?;
-    tiering::fill(&kind, view.master(0).unwrap(), 2500).await?;
-    has_memory(&kind, 96).await?;
-    assert_eq!(containers(&kind).await?, before);
-
-    // GitOps applies the manifest again, this time without the bounds.
-    kind.apply(&with_memory(64)).await?;
-    told(&kind, "Autoscaling", "SizeKept").await?;
-    kind.delete_pod("shop-0-1", None).await?;
-    kind.wait("the restart", SETTLE_WITHIN, |view| !view.ready()).await?;
-    scenario::settled(&kind, SIZE).await?;
-    has_memory(&kind, 96).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_update_window_does_not_delay_more_memory() -> Result<()> {
-    let reason = async |kind: &Kind, reason: &str| {
-        kind.wait(reason, SETTLE_WITHIN, |view| {
-            view.condition("UpToDate").is_some_and(|one| one.reason == reason)
-        })
-        .await
-    };
-    let mut kind = Kind::new("window").await?;
-    let mut manifest = with_memory(64);
-    manifest["spec"]["autoscaling"] = json!({"memory": {"min": "64Mi", "max": "96Mi"}});
-    manifest["spec"]["updates"] = json!({"windows": [{"start": "0 3 29 2 *", "duration": "1h"}]});
-    kind.apply(&manifest).await?;
-    let view = scenario::settled(&kind, SIZE).await?;
-    let before = containers(&kind).await?;
-
-    // A change of the QoS class that is reverted leaves nothing to do.
-    let mut guaranteed = manifest.clone();
-    guaranteed["spec"]["resources"] = json!({"limits": {"cpu": "300m", "memory": "64Mi"}});
-    kind.apply(&guaranteed).await?;
-    reason(&kind, "WaitingForWindow").await?;
-    kind.apply(&manifest).await?;
-    reason(&kind, "AsSpecified").await?;
-
-    manifest["spec"]["config"] = json!({"tcp-backlog": 256});
-    kind.apply(&manifest).await?;
-    reason(&kind, "WaitingForWindow").await?;
-    let master = view.master(0).unwrap();
-    tiering::fill(&kind, master, 4000).await?;
-    assert_eq!(kind.ask(master, &["DBSIZE"]).await?.trim(), "4000");
-    assert_eq!(containers(&kind).await?, before);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_is_recreated_on_its_volumes_gets_its_chosen_size_back() -> Result<()> {
-    let size = Size { shards: 2, nodes: 1 };
-    let manifest = |least: u8| {
-        let fields = json!({
-            "resources": {"limits": {"memory": "64Mi"}}, "storage": {"volume": {"size": "1Gi"}},
-            "autoscaling": {"shards": {"min": least, "max": 4}},
-        });
-        patient_manifest(NAME, 1, 0, &fields)
-    };
-    let mut kind = Kind::new("recreate").await?;
-    kind.apply(&manifest(2)).await?;
-    scenario::settled(&kind, size).await?;
-    let stock = kind.stock(true).await?;
-    kind.delete(SETTLE_WITHIN).await?;
-    kind.apply(&manifest(1)).await?;
-    scenario::settled(&kind, size).await?;
-    assert_eq!(kind.stock(false).await?, stock);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kubectl_warns_of_risky_specs() -> Result<()> {
     let (kind, directory) = (Kind::new("risks").await?, tempfile::tempdir()?);
     let quorum = json!({"acknowledge": {"mode": "Quorum"}});
@@ -267,4 +125,152 @@ async fn kubectl_warns_of_risky_specs() -> Result<()> {
         assert!(warnings.contains(expected.unwrap_or_default()), "{fields}: {warnings}");
     }
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_new_qos_class_needs_a_rolling_update_during_which_plain_clients_get_no_error() -> Result<()> {
+        let mut kind = Kind::new("qos").await?;
+        let mut manifest = with_memory(96);
+        kind.apply(&manifest).await?;
+        scenario::settled(&kind, SIZE).await?;
+        let before = containers(&kind).await?;
+        let mut clients = Clients::start(&kind, "shop-master").await?;
+        clients.go_on("Burstable").await?;
+
+        manifest["spec"]["resources"] = json!({"limits": {"cpu": "300m", "memory": "96Mi"}});
+        kind.apply(&manifest).await?;
+        kind.wait("the reason for the restart", SETTLE_WITHIN, |view| {
+            view.condition("UpToDate")
+                .is_some_and(|one| one.reason == "ResizeNeedsRestart" && one.message.contains("QOS"))
+        })
+        .await?;
+        kind.wait("the rolling update", SETTLE_WITHIN, |view| view.settled(1, 2) && view.holds("UpToDate"))
+            .await?;
+        assert!(containers(&kind).await?.iter().all(|container| !before.contains(container)));
+        clients.go_on("Guaranteed").await?;
+        clients.finish_without_errors().await.map(drop)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_size_that_fits_no_host_stops_no_shard() -> Result<()> {
+        let size = Size { shards: 3, nodes: 1 };
+        let manifest = |memory: &str| {
+            let resources = json!({"requests": {"cpu": "10m"}, "limits": {"memory": memory}});
+            patient_manifest(NAME, 3, 0, &json!({"resources": resources}))
+        };
+        let mut kind = Kind::new("oversize").await?;
+        kind.apply(&manifest("96Mi")).await?;
+        scenario::settled(&kind, size).await?;
+
+        let before = containers(&kind).await?;
+        kind.apply(&manifest("500Gi")).await?;
+        let message = told(&kind, "Degraded", "ResourcesExceedHosts").await?;
+        assert!(message.contains("500.00Gi"), "{message}");
+        assert_eq!(containers(&kind).await?, before);
+
+        // A pod that is deleted in the meantime returns with the old size.
+        let deleted = kind.pod("shop-0-0").await?.uid();
+        kind.delete_pod("shop-0-0", None).await?;
+        eventually("the new pod runs", SETTLE_WITHIN, async || {
+            let is_new = |pod: &Pod| {
+                pod.name_any() == "shop-0-0"
+                    && pod.uid() != deleted
+                    && json!(pod.status)["phase"] == "Running"
+            };
+            Ok(if kind.pods().await?.iter().any(is_new) { Ok(()) } else { Err("not yet".to_owned()) })
+        })
+        .await?;
+
+        kind.apply(&manifest("96Mi")).await?;
+        kind.wait("the revert", SETTLE_WITHIN, |view| {
+            view.settled(size.shards, size.nodes) && view.holds("UpToDate") && !view.holds("Degraded")
+        })
+        .await?;
+        let after = containers(&kind).await?;
+        assert_eq!(
+            before.iter().filter(|container| after.contains(container)).count(),
+            2,
+            "{before:?} {after:?}"
+        );
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_autoscaler_resizes_pods_and_a_new_pod_gets_the_same_size() -> Result<()> {
+        let mut kind = Kind::new("autoscaling").await?;
+        let mut manifest = with_memory(64);
+        manifest["spec"]["autoscaling"] = json!({"memory": {"min": "64Mi", "max": "96Mi"}});
+        kind.apply(&manifest).await?;
+        let view = scenario::settled(&kind, SIZE).await?;
+        let before = containers(&kind).await?;
+        tiering::fill(&kind, view.master(0).unwrap(), 2500).await?;
+        has_memory(&kind, 96).await?;
+        assert_eq!(containers(&kind).await?, before);
+
+        // GitOps applies the manifest again, this time without the bounds.
+        kind.apply(&with_memory(64)).await?;
+        told(&kind, "Autoscaling", "SizeKept").await?;
+        kind.delete_pod("shop-0-1", None).await?;
+        kind.wait("the restart", SETTLE_WITHIN, |view| !view.ready()).await?;
+        scenario::settled(&kind, SIZE).await?;
+        has_memory(&kind, 96).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_closed_update_window_does_not_delay_more_memory() -> Result<()> {
+        let reason = async |kind: &Kind, reason: &str| {
+            kind.wait(reason, SETTLE_WITHIN, |view| {
+                view.condition("UpToDate").is_some_and(|one| one.reason == reason)
+            })
+            .await
+        };
+        let mut kind = Kind::new("window").await?;
+        let mut manifest = with_memory(64);
+        manifest["spec"]["autoscaling"] = json!({"memory": {"min": "64Mi", "max": "96Mi"}});
+        manifest["spec"]["updates"] = json!({"windows": [{"start": "0 3 29 2 *", "duration": "1h"}]});
+        kind.apply(&manifest).await?;
+        let view = scenario::settled(&kind, SIZE).await?;
+        let before = containers(&kind).await?;
+
+        // A change of the QoS class that is reverted leaves nothing to do.
+        let mut guaranteed = manifest.clone();
+        guaranteed["spec"]["resources"] = json!({"limits": {"cpu": "300m", "memory": "64Mi"}});
+        kind.apply(&guaranteed).await?;
+        reason(&kind, "WaitingForWindow").await?;
+        kind.apply(&manifest).await?;
+        reason(&kind, "AsSpecified").await?;
+
+        manifest["spec"]["config"] = json!({"tcp-backlog": 256});
+        kind.apply(&manifest).await?;
+        reason(&kind, "WaitingForWindow").await?;
+        let master = view.master(0).unwrap();
+        tiering::fill(&kind, master, 4000).await?;
+        assert_eq!(kind.ask(master, &["DBSIZE"]).await?.trim(), "4000");
+        assert_eq!(containers(&kind).await?, before);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cluster_that_is_recreated_on_its_volumes_gets_its_chosen_size_back() -> Result<()> {
+        let size = Size { shards: 2, nodes: 1 };
+        let manifest = |least: u8| {
+            let fields = json!({
+                "resources": {"limits": {"memory": "64Mi"}}, "storage": {"volume": {"size": "1Gi"}},
+                "autoscaling": {"shards": {"min": least, "max": 4}},
+            });
+            patient_manifest(NAME, 1, 0, &fields)
+        };
+        let mut kind = Kind::new("recreate").await?;
+        kind.apply(&manifest(2)).await?;
+        scenario::settled(&kind, size).await?;
+        let stock = kind.stock(true).await?;
+        kind.delete(SETTLE_WITHIN).await?;
+        kind.apply(&manifest(1)).await?;
+        scenario::settled(&kind, size).await?;
+        assert_eq!(kind.stock(false).await?, stock);
+        Ok(())
+    }
 }

@@ -96,50 +96,55 @@ fn converting(lines: &str, seed: u64) -> Site {
     site
 }
 
-#[test]
-fn writes_restarts_and_failovers_can_happen_at_any_point_of_a_conversion() {
-    const WRITES: [&str; 14] = [
-        "HDEL h 5",
-        "HINCRBY h 6 1",
-        "SPOP s",
-        "DEL s",
-        "SET h v",
-        "RENAME s h",
-        "COPY z s REPLACE",
-        "ZPOPMIN z",
-        "EXPIRE h 9000",
-        "PEXPIRE z 1",
-        "INCR n",
-        "SET n 1 NX",
-        "LPOP l",
-        "SUNIONSTORE l s",
-    ];
-    let members = |pattern: &str| (0..600).map(|n| pattern.replace('#', &n.to_string())).collect::<String>();
-    let lines = format!(
-        "HSET h{0}; ZADD z{0}; SADD s{1}; EXPIRE s 9000; SET n 7; RPUSH l a b",
-        members(" # #"),
-        members(" m#")
-    );
-    for seed in 0..20 {
-        let (mut site, mut random) = (converting(&lines, seed), fastrand::Rng::with_seed(seed));
-        let step = |site: &mut Site| site.with(false, |writer, ctx| writer.continue_conversion(ctx)).0;
-        while step(&mut site) {
-            match random.u8(..12) {
-                0..3 => _ = site.run(random.choice(WRITES).unwrap()),
-                3 => site.tidy(site.now),
-                4 if random.bool() => site.restart(),
-                5 if random.u8(..4) == 0 => {
-                    let next = site.successor(usize::MAX);
-                    next.assert_same(&site, &format!("the replica of seed {seed}"));
-                    site = next;
+mod slow {
+    use super::*;
+
+    #[test]
+    fn writes_restarts_and_failovers_can_happen_at_any_point_of_a_conversion() {
+        const WRITES: [&str; 14] = [
+            "HDEL h 5",
+            "HINCRBY h 6 1",
+            "SPOP s",
+            "DEL s",
+            "SET h v",
+            "RENAME s h",
+            "COPY z s REPLACE",
+            "ZPOPMIN z",
+            "EXPIRE h 9000",
+            "PEXPIRE z 1",
+            "INCR n",
+            "SET n 1 NX",
+            "LPOP l",
+            "SUNIONSTORE l s",
+        ];
+        let members =
+            |pattern: &str| (0..600).map(|n| pattern.replace('#', &n.to_string())).collect::<String>();
+        let lines = format!(
+            "HSET h{0}; ZADD z{0}; SADD s{1}; EXPIRE s 9000; SET n 7; RPUSH l a b",
+            members(" # #"),
+            members(" m#")
+        );
+        for seed in 0..20 {
+            let (mut site, mut random) = (converting(&lines, seed), fastrand::Rng::with_seed(seed));
+            let step = |site: &mut Site| site.with(false, |writer, ctx| writer.continue_conversion(ctx)).0;
+            while step(&mut site) {
+                match random.u8(..12) {
+                    0..3 => _ = site.run(random.choice(WRITES).unwrap()),
+                    3 => site.tidy(site.now),
+                    4 if random.bool() => site.restart(),
+                    5 if random.u8(..4) == 0 => {
+                        let next = site.successor(usize::MAX);
+                        next.assert_same(&site, &format!("the replica of seed {seed}"));
+                        site = next;
+                    }
+                    _ => {}
                 }
-                _ => {}
             }
+            assert!(is_converting(&site.keyspace));
+            site.successor(usize::MAX).assert_same(&site, &format!("the replica of seed {seed}"));
+            let mut other = Site::new(1, seed);
+            other.merge(&site, site.slots());
+            other.assert_same(&site, &format!("the other site of seed {seed}"));
         }
-        assert!(is_converting(&site.keyspace));
-        site.successor(usize::MAX).assert_same(&site, &format!("the replica of seed {seed}"));
-        let mut other = Site::new(1, seed);
-        other.merge(&site, site.slots());
-        other.assert_same(&site, &format!("the other site of seed {seed}"));
     }
 }

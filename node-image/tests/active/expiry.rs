@@ -13,41 +13,6 @@ use super::site::{Site, heal};
 const KEYS: [&str; 5] = ["{t}string", "{t}counter", "{t}hash", "{t}list", "{t}gone"];
 
 #[test]
-fn a_key_that_one_site_has_expired_comes_back_from_the_site_that_extended_it() {
-    for way in ["stream", "merge", "chunks"] {
-        let (eu, us) = (site("eu", &[], 1), site("us", &[], 0));
-        let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
-        run(a.0, "SET {t}string v; INCRBY {t}counter 5; HSET {t}hash f v; RPUSH {t}list a; SET {t}gone v");
-        let start = a.state().status.head.end;
-        b.catch_up(a);
-        let from = b.state().status.head.end;
-        KEYS.iter().for_each(|key| _ = run(a.0, &format!("PEXPIRE {key} 1500")));
-        b.follow(a, start);
-        KEYS[..4].iter().for_each(|key| _ = run(a.0, &format!("PERSIST {key}")));
-        run(a.0, "INCR {t}counter; HSET {t}hash g w");
-        until("the keys expire without news from the other site", || b.0.info("expired_keys") == "5");
-        match way {
-            "stream" => assert!(a.follow(b, from).is_empty()),
-            "merge" => _ = a.catch_up(b),
-            _ => _ = merge(a, b, |_| true).unwrap(),
-        }
-        b.catch_up(a);
-        a.catch_up(b);
-        for node in [a.0, b.0] {
-            let values: (String, u8, Option<u8>) = node.run(&["MGET", KEYS[0], KEYS[1], KEYS[4]]).unwrap();
-            assert_eq!(values, ("v".into(), 6, None), "{way}");
-            let numbers = [["HLEN", KEYS[2]], ["LLEN", KEYS[3]], ["TTL", KEYS[2]]]
-                .map(|it| node.run::<i8>(&it).unwrap());
-            assert_eq!(numbers, [2, 1, -1], "{way}");
-        }
-        until("the abandoned key has expired once", || a.0.info("expired_keys") == "1");
-        wait_for_replica(a.0, &eu.nodes[1]);
-        assert_eq!(run(&eu.nodes[1], "READONLY; HLEN {t}hash"), run(a.0, "HLEN {t}hash"), "{way}");
-        assert_eq!(eu.nodes[1].report().keys, 4, "{way}");
-    }
-}
-
-#[test]
 fn a_large_collection_is_rewritten_in_the_background_before_the_expiration_applies() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
     let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
@@ -386,5 +351,48 @@ fn a_rescued_value_keeps_its_ttl_and_its_write_time_in_a_slot_migration() {
         target.apply_all(&updates);
         assert_eq!(target.run("TTL k"), ":600", "{write}");
         target.assert_same(source, write);
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_key_that_one_site_has_expired_comes_back_from_the_site_that_extended_it() {
+        for way in ["stream", "merge", "chunks"] {
+            let (eu, us) = (site("eu", &[], 1), site("us", &[], 0));
+            let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+            run(
+                a.0,
+                "SET {t}string v; INCRBY {t}counter 5; HSET {t}hash f v; RPUSH {t}list a; SET {t}gone v",
+            );
+            let start = a.state().status.head.end;
+            b.catch_up(a);
+            let from = b.state().status.head.end;
+            KEYS.iter().for_each(|key| _ = run(a.0, &format!("PEXPIRE {key} 1500")));
+            b.follow(a, start);
+            KEYS[..4].iter().for_each(|key| _ = run(a.0, &format!("PERSIST {key}")));
+            run(a.0, "INCR {t}counter; HSET {t}hash g w");
+            until("the keys expire without news from the other site", || b.0.info("expired_keys") == "5");
+            match way {
+                "stream" => assert!(a.follow(b, from).is_empty()),
+                "merge" => _ = a.catch_up(b),
+                _ => _ = merge(a, b, |_| true).unwrap(),
+            }
+            b.catch_up(a);
+            a.catch_up(b);
+            for node in [a.0, b.0] {
+                let values: (String, u8, Option<u8>) =
+                    node.run(&["MGET", KEYS[0], KEYS[1], KEYS[4]]).unwrap();
+                assert_eq!(values, ("v".into(), 6, None), "{way}");
+                let numbers = [["HLEN", KEYS[2]], ["LLEN", KEYS[3]], ["TTL", KEYS[2]]]
+                    .map(|it| node.run::<i8>(&it).unwrap());
+                assert_eq!(numbers, [2, 1, -1], "{way}");
+            }
+            until("the abandoned key has expired once", || a.0.info("expired_keys") == "1");
+            wait_for_replica(a.0, &eu.nodes[1]);
+            assert_eq!(run(&eu.nodes[1], "READONLY; HLEN {t}hash"), run(a.0, "HLEN {t}hash"), "{way}");
+            assert_eq!(eu.nodes[1].report().keys, 4, "{way}");
+        }
     }
 }

@@ -349,17 +349,6 @@ fn a_value_that_may_have_lost_against_an_evicted_one_is_evicted() {
 }
 
 #[test]
-fn a_slot_of_more_than_64_mb_merges() {
-    let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
-    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
-    run(a.0, "SETRANGE k 70000000 v");
-    let (earlier, both) = ([0].into_iter().collect(), [0, key_slot(b"k")].into_iter().collect());
-    assert_eq!(b.merge(a, &both).unwrap(), earlier, "a long copy comes alone");
-    b.catch_up(a);
-    assert_eq!(us.master().run::<u64>(&["STRLEN", "k"]).unwrap(), 70_000_001);
-}
-
-#[test]
 fn many_contexts_come_in_several_answers() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
     let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
@@ -427,4 +416,19 @@ fn a_writer_id_is_released_once_and_only_a_node_with_all_its_writes_adopts_it() 
     b.catch_up(new);
     new.catch_up(b);
     assert_eq!([new, b].map(|site| get(site.0, "n").unwrap()), ["2", "2"]);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_slot_of_more_than_64_mb_merges() {
+        let (eu, us) = (site("eu", &[], 0), site("us", &[], 0));
+        let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+        run(a.0, "SETRANGE k 70000000 v");
+        let (earlier, both) = ([0].into_iter().collect(), [0, key_slot(b"k")].into_iter().collect());
+        assert_eq!(b.merge(a, &both).unwrap(), earlier, "a long copy comes alone");
+        b.catch_up(a);
+        assert_eq!(us.master().run::<u64>(&["STRLEN", "k"]).unwrap(), 70_000_001);
+    }
 }

@@ -107,39 +107,44 @@ fn a_snapshot_keeps_the_floors_under_an_opcode_that_earlier_releases_reject() {
     assert!(context(master) == before && writes_with_prefix(master));
 }
 
-#[test]
-fn writer_ids_are_retired_a_week_after_the_other_site_was_known_to_have_no_more_of_their_writes() {
-    let (eu, us) = (site("eu", &[CLOCK], 1), site("us", &[], 0));
-    let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
-    write_as_new_masters(a, 0..10);
-    let first_half_ms = context(a).last_dots().iter().max().unwrap().unix_ms();
-    a.0.set_clock("+3600");
-    until("the clock has advanced", || a.state().status.now_ms > first_half_ms + 1000);
-    write_as_new_masters(a, 10..20);
-    b.catch_up(a);
-    assert_eq!([a, b].map(entries), [20, 20]);
+mod slow {
+    use super::*;
 
-    let start = a.state().status.head.end;
-    a.0.set_clock("+30d");
-    a.hear(first_half_ms + 1 + WEEK_MS);
-    until("some IDs are retired", || entries(a) < 20);
-    assert_eq!(entries(a), 11, "the other site has been unreachable since then");
-    a.hear(u64::MAX);
-    until("all IDs are retired", || entries(a) == 1);
-    assert!(b.follow(a, start).is_empty());
-    assert_eq!((context(b), b.catch_up(a), a.catch_up(b)), (context(a), 0, 0));
-    wait_for_replica(a.0, &eu.nodes[1]);
-    assert_eq!(eu.nodes[1].info("kv_site_slot_metadata_bytes"), a.0.info("kv_site_slot_metadata_bytes"));
+    #[test]
+    fn writer_ids_are_retired_a_week_after_the_other_site_was_known_to_have_no_more_of_their_writes() {
+        let (eu, us) = (site("eu", &[CLOCK], 1), site("us", &[], 0));
+        let (a, b) = (Master(eu.master(), 0), Master(us.master(), 0));
+        write_as_new_masters(a, 0..10);
+        let first_half_ms = context(a).last_dots().iter().max().unwrap().unix_ms();
+        a.0.set_clock("+3600");
+        until("the clock has advanced", || a.state().status.now_ms > first_half_ms + 1000);
+        write_as_new_masters(a, 10..20);
+        b.catch_up(a);
+        assert_eq!([a, b].map(entries), [20, 20]);
 
-    // A resync still tells deleted data from data that the other site has never had.
-    run(a.0, "DEL {k}0; HDEL {k}hash 0; INCR {k}counter; SET {k}eu v");
-    run(b.0, "DEL {k}1; HDEL {k}hash 1; INCR {k}counter; SET {k}us v");
-    assert_eq!((a.catch_up(b), b.catch_up(a)), (1, 1));
-    assert_same(&content(b.0), &content(a.0), "the other site");
-    let replies = ["EXISTS {k}0 {k}1", "HLEN {k}hash", "INCR {k}counter", "DBSIZE"].map(|it| run(a.0, it));
-    assert_eq!(replies, [":0", ":18", ":23", ":22"]);
+        let start = a.state().status.head.end;
+        a.0.set_clock("+30d");
+        a.hear(first_half_ms + 1 + WEEK_MS);
+        until("some IDs are retired", || entries(a) < 20);
+        assert_eq!(entries(a), 11, "the other site has been unreachable since then");
+        a.hear(u64::MAX);
+        until("all IDs are retired", || entries(a) == 1);
+        assert!(b.follow(a, start).is_empty());
+        assert_eq!((context(b), b.catch_up(a), a.catch_up(b)), (context(a), 0, 0));
+        wait_for_replica(a.0, &eu.nodes[1]);
+        assert_eq!(eu.nodes[1].info("kv_site_slot_metadata_bytes"), a.0.info("kv_site_slot_metadata_bytes"));
 
-    let new = site("us", &[], 0);
-    Master(new.master(), 0).catch_up(a);
-    assert_same(&content(new.master()), &content(a.0), "a new site");
+        // A resync still tells deleted data from data that the other site has never had.
+        run(a.0, "DEL {k}0; HDEL {k}hash 0; INCR {k}counter; SET {k}eu v");
+        run(b.0, "DEL {k}1; HDEL {k}hash 1; INCR {k}counter; SET {k}us v");
+        assert_eq!((a.catch_up(b), b.catch_up(a)), (1, 1));
+        assert_same(&content(b.0), &content(a.0), "the other site");
+        let replies =
+            ["EXISTS {k}0 {k}1", "HLEN {k}hash", "INCR {k}counter", "DBSIZE"].map(|it| run(a.0, it));
+        assert_eq!(replies, [":0", ":18", ":23", ":22"]);
+
+        let new = site("us", &[], 0);
+        Master(new.master(), 0).catch_up(a);
+        assert_same(&content(new.master()), &content(a.0), "a new site");
+    }
 }

@@ -267,41 +267,6 @@ fn a_write_to_a_large_value_is_a_small_update() {
 }
 
 #[test]
-fn a_string_takes_at_most_16_bytes_more() {
-    const KEYS: usize = 100_000;
-    for (form, most) in [
-        ("SET # value-of-16-byte", 16.0),
-        ("SET # value-of-16-byte EX 1000", 16.0),
-        ("SET # value-of-16-byte; EXPIRE # 1000", 100.0),
-        ("INCR #", 100.0),
-        ("HSET # a 1 b 2 c 3", 400.0),
-    ] {
-        let (mut site, mut plain) = (Site::new(0, 1), Node::new(ExpiryMode::Delete, Protocol::Resp2, 1));
-        for n in 0..KEYS {
-            // Use few slots, so that each has as many keys as in a shard with millions.
-            for line in form.replace('#', &format!("{{{}}}key:{n:07}", n % 500)).split("; ") {
-                let argv: Vec<_> = line.split(' ').map(Vec::from).collect();
-                assert_eq!(site.execute(&argv), plain.execute(&argv, START_MS).0);
-            }
-            site.stream.clear();
-        }
-        let contexts = Site::new(0, 1).with(false, |_, ctx| {
-            let mut updates = active::Updates::default();
-            updates.push_slot(ctx.keyspace, 16_383);
-            updates.iter().for_each(|(key, update)| active::apply(ctx, key, update).unwrap());
-            ctx.keyspace.used_memory()
-        });
-        let [active, plain] = [site.keyspace.used_memory() - contexts.0, plain.keyspace.used_memory()]
-            .map(|bytes| bytes as f64 / KEYS as f64);
-        println!(
-            "{form}: {plain:.1} bytes, and {active:.1} at an active-active site, besides {} for the slots",
-            contexts.0
-        );
-        assert!(active - plain <= most, "{form}");
-    }
-}
-
-#[test]
 fn the_docs_name_each_command_that_writes() {
     let docs = include_str!("../../../docs/features/active-active.md");
     for row in ROWS.iter().copied().flatten().filter(|row| row.spec.name != "crdt") {
@@ -348,4 +313,43 @@ fn two_sites_with_fast_clocks_stop_expiring_a_rescued_key() {
     }
     heal(&mut sites, false);
     assert_eq!(sites[0].run("SCARD k"), ":1");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_string_takes_at_most_16_bytes_more() {
+        const KEYS: usize = 100_000;
+        for (form, most) in [
+            ("SET # value-of-16-byte", 16.0),
+            ("SET # value-of-16-byte EX 1000", 16.0),
+            ("SET # value-of-16-byte; EXPIRE # 1000", 100.0),
+            ("INCR #", 100.0),
+            ("HSET # a 1 b 2 c 3", 400.0),
+        ] {
+            let (mut site, mut plain) = (Site::new(0, 1), Node::new(ExpiryMode::Delete, Protocol::Resp2, 1));
+            for n in 0..KEYS {
+                // Use few slots, so that each has as many keys as in a shard with millions.
+                for line in form.replace('#', &format!("{{{}}}key:{n:07}", n % 500)).split("; ") {
+                    let argv: Vec<_> = line.split(' ').map(Vec::from).collect();
+                    assert_eq!(site.execute(&argv), plain.execute(&argv, START_MS).0);
+                }
+                site.stream.clear();
+            }
+            let contexts = Site::new(0, 1).with(false, |_, ctx| {
+                let mut updates = active::Updates::default();
+                updates.push_slot(ctx.keyspace, 16_383);
+                updates.iter().for_each(|(key, update)| active::apply(ctx, key, update).unwrap());
+                ctx.keyspace.used_memory()
+            });
+            let [active, plain] = [site.keyspace.used_memory() - contexts.0, plain.keyspace.used_memory()]
+                .map(|bytes| bytes as f64 / KEYS as f64);
+            println!(
+                "{form}: {plain:.1} bytes, and {active:.1} at an active-active site, besides {} for the slots",
+                contexts.0
+            );
+            assert!(active - plain <= most, "{form}");
+        }
+    }
 }

@@ -131,48 +131,6 @@ fn a_loss_at_the_primary_is_still_evident_after_another_restart_and_a_slot_migra
 }
 
 #[test]
-fn a_snapshot_that_predates_a_change_of_the_replication_id_is_a_loss() {
-    for (later, is_lost) in [("SET k 2", true), ("SET k 2; SAVE", false), ("GET k", false)] {
-        let mut pair = primary();
-        run(&pair.nodes[0], "SET k 1; SAVE");
-        let mut standby = standby_of(Master(&pair.nodes[0], 0));
-        let restart = |pair: &mut Pair| {
-            crash(pair, 0);
-            configure(&pair.nodes[0], "eu");
-            until("a read", || pair.nodes[0].run::<()>(&["GET", "k"]).is_ok());
-        };
-        restart(&mut pair);
-        run(&pair.nodes[0], later);
-        if later.starts_with("SET") {
-            standby = standby_of(Master(&pair.nodes[0], 0));
-        }
-        // The shard writes more than it has lost, and restarts again before the standby reconnects.
-        restart(&mut pair);
-        run(&pair.nodes[0], &format!("SET long {}; SAVE", "x".repeat(9000)));
-        restart(&mut pair);
-        assert_eq!(has_lost(Master(&pair.nodes[0], 0), &standby), is_lost, "{later}");
-    }
-}
-
-#[test]
-fn a_snapshot_that_predates_a_slot_migration_is_a_loss() {
-    for is_saved_again in [false, true] {
-        let mut pair = primary();
-        run(&pair.nodes[0], "SET k 1");
-        pair.move_slots(&SlotSet::from_iter([key_slot(b"other")]));
-        run(&pair.nodes[1], "SAVE");
-        let standby = standby_of(Master(&pair.nodes[0], 0));
-        pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
-        if is_saved_again {
-            run(&pair.nodes[1], "SAVE");
-        }
-        crash(&mut pair, 1);
-        configure(&pair.nodes[1], "eu");
-        assert_eq!(has_lost(Master(&pair.nodes[1], 1), &standby), !is_saved_again);
-    }
-}
-
-#[test]
 fn files_from_before_a_forced_promotion_are_a_loss_for_the_former_primary() {
     for (saved_ms, is_lost) in [("10", true), ("20", false)] {
         let mut pair = Pair::with(&["--save", "", "--appendonly", "no"]);
@@ -222,4 +180,50 @@ fn a_standby_with_a_full_volume_keeps_memory_to_read_its_longest_record() {
     assert!(refusal.contains("to read the largest value on disk"), "{refusal}");
     let used = tiering::number(node, "used_memory");
     assert!(used + RECORD < MAXMEMORY, "{used} bytes are in use");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_that_predates_a_change_of_the_replication_id_is_a_loss() {
+        for (later, is_lost) in [("SET k 2", true), ("SET k 2; SAVE", false), ("GET k", false)] {
+            let mut pair = primary();
+            run(&pair.nodes[0], "SET k 1; SAVE");
+            let mut standby = standby_of(Master(&pair.nodes[0], 0));
+            let restart = |pair: &mut Pair| {
+                crash(pair, 0);
+                configure(&pair.nodes[0], "eu");
+                until("a read", || pair.nodes[0].run::<()>(&["GET", "k"]).is_ok());
+            };
+            restart(&mut pair);
+            run(&pair.nodes[0], later);
+            if later.starts_with("SET") {
+                standby = standby_of(Master(&pair.nodes[0], 0));
+            }
+            // The shard writes more than it has lost, and restarts again before the standby reconnects.
+            restart(&mut pair);
+            run(&pair.nodes[0], &format!("SET long {}; SAVE", "x".repeat(9000)));
+            restart(&mut pair);
+            assert_eq!(has_lost(Master(&pair.nodes[0], 0), &standby), is_lost, "{later}");
+        }
+    }
+
+    #[test]
+    fn a_snapshot_that_predates_a_slot_migration_is_a_loss() {
+        for is_saved_again in [false, true] {
+            let mut pair = primary();
+            run(&pair.nodes[0], "SET k 1");
+            pair.move_slots(&SlotSet::from_iter([key_slot(b"other")]));
+            run(&pair.nodes[1], "SAVE");
+            let standby = standby_of(Master(&pair.nodes[0], 0));
+            pair.move_slots(&SlotSet::from_iter([key_slot(b"k")]));
+            if is_saved_again {
+                run(&pair.nodes[1], "SAVE");
+            }
+            crash(&mut pair, 1);
+            configure(&pair.nodes[1], "eu");
+            assert_eq!(has_lost(Master(&pair.nodes[1], 1), &standby), !is_saved_again);
+        }
+    }
 }

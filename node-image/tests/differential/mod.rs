@@ -317,11 +317,6 @@ fn compare_but(
 }
 
 #[test]
-fn replies_are_those_of_redis_in_resp2() {
-    compare(Protocol::Resp2, 40_000, Subject::new);
-}
-
-#[test]
 fn replies_are_those_of_redis_in_resp3() {
     compare(Protocol::Resp3, 40_000, Subject::new);
 }
@@ -383,5 +378,14 @@ proptest! {
         }
         prop_assert_eq!(contents(&node.keyspace), contents(&replica.keyspace));
         prop_assert_eq!(node.keyspace.used_memory() == 0, replica.keyspace.used_memory() == 0);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn replies_are_those_of_redis_in_resp2() {
+        compare(Protocol::Resp2, 40_000, Subject::new);
     }
 }

@@ -18,7 +18,7 @@ use redis::RedisResult;
 
 const KEYS: usize = 1000;
 
-fn source(peer: &servers::Peer) -> Process {
+fn source(peer: &peers::Peer) -> Process {
     let source = peer.start(&["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes"]);
     let mut connection = source.connect();
     let mut pipe = redis::pipe();
@@ -260,57 +260,6 @@ fn all_databases_are_adopted_and_count_as_keys_outside_the_slots() {
 }
 
 #[test]
-fn what_has_no_place_here_is_named() {
-    for peer in peers::all() {
-        let source = source(&peer);
-        let mut connection = source.connect();
-        let () = connection.run(&["SELECT", "3"]).unwrap();
-        let () = connection.run(&["SET", "elsewhere", "1"]).unwrap();
-        let shard =
-            Shard::with(&["--databases", "3"], 0, |config| config.source = of(&source, Writers::Pause));
-        let master = &shard.nodes[0];
-        until("it names the database", || problem(master).contains("database 3"));
-        let error = master.run::<Option<String>>(&["GET", "key:1"]).unwrap_err();
-        assert_eq!(error.code(), Some("LOADING"), "{error}");
-        let () = connection.run(&["FLUSHDB"]).unwrap();
-        until("it goes on by itself", || get(master, "key:1").is_some());
-        // The same problem again, this time in the replication stream.
-        let () = connection.run(&["SET", "elsewhere", "1"]).unwrap();
-        until("it names the database again", || problem(master).contains("database 3"));
-        assert_eq!(get(master, "key:1").as_deref(), Some("1"), "what it holds stays readable");
-        assert!(!is_complete(master));
-    }
-}
-
-#[test]
-fn a_source_that_is_written_to_is_not_cut_over_from_if_its_writers_are_said_to_be_stopped() {
-    for peer in peers::all() {
-        let source = source(&peer);
-        let shard = shard(&source, Writers::Stopped, 0);
-        let master = &shard.nodes[0];
-        until("it follows", || follows(master));
-        let stop = AtomicBool::new(false);
-        thread::scope(|scope| {
-            let mut connection = source.connect();
-            let stop = &stop;
-            scope.spawn(move || {
-                while !stop.load(Ordering::SeqCst) && connection.run::<u64>(&["INCR", "count"]).is_ok() {}
-            });
-            cut_over(master);
-            let told = std::panic::catch_unwind(|| {
-                until("it says why it goes on", || problem(master).contains("still receiving writes"));
-            });
-            stop.store(true, Ordering::SeqCst);
-            assert!(told.is_ok() && !is_complete(master), "{}", master.log());
-        });
-        until("the cut-over is made when nothing is written", || {
-            cut_over(master);
-            is_complete(master)
-        });
-    }
-}
-
-#[test]
 fn it_logs_in_and_says_what_it_may_not_do() {
     for peer in peers::all() {
         let source = source(&peer);
@@ -373,24 +322,79 @@ fn there_is_no_cut_over_while_keys_are_outside_the_slots() {
     assert_eq!(get(master, "b").as_deref(), Some("1"));
 }
 
-#[test]
-fn a_library_that_does_not_load_prevents_the_cutover_until_it_is_deleted() {
-    let source = source(&peers::all()[0]);
-    let shard = shard(&source, Writers::Pause, 0);
-    let master = shard.master();
-    until("the master is in sync", || follows(master));
-    let library = format!(
-        "#!lua name=picky\nif redis.REDIS_VERSION == '{}' then redis.register_function('f', function() end) end",
-        source.info("redis_version")
-    );
-    let () = source.run(&["FUNCTION", "LOAD", &library]).unwrap();
-    until("first the stream and then a snapshot are rejected", || {
-        problem(master).starts_with("The function library picky does not load")
-    });
-    assert!(problem(master).contains("spec.source.exclude.functions"));
-    assert!(!follows(master));
-    let () = source.run(&["FUNCTION", "DELETE", "picky"]).unwrap();
-    until("the master is in sync again", || follows(master));
-    cut_over(master);
-    until("the copy is complete", || is_complete(master));
+mod slow {
+    use super::*;
+
+    #[test]
+    fn what_has_no_place_here_is_named() {
+        for peer in peers::all() {
+            let source = source(&peer);
+            let mut connection = source.connect();
+            let () = connection.run(&["SELECT", "3"]).unwrap();
+            let () = connection.run(&["SET", "elsewhere", "1"]).unwrap();
+            let shard =
+                Shard::with(&["--databases", "3"], 0, |config| config.source = of(&source, Writers::Pause));
+            let master = &shard.nodes[0];
+            until("it names the database", || problem(master).contains("database 3"));
+            let error = master.run::<Option<String>>(&["GET", "key:1"]).unwrap_err();
+            assert_eq!(error.code(), Some("LOADING"), "{error}");
+            let () = connection.run(&["FLUSHDB"]).unwrap();
+            until("it goes on by itself", || get(master, "key:1").is_some());
+            // The same problem again, this time in the replication stream.
+            let () = connection.run(&["SET", "elsewhere", "1"]).unwrap();
+            until("it names the database again", || problem(master).contains("database 3"));
+            assert_eq!(get(master, "key:1").as_deref(), Some("1"), "what it holds stays readable");
+            assert!(!is_complete(master));
+        }
+    }
+
+    #[test]
+    fn a_source_that_is_written_to_is_not_cut_over_from_if_its_writers_are_said_to_be_stopped() {
+        for peer in peers::all() {
+            let source = source(&peer);
+            let shard = shard(&source, Writers::Stopped, 0);
+            let master = &shard.nodes[0];
+            until("it follows", || follows(master));
+            let stop = AtomicBool::new(false);
+            thread::scope(|scope| {
+                let mut connection = source.connect();
+                let stop = &stop;
+                scope.spawn(move || {
+                    while !stop.load(Ordering::SeqCst) && connection.run::<u64>(&["INCR", "count"]).is_ok() {}
+                });
+                cut_over(master);
+                let told = std::panic::catch_unwind(|| {
+                    until("it says why it goes on", || problem(master).contains("still receiving writes"));
+                });
+                stop.store(true, Ordering::SeqCst);
+                assert!(told.is_ok() && !is_complete(master), "{}", master.log());
+            });
+            until("the cut-over is made when nothing is written", || {
+                cut_over(master);
+                is_complete(master)
+            });
+        }
+    }
+
+    #[test]
+    fn a_library_that_does_not_load_prevents_the_cutover_until_it_is_deleted() {
+        let source = source(&peers::all()[0]);
+        let shard = shard(&source, Writers::Pause, 0);
+        let master = shard.master();
+        until("the master is in sync", || follows(master));
+        let library = format!(
+            "#!lua name=picky\nif redis.REDIS_VERSION == '{}' then redis.register_function('f', function() end) end",
+            source.info("redis_version")
+        );
+        let () = source.run(&["FUNCTION", "LOAD", &library]).unwrap();
+        until("first the stream and then a snapshot are rejected", || {
+            problem(master).starts_with("The function library picky does not load")
+        });
+        assert!(problem(master).contains("spec.source.exclude.functions"));
+        assert!(!follows(master));
+        let () = source.run(&["FUNCTION", "DELETE", "picky"]).unwrap();
+        until("the master is in sync again", || follows(master));
+        cut_over(master);
+        until("the copy is complete", || is_complete(master));
+    }
 }

@@ -10,7 +10,7 @@ const TIMES: &str = "HPEXPIRETIME hash FIELDS 4 a b c d";
 #[test]
 fn fields_that_expire_pass_through_a_node() {
     let peers = peers::all();
-    let fit = |peer: &&servers::Peer| Wire::connect(&peer.start(&[])).run("HSETEX h FIELDS 1 f v") == ":1";
+    let fit = |peer: &&peers::Peer| Wire::connect(&peer.start(&[])).run("HSETEX h FIELDS 1 f v") == ":1";
     let peers: Vec<_> = peers.iter().filter(fit).collect();
     for (first, last) in peers.iter().flat_map(|first| peers.iter().map(move |last| (first, last))) {
         let source = first.start(&["--repl-diskless-sync-delay", "0"]);

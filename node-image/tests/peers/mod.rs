@@ -10,8 +10,7 @@ mod functions;
 mod idempotence;
 mod load;
 mod login;
-mod moves;
-mod unfit;
+mod slow;
 
 use std::time::Instant;
 
@@ -46,22 +45,16 @@ fn matrix(order: &[Who]) {
     }
 }
 
-#[test]
-fn a_node_follows_a_peer() {
-    matrix(&[Theirs, Ours]);
-}
+mod long {
+    use super::*;
 
-#[test]
-fn a_peer_follows_a_node() {
-    matrix(&[Ours, Theirs]);
-}
+    #[test]
+    fn a_peer_stands_between_nodes() {
+        matrix(&[Ours, Theirs, Ours]);
+    }
 
-#[test]
-fn a_peer_stands_between_nodes() {
-    matrix(&[Ours, Theirs, Ours]);
-}
-
-#[test]
-fn a_node_stands_between_peers() {
-    matrix(&[Theirs, Ours, Theirs]);
+    #[test]
+    fn a_node_stands_between_peers() {
+        matrix(&[Theirs, Ours, Theirs]);
+    }
 }

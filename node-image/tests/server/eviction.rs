@@ -125,17 +125,6 @@ fn hit_rate(server: &Process, policy: &str, seed: u64) -> f64 {
 }
 
 #[test]
-fn the_choice_is_as_good_as_that_of_redis() {
-    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
-    let (node, redis) = (Process::node(&[]), Process::redis(&[]));
-    for policy in ["allkeys-lru", "allkeys-lfu"] {
-        let (ours, theirs) = (hit_rate(&node, policy, seed), hit_rate(&redis, policy, seed));
-        println!("{policy}: {ours:.3} of the requests hit, {theirs:.3} with Redis (SEED={seed})");
-        assert!(ours > theirs - 0.05, "{policy}: {ours:.3} instead of {theirs:.3} (SEED={seed})");
-    }
-}
-
-#[test]
 fn a_replica_loses_what_its_master_evicts_and_nothing_else() {
     let small = ["--maxmemory", "1mb", "--maxmemory-policy", "allkeys-random", "--repl-backlog-size", "64kb"];
     let master = Process::node(&small);
@@ -169,4 +158,19 @@ fn the_bytes_of_the_stream_are_counted_by_their_cause() {
     eventually("the other key is evicted", || (!connection.exists::<_, bool>("b").unwrap()).then_some(()));
     assert_eq!((bytes("client"), bytes("expiry"), bytes("eviction")), (written, expired, expired));
     assert_eq!(node.info("master_repl_offset"), (written + 2 * expired).to_string());
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_choice_is_as_good_as_that_of_redis() {
+        let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
+        let (node, redis) = (Process::node(&[]), Process::redis(&[]));
+        for policy in ["allkeys-lru", "allkeys-lfu"] {
+            let (ours, theirs) = (hit_rate(&node, policy, seed), hit_rate(&redis, policy, seed));
+            println!("{policy}: {ours:.3} of the requests hit, {theirs:.3} with Redis (SEED={seed})");
+            assert!(ours > theirs - 0.05, "{policy}: {ours:.3} instead of {theirs:.3} (SEED={seed})");
+        }
+    }
 }

@@ -53,24 +53,6 @@ fn there_and_back(program: &str, args: &[&str]) {
 
 const LIBRARY: &str = "#!lua name=l\nredis.register_function('f', function() return 1 end)";
 
-#[test]
-fn functions_in_the_stream_of_a_redis_are_left_out() {
-    let redis = Process::redis(&[]);
-    let node = Process::node(&["--replicaof", "127.0.0.1", &redis.port.to_string()]);
-    until("the copy is there", || node.info("master_link_status") == "up");
-    for command in [
-        &["SET", "k", "1"][..],
-        &["FUNCTION", "LOAD", LIBRARY],
-        &["INCR", "k"],
-        &["FUNCTION", "FLUSH"],
-        &["INCR", "k"],
-    ] {
-        let _: redis::Value = redis.run(command).unwrap();
-    }
-    until("all came", || node.run::<Option<u64>>(&["GET", "k"]).unwrap() == Some(3));
-    assert_eq!(redis.info("sync_full"), "1");
-}
-
 const WAYS: [&[&str]; 3] =
     [&[], &["--appendonly", "yes"], &["--appendonly", "yes", "--aof-use-rdb-preamble", "no"]];
 
@@ -151,5 +133,27 @@ fn redis_reads_what_the_node_keeps_account_of_for_eviction() {
             again.abs_diff(theirs) <= if command == "FREQ" { 1 } else { 60 },
             "{policy}: {again}, {theirs}"
         );
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn functions_in_the_stream_of_a_redis_are_left_out() {
+        let redis = Process::redis(&[]);
+        let node = Process::node(&["--replicaof", "127.0.0.1", &redis.port.to_string()]);
+        until("the copy is there", || node.info("master_link_status") == "up");
+        for command in [
+            &["SET", "k", "1"][..],
+            &["FUNCTION", "LOAD", LIBRARY],
+            &["INCR", "k"],
+            &["FUNCTION", "FLUSH"],
+            &["INCR", "k"],
+        ] {
+            let _: redis::Value = redis.run(command).unwrap();
+        }
+        until("all came", || node.run::<Option<u64>>(&["GET", "k"]).unwrap() == Some(3));
+        assert_eq!(redis.info("sync_full"), "1");
     }
 }

@@ -174,21 +174,6 @@ fn every_rdb_encoding_is_read_and_version_3_is_written() {
 }
 
 #[test]
-fn a_slow_regular_expression_is_stopped_even_in_a_large_document() {
-    let node = Process::node(&[]);
-    // The padding raises the work limit above the estimate for either array.
-    let (padding, long, short) = ("x".repeat(16 << 20), ["a".repeat(200_000)], vec!["a".repeat(2000); 120]);
-    let text = format!(r#"{{"long":{long:?},"short":{short:?},"padding":"{padding}"}}"#);
-    node.run::<()>(&["JSON.SET", "k", "$", &text]).unwrap();
-    expect(
-        &mut Wire::connect(&node),
-        r#"JSON.GET k $.long[?@=~"(?:a|a){400}b"] -> -ERR the request exceeds the work limit
-        JSON.DEL k $.short[?@=~"(?:a|a){400}$"] -> -ERR the request exceeds the work limit
-        JSON.DEL k $.short[?@=~"^a"] -> :120"#,
-    );
-}
-
-#[test]
 fn the_digest_depends_only_on_the_content() {
     let node = Process::node(&DEBUG);
     let [first, reordered, others @ ..] =
@@ -237,5 +222,25 @@ fn documents_survive_a_slot_migration_in_memory_and_on_disk() {
             assert!(pair.nodes[1].run::<String>(&["JSON.GET", key]).unwrap() == *text, "{key}");
             assert!(pair.nodes[1].run::<i64>(&["TTL", key]).unwrap() > 0);
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_slow_regular_expression_is_stopped_even_in_a_large_document() {
+        let node = Process::node(&[]);
+        // The padding raises the work limit above the estimate for either array.
+        let (padding, long, short) =
+            ("x".repeat(16 << 20), ["a".repeat(200_000)], vec!["a".repeat(2000); 120]);
+        let text = format!(r#"{{"long":{long:?},"short":{short:?},"padding":"{padding}"}}"#);
+        node.run::<()>(&["JSON.SET", "k", "$", &text]).unwrap();
+        expect(
+            &mut Wire::connect(&node),
+            r#"JSON.GET k $.long[?@=~"(?:a|a){400}b"] -> -ERR the request exceeds the work limit
+            JSON.DEL k $.short[?@=~"(?:a|a){400}$"] -> -ERR the request exceeds the work limit
+            JSON.DEL k $.short[?@=~"^a"] -> :120"#,
+        );
     }
 }

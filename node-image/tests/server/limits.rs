@@ -97,21 +97,6 @@ fn who_asks_for_much_and_does_not_read_is_not_read_from() {
 }
 
 #[test]
-fn a_pipeline_that_is_sent_whole_before_a_reply_is_read_is_served() {
-    const COUNT: usize = 800_000;
-    let node = Process::node(&[]);
-    store(&node, "k", 100);
-    let mut client = raw(&node);
-    client.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
-    client.write_all(&request(&[b"GET", b"k"]).repeat(COUNT)).unwrap();
-    let mut replies = vec![0; "$100\r\n\r\n".len() + 100];
-    for _ in 0..COUNT {
-        client.read_exact(&mut replies).unwrap();
-    }
-    assert!(replies.starts_with(b"$100\r\nx"));
-}
-
-#[test]
 fn one_reply_does_not_grow_beyond_the_limit_of_its_class() {
     let node = Process::node(&["--client-output-buffer-limit", "normal 8mb 0 0"]);
     store(&node, "k", MB);
@@ -130,22 +115,6 @@ fn one_reply_does_not_grow_beyond_the_limit_of_its_class() {
     // Allow for the memory of the request itself.
     assert!(number(&node, "used_memory_rss") < before + 128 * MB);
     assert!(number(&node, "client_recent_max_output_buffer") < 10 * MB);
-}
-
-#[test]
-fn a_soft_limit_closes_who_stays_above_it() {
-    let node = Process::node(&["--client-output-buffer-limit", "normal 0 4mb 3"]);
-    store(&node, "k", 16 * MB);
-    let (mut slow, mut quick) = (raw(&node), raw(&node));
-    slow.write_all(&request(&[b"GET", b"k"])).unwrap();
-    quick.write_all(&request(&[b"GET", b"k"])).unwrap();
-    let mut reply = vec![0; 11 + 16 * MB + 2];
-    quick.read_exact(&mut reply).unwrap();
-    until("the slow one is closed", || number(&node, "client_output_buffer_limit_disconnections") == 1);
-    quick.write_all(&request(&[b"PING"])).unwrap();
-    quick.read_exact(&mut reply[..7]).unwrap();
-    assert_eq!(&reply[..7], b"+PONG\r\n");
-    assert!(is_closed(&mut slow));
 }
 
 #[test]
@@ -213,38 +182,6 @@ fn an_announced_argument_takes_no_memory_before_it_comes() {
     until("all was read", || read(" qbuf=40 "));
     let each = (number(&node, "used_memory_rss").saturating_sub(before)) / clients.len();
     assert!(each < 64 * 1024, "{each} bytes each");
-}
-
-#[test]
-fn many_arguments_are_given_back() {
-    let node = Process::node(&[]);
-    let keys: Vec<Vec<u8>> = (0..500_000).map(|key| format!("k{key}").into_bytes()).collect();
-    let mut client = raw(&node);
-    let words = |name: &'static [u8]| {
-        let mut words = vec![name];
-        for key in &keys {
-            words.push(key);
-            if name == b"MSET" {
-                words.push(b"v");
-            }
-        }
-        words
-    };
-    client.write_all(&request(&words(b"MSET"))).unwrap();
-    let mut reply = [0; 9];
-    client.read_exact(&mut reply[..5]).unwrap();
-    client.write_all(&request(&words(b"DEL"))).unwrap();
-    client.read_exact(&mut reply).unwrap();
-    assert_eq!(&reply, b":500000\r\n");
-    // The argument buffer may have been reused for another client, so check that all clients use little
-    // memory.
-    let mut others: Vec<_> = (0..10).map(|_| raw(&node)).collect();
-    for other in &mut others {
-        other.write_all(&request(&[b"PING"])).unwrap();
-        other.read_exact(&mut reply[..7]).unwrap();
-        assert!(field(&node, other, "tot-mem") < 64 * 1024);
-    }
-    assert!(field(&node, &client, "tot-mem") < 64 * 1024);
 }
 
 #[test]
@@ -425,27 +362,6 @@ fn a_flood_of_connections_is_refused_and_who_is_there_is_served() {
 }
 
 #[test]
-fn the_idle_are_closed_and_who_reads_is_not_idle() {
-    let node = Process::node(&["--timeout", "2"]);
-    store(&node, "k", 64 * MB);
-    let (mut idle, mut reader) = (raw(&node), raw(&node));
-    reader.write_all(&request(&[b"GET", b"k"])).unwrap();
-    // Keep reading until after the idle client has been closed.
-    let mut read = 0;
-    let mut piece = vec![0; 256 * 1024];
-    idle.set_nonblocking(true).unwrap();
-    until("the idle one is closed", || {
-        read += reader.read(&mut piece).unwrap();
-        matches!(idle.read(&mut [0; 1]), Ok(0))
-    });
-    while read < 11 + 64 * MB + 2 {
-        let count = reader.read(&mut piece).unwrap();
-        assert!(count > 0, "it was closed after {read} bytes");
-        read += count;
-    }
-}
-
-#[test]
 fn the_health_port_bears_floods_and_comes_back_after_the_files_ran_out() {
     let port = kv_testkit::free_port();
     let node = Process::node(&["--kv-health-port", &port.to_string()]);
@@ -517,4 +433,96 @@ fn the_operator_is_not_closed_for_being_idle() {
     }
     operator.send(&["KV", "REPORT"]);
     assert!(operator.read().contains("runId"));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_soft_limit_closes_who_stays_above_it() {
+        let node = Process::node(&["--client-output-buffer-limit", "normal 0 4mb 3"]);
+        store(&node, "k", 16 * MB);
+        let (mut slow, mut quick) = (raw(&node), raw(&node));
+        slow.write_all(&request(&[b"GET", b"k"])).unwrap();
+        quick.write_all(&request(&[b"GET", b"k"])).unwrap();
+        let mut reply = vec![0; 11 + 16 * MB + 2];
+        quick.read_exact(&mut reply).unwrap();
+        until("the slow one is closed", || number(&node, "client_output_buffer_limit_disconnections") == 1);
+        quick.write_all(&request(&[b"PING"])).unwrap();
+        quick.read_exact(&mut reply[..7]).unwrap();
+        assert_eq!(&reply[..7], b"+PONG\r\n");
+        assert!(is_closed(&mut slow));
+    }
+
+    #[test]
+    fn the_idle_are_closed_and_who_reads_is_not_idle() {
+        let node = Process::node(&["--timeout", "2"]);
+        store(&node, "k", 64 * MB);
+        let (mut idle, mut reader) = (raw(&node), raw(&node));
+        reader.write_all(&request(&[b"GET", b"k"])).unwrap();
+        // Keep reading until after the idle client has been closed.
+        let mut read = 0;
+        let mut piece = vec![0; 256 * 1024];
+        idle.set_nonblocking(true).unwrap();
+        until("the idle one is closed", || {
+            read += reader.read(&mut piece).unwrap();
+            matches!(idle.read(&mut [0; 1]), Ok(0))
+        });
+        while read < 11 + 64 * MB + 2 {
+            let count = reader.read(&mut piece).unwrap();
+            assert!(count > 0, "it was closed after {read} bytes");
+            read += count;
+        }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_pipeline_that_is_sent_whole_before_a_reply_is_read_is_served() {
+        const COUNT: usize = 800_000;
+        let node = Process::node(&[]);
+        store(&node, "k", 100);
+        let mut client = raw(&node);
+        client.set_write_timeout(Some(Duration::from_secs(30))).unwrap();
+        client.write_all(&request(&[b"GET", b"k"]).repeat(COUNT)).unwrap();
+        let mut replies = vec![0; "$100\r\n\r\n".len() + 100];
+        for _ in 0..COUNT {
+            client.read_exact(&mut replies).unwrap();
+        }
+        assert!(replies.starts_with(b"$100\r\nx"));
+    }
+
+    #[test]
+    fn many_arguments_are_given_back() {
+        let node = Process::node(&[]);
+        let keys: Vec<Vec<u8>> = (0..500_000).map(|key| format!("k{key}").into_bytes()).collect();
+        let mut client = raw(&node);
+        let words = |name: &'static [u8]| {
+            let mut words = vec![name];
+            for key in &keys {
+                words.push(key);
+                if name == b"MSET" {
+                    words.push(b"v");
+                }
+            }
+            words
+        };
+        client.write_all(&request(&words(b"MSET"))).unwrap();
+        let mut reply = [0; 9];
+        client.read_exact(&mut reply[..5]).unwrap();
+        client.write_all(&request(&words(b"DEL"))).unwrap();
+        client.read_exact(&mut reply).unwrap();
+        assert_eq!(&reply, b":500000\r\n");
+        // The argument buffer may have been reused for another client, so check that all clients use little
+        // memory.
+        let mut others: Vec<_> = (0..10).map(|_| raw(&node)).collect();
+        for other in &mut others {
+            other.write_all(&request(&[b"PING"])).unwrap();
+            other.read_exact(&mut reply[..7]).unwrap();
+            assert!(field(&node, other, "tot-mem") < 64 * 1024);
+        }
+        assert!(field(&node, &client, "tot-mem") < 64 * 1024);
+    }
 }

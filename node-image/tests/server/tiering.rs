@@ -93,22 +93,6 @@ fn every_type_comes_back_as_it_was() {
 }
 
 #[test]
-fn keys_that_are_in_use_stay_in_memory() {
-    let node = Process::node(&TIERED);
-    write(&node, 0..KEYS / 5, 0);
-    let last = key(KEYS / 5 - 1);
-    until("all are idle", || node.run::<u64>(&["OBJECT", "IDLETIME", &last]).unwrap() > 0);
-    check(&node, 0..20, 0);
-    write(&node, KEYS / 5..KEYS / 3, 0);
-    until_within_maxmemory(&node);
-    assert!(number(&node, "tiering_cold_keys") > 0);
-    let reads = number(&node, "tiering_reads");
-    check(&node, 0..20, 0);
-    // Allow a few misses, because there are few spill candidates at the end of each round.
-    assert!(number(&node, "tiering_reads") <= reads + 2);
-}
-
-#[test]
 fn fields_and_keys_expire_on_disk() {
     let node = Process::node(&ALL_COLD);
     write(&node, 0..1, 0);
@@ -141,4 +125,24 @@ fn it_is_switched_on_with_data_and_off_where_they_fit() {
     write(&node, 200..KEYS, 0);
     until_within_maxmemory(&node);
     check(&node, (0..KEYS).step_by(7), 0);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn keys_that_are_in_use_stay_in_memory() {
+        let node = Process::node(&TIERED);
+        write(&node, 0..KEYS / 5, 0);
+        let last = key(KEYS / 5 - 1);
+        until("all are idle", || node.run::<u64>(&["OBJECT", "IDLETIME", &last]).unwrap() > 0);
+        check(&node, 0..20, 0);
+        write(&node, KEYS / 5..KEYS / 3, 0);
+        until_within_maxmemory(&node);
+        assert!(number(&node, "tiering_cold_keys") > 0);
+        let reads = number(&node, "tiering_reads");
+        check(&node, 0..20, 0);
+        // Allow a few misses, because there are few spill candidates at the end of each round.
+        assert!(number(&node, "tiering_reads") <= reads + 2);
+    }
 }

@@ -33,48 +33,6 @@ fn expect(wire: &mut Wire, steps: &[(&str, &str)]) {
 }
 
 #[test]
-fn a_shard_with_a_part_of_the_slots_has_databases_as_in_valkey() {
-    let mut pair = Pair::new();
-    pair.move_slots(&slots());
-    let (slot, node) = (key_slot(b"x"), &pair.nodes[1]);
-    let (count, keys) =
-        (format!("CLUSTER COUNTKEYSINSLOT {slot}"), format!("CLUSTER GETKEYSINSLOT {slot} 9"));
-    expect(
-        &mut client(node, 1),
-        &[
-            ("SET {x}a 1", "+OK"),
-            ("COPY {x}a {x}b DB 2", ":1"),
-            (&count, ":1"),
-            (&keys, "*[\"{x}a\"]"),
-            ("MOVE {x}a 3", ":1"),
-            (&count, ":0"),
-            ("SWAPDB 0 1", "-ERR SWAPDB is not allowed in cluster mode"),
-            ("SELECT 16", "-ERR DB index is out of range"),
-            ("CONFIG GET cluster-databases", "*[\"cluster-databases\" \"16\"]"),
-        ],
-    );
-    let stats = client(node, 0).run(&format!("CLUSTER SLOT-STATS SLOTSRANGE {slot} {slot}"));
-    assert!(stats.contains("\"key-count\" :2"), "{stats}");
-    let mut source = client(&pair.nodes[0], 0);
-    expect(
-        &mut source,
-        &[
-            ("MSET {a}1 1 {a}2 2", "+OK"),
-            ("SELECT 1", "+OK"),
-            ("MSET {b}1 1 {b}2 2", "+OK"),
-            ("COPY {b}1 {b}1 DB 2", ":1"),
-        ],
-    );
-    let largest = source.run("CLUSTER SLOT-STATS ORDERBY key-count LIMIT 2");
-    let places = [(b"b", 3), (b"a", 2)]
-        .map(|(tag, keys)| largest.find(&format!(":{} *[\"key-count\" :{keys} ", key_slot(tag))));
-    assert!(places[0].is_some() && places[0] < places[1], "{largest}");
-    expect(&mut client(node, 2), &[("GET {x}b", "\"1\""), ("FLUSHDB", "+OK"), ("DBSIZE", ":0")]);
-    expect(&mut client(node, 3), &[("GET {x}a", "\"1\"")]);
-    until("the slot has a size", || node.report().loads.is_some_and(|loads| loads.total() > 0));
-}
-
-#[test]
 fn all_databases_move_with_their_changes_and_waiting_clients_follow() {
     let mut pair = Pair::new();
     for db in ["0", "9"] {
@@ -246,4 +204,50 @@ fn a_cluster_without_an_operator_has_as_many_databases_as_cluster_databases_says
     until("the source has deleted it", || !wire.run("INFO keyspace").contains("db19"));
     assert_eq!(client(&target, 0).run(&format!("CLUSTER FLUSHSLOT {slot}")), "+OK");
     assert_eq!(client(&target, 19).run("DBSIZE"), ":0");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_shard_with_a_part_of_the_slots_has_databases_as_in_valkey() {
+        let mut pair = Pair::new();
+        pair.move_slots(&slots());
+        let (slot, node) = (key_slot(b"x"), &pair.nodes[1]);
+        let (count, keys) =
+            (format!("CLUSTER COUNTKEYSINSLOT {slot}"), format!("CLUSTER GETKEYSINSLOT {slot} 9"));
+        expect(
+            &mut client(node, 1),
+            &[
+                ("SET {x}a 1", "+OK"),
+                ("COPY {x}a {x}b DB 2", ":1"),
+                (&count, ":1"),
+                (&keys, "*[\"{x}a\"]"),
+                ("MOVE {x}a 3", ":1"),
+                (&count, ":0"),
+                ("SWAPDB 0 1", "-ERR SWAPDB is not allowed in cluster mode"),
+                ("SELECT 16", "-ERR DB index is out of range"),
+                ("CONFIG GET cluster-databases", "*[\"cluster-databases\" \"16\"]"),
+            ],
+        );
+        let stats = client(node, 0).run(&format!("CLUSTER SLOT-STATS SLOTSRANGE {slot} {slot}"));
+        assert!(stats.contains("\"key-count\" :2"), "{stats}");
+        let mut source = client(&pair.nodes[0], 0);
+        expect(
+            &mut source,
+            &[
+                ("MSET {a}1 1 {a}2 2", "+OK"),
+                ("SELECT 1", "+OK"),
+                ("MSET {b}1 1 {b}2 2", "+OK"),
+                ("COPY {b}1 {b}1 DB 2", ":1"),
+            ],
+        );
+        let largest = source.run("CLUSTER SLOT-STATS ORDERBY key-count LIMIT 2");
+        let places = [(b"b", 3), (b"a", 2)]
+            .map(|(tag, keys)| largest.find(&format!(":{} *[\"key-count\" :{keys} ", key_slot(tag))));
+        assert!(places[0].is_some() && places[0] < places[1], "{largest}");
+        expect(&mut client(node, 2), &[("GET {x}b", "\"1\""), ("FLUSHDB", "+OK"), ("DBSIZE", ":0")]);
+        expect(&mut client(node, 3), &[("GET {x}a", "\"1\"")]);
+        until("the slot has a size", || node.report().loads.is_some_and(|loads| loads.total() > 0));
+    }
 }

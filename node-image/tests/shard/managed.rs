@@ -386,28 +386,6 @@ fn shard_channels_go_where_their_slots_are() {
 }
 
 #[test]
-fn a_replica_that_has_nothing_yet_sends_readers_to_the_master() {
-    let (a, b) = (Process::managed("s-0-0", &[]), Process::managed("s-0-1", &[]));
-    let alone = config(1, &a, &[]);
-    accept(&a, &alone).unwrap();
-    let value = "x".repeat(1 << 20);
-    (0..16).for_each(|n| a.run(&["SET", &format!("k:{n}"), &value]).unwrap());
-    let both = config(2, &a, &[&b]);
-    let slow = Proxy::slow(a.port, Duration::from_millis(20));
-    a.control(&["PREPARE", "uid", "0", "2", "RENEWAL", "1"]).unwrap();
-    accept(&a, &both).unwrap();
-    tell_map_at(&[&a, &b], &both, &[(a.report().id, slow.port)]);
-    accept(&b, &both).unwrap();
-    until("data come", || b.report().data == DataState::Syncing);
-    let mut reader = Wire::connect(&b);
-    assert_eq!(reader.run("READONLY"), "+OK");
-    let reply = reader.run("STRLEN k:1");
-    assert!(reply.starts_with("-MOVED ") || b.report().data == DataState::Live, "{reply}");
-    until("all data are there", || b.report().data == DataState::Live);
-    assert_eq!(reader.run("STRLEN k:1"), format!(":{}", value.len()));
-}
-
-#[test]
 fn messages_reach_the_subscribers_of_all_shards_once() {
     let (a, b) = shard();
     let c = Process::managed("s-1-0", &["--kv-shard", "1"]);
@@ -614,4 +592,30 @@ fn a_change_of_a_user_writes_only_that_user_and_is_there_after_a_kill() {
     node.restart();
     assert_eq!(node.run::<Vec<String>>(&["ACL", "LIST"]).unwrap(), users);
     assert_eq!(node.report().users_digest, digest);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_has_nothing_yet_sends_readers_to_the_master() {
+        let (a, b) = (Process::managed("s-0-0", &[]), Process::managed("s-0-1", &[]));
+        let alone = config(1, &a, &[]);
+        accept(&a, &alone).unwrap();
+        let value = "x".repeat(1 << 20);
+        (0..16).for_each(|n| a.run(&["SET", &format!("k:{n}"), &value]).unwrap());
+        let both = config(2, &a, &[&b]);
+        let slow = Proxy::slow(a.port, Duration::from_millis(20));
+        a.control(&["PREPARE", "uid", "0", "2", "RENEWAL", "1"]).unwrap();
+        accept(&a, &both).unwrap();
+        tell_map_at(&[&a, &b], &both, &[(a.report().id, slow.port)]);
+        accept(&b, &both).unwrap();
+        until("data come", || b.report().data == DataState::Syncing);
+        let mut reader = Wire::connect(&b);
+        assert_eq!(reader.run("READONLY"), "+OK");
+        let reply = reader.run("STRLEN k:1");
+        assert!(reply.starts_with("-MOVED ") || b.report().data == DataState::Live, "{reply}");
+        until("all data are there", || b.report().data == DataState::Live);
+        assert_eq!(reader.run("STRLEN k:1"), format!(":{}", value.len()));
+    }
 }

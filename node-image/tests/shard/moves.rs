@@ -155,20 +155,6 @@ fn every_key_is_there_after_a_move_and_only_there() {
 }
 
 #[test]
-fn masters_tell_what_their_own_slots_take() {
-    let mut pair = Pair::new();
-    fill(&mut pair.nodes[0].connect());
-    let told = |node: &Process| node.report().loads.map(|loads| loads.total());
-    until("the data are told", || {
-        told(&pair.nodes[0]).is_some_and(|bytes| bytes > 0) && told(&pair.nodes[1]) == Some(0)
-    });
-    pair.move_slots(&low_slots());
-    until("they are told by who has them", || {
-        told(&pair.nodes[0]) == Some(0) && told(&pair.nodes[1]).is_some_and(|bytes| bytes > 0)
-    });
-}
-
-#[test]
 fn how_keys_were_used_moves_with_them() {
     for (policy, word, most) in [("allkeys-lru", "IDLETIME", 1100), ("allkeys-lfu", "FREQ", 120)] {
         let mut pair = Pair::with(&["--maxmemory-policy", policy]);
@@ -195,22 +181,6 @@ fn how_keys_were_used_moves_with_them() {
             assert!((wanted - 5..=most).contains(&told), "{key}: {word} {told}");
         }
     }
-}
-
-#[test]
-fn how_often_slots_are_asked_for_is_known_where_they_are() {
-    let mut pair = Pair::new();
-    let (key, mut source) = (low(0), pair.nodes[0].connect());
-    let slot = key_slot(key.as_bytes()).to_string();
-    (0..100).for_each(|_| source.run::<()>(&["SET", &key, "v"]).unwrap());
-    let told = |node: &Process| {
-        let stats: Vec<(u16, BTreeMap<String, i64>)> =
-            node.connect().run(&["CLUSTER", "SLOT-STATS", "SLOTSRANGE", &slot, &slot]).unwrap();
-        stats.first().map_or(0, |(_, stats)| stats["commands-per-minute"])
-    };
-    until("they are counted", || told(&pair.nodes[0]) >= 18); // per minute, averaged over five minutes
-    pair.move_slots(&low_slots());
-    assert!(told(&pair.nodes[1]) >= 14, "{}", told(&pair.nodes[1]));
 }
 
 /// The reply to CLUSTER GETSLOTMIGRATIONS, newest migration first.
@@ -516,7 +486,7 @@ fn a_node_without_free_memory_can_give_away_ordinary_values() {
     let Some(group) = Group::with_memory(LIMIT) else { return };
     let mut pair = Pair::new();
     let source = &pair.nodes[0];
-    group.take(source);
+    group.take(source.pid());
     (0..100).for_each(|n| source.run(&["SETRANGE", &low(n), "30000", "x"]).unwrap());
     let free = || source.info("kv_container_free").parse::<u64>().ok();
     // Less than half of the node's reserve of 6 MiB remains.
@@ -524,4 +494,38 @@ fn a_node_without_free_memory_can_give_away_ordinary_values() {
     until("the node knows its new limit", || free() < Some(6 << 20));
     pair.move_slots(&low_slots());
     assert_eq!(pair.nodes[1].report().keys, 100);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn masters_tell_what_their_own_slots_take() {
+        let mut pair = Pair::new();
+        fill(&mut pair.nodes[0].connect());
+        let told = |node: &Process| node.report().loads.map(|loads| loads.total());
+        until("the data are told", || {
+            told(&pair.nodes[0]).is_some_and(|bytes| bytes > 0) && told(&pair.nodes[1]) == Some(0)
+        });
+        pair.move_slots(&low_slots());
+        until("they are told by who has them", || {
+            told(&pair.nodes[0]) == Some(0) && told(&pair.nodes[1]).is_some_and(|bytes| bytes > 0)
+        });
+    }
+
+    #[test]
+    fn how_often_slots_are_asked_for_is_known_where_they_are() {
+        let mut pair = Pair::new();
+        let (key, mut source) = (low(0), pair.nodes[0].connect());
+        let slot = key_slot(key.as_bytes()).to_string();
+        (0..100).for_each(|_| source.run::<()>(&["SET", &key, "v"]).unwrap());
+        let told = |node: &Process| {
+            let stats: Vec<(u16, BTreeMap<String, i64>)> =
+                node.connect().run(&["CLUSTER", "SLOT-STATS", "SLOTSRANGE", &slot, &slot]).unwrap();
+            stats.first().map_or(0, |(_, stats)| stats["commands-per-minute"])
+        };
+        until("they are counted", || told(&pair.nodes[0]) >= 18); // per minute, averaged over five minutes
+        pair.move_slots(&low_slots());
+        assert!(told(&pair.nodes[1]) >= 14, "{}", told(&pair.nodes[1]));
+    }
 }

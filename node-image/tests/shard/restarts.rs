@@ -64,33 +64,6 @@ fn a_replica_of_a_shard_goes_on_where_it_stood_while_others_write() {
 }
 
 #[test]
-fn the_more_data_there_are_the_more_a_replica_may_miss_as_far_as_it_is_fed_then() {
-    let value = "x".repeat(1 << 20);
-    let limits = ["--repl-backlog-size", "16kb", "--client-output-buffer-limit", "replica 3mb 1mb 60"];
-    let mut shard = Shard::with(&[&DURABLE[..], &limits].concat(), 1, |_| {});
-    let mut master = shard.master().connect();
-    let write = |master: &mut redis::Connection, keys: u32| {
-        for key in 0..keys {
-            let () = redis::cmd("SET").arg(key).arg(&value).query(master).unwrap();
-        }
-    };
-    // One sixteenth of this dataset is 4 MB, which exceeds the hard output buffer limit.
-    write(&mut master, 64);
-    for (missed, is_full) in [(2, false), (4, true)] {
-        until("the master knows that the replica has everything on its disk", || {
-            let wait = redis::cmd("WAITAOF").arg(&[0, 1, 1000]).query::<[u64; 2]>(&mut master);
-            wait.unwrap()[1] == 1
-        });
-        shard.nodes[1].stop();
-        write(&mut master, missed);
-        shard.nodes[1].restart();
-        until("it follows again", || streaming(&shard.nodes[1]));
-        let report = shard.nodes[1].report();
-        assert_eq!(report.full_syncs > 0, is_full, "{missed} MB were missed: {}", shard.nodes[1].log());
-    }
-}
-
-#[test]
 fn a_master_that_comes_back_as_a_replica_goes_on_unless_it_wrote_what_nobody_got() {
     let args = [&DURABLE[..], &["--enable-debug-command", "yes"]].concat();
     let Shard { mut nodes, .. } = Shard::with(&args, 1, |_| {});
@@ -178,4 +151,35 @@ fn a_rewrite_without_appendonly_writes_the_data_of_its_moment() {
     node.kill();
     node.restart_with(&["--appendonly", "yes"]);
     assert_eq!(node.run::<String>(&["GET", "k"]).unwrap(), "2");
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_more_data_there_are_the_more_a_replica_may_miss_as_far_as_it_is_fed_then() {
+        let value = "x".repeat(1 << 20);
+        let limits = ["--repl-backlog-size", "16kb", "--client-output-buffer-limit", "replica 3mb 1mb 60"];
+        let mut shard = Shard::with(&[&DURABLE[..], &limits].concat(), 1, |_| {});
+        let mut master = shard.master().connect();
+        let write = |master: &mut redis::Connection, keys: u32| {
+            for key in 0..keys {
+                let () = redis::cmd("SET").arg(key).arg(&value).query(master).unwrap();
+            }
+        };
+        // One sixteenth of this dataset is 4 MB, which exceeds the hard output buffer limit.
+        write(&mut master, 64);
+        for (missed, is_full) in [(2, false), (4, true)] {
+            until("the master knows that the replica has everything on its disk", || {
+                let wait = redis::cmd("WAITAOF").arg(&[0, 1, 1000]).query::<[u64; 2]>(&mut master);
+                wait.unwrap()[1] == 1
+            });
+            shard.nodes[1].stop();
+            write(&mut master, missed);
+            shard.nodes[1].restart();
+            until("it follows again", || streaming(&shard.nodes[1]));
+            let report = shard.nodes[1].report();
+            assert_eq!(report.full_syncs > 0, is_full, "{missed} MB were missed: {}", shard.nodes[1].log());
+        }
+    }
 }

@@ -113,34 +113,6 @@ fn a_replica_that_cannot_read_a_value_gets_the_data_anew() {
     assert_eq!(digest(&replica), digest(&master));
 }
 
-#[test]
-fn collections_larger_than_memory_reach_a_replica_while_they_change() {
-    let master = Process::node(&[&TIERED[..], &AT_ONCE].concat());
-    fill_large(&master, 0..ELEMENTS);
-    let replica = Process::node(&[&TIERED[..], &["--replicaof", "127.0.0.1", &master.port_text()]].concat());
-    fill_large(&master, ELEMENTS..ELEMENTS + 100);
-    until_in_sync(&replica, &master);
-    assert_eq!(digest(&replica), digest(&master));
-    assert_eq!(number(&replica, "tiering_keys_in_parts"), LARGE.len() as u64);
-    let peak = number(&replica, "used_memory_peak");
-    assert!(peak <= MAXMEMORY * 3 / 2, "{peak} bytes were used to load it");
-}
-
-#[test]
-fn collections_larger_than_memory_move_with_their_slot() {
-    let mut pair = Pair::with(&TIERED);
-    fill_large(&pair.nodes[0], 0..ELEMENTS);
-    let (usage, before) = (pair.nodes[0].report().usage, digest(&pair.nodes[0]));
-    assert!(usage.data_bytes >= (LARGE.len() * ELEMENTS * element(0).len()) as u64, "{usage:?}");
-
-    pair.move_slots(&std::iter::once(key_slot(LARGE[0].as_bytes())).collect());
-    let [source, target] = &pair.nodes;
-    assert_eq!(digest(target), before);
-    assert_eq!(number(target, "tiering_keys_in_parts"), LARGE.len() as u64);
-    until_within_maxmemory(target);
-    until("the source has freed them", || number(source, "tiering_cold_bytes") == 0);
-}
-
 /// Uses `fill` to write six times the memory limit of the master and the replica.
 fn assert_containers_hold(megabytes: usize, maxmemory: &str, fill: impl FnOnce(&Process, usize)) {
     let count = 6 * (megabytes << 20) / VALUE_LEN;
@@ -160,26 +132,62 @@ fn assert_containers_hold(megabytes: usize, maxmemory: &str, fill: impl FnOnce(&
     assert_eq!(master.info("sync_full"), "1");
 }
 
-#[test]
-fn master_and_replica_stay_within_their_containers_while_they_are_filled() {
-    assert_containers_hold(64, "48mb", |master, count| write(master, 0..count, 0));
-}
+mod long {
+    use super::*;
 
-#[test]
-fn master_and_replica_stay_within_their_containers_under_large_transactions() {
-    const EACH: usize = (8 << 20) / VALUE_LEN;
-    assert_containers_hold(128, "102mb", |master, count| {
-        let mut connection = master.connect();
-        for first in (0..count).step_by(EACH) {
-            let mut pipe = redis::pipe();
-            (first..first + EACH).for_each(|n| _ = pipe.set(key(n), value(n, 0)).ignore());
-            // A transaction of this size needs almost all free memory, so it can be refused as a whole.
-            until("the transaction is accepted", || {
-                let Err(error) = pipe.atomic().exec(&mut connection) else { return true };
-                assert!(error.to_string().contains("OOM"), "{error}");
-                assert!(!master.run::<bool>(&["EXISTS", &key(first)]).unwrap(), "partly applied: {error}");
-                false
-            });
-        }
-    });
+    #[test]
+    fn collections_larger_than_memory_reach_a_replica_while_they_change() {
+        let master = Process::node(&[&TIERED[..], &AT_ONCE].concat());
+        fill_large(&master, 0..ELEMENTS);
+        let replica =
+            Process::node(&[&TIERED[..], &["--replicaof", "127.0.0.1", &master.port_text()]].concat());
+        fill_large(&master, ELEMENTS..ELEMENTS + 100);
+        until_in_sync(&replica, &master);
+        assert_eq!(digest(&replica), digest(&master));
+        assert_eq!(number(&replica, "tiering_keys_in_parts"), LARGE.len() as u64);
+        let peak = number(&replica, "used_memory_peak");
+        assert!(peak <= MAXMEMORY * 3 / 2, "{peak} bytes were used to load it");
+    }
+
+    #[test]
+    fn collections_larger_than_memory_move_with_their_slot() {
+        let mut pair = Pair::with(&TIERED);
+        fill_large(&pair.nodes[0], 0..ELEMENTS);
+        let (usage, before) = (pair.nodes[0].report().usage, digest(&pair.nodes[0]));
+        assert!(usage.data_bytes >= (LARGE.len() * ELEMENTS * element(0).len()) as u64, "{usage:?}");
+
+        pair.move_slots(&std::iter::once(key_slot(LARGE[0].as_bytes())).collect());
+        let [source, target] = &pair.nodes;
+        assert_eq!(digest(target), before);
+        assert_eq!(number(target, "tiering_keys_in_parts"), LARGE.len() as u64);
+        until_within_maxmemory(target);
+        until("the source has freed them", || number(source, "tiering_cold_bytes") == 0);
+    }
+
+    #[test]
+    fn master_and_replica_stay_within_their_containers_while_they_are_filled() {
+        assert_containers_hold(64, "48mb", |master, count| write(master, 0..count, 0));
+    }
+
+    #[test]
+    fn master_and_replica_stay_within_their_containers_under_large_transactions() {
+        const EACH: usize = (8 << 20) / VALUE_LEN;
+        assert_containers_hold(128, "102mb", |master, count| {
+            let mut connection = master.connect();
+            for first in (0..count).step_by(EACH) {
+                let mut pipe = redis::pipe();
+                (first..first + EACH).for_each(|n| _ = pipe.set(key(n), value(n, 0)).ignore());
+                // A transaction of this size needs almost all free memory, so it can be refused as a whole.
+                until("the transaction is accepted", || {
+                    let Err(error) = pipe.atomic().exec(&mut connection) else { return true };
+                    assert!(error.to_string().contains("OOM"), "{error}");
+                    assert!(
+                        !master.run::<bool>(&["EXISTS", &key(first)]).unwrap(),
+                        "partly applied: {error}"
+                    );
+                    false
+                });
+            }
+        });
+    }
 }

@@ -139,105 +139,6 @@ pub fn first(server: &Process) -> Content {
     content(server).into_iter().filter(|((db, _), _)| *db == 0).collect()
 }
 
-#[test]
-fn redis_cli_makes_checks_moves_and_fixes_a_cluster_under_writes() {
-    let mut nodes: Vec<Process> = (0..6).map(|_| start(&[])).collect();
-    let places: Vec<String> = nodes.iter().map(at).collect();
-    let mut words = vec!["create"];
-    words.extend(places.iter().map(String::as_str));
-    words.extend(["--cluster-replicas", "1"]);
-    assert!(manage(&words).contains("[OK] All 16384 slots covered."));
-    check(&nodes[0]);
-    let masters: Vec<usize> = (0..6).filter(|n| nodes[*n].info("role") == "master").collect();
-    assert_eq!(masters.len(), 3);
-
-    // Import data of every type, with TTLs, from a standalone server.
-    let source = Process::node(&[]);
-    fill(&mut source.connect(), "data");
-    let data = first(&source);
-    let owners: BTreeMap<u16, u16> = owners(&nodes[0]);
-    assert_eq!(send_all(&source, |slot| owners[&slot]), data.len());
-
-    let ends = AtomicBool::new(false);
-    let written = std::thread::scope(|scope| {
-        let end = End(&ends);
-        let writers = ["a", "b"].map(|name| {
-            let (node, ends) = (&nodes[0], &ends);
-            scope.spawn(move || write(node, name, ends))
-        });
-        let (from, to) = (id(&nodes[masters[0]]), id(&nodes[masters[1]]));
-        let reshard = ["--cluster-from", &from, "--cluster-to", &to, "--cluster-slots", "25"];
-        manage(&[&["reshard", &places[0]], &reshard[..]].concat());
-        check(&nodes[2]);
-        let seventh = start(&[]);
-        manage(&["add-node", &at(&seventh), &places[0]]);
-        check(&seventh);
-        // Migrate slots from all other masters to the new one, and then back.
-        let new = id(&seventh);
-        let knows = |node: &Process| node.run::<String>(&["CLUSTER", "NODES"]).unwrap().contains(&new);
-        until("all know the new one", || nodes.iter().all(knows));
-        let some = ["--cluster-from", "all", "--cluster-to", &new, "--cluster-slots", "15"];
-        manage(&[&["reshard", &places[0]], &some[..]].concat());
-        check(&nodes[1]);
-        manage(&[
-            "rebalance",
-            &places[0],
-            "--cluster-weight",
-            &format!("{new}=0"),
-            "--cluster-threshold",
-            "1",
-        ]);
-        check(&nodes[1]);
-        assert!(manage(&["info", &places[0]]).contains("[OK]"));
-        manage(&["del-node", &places[0], &new]);
-        until("the others know it no more", || {
-            nodes.iter().all(|node| !node.run::<String>(&["CLUSTER", "NODES"]).unwrap().contains(&new))
-        });
-        drop(end);
-        writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect::<BTreeMap<_, _>>()
-    });
-
-    // Create an interrupted migration and an unassigned slot.
-    let (source, target) = (&nodes[masters[0]], &nodes[masters[1]]);
-    let slot = key_slot(b"a:0").to_string();
-    let owner = |slot: &str| nodes.iter().find(|node| owners_of(node, slot)).unwrap();
-    let (holder, other) =
-        (owner(&slot), [source, target].into_iter().find(|node| !owners_of(node, &slot)).unwrap());
-    let () = other.run(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &id(holder)]).unwrap();
-    let () = holder.run(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &id(other)]).unwrap();
-    let empty = (0..16384u16).map(|slot| slot.to_string()).find(|slot| {
-        owners_of(source, slot) && source.run::<i64>(&["CLUSTER", "COUNTKEYSINSLOT", slot]).unwrap() == 0
-    });
-    let () = source.run(&["CLUSTER", "DELSLOTS", &empty.unwrap()]).unwrap();
-    until("all know that it is nobody's", || {
-        nodes
-            .iter()
-            .all(|node| node.run::<String>(&["CLUSTER", "INFO"]).unwrap().contains("slots_assigned:16383"))
-    });
-    manage(&["fix", &places[0]]);
-    check(&nodes[0]);
-
-    // Restart all nodes, which must keep their cluster state.
-    for node in &mut nodes {
-        let () = node.run(&["SAVE"]).unwrap();
-        node.stop();
-    }
-    nodes.iter_mut().for_each(Process::restart);
-    check(&nodes[3]);
-    let mut client = Client::new(&nodes[0]);
-    for (key, count) in &written {
-        let is_list = client.run::<String>(&["TYPE", key]).unwrap() == "list";
-        let found: i64 = client.run(&[if is_list { "LLEN" } else { "GET" }, key]).unwrap();
-        assert_eq!(found, *count, "{key}");
-    }
-    let back = Process::node(&[]);
-    for node in nodes.iter().filter(|node| node.info("role") == "master") {
-        send_all(node, |_| back.port);
-    }
-    let found = first(&back).into_iter().filter(|((_, key), _)| key.starts_with(b"data")).collect();
-    assert_same(&found, &data, "after all that");
-}
-
 fn owners_of(node: &Process, slot: &str) -> bool {
     owners(node).get(&slot.parse().unwrap()) == Some(&node.port)
 }
@@ -255,49 +156,6 @@ pub fn owners(node: &Process) -> BTreeMap<u16, u16> {
         owners.extend((first..=last).map(|slot| (slot, port)));
     }
     owners
-}
-
-#[test]
-fn slots_go_to_real_servers_and_back() {
-    for peer in kv_testkit::peers::all() {
-        let (source, back) = (Process::node(&[]), Process::node(&[]));
-        let theirs = peer.start(&["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"]);
-        let node = start(&[]);
-        fill(&mut source.connect(), "{x}");
-        let data = first(&source);
-        let slot = key_slot(b"x").to_string();
-        let all = ["CLUSTER", "ADDSLOTSRANGE", "0", "16383"];
-        let () = theirs.run(&all).unwrap();
-        until("it serves", || {
-            theirs.run::<String>(&["CLUSTER", "INFO"]).unwrap().contains("cluster_state:ok")
-        });
-        send_all(&source, |_| theirs.port);
-        for (from, to) in [(&theirs, &node), (&node, &theirs)] {
-            // There is no cluster bus between them, so the target only knows that it is importing or owns the
-            // slot.
-            let own = id(to);
-            let takes = if to.port == node.port {
-                vec!["CLUSTER", "SETSLOT", &slot, "IMPORTING", &own]
-            } else {
-                vec!["CLUSTER", "ADDSLOTS", &slot]
-            };
-            let () = to.run(&takes).unwrap();
-            while from.run::<i64>(&["CLUSTER", "COUNTKEYSINSLOT", &slot]).unwrap() > 0 {
-                let keys: Vec<String> = from.run(&["CLUSTER", "GETKEYSINSLOT", &slot, "10"]).unwrap();
-                let port = to.port_text();
-                let mut words = vec!["MIGRATE", "127.0.0.1", &port, "", "0", "20000", "KEYS"];
-                words.extend(keys.iter().map(String::as_str));
-                let done: String = from.run(&words).unwrap();
-                assert_eq!(done, "OK");
-            }
-            let () = to.run(&["CLUSTER", "SETSLOT", &slot, "NODE", &own]).unwrap();
-            let () = from.run(&["CLUSTER", "DELSLOTS", &slot]).unwrap();
-            assert_eq!(to.run::<i64>(&["CLUSTER", "COUNTKEYSINSLOT", &slot]).unwrap() as usize, data.len());
-        }
-        until("it serves again", || theirs.run::<String>(&["GET", "{x}:text"]).is_ok());
-        send_all(&theirs, |_| back.port);
-        assert_same(&rounded(first(&back)), &rounded(data), &peer.name);
-    }
 }
 
 /// Two masters that know each other; the first has all slots.
@@ -497,4 +355,153 @@ fn the_costs_of_a_slot_are_counted_on_request() {
     assert_eq!(["MULTI", "LPUSH {foo}l v", "EXEC"].map(|line| wire.run(line)), ["+OK", "+QUEUED", "*[:1]"]);
     let stats = wire.run(busiest);
     assert!(stats.contains(r#""network-bytes-in" :97 "network-bytes-out" :31"#), "{stats}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn redis_cli_makes_checks_moves_and_fixes_a_cluster_under_writes() {
+        let mut nodes: Vec<Process> = (0..6).map(|_| start(&[])).collect();
+        let places: Vec<String> = nodes.iter().map(at).collect();
+        let mut words = vec!["create"];
+        words.extend(places.iter().map(String::as_str));
+        words.extend(["--cluster-replicas", "1"]);
+        assert!(manage(&words).contains("[OK] All 16384 slots covered."));
+        check(&nodes[0]);
+        let masters: Vec<usize> = (0..6).filter(|n| nodes[*n].info("role") == "master").collect();
+        assert_eq!(masters.len(), 3);
+
+        // Import data of every type, with TTLs, from a standalone server.
+        let source = Process::node(&[]);
+        fill(&mut source.connect(), "data");
+        let data = first(&source);
+        let owners: BTreeMap<u16, u16> = owners(&nodes[0]);
+        assert_eq!(send_all(&source, |slot| owners[&slot]), data.len());
+
+        let ends = AtomicBool::new(false);
+        let written = std::thread::scope(|scope| {
+            let end = End(&ends);
+            let writers = ["a", "b"].map(|name| {
+                let (node, ends) = (&nodes[0], &ends);
+                scope.spawn(move || write(node, name, ends))
+            });
+            let (from, to) = (id(&nodes[masters[0]]), id(&nodes[masters[1]]));
+            let reshard = ["--cluster-from", &from, "--cluster-to", &to, "--cluster-slots", "25"];
+            manage(&[&["reshard", &places[0]], &reshard[..]].concat());
+            check(&nodes[2]);
+            let seventh = start(&[]);
+            manage(&["add-node", &at(&seventh), &places[0]]);
+            check(&seventh);
+            // Migrate slots from all other masters to the new one, and then back.
+            let new = id(&seventh);
+            let knows = |node: &Process| node.run::<String>(&["CLUSTER", "NODES"]).unwrap().contains(&new);
+            until("all know the new one", || nodes.iter().all(knows));
+            let some = ["--cluster-from", "all", "--cluster-to", &new, "--cluster-slots", "15"];
+            manage(&[&["reshard", &places[0]], &some[..]].concat());
+            check(&nodes[1]);
+            manage(&[
+                "rebalance",
+                &places[0],
+                "--cluster-weight",
+                &format!("{new}=0"),
+                "--cluster-threshold",
+                "1",
+            ]);
+            check(&nodes[1]);
+            assert!(manage(&["info", &places[0]]).contains("[OK]"));
+            manage(&["del-node", &places[0], &new]);
+            until("the others know it no more", || {
+                nodes.iter().all(|node| !node.run::<String>(&["CLUSTER", "NODES"]).unwrap().contains(&new))
+            });
+            drop(end);
+            writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect::<BTreeMap<_, _>>()
+        });
+
+        // Create an interrupted migration and an unassigned slot.
+        let (source, target) = (&nodes[masters[0]], &nodes[masters[1]]);
+        let slot = key_slot(b"a:0").to_string();
+        let owner = |slot: &str| nodes.iter().find(|node| owners_of(node, slot)).unwrap();
+        let (holder, other) =
+            (owner(&slot), [source, target].into_iter().find(|node| !owners_of(node, &slot)).unwrap());
+        let () = other.run(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &id(holder)]).unwrap();
+        let () = holder.run(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &id(other)]).unwrap();
+        let empty = (0..16384u16).map(|slot| slot.to_string()).find(|slot| {
+            owners_of(source, slot) && source.run::<i64>(&["CLUSTER", "COUNTKEYSINSLOT", slot]).unwrap() == 0
+        });
+        let () = source.run(&["CLUSTER", "DELSLOTS", &empty.unwrap()]).unwrap();
+        until("all know that it is nobody's", || {
+            nodes.iter().all(|node| {
+                node.run::<String>(&["CLUSTER", "INFO"]).unwrap().contains("slots_assigned:16383")
+            })
+        });
+        manage(&["fix", &places[0]]);
+        check(&nodes[0]);
+
+        // Restart all nodes, which must keep their cluster state.
+        for node in &mut nodes {
+            let () = node.run(&["SAVE"]).unwrap();
+            node.stop();
+        }
+        nodes.iter_mut().for_each(Process::restart);
+        check(&nodes[3]);
+        let mut client = Client::new(&nodes[0]);
+        for (key, count) in &written {
+            let is_list = client.run::<String>(&["TYPE", key]).unwrap() == "list";
+            let found: i64 = client.run(&[if is_list { "LLEN" } else { "GET" }, key]).unwrap();
+            assert_eq!(found, *count, "{key}");
+        }
+        let back = Process::node(&[]);
+        for node in nodes.iter().filter(|node| node.info("role") == "master") {
+            send_all(node, |_| back.port);
+        }
+        let found = first(&back).into_iter().filter(|((_, key), _)| key.starts_with(b"data")).collect();
+        assert_same(&found, &data, "after all that");
+    }
+
+    #[test]
+    fn slots_go_to_real_servers_and_back() {
+        for peer in kv_testkit::peers::all() {
+            let (source, back) = (Process::node(&[]), Process::node(&[]));
+            let theirs = peer.start(&["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"]);
+            let node = start(&[]);
+            fill(&mut source.connect(), "{x}");
+            let data = first(&source);
+            let slot = key_slot(b"x").to_string();
+            let all = ["CLUSTER", "ADDSLOTSRANGE", "0", "16383"];
+            let () = theirs.run(&all).unwrap();
+            until("it serves", || {
+                theirs.run::<String>(&["CLUSTER", "INFO"]).unwrap().contains("cluster_state:ok")
+            });
+            send_all(&source, |_| theirs.port);
+            for (from, to) in [(&theirs, &node), (&node, &theirs)] {
+                // There is no cluster bus between them, so the target only knows that it is importing or owns the
+                // slot.
+                let own = id(to);
+                let takes = if to.port == node.port {
+                    vec!["CLUSTER", "SETSLOT", &slot, "IMPORTING", &own]
+                } else {
+                    vec!["CLUSTER", "ADDSLOTS", &slot]
+                };
+                let () = to.run(&takes).unwrap();
+                while from.run::<i64>(&["CLUSTER", "COUNTKEYSINSLOT", &slot]).unwrap() > 0 {
+                    let keys: Vec<String> = from.run(&["CLUSTER", "GETKEYSINSLOT", &slot, "10"]).unwrap();
+                    let port = to.port_text();
+                    let mut words = vec!["MIGRATE", "127.0.0.1", &port, "", "0", "20000", "KEYS"];
+                    words.extend(keys.iter().map(String::as_str));
+                    let done: String = from.run(&words).unwrap();
+                    assert_eq!(done, "OK");
+                }
+                let () = to.run(&["CLUSTER", "SETSLOT", &slot, "NODE", &own]).unwrap();
+                let () = from.run(&["CLUSTER", "DELSLOTS", &slot]).unwrap();
+                assert_eq!(
+                    to.run::<i64>(&["CLUSTER", "COUNTKEYSINSLOT", &slot]).unwrap() as usize,
+                    data.len()
+                );
+            }
+            until("it serves again", || theirs.run::<String>(&["GET", "{x}:text"]).is_ok());
+            send_all(&theirs, |_| back.port);
+            assert_same(&rounded(first(&back)), &rounded(data), &peer.name);
+        }
+    }
 }

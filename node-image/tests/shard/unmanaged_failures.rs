@@ -29,56 +29,6 @@ fn says(node: &Process, line: &str) -> bool {
 }
 
 #[test]
-fn force_replaces_a_lost_master_only_if_most_masters_are_there() {
-    let mut nodes = cluster(&[]);
-    let () = nodes[0].run(&["SET", "b", "v"]).unwrap();
-    until("others learn the offset", || {
-        let offset = format!(r#""master" "replication-offset" :{} "#, nodes[0].info("master_repl_offset"));
-        Wire::connect(&nodes[1]).run("CLUSTER SHARDS").contains(&offset)
-    });
-    until("the replica has the key", || nodes[3].run::<u8>(&["DBSIZE"]).unwrap() == 1);
-    nodes[0].kill();
-    nodes[1].kill();
-    until("both are missed", || says(&nodes[3], "nodes_fail:2") && says(&nodes[2], "nodes_fail:2"));
-    assert!(says(&nodes[2], "state:ok"));
-    assert_eq!(Wire::connect(&nodes[2]).run("SET a v"), "+OK", "the other slots are served");
-    let refused = Wire::connect(&nodes[3]).run("CLUSTER FAILOVER FORCE");
-    assert!(refused.contains("can reach only 1 of 3"), "{refused}");
-    nodes[1].restart();
-    until("it has taken over", || {
-        let _ = nodes[3].run::<()>(&["CLUSTER", "FAILOVER", "FORCE"]);
-        owners(&nodes[2]).get(&0) == Some(&nodes[3].port)
-    });
-    assert_eq!(Wire::connect(&nodes[3]).run("GET b"), "\"v\"");
-    let shards: Vec<redis::Value> = nodes[2].run(&["CLUSTER", "SHARDS"]).unwrap();
-    assert_eq!(shards.len(), 3, "the old master stays in its shard");
-}
-
-#[test]
-fn a_strict_node_serves_no_keys_while_the_cluster_is_down() {
-    let mut nodes = cluster(&["--kv-cluster-strict", "yes"]);
-    let (mut wire, mut waiter) = (Wire::connect(&nodes[2]), Wire::connect(&nodes[2]));
-    wire.send(&["EVAL", "#!lua\nreturn redis.call('GET', 'd')", "1", "a"]);
-    assert!(wire.read().contains("do not hash to the same slot"));
-    waiter.send(&["BLPOP", "a", "0"]);
-    until("it waits", || nodes[2].info("blocked_clients") == "1");
-    nodes[0].kill();
-    assert_eq!(waiter.read(), "-CLUSTERDOWN The cluster is down");
-    until("the other master agrees", || says(&nodes[2], "nodes_fail:1") && says(&nodes[2], "nodes_pfail:0"));
-    assert!(says(&nodes[2], "state:fail"));
-    assert_eq!(wire.run("GET a"), "-CLUSTERDOWN The cluster is down");
-    assert_eq!(wire.run("SPUBLISH a m"), ":0");
-    assert_eq!(wire.run("CONFIG SET cluster-allow-reads-when-down yes"), "+OK");
-    assert_eq!(wire.run("EXISTS a"), ":0");
-    assert!(wire.run("SET a v").contains("only accepts read commands"));
-    assert_eq!(wire.run("CONFIG SET cluster-require-full-coverage no"), "+OK");
-    until("the other slots are served", || wire.run("SET a v") == "+OK");
-    nodes[1].kill();
-    until("a minority takes no writes", || wire.run("SET a v").starts_with("-CLUSTERDOWN"));
-    assert!(says(&nodes[2], "nodes_pfail:1"), "nobody confirms the second loss");
-}
-
-#[test]
 fn a_node_that_was_reset_keeps_the_epoch_and_is_seen_to_have_left() {
     let nodes = [start(&QUICK), start(&QUICK)];
     let () = nodes[0].run(&["CLUSTER", "SET-CONFIG-EPOCH", "7"]).unwrap();
@@ -93,4 +43,61 @@ fn a_node_that_was_reset_keeps_the_epoch_and_is_seen_to_have_left() {
     let letter = format!(r#"{{"from":"{}","digest":""}}"#, id(&nodes[0]));
     let refused = nodes[1].run::<String>(&["CLUSTER", "KV-EXCHANGE", "KNOWN", &letter]).unwrap_err();
     assert!(refused.to_string().contains("Unknown node"), "its new claims must not reach the old cluster");
+}
+
+mod exclusive {
+    use super::*;
+
+    #[test]
+    fn force_replaces_a_lost_master_only_if_most_masters_are_there() {
+        let mut nodes = cluster(&[]);
+        let () = nodes[0].run(&["SET", "b", "v"]).unwrap();
+        until("others learn the offset", || {
+            let offset =
+                format!(r#""master" "replication-offset" :{} "#, nodes[0].info("master_repl_offset"));
+            Wire::connect(&nodes[1]).run("CLUSTER SHARDS").contains(&offset)
+        });
+        until("the replica has the key", || nodes[3].run::<u8>(&["DBSIZE"]).unwrap() == 1);
+        nodes[0].kill();
+        nodes[1].kill();
+        until("both are missed", || says(&nodes[3], "nodes_fail:2") && says(&nodes[2], "nodes_fail:2"));
+        assert!(says(&nodes[2], "state:ok"));
+        assert_eq!(Wire::connect(&nodes[2]).run("SET a v"), "+OK", "the other slots are served");
+        let refused = Wire::connect(&nodes[3]).run("CLUSTER FAILOVER FORCE");
+        assert!(refused.contains("can reach only 1 of 3"), "{refused}");
+        nodes[1].restart();
+        until("it has taken over", || {
+            let _ = nodes[3].run::<()>(&["CLUSTER", "FAILOVER", "FORCE"]);
+            owners(&nodes[2]).get(&0) == Some(&nodes[3].port)
+        });
+        assert_eq!(Wire::connect(&nodes[3]).run("GET b"), "\"v\"");
+        let shards: Vec<redis::Value> = nodes[2].run(&["CLUSTER", "SHARDS"]).unwrap();
+        assert_eq!(shards.len(), 3, "the old master stays in its shard");
+    }
+
+    #[test]
+    fn a_strict_node_serves_no_keys_while_the_cluster_is_down() {
+        let mut nodes = cluster(&["--kv-cluster-strict", "yes"]);
+        let (mut wire, mut waiter) = (Wire::connect(&nodes[2]), Wire::connect(&nodes[2]));
+        wire.send(&["EVAL", "#!lua\nreturn redis.call('GET', 'd')", "1", "a"]);
+        assert!(wire.read().contains("do not hash to the same slot"));
+        waiter.send(&["BLPOP", "a", "0"]);
+        until("it waits", || nodes[2].info("blocked_clients") == "1");
+        nodes[0].kill();
+        assert_eq!(waiter.read(), "-CLUSTERDOWN The cluster is down");
+        until("the other master agrees", || {
+            says(&nodes[2], "nodes_fail:1") && says(&nodes[2], "nodes_pfail:0")
+        });
+        assert!(says(&nodes[2], "state:fail"));
+        assert_eq!(wire.run("GET a"), "-CLUSTERDOWN The cluster is down");
+        assert_eq!(wire.run("SPUBLISH a m"), ":0");
+        assert_eq!(wire.run("CONFIG SET cluster-allow-reads-when-down yes"), "+OK");
+        assert_eq!(wire.run("EXISTS a"), ":0");
+        assert!(wire.run("SET a v").contains("only accepts read commands"));
+        assert_eq!(wire.run("CONFIG SET cluster-require-full-coverage no"), "+OK");
+        until("the other slots are served", || wire.run("SET a v") == "+OK");
+        nodes[1].kill();
+        until("a minority takes no writes", || wire.run("SET a v").starts_with("-CLUSTERDOWN"));
+        assert!(says(&nodes[2], "nodes_pfail:1"), "nobody confirms the second loss");
+    }
 }

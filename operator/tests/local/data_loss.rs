@@ -140,42 +140,6 @@ fn every_total_loss_is_reported(replicas: usize, rounds: u64) {
     }
 }
 
-#[test]
-fn every_total_loss_of_two_nodes_is_reported() {
-    every_total_loss_is_reported(1, short_or_long(4, 52));
-}
-
-#[test]
-fn every_total_loss_of_three_nodes_is_reported() {
-    every_total_loss_is_reported(2, short_or_long(2, 48));
-}
-
-#[test]
-fn failovers_that_lose_nothing_report_no_loss() {
-    let (mut cluster, mut restarted) = (start(2, ""), Vec::new());
-    for round in 1..=short_or_long(2, 100) {
-        write(&cluster, round, 2);
-        let (name, nodes) = (master(&cluster.wait_ready(), 0), Node::all(&cluster, 2));
-        let old = nodes.iter().find(|node| node.name == name).unwrap();
-        if round % 2 == 0 {
-            cluster.kill_up();
-            old.kill();
-            restarted.push(old.restart());
-            until_nodes_elect(&nodes);
-            cluster.up();
-        } else {
-            old.kill();
-        }
-        eventually("the failover is reported", || (warnings(&cluster, "FailedOver") >= round).then_some(()));
-        cluster.wait_restarted(&name, old.pid);
-        assert_eq!(keys(&cluster), round);
-        let receipt = &cluster.receipts()[0];
-        assert!(receipt["lost"] == "Unknown" || receipt["lost"] == "None", "{receipt:#}");
-    }
-    assert_eq!(warnings(&cluster, "Data"), 0);
-    assert_eq!(record(&cluster.wait_ready())["losses"], Value::Null);
-}
-
 /// Restarts the only node using `restart`, and returns the loss counts once the operator has checked the
 /// restart.
 fn restart_from_disk(cluster: &mut Cluster, restart: impl FnOnce(&mut Cluster)) -> Value {
@@ -236,29 +200,71 @@ fn a_restart_from_an_outdated_snapshot_is_a_partial_loss() {
     assert_eq!(cluster.receipts()[0]["lost"], "Discarded");
 }
 
-#[test]
-fn every_failover_gets_a_receipt_even_if_the_operator_missed_several() {
-    let (mut cluster, mut restarted) = (start(2, ""), Vec::new());
-    write(&cluster, 0, 2);
-    let nodes = Node::all(&cluster, 2);
-    cluster.kill_up();
-    let is_replicated_master = |node: &&Node| {
-        try_connect(node.port).is_some_and(|mut connection| {
-            redis::pipe().incr(1, 1).ignore().cmd("WAIT").arg(2).arg(1000).query(&mut connection).ok()
-                == Some((2,))
-        })
-    };
-    let mut killed = Vec::new();
-    for _ in 0..2 {
-        let old = eventually("a master with both replicas", || nodes.iter().find(is_replicated_master));
-        old.kill();
-        until_nodes_elect(&nodes);
-        restarted.push(old.restart());
-        killed.insert(0, old.name.clone());
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_total_loss_of_two_nodes_is_reported() {
+        every_total_loss_is_reported(1, short_or_long(4, 52));
     }
-    cluster.up();
-    eventually("a receipt for each failover", || {
-        let receipts = cluster.receipts();
-        receipts.as_array()?.iter().map(|receipt| &receipt["from"]).eq(&killed).then_some(())
-    });
+
+    #[test]
+    fn every_total_loss_of_three_nodes_is_reported() {
+        every_total_loss_is_reported(2, short_or_long(2, 48));
+    }
+
+    #[test]
+    fn failovers_that_lose_nothing_report_no_loss() {
+        let (mut cluster, mut restarted) = (start(2, ""), Vec::new());
+        for round in 1..=short_or_long(2, 100) {
+            write(&cluster, round, 2);
+            let (name, nodes) = (master(&cluster.wait_ready(), 0), Node::all(&cluster, 2));
+            let old = nodes.iter().find(|node| node.name == name).unwrap();
+            if round % 2 == 0 {
+                cluster.kill_up();
+                old.kill();
+                restarted.push(old.restart());
+                until_nodes_elect(&nodes);
+                cluster.up();
+            } else {
+                old.kill();
+            }
+            eventually("the failover is reported", || {
+                (warnings(&cluster, "FailedOver") >= round).then_some(())
+            });
+            cluster.wait_restarted(&name, old.pid);
+            assert_eq!(keys(&cluster), round);
+            let receipt = &cluster.receipts()[0];
+            assert!(receipt["lost"] == "Unknown" || receipt["lost"] == "None", "{receipt:#}");
+        }
+        assert_eq!(warnings(&cluster, "Data"), 0);
+        assert_eq!(record(&cluster.wait_ready())["losses"], Value::Null);
+    }
+
+    #[test]
+    fn every_failover_gets_a_receipt_even_if_the_operator_missed_several() {
+        let (mut cluster, mut restarted) = (start(2, ""), Vec::new());
+        write(&cluster, 0, 2);
+        let nodes = Node::all(&cluster, 2);
+        cluster.kill_up();
+        let is_replicated_master = |node: &&Node| {
+            try_connect(node.port).is_some_and(|mut connection| {
+                redis::pipe().incr(1, 1).ignore().cmd("WAIT").arg(2).arg(1000).query(&mut connection).ok()
+                    == Some((2,))
+            })
+        };
+        let mut killed = Vec::new();
+        for _ in 0..2 {
+            let old = eventually("a master with both replicas", || nodes.iter().find(is_replicated_master));
+            old.kill();
+            until_nodes_elect(&nodes);
+            restarted.push(old.restart());
+            killed.insert(0, old.name.clone());
+        }
+        cluster.up();
+        eventually("a receipt for each failover", || {
+            let receipts = cluster.receipts();
+            receipts.as_array()?.iter().map(|receipt| &receipt["from"]).eq(&killed).then_some(())
+        });
+    }
 }

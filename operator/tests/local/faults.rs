@@ -91,88 +91,6 @@ fn a_killed_master_is_replaced_and_returns_as_a_replica() {
 }
 
 #[test]
-fn a_master_that_is_told_to_stop_switches_over_and_loses_nothing() {
-    let cluster = Cluster::ready(PATIENT_PAIR);
-    for _ in 0..2 {
-        let old = master(&cluster.status().unwrap(), 0);
-        let pid = cluster.pid(&old);
-        let (gap, acknowledged, found) = change_of_master(&cluster, &old, || signal(pid, "TERM"));
-        println!("no acknowledged write for {gap:?} during a switchover");
-        assert!(found >= acknowledged, "{acknowledged} acknowledged, {found} found");
-        cluster.wait_restarted(&old, pid);
-        let receipt = &cluster.receipts()[0];
-        assert_eq!((&receipt["kind"], &receipt["lost"]), (&json!("Planned"), &json!("None")), "{receipt:#}");
-    }
-}
-
-#[test]
-fn an_election_without_an_operator_leaves_a_receipt_and_older_ones_stay() {
-    let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 2, failover: {downAfter: 5s}}");
-    let first = master(&cluster.status().unwrap(), 0);
-    signal(cluster.pid(&first), "KILL");
-    let status = cluster.wait_for("another master", |status| master(status, 0) != first);
-    let second = master(&status, 0);
-    let others: Vec<_> =
-        ["shop-0-0", "shop-0-1", "shop-0-2"].into_iter().filter(|name| *name != second).collect();
-    let ports: Vec<_> = others.iter().map(|name| cluster.port(name)).collect();
-    let pid = cluster.pid(&second);
-    cluster.kill_up();
-    signal(pid, "KILL");
-    let writes = |port: u16| connect(port).set::<_, _, ()>("key", "value").is_ok();
-    eventually("the nodes have elected one", || ports.iter().any(|port| writes(*port)).then_some(()));
-    cluster.up();
-    let status = cluster.wait_for("yet another master", |status| master(status, 0) != second);
-    let receipts = cluster.receipts();
-    let told = |index: usize| [&receipts[index]["from"], &receipts[index]["to"], &receipts[index]["by"]];
-    assert_eq!(told(0), [&json!(second), &json!(master(&status, 0)), &json!("Nodes")], "{receipts:#}");
-    assert!(others.iter().any(|name| receipts[0]["node"] == **name), "{receipts:#}");
-    assert_eq!(receipts[0]["candidates"].as_array().map(Vec::len), Some(2), "{receipts:#}");
-    assert_eq!(told(1), [&json!(first), &json!(second), &json!("Operator")], "{receipts:#}");
-}
-
-#[test]
-fn a_frozen_master_is_replaced_and_demoted_when_it_thaws() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, failover: {downAfter: 5s}}");
-    let old = master(&cluster.status().unwrap(), 0);
-    let pid = cluster.pid(&old);
-    signal(pid, "STOP");
-    eventually("another master", || (master(&cluster.status()?, 0) != old).then_some(()));
-    signal(pid, "CONT");
-    cluster.wait_for("all ready again", |status| master(status, 0) != old);
-    assert_eq!(cluster.pid(&old), pid);
-}
-
-#[test]
-fn nodes_outlive_a_killed_up_and_are_taken_over() {
-    let mut cluster = Cluster::ready(PATIENT_PAIR);
-    let (first, second) = (cluster.pid("shop-0-0"), cluster.pid("shop-0-1"));
-    let _: () = cluster.connect(&master(&cluster.status().unwrap(), 0)).set("key", "value").unwrap();
-    cluster.kill_up();
-    // Simulate `up` being killed between starting a node and recording its process.
-    std::fs::remove_file(cluster.dir().join("nodes/shop-0-1/process.json")).unwrap();
-    cluster.up();
-    let status = cluster.wait_ready();
-    assert_eq!((cluster.pid("shop-0-0"), cluster.pid("shop-0-1")), (first, second));
-
-    // An adopted node is restarted when it dies, even though it is not a child process.
-    let old = master(&status, 0);
-    let pid = cluster.pid(&old);
-    signal(pid, "KILL");
-    let status = cluster.wait_for("another master", |status| master(status, 0) != old);
-    let value: String = cluster.connect(&master(&status, 0)).get("key").unwrap();
-    assert_eq!(value, "value");
-
-    // A node that dies while unsupervised is restarted by the next `up`.
-    cluster.kill_up();
-    let old = master(&status, 0);
-    signal(cluster.pid(&old), "KILL");
-    cluster.up();
-    let status = cluster.wait_for("another master again", |status| master(status, 0) != old);
-    let value: String = cluster.connect(&master(&status, 0)).get("key").unwrap();
-    assert_eq!(value, "value");
-}
-
-#[test]
 fn a_node_that_was_told_to_leave_goes_also_if_up_is_killed_meanwhile() {
     let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 2, failover: {downAfter: 15s}}");
     let pid = cluster.pid("shop-0-2");
@@ -220,21 +138,111 @@ fn files_that_are_lost_are_told_or_written_again() {
     cluster.wait_ready();
 }
 
-#[test]
-fn why_a_node_does_not_start_is_told_until_it_does() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, storage: {volume: {size: 1Gi}}}");
-    let node = "shop-0-1";
-    let state = cluster.dir().join("nodes").join(node).join("data/node.json");
-    let sound = std::fs::read(&state).unwrap();
-    std::fs::write(&state, "{").unwrap();
-    signal(cluster.pid(node), "KILL");
-    let told = eventually("the reason", || {
-        let conditions = cluster.status()?["cluster"]["status"]["conditions"].clone();
-        let degraded = conditions.as_array()?.iter().find(|one| one["type"] == "Degraded")?.clone();
-        let message = degraded["message"].as_str()?.to_owned();
-        message.contains("keeps crashing").then_some(message)
-    });
-    assert!(told.contains("exited with code 1: ") && told.contains("node.json"), "{told}");
-    std::fs::write(&state, sound).unwrap();
-    cluster.wait_for("all ready", |status| status["cluster"]["status"]["ready"] == "2/2");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_master_that_is_told_to_stop_switches_over_and_loses_nothing() {
+        let cluster = Cluster::ready(PATIENT_PAIR);
+        for _ in 0..2 {
+            let old = master(&cluster.status().unwrap(), 0);
+            let pid = cluster.pid(&old);
+            let (gap, acknowledged, found) = change_of_master(&cluster, &old, || signal(pid, "TERM"));
+            println!("no acknowledged write for {gap:?} during a switchover");
+            assert!(found >= acknowledged, "{acknowledged} acknowledged, {found} found");
+            cluster.wait_restarted(&old, pid);
+            let receipt = &cluster.receipts()[0];
+            assert_eq!(
+                (&receipt["kind"], &receipt["lost"]),
+                (&json!("Planned"), &json!("None")),
+                "{receipt:#}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_election_without_an_operator_leaves_a_receipt_and_older_ones_stay() {
+        let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 2, failover: {downAfter: 5s}}");
+        let first = master(&cluster.status().unwrap(), 0);
+        signal(cluster.pid(&first), "KILL");
+        let status = cluster.wait_for("another master", |status| master(status, 0) != first);
+        let second = master(&status, 0);
+        let others: Vec<_> =
+            ["shop-0-0", "shop-0-1", "shop-0-2"].into_iter().filter(|name| *name != second).collect();
+        let ports: Vec<_> = others.iter().map(|name| cluster.port(name)).collect();
+        let pid = cluster.pid(&second);
+        cluster.kill_up();
+        signal(pid, "KILL");
+        let writes = |port: u16| connect(port).set::<_, _, ()>("key", "value").is_ok();
+        eventually("the nodes have elected one", || ports.iter().any(|port| writes(*port)).then_some(()));
+        cluster.up();
+        let status = cluster.wait_for("yet another master", |status| master(status, 0) != second);
+        let receipts = cluster.receipts();
+        let told = |index: usize| [&receipts[index]["from"], &receipts[index]["to"], &receipts[index]["by"]];
+        assert_eq!(told(0), [&json!(second), &json!(master(&status, 0)), &json!("Nodes")], "{receipts:#}");
+        assert!(others.iter().any(|name| receipts[0]["node"] == **name), "{receipts:#}");
+        assert_eq!(receipts[0]["candidates"].as_array().map(Vec::len), Some(2), "{receipts:#}");
+        assert_eq!(told(1), [&json!(first), &json!(second), &json!("Operator")], "{receipts:#}");
+    }
+
+    #[test]
+    fn a_frozen_master_is_replaced_and_demoted_when_it_thaws() {
+        let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, failover: {downAfter: 5s}}");
+        let old = master(&cluster.status().unwrap(), 0);
+        let pid = cluster.pid(&old);
+        signal(pid, "STOP");
+        eventually("another master", || (master(&cluster.status()?, 0) != old).then_some(()));
+        signal(pid, "CONT");
+        cluster.wait_for("all ready again", |status| master(status, 0) != old);
+        assert_eq!(cluster.pid(&old), pid);
+    }
+
+    #[test]
+    fn nodes_outlive_a_killed_up_and_are_taken_over() {
+        let mut cluster = Cluster::ready(PATIENT_PAIR);
+        let (first, second) = (cluster.pid("shop-0-0"), cluster.pid("shop-0-1"));
+        let _: () = cluster.connect(&master(&cluster.status().unwrap(), 0)).set("key", "value").unwrap();
+        cluster.kill_up();
+        // Simulate `up` being killed between starting a node and recording its process.
+        std::fs::remove_file(cluster.dir().join("nodes/shop-0-1/process.json")).unwrap();
+        cluster.up();
+        let status = cluster.wait_ready();
+        assert_eq!((cluster.pid("shop-0-0"), cluster.pid("shop-0-1")), (first, second));
+
+        // An adopted node is restarted when it dies, even though it is not a child process.
+        let old = master(&status, 0);
+        let pid = cluster.pid(&old);
+        signal(pid, "KILL");
+        let status = cluster.wait_for("another master", |status| master(status, 0) != old);
+        let value: String = cluster.connect(&master(&status, 0)).get("key").unwrap();
+        assert_eq!(value, "value");
+
+        // A node that dies while unsupervised is restarted by the next `up`.
+        cluster.kill_up();
+        let old = master(&status, 0);
+        signal(cluster.pid(&old), "KILL");
+        cluster.up();
+        let status = cluster.wait_for("another master again", |status| master(status, 0) != old);
+        let value: String = cluster.connect(&master(&status, 0)).get("key").unwrap();
+        assert_eq!(value, "value");
+    }
+
+    #[test]
+    fn why_a_node_does_not_start_is_told_until_it_does() {
+        let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, storage: {volume: {size: 1Gi}}}");
+        let node = "shop-0-1";
+        let state = cluster.dir().join("nodes").join(node).join("data/node.json");
+        let sound = std::fs::read(&state).unwrap();
+        std::fs::write(&state, "{").unwrap();
+        signal(cluster.pid(node), "KILL");
+        let told = eventually("the reason", || {
+            let conditions = cluster.status()?["cluster"]["status"]["conditions"].clone();
+            let degraded = conditions.as_array()?.iter().find(|one| one["type"] == "Degraded")?.clone();
+            let message = degraded["message"].as_str()?.to_owned();
+            message.contains("keeps crashing").then_some(message)
+        });
+        assert!(told.contains("exited with code 1: ") && told.contains("node.json"), "{told}");
+        std::fs::write(&state, sound).unwrap();
+        cluster.wait_for("all ready", |status| status["cluster"]["status"]["ready"] == "2/2");
+    }
 }

@@ -59,86 +59,6 @@ fn groups_hold_from_the_creation_on_and_through_a_restart() {
     assert_eq!(cluster.said().matches("KeyGroupsInForce").count(), 0, "nothing has changed");
 }
 
-#[test]
-fn one_shard_with_data_and_clients_gets_groups_and_a_second_shard_in_one_edit() {
-    let cluster = Cluster::ready(
-        "{shards: 1, replicasPerShard: 1, rebalance: {batchSlots: 8192}, failover: {downAfter: 30s}}",
-    );
-    let mut client = proxy(&cluster);
-    (0..500).for_each(|job| enqueue(&mut client, job).unwrap());
-    (0..100).for_each(|n| cmd("SET").arg(format!("other:{n}")).arg(n).exec(&mut client).unwrap());
-    let is_done = AtomicBool::new(false);
-    let jobs = std::thread::scope(|scope| {
-        let writer = scope.spawn(|| {
-            let jobs = (500..50_000).take_while(|_| !is_done.load(Relaxed));
-            jobs.inspect(|job| enqueue(&mut client, *job).unwrap()).last().map_or(500, |job| job + 1)
-        });
-        let spec = format!(
-            "{{shards: 2, replicasPerShard: 1, rebalance: {{batchSlots: 8192}}, failover: {{downAfter: 30s}}, {GROUPS}}}"
-        );
-        assert!(cluster.apply(&spec).status.success());
-        cluster.wait_for("two shards", |status| status["cluster"]["status"]["masters"] == "2/2");
-        is_done.store(true, Relaxed);
-        writer.join().unwrap()
-    });
-    assert!(cluster.said().contains("KeyGroupsInForce"));
-    assert_eq!(cmd("LLEN").arg("rq:queue").query(&mut client), Ok(jobs));
-    eventually("each key once", || (cmd("DBSIZE").query(&mut client) == Ok(jobs + 102)).then_some(()));
-    let shard = usize::from(key_slot(b"rq:") >= 8192);
-    for ordinal in 0..2 {
-        eventually("all in one slot", || {
-            (in_slot(&cluster, &format!("shop-{shard}-{ordinal}")) == jobs + 2).then_some(())
-        });
-    }
-    let other: u32 =
-        cmd("DBSIZE").query(&mut cluster.connect(&master(&cluster.wait_ready(), 1 - shard))).unwrap();
-    assert!((1..100).contains(&other), "{other} other keys");
-}
-
-#[test]
-fn several_shards_migrate_the_keys_that_a_change_affects() {
-    let spec = |groups: &str| format!("{{shards: 2, replicasPerShard: 0, {groups}}}");
-    let cluster = Cluster::ready(&spec("keyGroups: []"));
-    let mut client = proxy(&cluster);
-    let keys = (0..40).map(|n| format!("rq:{n}"));
-    let (staying, in_the_way): (Vec<_>, Vec<_>) =
-        keys.partition(|key| (key_slot(key.as_bytes()) < 8192) == (key_slot(b"rq:") < 8192));
-    staying.iter().chain(&in_the_way).for_each(|key| cmd("SET").arg(key).arg(1).exec(&mut client).unwrap());
-    assert_eq!(enqueue(&mut client, 0).map_err(drop), Err(()));
-
-    cluster.apply(&spec(GROUPS));
-    for _ in (0..100_000).take_while(|_| !cluster.said().contains("KeyGroupsInForce")) {
-        assert_eq!(cmd("EXISTS").arg(&staying).arg(&in_the_way).query(&mut client), Ok(40));
-    }
-    assert!(cluster.said().contains(&format!("migrates {} keys", in_the_way.len())), "{}", cluster.said());
-    eventually("the proxy knows the groups", || {
-        cmd("RENAME").arg(&staying[0]).arg(&in_the_way[0]).exec(&mut client).ok()
-    });
-    assert_eq!(cmd("DEL").arg(&in_the_way).query(&mut client), Ok(in_the_way.len()));
-
-    // Without keys to migrate, the change takes a single step.
-    cluster.wait_ready();
-    let mut watcher = connect(cluster.base_port + 4500);
-    cmd("WATCH").arg(&staying[1]).exec(&mut watcher).unwrap();
-    cluster.apply(&spec("keyGroups: []"));
-    // The key group change may delay a whole request, or the first or last part of a split request. Cover all
-    // three cases. Each request spans several slots after the change.
-    let grouped = [&in_the_way[1], &staying[1]];
-    let mut reads = pipe();
-    reads.cmd("EXISTS").arg(&grouped).cmd("MGET").arg(&grouped).arg("a").cmd("MGET").arg("a").arg(&grouped);
-    let is_removed = || cluster.said().contains("is in effect: []");
-    for _ in (0..100_000).take_while(|_| !is_removed()) {
-        assert_eq!(reads.query(&mut client), Ok((1, vec![None, Some(1), None], vec![None, None, Some(1)])));
-    }
-    eventually("no groups at the proxy", || {
-        let error = cmd("RENAME").arg(&in_the_way[..2]).exec(&mut client).unwrap_err();
-        (is_removed() && error.to_string().contains("the proxy cannot")).then_some(())
-    });
-    assert_eq!(cmd("EXISTS").arg(&staying).query(&mut client), Ok(staying.len() - 1));
-    assert_eq!(pipe().atomic().incr(&staying[1], 1).query(&mut watcher), Ok(None::<(u32,)>));
-    assert_eq!(pipe().atomic().incr(&staying[1], 1).query(&mut watcher), Ok((2,)));
-}
-
 /// A standalone server that is stopped when the test ends.
 struct Source(Child, #[expect(dead_code, reason = "its folder lasts as long as it does")] tempfile::TempDir);
 
@@ -210,4 +130,106 @@ fn groups_apply_to_adopted_data() {
     await_keys(3);
     (1..20).for_each(|job| enqueue(&mut old, job).unwrap());
     await_keys(22);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn one_shard_with_data_and_clients_gets_groups_and_a_second_shard_in_one_edit() {
+        let cluster = Cluster::ready(
+            "{shards: 1, replicasPerShard: 1, rebalance: {batchSlots: 8192}, failover: {downAfter: 30s}}",
+        );
+        let mut client = proxy(&cluster);
+        (0..500).for_each(|job| enqueue(&mut client, job).unwrap());
+        (0..100).for_each(|n| cmd("SET").arg(format!("other:{n}")).arg(n).exec(&mut client).unwrap());
+        let is_done = AtomicBool::new(false);
+        let jobs = std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                let jobs = (500..50_000).take_while(|_| !is_done.load(Relaxed));
+                jobs.inspect(|job| enqueue(&mut client, *job).unwrap()).last().map_or(500, |job| job + 1)
+            });
+            let spec = format!(
+                "{{shards: 2, replicasPerShard: 1, rebalance: {{batchSlots: 8192}}, failover: {{downAfter: 30s}}, {GROUPS}}}"
+            );
+            assert!(cluster.apply(&spec).status.success());
+            cluster.wait_for("two shards", |status| status["cluster"]["status"]["masters"] == "2/2");
+            is_done.store(true, Relaxed);
+            writer.join().unwrap()
+        });
+        assert!(cluster.said().contains("KeyGroupsInForce"));
+        assert_eq!(cmd("LLEN").arg("rq:queue").query(&mut client), Ok(jobs));
+        eventually("each key once", || (cmd("DBSIZE").query(&mut client) == Ok(jobs + 102)).then_some(()));
+        let shard = usize::from(key_slot(b"rq:") >= 8192);
+        for ordinal in 0..2 {
+            eventually("all in one slot", || {
+                (in_slot(&cluster, &format!("shop-{shard}-{ordinal}")) == jobs + 2).then_some(())
+            });
+        }
+        let other: u32 =
+            cmd("DBSIZE").query(&mut cluster.connect(&master(&cluster.wait_ready(), 1 - shard))).unwrap();
+        assert!((1..100).contains(&other), "{other} other keys");
+    }
+
+    #[test]
+    fn several_shards_migrate_the_keys_that_a_change_affects() {
+        let spec = |groups: &str| format!("{{shards: 2, replicasPerShard: 0, {groups}}}");
+        let cluster = Cluster::ready(&spec("keyGroups: []"));
+        let mut client = proxy(&cluster);
+        let keys = (0..40).map(|n| format!("rq:{n}"));
+        let (staying, in_the_way): (Vec<_>, Vec<_>) =
+            keys.partition(|key| (key_slot(key.as_bytes()) < 8192) == (key_slot(b"rq:") < 8192));
+        staying
+            .iter()
+            .chain(&in_the_way)
+            .for_each(|key| cmd("SET").arg(key).arg(1).exec(&mut client).unwrap());
+        assert_eq!(enqueue(&mut client, 0).map_err(drop), Err(()));
+
+        cluster.apply(&spec(GROUPS));
+        for _ in (0..100_000).take_while(|_| !cluster.said().contains("KeyGroupsInForce")) {
+            assert_eq!(cmd("EXISTS").arg(&staying).arg(&in_the_way).query(&mut client), Ok(40));
+        }
+        assert!(
+            cluster.said().contains(&format!("migrates {} keys", in_the_way.len())),
+            "{}",
+            cluster.said()
+        );
+        eventually("the proxy knows the groups", || {
+            cmd("RENAME").arg(&staying[0]).arg(&in_the_way[0]).exec(&mut client).ok()
+        });
+        assert_eq!(cmd("DEL").arg(&in_the_way).query(&mut client), Ok(in_the_way.len()));
+
+        // Without keys to migrate, the change takes a single step.
+        cluster.wait_ready();
+        let mut watcher = connect(cluster.base_port + 4500);
+        cmd("WATCH").arg(&staying[1]).exec(&mut watcher).unwrap();
+        cluster.apply(&spec("keyGroups: []"));
+        // The key group change may delay a whole request, or the first or last part of a split request. Cover all
+        // three cases. Each request spans several slots after the change.
+        let grouped = [&in_the_way[1], &staying[1]];
+        let mut reads = pipe();
+        reads
+            .cmd("EXISTS")
+            .arg(&grouped)
+            .cmd("MGET")
+            .arg(&grouped)
+            .arg("a")
+            .cmd("MGET")
+            .arg("a")
+            .arg(&grouped);
+        let is_removed = || cluster.said().contains("is in effect: []");
+        for _ in (0..100_000).take_while(|_| !is_removed()) {
+            assert_eq!(
+                reads.query(&mut client),
+                Ok((1, vec![None, Some(1), None], vec![None, None, Some(1)]))
+            );
+        }
+        eventually("no groups at the proxy", || {
+            let error = cmd("RENAME").arg(&in_the_way[..2]).exec(&mut client).unwrap_err();
+            (is_removed() && error.to_string().contains("the proxy cannot")).then_some(())
+        });
+        assert_eq!(cmd("EXISTS").arg(&staying).query(&mut client), Ok(staying.len() - 1));
+        assert_eq!(pipe().atomic().incr(&staying[1], 1).query(&mut watcher), Ok(None::<(u32,)>));
+        assert_eq!(pipe().atomic().incr(&staying[1], 1).query(&mut watcher), Ok((2,)));
+    }
 }

@@ -77,11 +77,15 @@ fn an_edit_is_applied_unless_it_is_invalid_or_outdated() {
     expect(&cluster.run(&["apply", "-f", cluster.file().to_str().unwrap()]), true, "unchanged");
 }
 
-#[test]
-fn scale_waits_until_the_slots_have_migrated() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
-    expect(&cluster.run(&["scale", "--shards", "2", "--wait"]), true, "shop is ready");
-    expect(&cluster.run(&["slots"]), true, "8192-16383");
-    expect(&cluster.apply("{shards: 2, replicasPerShard: 0, state: Paused}"), true, "configured");
-    expect(&cluster.run(&["scale", "--shards", "3", "--wait"]), false, "Paused");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn scale_waits_until_the_slots_have_migrated() {
+        let cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
+        expect(&cluster.run(&["scale", "--shards", "2", "--wait"]), true, "shop is ready");
+        expect(&cluster.run(&["slots"]), true, "8192-16383");
+        expect(&cluster.apply("{shards: 2, replicasPerShard: 0, state: Paused}"), true, "configured");
+        expect(&cluster.run(&["scale", "--shards", "3", "--wait"]), false, "Paused");
+    }
 }

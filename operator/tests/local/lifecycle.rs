@@ -53,21 +53,6 @@ fn a_second_up_changes_what_the_first_looks_after() {
 }
 
 #[test]
-fn a_spec_that_is_applied_while_up_starts_is_carried_out() {
-    let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
-    for millis in 0..24 {
-        cluster.kill_up();
-        cluster.up();
-        // Vary the delay so that `up` may or may not have read the previous spec yet.
-        std::thread::sleep(Duration::from_millis(millis));
-        let applied =
-            cluster.apply(&format!("{{shards: 1, replicasPerShard: 0, config: {{timeout: {millis}}}}}"));
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
-        cluster.wait_ready();
-    }
-}
-
-#[test]
 fn a_port_in_use_is_named() {
     let cluster = Cluster::new();
     cluster.write("{shards: 1, replicasPerShard: 1}");
@@ -311,18 +296,41 @@ fn of_two_that_go_to_the_background_at_once_one_is_told_of_the_other() {
     assert!(log.contains("shop is ready"), "{log}");
 }
 
-#[test]
-fn clients_that_are_paused_for_long_are_told() {
-    let cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
-    let client = |args: &[&str]| {
-        redis::cmd("CLIENT").arg(args).query::<()>(&mut cluster.connect("shop-0-0")).unwrap();
-    };
-    client(&["PAUSE", "9999999", "WRITE"]);
-    eventually("it is not ready", || {
-        let conditions = cluster.status()?["cluster"]["status"]["conditions"].clone();
-        let ready = conditions.as_array()?.iter().find(|one| one["type"] == "Ready")?.clone();
-        (ready["reason"] == "ClientsPaused" && ready["status"] == "False").then_some(())
-    });
-    client(&["UNPAUSE"]);
-    cluster.wait_ready();
+mod slow {
+    use super::*;
+
+    #[test]
+    fn clients_that_are_paused_for_long_are_told() {
+        let cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
+        let client = |args: &[&str]| {
+            redis::cmd("CLIENT").arg(args).query::<()>(&mut cluster.connect("shop-0-0")).unwrap();
+        };
+        client(&["PAUSE", "9999999", "WRITE"]);
+        eventually("it is not ready", || {
+            let conditions = cluster.status()?["cluster"]["status"]["conditions"].clone();
+            let ready = conditions.as_array()?.iter().find(|one| one["type"] == "Ready")?.clone();
+            (ready["reason"] == "ClientsPaused" && ready["status"] == "False").then_some(())
+        });
+        client(&["UNPAUSE"]);
+        cluster.wait_ready();
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_spec_that_is_applied_while_up_starts_is_carried_out() {
+        let mut cluster = Cluster::ready("{shards: 1, replicasPerShard: 0}");
+        for millis in 0..24 {
+            cluster.kill_up();
+            cluster.up();
+            // Vary the delay so that `up` may or may not have read the previous spec yet.
+            std::thread::sleep(Duration::from_millis(millis));
+            let applied =
+                cluster.apply(&format!("{{shards: 1, replicasPerShard: 0, config: {{timeout: {millis}}}}}"));
+            assert!(applied.status.success(), "{}", text(&applied.stderr));
+            cluster.wait_ready();
+        }
+    }
 }

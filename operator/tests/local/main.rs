@@ -9,8 +9,6 @@
 
 mod auth;
 mod backup;
-mod busy;
-mod capacity;
 mod chores;
 mod data_loss;
 mod faults;
@@ -18,15 +16,9 @@ mod groups;
 mod harness;
 mod input;
 mod lifecycle;
+mod long;
 #[cfg(feature = "kubernetes")]
 mod messages;
-mod policy;
 mod proxy;
-mod restore;
-mod restore_limits;
-mod sizing;
-mod state;
-mod tiering;
-mod usage;
+mod slow;
 mod users;
-mod volumes;

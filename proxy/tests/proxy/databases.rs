@@ -1,5 +1,5 @@
 //! A request must never run in a database other than the one its client selected. See
-//! `e2e/tests/clusters/databases.rs` for multi-shard tests.
+//! `e2e/tests/clusters/long/databases.rs` for multi-shard tests.
 
 use kv_core::slot::key_slot;
 use kv_testkit::until;
@@ -32,32 +32,37 @@ fn a_user_without_the_right_to_select_is_served_on_as_by_a_single_server() {
     assert!(replies.starts_with("OK, -NOPERM ") && replies.ends_with(", 1"), "{replies}");
 }
 
-#[test]
-fn a_flush_reaches_a_shard_that_gets_slots_meanwhile_and_no_other_shard_twice() {
-    let (cluster, new) = (Server::cluster(2), Server::start("--cluster-enabled yes"));
-    cluster[1].meet(&new);
-    let proxy = Proxy::start(&cluster[0], "maxWait: 60s");
-    let (kept, moved) = (key_of(0, 2), key_of(1, 2));
-    let (mut flushing, mut first, mut source) = (proxy.client(), cluster[0].client(), cluster[1].client());
-    first.expect(&format!("SET {kept} old"), "OK");
-    source.expect("CLIENT PAUSE 60000 WRITE", "OK");
-    flushing.send("FLUSHALL");
-    until("the first shard is flushed", || first.ask("DBSIZE") == "0");
-    cluster[1].until_info("blocked_clients:1");
-    first.expect(&format!("SET {kept} new"), "OK");
+mod slow {
+    use super::*;
 
-    let (slot, from, to) =
-        (key_slot(moved.as_bytes()), source.ask("CLUSTER MYID"), new.client().ask("CLUSTER MYID"));
-    let take = format!(
-        "CLUSTER SETSLOT {slot} IMPORTING {from}\nASKING\nSET {moved} old\nCLUSTER SETSLOT {slot} NODE {to}"
-    );
-    new.client().expect(&take, "OK, OK, OK, OK");
-    for server in &cluster {
-        until("all know the new shard", || server.client().ask("CLUSTER SLOTS").contains(&to));
+    #[test]
+    fn a_flush_reaches_a_shard_that_gets_slots_meanwhile_and_no_other_shard_twice() {
+        let (cluster, new) = (Server::cluster(2), Server::start("--cluster-enabled yes"));
+        cluster[1].meet(&new);
+        let proxy = Proxy::start(&cluster[0], "maxWait: 60s");
+        let (kept, moved) = (key_of(0, 2), key_of(1, 2));
+        let (mut flushing, mut first, mut source) =
+            (proxy.client(), cluster[0].client(), cluster[1].client());
+        first.expect(&format!("SET {kept} old"), "OK");
+        source.expect("CLIENT PAUSE 60000 WRITE", "OK");
+        flushing.send("FLUSHALL");
+        until("the first shard is flushed", || first.ask("DBSIZE") == "0");
+        cluster[1].until_info("blocked_clients:1");
+        first.expect(&format!("SET {kept} new"), "OK");
+
+        let (slot, from, to) =
+            (key_slot(moved.as_bytes()), source.ask("CLUSTER MYID"), new.client().ask("CLUSTER MYID"));
+        let take = format!(
+            "CLUSTER SETSLOT {slot} IMPORTING {from}\nASKING\nSET {moved} old\nCLUSTER SETSLOT {slot} NODE {to}"
+        );
+        new.client().expect(&take, "OK, OK, OK, OK");
+        for server in &cluster {
+            until("all know the new shard", || server.client().ask("CLUSTER SLOTS").contains(&to));
+        }
+        until("the proxy knows it", || proxy.metric("node_up", &[&format!(":{}\"", new.port)]).is_some());
+        proxy.client().expect(&format!("GET {moved}"), "old");
+        source.expect("CLIENT UNPAUSE", "OK");
+        assert_eq!(flushing.next(), "OK");
+        flushing.expect(&format!("MGET {kept} {moved}"), "[new nil]");
     }
-    until("the proxy knows it", || proxy.metric("node_up", &[&format!(":{}\"", new.port)]).is_some());
-    proxy.client().expect(&format!("GET {moved}"), "old");
-    source.expect("CLIENT UNPAUSE", "OK");
-    assert_eq!(flushing.next(), "OK");
-    flushing.expect(&format!("MGET {kept} {moved}"), "[new nil]");
 }

@@ -60,18 +60,6 @@ fn nothing_runs_if_any_command_is_refused() {
 }
 
 #[test]
-fn nothing_runs_while_a_shard_has_no_master() {
-    let mut cluster = Server::cluster(2);
-    let proxy = Proxy::start(&cluster[0], &format!("{SPLIT}\nmaxWait: 3s"));
-    let mut client = proxy.client();
-    client.expect("PING", "PONG");
-    cluster.pop();
-    let reply = exec(&mut client, &format!("INCR {}\nINCR {}", key_of(0, 2), key_of(1, 2)));
-    assert!(reply.contains("CLUSTERDOWN this request made no changes"), "{reply}");
-    cluster[0].client().expect("DBSIZE", "0");
-}
-
-#[test]
 fn split_can_be_limited_to_users() {
     let cluster = Server::cluster(2);
     for server in &cluster {
@@ -85,4 +73,20 @@ fn split_can_be_limited_to_users() {
     client.expect("AUTH jobs pw", "OK");
     assert_eq!(exec(&mut client, &both), "[1 1]");
     assert!(client.ask(&pop).starts_with('['));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn nothing_runs_while_a_shard_has_no_master() {
+        let mut cluster = Server::cluster(2);
+        let proxy = Proxy::start(&cluster[0], &format!("{SPLIT}\nmaxWait: 3s"));
+        let mut client = proxy.client();
+        client.expect("PING", "PONG");
+        cluster.pop();
+        let reply = exec(&mut client, &format!("INCR {}\nINCR {}", key_of(0, 2), key_of(1, 2)));
+        assert!(reply.contains("CLUSTERDOWN this request made no changes"), "{reply}");
+        cluster[0].client().expect("DBSIZE", "0");
+    }
 }

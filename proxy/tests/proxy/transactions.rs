@@ -39,18 +39,22 @@ fn a_watch_whose_link_was_lost_aborts_its_transaction() {
     client.expect("GET a\nMULTI\nSET a 1\nEXEC\nGET a", "nil, OK, QUEUED, nil, nil");
 }
 
-#[test]
-fn the_rights_of_a_user_fail_a_transaction_whole() {
-    let server = Server::start("");
-    server
-        .client()
-        .expect("ACL SETUSER few on >pw ~a* +@all\nACL SETUSER single on >pw ~* +@all -multi", "OK, OK");
-    let proxy = Proxy::start(&server, "");
-    let mut client = proxy.client();
-    client.expect_part(
-        "AUTH few pw\nMULTI\nSET a 1\nSET b 1\nEXEC",
-        "-EXECABORT Transaction discarded because of: NOPERM",
-    );
-    client.expect_part("AUTH single pw\nMULTI", "OK, -NOPERM");
-    client.expect("DBSIZE", "0");
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_rights_of_a_user_fail_a_transaction_whole() {
+        let server = Server::start("");
+        server
+            .client()
+            .expect("ACL SETUSER few on >pw ~a* +@all\nACL SETUSER single on >pw ~* +@all -multi", "OK, OK");
+        let proxy = Proxy::start(&server, "");
+        let mut client = proxy.client();
+        client.expect_part(
+            "AUTH few pw\nMULTI\nSET a 1\nSET b 1\nEXEC",
+            "-EXECABORT Transaction discarded because of: NOPERM",
+        );
+        client.expect_part("AUTH single pw\nMULTI", "OK, -NOPERM");
+        client.expect("DBSIZE", "0");
+    }
 }

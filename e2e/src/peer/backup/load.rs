@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{SlotSet, key_slot};
+use kv_types::slot::{SlotSet, key_slot};
 use redis::Connection;
 
 use super::each_shard;

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 use redis::Connection;
 use serde_json::json;
 

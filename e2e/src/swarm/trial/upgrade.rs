@@ -66,7 +66,7 @@ impl Trial<'_> {
             let port = self.main.endpoint.port(&node.name)?;
             let info: String =
                 eventually("INFO", async || client.ask(port, 0, &["INFO", "server"]).await).await?;
-            count += usize::from(!info.contains(&format!("kv_version:{}\r", kv_core::VERSION)));
+            count += usize::from(!info.contains(&format!("kv_version:{}\r", kv_types::VERSION)));
         }
         Ok(count)
     }

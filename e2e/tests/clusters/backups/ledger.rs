@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
-use kv_core::slot::key_slot;
 use kv_e2e::cluster::Result;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::ledger::route::{Access, Routes};
 use kv_e2e::scenario::SETTLE_WITHIN;
+use kv_types::slot::key_slot;
 use redis::aio::MultiplexedConnection;
 use tokio::task::JoinSet;
 

@@ -1,18 +1,15 @@
 //! Backup tests on local clusters. Every restore must match a state that the cluster actually had, despite
 //! cluster and object store failures.
 
-mod archive;
-mod disaster;
 mod ledger;
+pub mod long;
 mod model;
 mod moments;
 mod partial;
-mod rdb_files;
 mod restored;
-mod stores;
 mod verification;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use k8s_openapi::jiff::Timestamp;
 use kv_e2e::cluster::local::Local;

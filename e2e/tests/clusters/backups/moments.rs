@@ -216,15 +216,27 @@ async fn restores_follow_a_failover_and_a_move() -> Result<()> {
     restores_are_allowed("Async", Size { shards: 1, nodes: 2 }, &faults, 3).await.map(drop)
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_restores_under_async_have_no_discarded_write() -> Result<()> {
-    let discarded = restores_are_allowed("Async", Size { shards: 3, nodes: 2 }, &many_faults()?, 50).await?;
-    assert!(discarded > 0, "no failover has discarded a tail, so the test shows too little");
-    Ok(())
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_restores_under_quorum_have_each_acknowledged_write() -> Result<()> {
-    assert_eq!(restores_are_allowed("Quorum", Size { shards: 2, nodes: 3 }, &many_faults()?, 50).await?, 0);
-    Ok(())
+    mod exclusive {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn many_restores_under_async_have_no_discarded_write() -> Result<()> {
+            let discarded =
+                restores_are_allowed("Async", Size { shards: 3, nodes: 2 }, &many_faults()?, 50).await?;
+            assert!(discarded > 0, "no failover has discarded a tail, so the test shows too little");
+            Ok(())
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn many_restores_under_quorum_have_each_acknowledged_write() -> Result<()> {
+            assert_eq!(
+                restores_are_allowed("Quorum", Size { shards: 2, nodes: 3 }, &many_faults()?, 50).await?,
+                0
+            );
+            Ok(())
+        }
+    }
 }

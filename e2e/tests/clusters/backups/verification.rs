@@ -12,9 +12,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use super::archive::files;
 use super::restored::export;
 use super::{NAME, check, finish, kill_backup, now_ms, under_writes, until_some};
+use crate::backups::long::archive::files;
 
 async fn backup_names(local: &Local) -> Result<Vec<String>> {
     let listed = local.json("backups").await?;
@@ -31,21 +31,6 @@ async fn restorable(local: &Local, reason: &str) -> Result<()> {
         view.condition("Restorable").is_some_and(|one| one.status == "True" && one.reason == reason)
     };
     local.wait(&format!("Restorable with {reason}"), SETTLE_WITHIN, says).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_emptied_store_is_reported_and_gets_a_new_backup() -> Result<()> {
-    let store = Store::folder()?;
-    let (local, writers) = under_writes(&store, json!({})).await?;
-    let old = backup_names(&local).await?;
-    std::fs::rename(store.objects().join(NAME), store.objects().with_file_name("gone"))?;
-    until_some("a new backup", || files(&store.objects(), ".json").pop()).await;
-    until_some("the warning", || local.log().contains("ObjectMissing").then_some(())).await;
-    restorable(&local, "BackedUp").await?;
-    let ledger = finish(&local, writers).await?;
-    assert!(backup_names(&local).await?.iter().all(|name| !old.contains(name)));
-    check(&ledger, &export(&store, &[])?);
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,19 +52,6 @@ async fn a_drill_finds_silent_corruption_and_is_repeated_after_the_repair() -> R
     .await;
     restorable(&local, "DrillPassed").await?;
     assert_eq!(backup_names(&local).await?.len(), 2);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_that_outgrows_the_snapshots_starts_a_backup() -> Result<()> {
-    let store = Store::folder()?;
-    let (local, writers) = under_writes(&store, json!({})).await?;
-    writers.stop().await;
-    let mut client = redis::Client::open(format!("redis://{}", local.proxy().await?))?.get_connection()?;
-    for _ in 0..40 {
-        redis::cmd("SET").arg("large").arg(vec![b'x'; 1 << 20]).exec(&mut client)?;
-    }
-    until_some("a second backup", || (files(&store.objects(), ".json").len() == 2).then_some(())).await;
     Ok(())
 }
 
@@ -120,21 +92,54 @@ async fn a_terminating_archiver_continues_until_its_successor_takes_over() -> Re
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_kept_backup_outlives_retention_until_it_is_released_at_scale() -> Result<()> {
-    let store = Store::folder()?;
-    let (local, writers) = under_writes(&store, json!({"retention": "1m"})).await?;
-    let exists = |name: &str| !files(&store.objects(), &format!("/backups/{name}.json")).is_empty();
-    for arguments in [&["backup", "kept", "--keep"][..], &["backup", "expiring"], &["backup", "newest"]] {
-        local.cli(arguments).await?;
-        writers.write(200).await;
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_emptied_store_is_reported_and_gets_a_new_backup() -> Result<()> {
+        let store = Store::folder()?;
+        let (local, writers) = under_writes(&store, json!({})).await?;
+        let old = backup_names(&local).await?;
+        std::fs::rename(store.objects().join(NAME), store.objects().with_file_name("gone"))?;
+        until_some("a new backup", || files(&store.objects(), ".json").pop()).await;
+        until_some("the warning", || local.log().contains("ObjectMissing").then_some(())).await;
+        restorable(&local, "BackedUp").await?;
+        let ledger = finish(&local, writers).await?;
+        assert!(backup_names(&local).await?.iter().all(|name| !old.contains(name)));
+        check(&ledger, &export(&store, &[])?);
+        Ok(())
     }
-    until_some("the deletion of a later backup", || (!exists("expiring")).then_some(())).await;
-    let ledger = finish(&local, writers).await?;
-    assert_eq!(local.json("backups").await?["kept"], json!(["kept"]));
-    check(&ledger, &export(&store, &["--backup", "kept"])?);
-    local.cli(&["backups", "--release", "kept"]).await?;
-    until_some("the deletion of the released backup", || (!exists("kept")).then_some(())).await;
-    check(&ledger, &export(&store, &[])?);
-    Ok(())
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_log_that_outgrows_the_snapshots_starts_a_backup() -> Result<()> {
+        let store = Store::folder()?;
+        let (local, writers) = under_writes(&store, json!({})).await?;
+        writers.stop().await;
+        let mut client =
+            redis::Client::open(format!("redis://{}", local.proxy().await?))?.get_connection()?;
+        for _ in 0..40 {
+            redis::cmd("SET").arg("large").arg(vec![b'x'; 1 << 20]).exec(&mut client)?;
+        }
+        until_some("a second backup", || (files(&store.objects(), ".json").len() == 2).then_some(())).await;
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_kept_backup_outlives_retention_until_it_is_released_at_scale() -> Result<()> {
+        let store = Store::folder()?;
+        let (local, writers) = under_writes(&store, json!({"retention": "1m"})).await?;
+        let exists = |name: &str| !files(&store.objects(), &format!("/backups/{name}.json")).is_empty();
+        for arguments in [&["backup", "kept", "--keep"][..], &["backup", "expiring"], &["backup", "newest"]] {
+            local.cli(arguments).await?;
+            writers.write(200).await;
+        }
+        until_some("the deletion of a later backup", || (!exists("expiring")).then_some(())).await;
+        let ledger = finish(&local, writers).await?;
+        assert_eq!(local.json("backups").await?["kept"], json!(["kept"]));
+        check(&ledger, &export(&store, &["--backup", "kept"])?);
+        local.cli(&["backups", "--release", "kept"]).await?;
+        until_some("the deletion of the released backup", || (!exists("kept")).then_some(())).await;
+        check(&ledger, &export(&store, &[])?);
+        Ok(())
+    }
 }

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::slot::{Slot, key_slot};
 use kv_testkit::commands::reply::Reply;
+use kv_types::slot::{Slot, key_slot};
 
 use super::Connection;
 use super::requests::{GROUP, PREFIXES, Request, Words, name, words};

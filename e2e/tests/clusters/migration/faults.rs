@@ -50,24 +50,29 @@ async fn killing_the_migrator_loses_nothing() -> Result<()> {
     survives_kills(0).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killing_any_process_loses_nothing_at_scale() -> Result<()> {
-    for seed in 1..18 {
-        survives_kills(seed).await?;
-    }
-    Ok(())
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_recovers_from_changes_that_it_was_not_told_about() -> Result<()> {
-    for line in ["CLIENT KILL TYPE normal", "SWAPDB 0 5", "FLUSHDB"] {
-        let old = Server::redis("");
-        let _writer = load(&[old.port]);
-        let mut new =
-            Target::start(2, 0, json!({"source": with(old.address(), json!({"method": "Scan"}))})).await?;
-        new.says("FollowingSource", &[]).await?;
-        [line, "DEL many", "SET long short"].iter().for_each(|line| old.run(line));
-        new.cut_over(&[old.port]).await?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn killing_any_process_loses_nothing_at_scale() -> Result<()> {
+        for seed in 1..18 {
+            survives_kills(seed).await?;
+        }
+        Ok(())
     }
-    Ok(())
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_scan_recovers_from_changes_that_it_was_not_told_about() -> Result<()> {
+        for line in ["CLIENT KILL TYPE normal", "SWAPDB 0 5", "FLUSHDB"] {
+            let old = Server::redis("");
+            let _writer = load(&[old.port]);
+            let mut new =
+                Target::start(2, 0, json!({"source": with(old.address(), json!({"method": "Scan"}))}))
+                    .await?;
+            new.says("FollowingSource", &[]).await?;
+            [line, "DEL many", "SET long short"].iter().for_each(|line| old.run(line));
+            new.cut_over(&[old.port]).await?;
+        }
+        Ok(())
+    }
 }

@@ -54,11 +54,6 @@ async fn keeps_the_copy(shards: usize, method: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_direct_copy_is_kept_until_the_user_decides() -> Result<()> {
-    keeps_the_copy(1, "Replicate").await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_routed_copy_is_kept_until_the_user_decides() -> Result<()> {
     keeps_the_copy(2, "Replicate").await
 }
@@ -66,28 +61,6 @@ async fn a_routed_copy_is_kept_until_the_user_decides() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scanned_copy_is_kept_until_the_user_decides() -> Result<()> {
     keeps_the_copy(1, "Scan").await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_source_that_restarts_with_its_data_is_followed_and_one_that_stays_down_is_abandoned() -> Result<()>
-{
-    let mut old = Server::redis("");
-    old.run("MSET a 1 b 2");
-    let mut new = Target::start(2, 1, json!({"source": old.address()})).await?;
-    let masters = new.masters(&new.says("FollowingSource", &[]).await?).await?;
-    old.run("SAVE");
-    old.restart();
-    old.run("SET c 3");
-    let has_key =
-        |port: &u16| connect(*port).and_then(|mut node| command("GET c").query::<u8>(&mut node)).is_ok();
-    until("the write is copied", || masters.iter().any(has_key));
-    new.says("FollowingSource", &[]).await?;
-    let expected = contents(&[old.port]);
-    old.kill();
-    new.set("source", Value::Null).await?;
-    new.says("SourceFails", &["if the source will not return"]).await?;
-    assert_eq!(contents(&abandon(&mut new).await?), expected);
-    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,16 +108,47 @@ async fn keeps_the_keys_of_one_master(source: impl Fn(&[Server]) -> Value) -> Re
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_cluster_with_an_empty_master_is_routed() -> Result<()> {
-    keeps_the_keys_of_one_master(|old| old[0].address()).await
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redis_cluster_with_an_empty_master_is_replicated_directly() -> Result<()> {
-    keeps_the_keys_of_one_master(|old| {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_direct_copy_is_kept_until_the_user_decides() -> Result<()> {
+        keeps_the_copy(1, "Replicate").await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_source_that_restarts_with_its_data_is_followed_and_one_that_stays_down_is_abandoned()
+    -> Result<()> {
+        let mut old = Server::redis("");
+        old.run("MSET a 1 b 2");
+        let mut new = Target::start(2, 1, json!({"source": old.address()})).await?;
+        let masters = new.masters(&new.says("FollowingSource", &[]).await?).await?;
+        old.run("SAVE");
+        old.restart();
+        old.run("SET c 3");
+        let has_key =
+            |port: &u16| connect(*port).and_then(|mut node| command("GET c").query::<u8>(&mut node)).is_ok();
+        until("the write is copied", || masters.iter().any(has_key));
+        new.says("FollowingSource", &[]).await?;
+        let expected = contents(&[old.port]);
+        old.kill();
+        new.set("source", Value::Null).await?;
+        new.says("SourceFails", &["if the source will not return"]).await?;
+        assert_eq!(contents(&abandon(&mut new).await?), expected);
+        Ok(())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_redis_cluster_with_an_empty_master_is_routed() -> Result<()> {
+        keeps_the_keys_of_one_master(|old| old[0].address()).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_redis_cluster_with_an_empty_master_is_replicated_directly() -> Result<()> {
+        keeps_the_keys_of_one_master(|old| {
         let masters = old.iter().zip(["0-4000", "4001-12000", "12001-16383"]);
         json!({"masters": masters.map(|(master, slots)| with(master.address(), json!({"slots": [slots]}))).collect::<Vec<_>>()})
     })
     .await
+    }
 }

@@ -2,7 +2,7 @@
 
 mod data;
 mod faults;
-mod fence;
+mod long;
 mod lost_source;
 mod obstacles;
 mod servers;

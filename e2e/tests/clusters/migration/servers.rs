@@ -1,9 +1,9 @@
 //! Real servers to migrate from.
 
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_testkit::{free_port, until};
 use redis::{Connection, FromRedisValue, RedisResult};

@@ -1,13 +1,9 @@
 //! Tests two local clusters as primary and standby. The `active` module tests active-active sites.
 
 mod active;
-mod certificates;
-mod changes;
-mod key_groups;
-mod large;
 mod ledger;
 mod line;
-mod refusals;
+pub mod long;
 mod starts;
 mod switching;
 

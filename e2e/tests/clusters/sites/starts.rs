@@ -14,38 +14,6 @@ async fn not_ready(local: &Local, reason: &str) -> Result<View> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_is_not_ready_and_answers_loading_until_its_initial_sync() -> Result<()> {
-    let lines = [Line::new(Duration::ZERO), Line::new(Duration::ZERO)];
-    lines[EU].cut(true);
-    let [eu, us] = [EU, US].map(|site| cluster(site, ONE, &lines[1 - site]));
-    let eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, ONE, lines[EU].clone()).await?;
-    eu.run(&["SET", "order", "1"]).await;
-    let us = Site::new(eu.local.beside(&with_secret(&us))?, us, ONE, lines[US].clone()).await?;
-    not_ready(&us.local, "InitialSync").await?;
-    for command in ["GET order", "EXISTS order", "SCAN 0", "KEYS *", "RANDOMKEY", "DBSIZE"] {
-        let reply = ask_node(&us.local, &Vec::from_iter(command.split(' '))).await?;
-        assert_eq!(
-            reply.as_ref().err().and_then(|error| error.code()),
-            Some("LOADING"),
-            "{command}: {reply:?}"
-        );
-    }
-    assert!(us.refuses_writes().await && ask_node(&us.local, &["INFO"]).await?.is_ok());
-
-    eu.line.cut(false);
-    settled(&us.local, ONE).await?;
-    assert_eq!(us.ask(0, &["GET", "order"]).await, Ok(1));
-    us.says("InSync", "").await?;
-
-    let (replicator, _) = us.local.backup_process().unwrap();
-    kill(Pid::from_raw(replicator), Signal::SIGSTOP).unwrap();
-    let noticed = us.says("LinkNotRunning", "lagging by more than").await;
-    kill(Pid::from_raw(replicator), Signal::SIGCONT).unwrap();
-    noticed?;
-    us.says("InSync", "").await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recreated_primary_does_not_start_while_its_standby_has_the_data() -> Result<()> {
     let [eu, mut us] =
         pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
@@ -126,4 +94,40 @@ async fn a_partitioned_primary_is_fenced_by_its_own_spec() -> Result<()> {
     assert!(eu.refuses_writes().await);
     assert_eq!(eu.ask(0, &["GET", "order"]).await, Ok(1));
     Ok(())
+}
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_standby_is_not_ready_and_answers_loading_until_its_initial_sync() -> Result<()> {
+        let lines = [Line::new(Duration::ZERO), Line::new(Duration::ZERO)];
+        lines[EU].cut(true);
+        let [eu, us] = [EU, US].map(|site| cluster(site, ONE, &lines[1 - site]));
+        let eu = Site::new(Local::up(&with_secret(&eu)).await?, eu, ONE, lines[EU].clone()).await?;
+        eu.run(&["SET", "order", "1"]).await;
+        let us = Site::new(eu.local.beside(&with_secret(&us))?, us, ONE, lines[US].clone()).await?;
+        not_ready(&us.local, "InitialSync").await?;
+        for command in ["GET order", "EXISTS order", "SCAN 0", "KEYS *", "RANDOMKEY", "DBSIZE"] {
+            let reply = ask_node(&us.local, &Vec::from_iter(command.split(' '))).await?;
+            assert_eq!(
+                reply.as_ref().err().and_then(|error| error.code()),
+                Some("LOADING"),
+                "{command}: {reply:?}"
+            );
+        }
+        assert!(us.refuses_writes().await && ask_node(&us.local, &["INFO"]).await?.is_ok());
+
+        eu.line.cut(false);
+        settled(&us.local, ONE).await?;
+        assert_eq!(us.ask(0, &["GET", "order"]).await, Ok(1));
+        us.says("InSync", "").await?;
+
+        let (replicator, _) = us.local.backup_process().unwrap();
+        kill(Pid::from_raw(replicator), Signal::SIGSTOP).unwrap();
+        let noticed = us.says("LinkNotRunning", "lagging by more than").await;
+        kill(Pid::from_raw(replicator), Signal::SIGCONT).unwrap();
+        noticed?;
+        us.says("InSync", "").await.map(drop)
+    }
 }

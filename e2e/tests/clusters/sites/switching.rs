@@ -1,8 +1,8 @@
 //! Site switchovers and forced promotions.
 
 use k8s_openapi::jiff::Timestamp;
-use kv_core::slot::{even_share, key_slot};
 use kv_e2e::scenario::number;
+use kv_types::slot::{even_share, key_slot};
 
 use super::ledger::{Writers, changes};
 use super::*;
@@ -87,32 +87,6 @@ async fn a_forced_promotion_and_the_return_of_the_primary_are_as_the_receipts_sa
     in_sync(&sites, EU, 3).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_destroyed_primary_is_replaced_and_made_anew() -> Result<()> {
-    let sizes = [Size { shards: 3, nodes: 1 }, Size { shards: 5, nodes: 1 }];
-    let [eu, mut us] =
-        pair(sizes, Duration::from_millis(50), async |eu| eu.local.stock(true).await.map(drop)).await?;
-    let writers = Writers::start(&[eu.proxy.clone(), us.proxy.clone()]);
-    writers.write(1500).await;
-    let (stock, line, mut cluster) = (eu.local.stock(false).await?, eu.line.clone(), eu.cluster.clone());
-    eu.local.kill_all();
-    drop(eu);
-
-    let writes = writers.stop().await;
-    us.says("PeerUnreachable", "forceEpoch: 2").await?;
-    us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
-        .await?;
-    let safe = time_after(&us.says("PeerUnreachable", "promoted by force").await?, "may lack writes after ");
-    let kept: Vec<_> = writes.iter().filter(|write| write.acked < safe).copied().collect();
-
-    cluster["spec"]["sites"]["primary"] = json!("us");
-    let sites = [Site::new(us.local.beside(&with_secret(&cluster))?, cluster, sizes[EU], line).await?, us];
-    in_sync(&sites, US, 2).await?;
-    assert_has(&equal(&sites).await, &kept);
-    assert_eq!(sites[EU].local.stock(false).await?, stock);
-    Ok(())
-}
-
 /// Writes 100-byte strings to a shard's master at up to `per_second`. Returns the number of writes.
 async fn load(address: String, shard: u16, per_second: u64, time: Duration) -> u64 {
     let slots = even_share(shard, 3);
@@ -132,71 +106,110 @@ async fn load(address: String, shard: u16, per_second: u64, time: Duration) -> u
     count
 }
 
-/// Also prints the figures of docs/reference/performance.md.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_shards_to_five_over_a_slow_line_with_failovers_and_many_switchovers() -> Result<()> {
-    let sizes = [Size { shards: 3, nodes: 2 }, Size { shards: 5, nodes: 2 }];
-    let mut sites =
-        pair(sizes, Duration::from_millis(50), async |eu| eu.local.stock(true).await.map(drop)).await?;
-    let (view, time, mut loads) = (sites[EU].local.view().await?, Duration::from_secs(20), Vec::new());
-    for shard in 0..3 {
-        let port = sites[EU].local.process(view.master(shard.into()).unwrap()).await?.port;
-        loads.push(tokio::spawn(load(
-            format!("127.0.0.1:{port}"),
-            shard,
-            number("KV_E2E_SITE_RATE", 20_000)? / 3,
-            time,
-        )));
-    }
-    let (mut lags, mut lines) =
-        (Vec::new(), [connect(&sites[EU].proxy).await?, connect(&sites[US].proxy).await?]);
-    while !loads.iter().all(tokio::task::JoinHandle::is_finished) {
-        let key = format!("lag:{}", lags.len());
-        redis::cmd("SET").arg(&key).arg(1).exec_async(&mut lines[EU]).await?;
-        let acked = Instant::now();
-        until("a write", async || {
-            redis::cmd("EXISTS").arg(&key).query_async(&mut lines[US]).await == Ok(true)
-        })
-        .await;
-        lags.push(acked.elapsed());
-    }
-    lags.sort();
-    let rate = futures::future::try_join_all(loads).await.unwrap().iter().sum::<u64>() / time.as_secs();
-    println!(
-        "{rate} writes a second: lag {:.0?} in the median of {}, {:.0?} at most",
-        lags[lags.len() / 2],
-        lags.len(),
-        lags.last().unwrap()
-    );
+mod long {
+    use super::*;
 
-    // Asynchronous replication may lose writes in a failover of the primary, but both sites must agree.
-    let (copies, writers) = (sites[US].copies(), Writers::start(&proxies(&sites)));
-    for (site, shard) in [(US, 0), (EU, 1), (US, 4), (EU, 0)] {
-        writers.write(200).await;
-        sites[site].fail_over(shard, sizes[site]).await?;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_destroyed_primary_is_replaced_and_made_anew() -> Result<()> {
+        let sizes = [Size { shards: 3, nodes: 1 }, Size { shards: 5, nodes: 1 }];
+        let [eu, mut us] =
+            pair(sizes, Duration::from_millis(50), async |eu| eu.local.stock(true).await.map(drop)).await?;
+        let writers = Writers::start(&[eu.proxy.clone(), us.proxy.clone()]);
+        writers.write(1500).await;
+        let (stock, line, mut cluster) = (eu.local.stock(false).await?, eu.line.clone(), eu.cluster.clone());
+        eu.local.kill_all();
+        drop(eu);
+
+        let writes = writers.stop().await;
+        us.says("PeerUnreachable", "forceEpoch: 2").await?;
+        us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
+            .await?;
+        let safe =
+            time_after(&us.says("PeerUnreachable", "promoted by force").await?, "may lack writes after ");
+        let kept: Vec<_> = writes.iter().filter(|write| write.acked < safe).copied().collect();
+
+        cluster["spec"]["sites"]["primary"] = json!("us");
+        let sites =
+            [Site::new(us.local.beside(&with_secret(&cluster))?, cluster, sizes[EU], line).await?, us];
+        in_sync(&sites, US, 2).await?;
+        assert_has(&equal(&sites).await, &kept);
+        assert_eq!(sites[EU].local.stock(false).await?, stock);
+        Ok(())
     }
-    let (calm, count) = (Timestamp::now(), number("KV_E2E_SITE_SWITCHOVERS", 40)? as usize);
-    for turn in 0..count {
-        writers.write(100).await;
-        switch(&mut sites, (turn + 1) % 2, turn / 2 % 2).await?;
+
+    mod exclusive {
+        use super::*;
+
+        /// Also prints the figures of docs/reference/performance.md.
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn three_shards_to_five_over_a_slow_line_with_failovers_and_many_switchovers() -> Result<()> {
+            let sizes = [Size { shards: 3, nodes: 2 }, Size { shards: 5, nodes: 2 }];
+            let mut sites =
+                pair(sizes, Duration::from_millis(50), async |eu| eu.local.stock(true).await.map(drop))
+                    .await?;
+            let (view, time, mut loads) =
+                (sites[EU].local.view().await?, Duration::from_secs(20), Vec::new());
+            for shard in 0..3 {
+                let port = sites[EU].local.process(view.master(shard.into()).unwrap()).await?.port;
+                loads.push(tokio::spawn(load(
+                    format!("127.0.0.1:{port}"),
+                    shard,
+                    number("KV_E2E_SITE_RATE", 20_000)? / 3,
+                    time,
+                )));
+            }
+            let (mut lags, mut lines) =
+                (Vec::new(), [connect(&sites[EU].proxy).await?, connect(&sites[US].proxy).await?]);
+            while !loads.iter().all(tokio::task::JoinHandle::is_finished) {
+                let key = format!("lag:{}", lags.len());
+                redis::cmd("SET").arg(&key).arg(1).exec_async(&mut lines[EU]).await?;
+                let acked = Instant::now();
+                until("a write", async || {
+                    redis::cmd("EXISTS").arg(&key).query_async(&mut lines[US]).await == Ok(true)
+                })
+                .await;
+                lags.push(acked.elapsed());
+            }
+            lags.sort();
+            let rate =
+                futures::future::try_join_all(loads).await.unwrap().iter().sum::<u64>() / time.as_secs();
+            println!(
+                "{rate} writes a second: lag {:.0?} in the median of {}, {:.0?} at most",
+                lags[lags.len() / 2],
+                lags.len(),
+                lags.last().unwrap()
+            );
+
+            // Asynchronous replication may lose writes in a failover of the primary, but both sites must agree.
+            let (copies, writers) = (sites[US].copies(), Writers::start(&proxies(&sites)));
+            for (site, shard) in [(US, 0), (EU, 1), (US, 4), (EU, 0)] {
+                writers.write(200).await;
+                sites[site].fail_over(shard, sizes[site]).await?;
+            }
+            let (calm, count) = (Timestamp::now(), number("KV_E2E_SITE_SWITCHOVERS", 40)? as usize);
+            for turn in 0..count {
+                writers.write(100).await;
+                switch(&mut sites, (turn + 1) % 2, turn / 2 % 2).await?;
+            }
+            writers.write(100).await;
+            let writes = writers.stop().await;
+            let later: Vec<_> = writes.iter().filter(|write| write.sent > calm).copied().collect();
+            assert_has(&equal(&sites).await, &later);
+            let mut pauses = changes(&writes);
+            assert_eq!(pauses.len(), count, "both sites have taken writes at one time");
+            assert_eq!(
+                [sites[EU].copies(), sites[US].copies()],
+                [0, copies],
+                "a failover or a way back has needed a copy"
+            );
+            pauses.sort();
+            println!(
+                "{count} switchovers, {} writes: no writes for {:.0?} in the median, {:.0?} at most",
+                later.len(),
+                pauses[count / 2],
+                pauses[count - 1]
+            );
+            Ok(())
+        }
     }
-    writers.write(100).await;
-    let writes = writers.stop().await;
-    let later: Vec<_> = writes.iter().filter(|write| write.sent > calm).copied().collect();
-    assert_has(&equal(&sites).await, &later);
-    let mut pauses = changes(&writes);
-    assert_eq!(pauses.len(), count, "both sites have taken writes at one time");
-    assert_eq!(
-        [sites[EU].copies(), sites[US].copies()],
-        [0, copies],
-        "a failover or a way back has needed a copy"
-    );
-    pauses.sort();
-    println!(
-        "{count} switchovers, {} writes: no writes for {:.0?} in the median, {:.0?} at most",
-        later.len(),
-        pauses[count / 2],
-        pauses[count - 1]
-    );
-    Ok(())
 }

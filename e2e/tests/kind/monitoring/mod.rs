@@ -18,7 +18,7 @@ use kv_e2e::cluster::{Cluster, Result, eventually, manifest};
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 
-use crate::tiering;
+use crate::long::tiering;
 use prometheus::Prometheus;
 
 const NAME: &str = "shop";
@@ -297,64 +297,75 @@ impl Watched {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Result<()> {
-    let kind = Kind::new("monitoring").await?;
-    let shorter = json!({
-        "KvMasterLost": {"threshold": 15},
-        "KvDataLost": {"threshold": 15},
-        "KvReplicaLagging": {"threshold": 3},
-        "KvProxyErrors": {"threshold": 0.0001},
-        "KvProxySlow": {"threshold": 0.00001},
-        "KvBackupLagging": {"threshold": 15},
-        "KvBackupOverdue": {"threshold": 15},
-        "KvDrillFailing": {"threshold": 15},
-        "KvTieringNearlyFull": {"threshold": 0.3},
-        "KvValuesUnreadable": {"threshold": 15},
-        "KvVolumeNearlyFull": {"enabled": false}, // see `the_volume_is_measured`
-    });
-    let monitoring = json!({
-        "podMonitor": {"enabled": true},
-        "rules": {"enabled": true, "overrides": shorter},
-        "dashboards": {"enabled": true},
-    });
-    let objects =
-        chart::render(&json!({"watchNamespace": kind.namespace(), "monitoring": monitoring})).unwrap();
-    let prometheus = Prometheus::start(&kind.client(), &objects).await?;
-    let mut watched = Watched { prometheus, kind, fired: BTreeSet::new(), began: Instant::now() };
+mod long {
+    use super::*;
 
-    // Each step clears its fault, and the next starts once no alerts are firing.
-    watched.nodes_share_a_machine().await?;
-    watched.a_directive_is_misspelt().await?;
-    watched.limits_are_reached().await?;
-    watched.a_snapshot_cannot_be_written().await?;
-    watched.nodes_freeze().await?;
-    watched.the_master_is_killed().await?;
-    let expressions = chart::expressions(&objects);
-    assert!(!expressions.is_empty());
-    let (of_tiering, others): (Vec<_>, Vec<_>) =
-        expressions.iter().partition(|one| one.contains("kv_tiering"));
-    let (of_proxies, others): (Vec<_>, Vec<_>) = others.into_iter().partition(|one| one.contains("kv_proxy"));
-    for expression in others {
-        watched.has_values(expression).await?;
-    }
-    watched.all_nodes_are_killed().await?;
-    watched.nobody_replaces_a_frozen_master().await?;
-    watched.kv_backup_freezes().await?;
-    watched.the_other_site_is_missing().await?;
-    watched.the_certificate_ends_soon().await?;
-    watched.healthy().await?;
-    watched.tiering_begins().await?;
-    for expression in of_tiering {
-        watched.has_values(expression).await?;
-    }
-    println!("{} expressions of dashboards have values", expressions.len());
-    watched.the_volume_is_measured().await?;
-    watched.the_volume_fills_up_and_is_damaged().await?;
-    watched.healthy().await?;
-    watched.clients_of_a_proxy_get_errors(&of_proxies).await?;
+    mod exclusive {
+        use super::*;
 
-    let all: BTreeSet<_> = chart::rules(&objects).map(|rule| rule["alert"].as_str().unwrap()).collect();
-    assert_eq!(watched.fired, all, "every alert needs a fault in this test");
-    Ok(())
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn each_alert_fires_at_its_fault_and_ends_and_each_panel_has_data() -> Result<()> {
+            let kind = Kind::new("monitoring").await?;
+            let shorter = json!({
+                "KvMasterLost": {"threshold": 15},
+                "KvDataLost": {"threshold": 15},
+                "KvReplicaLagging": {"threshold": 3},
+                "KvProxyErrors": {"threshold": 0.0001},
+                "KvProxySlow": {"threshold": 0.00001},
+                "KvBackupLagging": {"threshold": 15},
+                "KvBackupOverdue": {"threshold": 15},
+                "KvDrillFailing": {"threshold": 15},
+                "KvTieringNearlyFull": {"threshold": 0.3},
+                "KvValuesUnreadable": {"threshold": 15},
+                "KvVolumeNearlyFull": {"enabled": false}, // see `the_volume_is_measured`
+            });
+            let monitoring = json!({
+                "podMonitor": {"enabled": true},
+                "rules": {"enabled": true, "overrides": shorter},
+                "dashboards": {"enabled": true},
+            });
+            let objects =
+                chart::render(&json!({"watchNamespace": kind.namespace(), "monitoring": monitoring}))
+                    .unwrap();
+            let prometheus = Prometheus::start(&kind.client(), &objects).await?;
+            let mut watched = Watched { prometheus, kind, fired: BTreeSet::new(), began: Instant::now() };
+
+            // Each step clears its fault, and the next starts once no alerts are firing.
+            watched.nodes_share_a_machine().await?;
+            watched.a_directive_is_misspelt().await?;
+            watched.limits_are_reached().await?;
+            watched.a_snapshot_cannot_be_written().await?;
+            watched.nodes_freeze().await?;
+            watched.the_master_is_killed().await?;
+            let expressions = chart::expressions(&objects);
+            assert!(!expressions.is_empty());
+            let (of_tiering, others): (Vec<_>, Vec<_>) =
+                expressions.iter().partition(|one| one.contains("kv_tiering"));
+            let (of_proxies, others): (Vec<_>, Vec<_>) =
+                others.into_iter().partition(|one| one.contains("kv_proxy"));
+            for expression in others {
+                watched.has_values(expression).await?;
+            }
+            watched.all_nodes_are_killed().await?;
+            watched.nobody_replaces_a_frozen_master().await?;
+            watched.kv_backup_freezes().await?;
+            watched.the_other_site_is_missing().await?;
+            watched.the_certificate_ends_soon().await?;
+            watched.healthy().await?;
+            watched.tiering_begins().await?;
+            for expression in of_tiering {
+                watched.has_values(expression).await?;
+            }
+            println!("{} expressions of dashboards have values", expressions.len());
+            watched.the_volume_is_measured().await?;
+            watched.the_volume_fills_up_and_is_damaged().await?;
+            watched.healthy().await?;
+            watched.clients_of_a_proxy_get_errors(&of_proxies).await?;
+
+            let all: BTreeSet<_> =
+                chart::rules(&objects).map(|rule| rule["alert"].as_str().unwrap()).collect();
+            assert_eq!(watched.fired, all, "every alert needs a fault in this test");
+            Ok(())
+        }
+    }
 }

@@ -19,19 +19,6 @@ fn set_of_length(node: &Process, key: &str, len: usize) {
 }
 
 #[test]
-fn unread_replies_evict_no_key_and_refuse_no_write() {
-    let node = cache();
-    let keys: Vec<_> = (0..KEYS).map(key).collect();
-    let request: Vec<_> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
-    let mut slow = Wire::connect(&node);
-    // The reply to a transaction is not streamed.
-    [&["MULTI"][..], &request, &["EXEC"]].repeat(3).iter().for_each(|request| slow.send(request));
-    until("the replies fill the memory", || number(&node, "mem_clients_normal") > MAXMEMORY);
-    write(&node, KEYS..2 * KEYS, 0);
-    check(&node, 0..2 * KEYS, 0);
-}
-
-#[test]
 fn values_that_are_too_large_for_the_disk_are_evicted_before_cold_keys() {
     let node = cache();
     (0..20).for_each(|n| set_of_length(&node, &format!("large:{n}"), MAXMEMORY as usize / 6));
@@ -56,4 +43,21 @@ fn reads_of_more_than_the_container_holds_take_turns_or_are_streamed() {
         redis::cmd("MGET").arg(keys.map(key).collect::<Vec<_>>()).query(&mut node.connect())
     };
     assert_eq!(get(0..COUNT).unwrap().concat().len(), COUNT * LEN);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn unread_replies_evict_no_key_and_refuse_no_write() {
+        let node = cache();
+        let keys: Vec<_> = (0..KEYS).map(key).collect();
+        let request: Vec<_> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
+        let mut slow = Wire::connect(&node);
+        // The reply to a transaction is not streamed.
+        [&["MULTI"][..], &request, &["EXEC"]].repeat(3).iter().for_each(|request| slow.send(request));
+        until("the replies fill the memory", || number(&node, "mem_clients_normal") > MAXMEMORY);
+        write(&node, KEYS..2 * KEYS, 0);
+        check(&node, 0..2 * KEYS, 0);
+    }
 }

@@ -31,127 +31,6 @@ fn assert_same_replies(clients: &mut [Wire; 2], command: &str) {
     assert!(ours == theirs, "{command:.60}: {ours:.200}, not {theirs:.200}");
 }
 
-#[test]
-fn single_elements_take_few_reads_for_which_nobody_else_waits() {
-    let (node, plain) = filled(&[]);
-    assert_memory_held(&node);
-    // With spare memory, no chunk is spilled again while its client waits.
-    configure(&node, "maxmemory", "100mb");
-    let ([hash, set, zset, list, stream], mut clients) = (LARGE, [&node, &plain].map(Wire::connect));
-    let (reads, blocking) = (number(&node, "tiering_reads"), number(&node, "tiering_blocking_reads"));
-    let mut commands = 0;
-    for n in (0..ELEMENTS).step_by(250) {
-        let (old, new) = (element(n), element(ELEMENTS + n));
-        for command in [
-            format!("HGET {hash} {n}"),
-            format!("HSET {hash} {} {new} new{n} {new}", n + 1),
-            format!("HDEL {hash} {}", n + 2),
-            format!("SISMEMBER {set} {old}"),
-            format!("SADD {set} {new}"),
-            format!("ZSCORE {zset} {old}"),
-            format!("ZRANK {zset} {}", element(n + 1)),
-            format!("ZADD {zset} {} {new}", n % 997),
-            format!("ZRANGE {zset} {n} {}", n + 3),
-            format!("ZRANGE {zset} {} +inf BYSCORE LIMIT 0 3", n % 991),
-            format!("ZPOPMIN {zset}"),
-            format!("LPUSH {list} {new}"),
-            format!("RPOP {list} 3"),
-            format!("LRANGE {list} {} {}", n / 2, n / 2 + 3),
-            format!("XADD {stream} {} field {new}", ELEMENTS + n + 1),
-            format!("XRANGE {stream} {} + COUNT 1", n + 1),
-        ] {
-            assert_same_replies(&mut clients, &command);
-            commands += 1;
-        }
-    }
-    let (reads, blocking) =
-        (number(&node, "tiering_reads") - reads, number(&node, "tiering_blocking_reads") - blocking);
-    assert!((commands / 4..commands * 2).contains(&reads), "{reads} reads for {commands} commands");
-    // Chunks that are merged, or split by a score change, are not prefetched.
-    assert!(blocking <= reads / 20, "all clients waited for {blocking} of {reads} reads");
-    assert_eq!(digest(&node), digest(&plain));
-}
-
-#[test]
-fn whole_collections_are_read_within_maxmemory_as_they_were_at_one_moment() {
-    let (node, plain) = filled(&[]);
-    let ([hash, set, zset, list, _], mut clients) = (LARGE, [&node, &plain].map(Wire::connect));
-    assert_same_replies(&mut clients, &format!("ZRANGE {zset} 0 -1 REV WITHSCORES"));
-    assert_same_replies(&mut clients, &format!("LPOS {list} {}", element(ELEMENTS - 1)));
-    for command in [["HGETALL", hash], ["SMEMBERS", set]] {
-        let [mut ours, mut theirs] = [&node, &plain].map(|node| node.run::<Vec<String>>(&command).unwrap());
-        ours.sort_unstable();
-        theirs.sort_unstable();
-        assert!(ours == theirs, "{command:?}");
-    }
-    let mut connection = node.connect();
-    let scan = redis::cmd("SSCAN").arg(set).cursor_arg(0).arg("COUNT").arg(100).clone();
-    assert_eq!(scan.iter::<String>(&mut connection).unwrap().count(), ELEMENTS);
-
-    // A long reply delays the same client's next request, but not other clients.
-    let before = number(&node, "total_commands_processed");
-    clients
-        .iter_mut()
-        .for_each(|client| client.send_bytes(format!("LRANGE {list} 0 -1\r\nPING\r\n").as_bytes()));
-    until("it has begun", || {
-        node.run::<String>(&["CLIENT", "LIST"]).unwrap().contains("cmd=lrange")
-            || number(&node, "total_commands_processed") > before + 1000
-    });
-    let () = node.run(&["LTRIM", list, "10", "20"]).unwrap();
-    let [ours, theirs] = clients.each_mut().map(|client| (client.read(), client.read()));
-    assert!(ours == theirs);
-    assert_memory_held(&node);
-}
-
-#[test]
-fn a_restart_reads_no_parts_and_a_snapshot_has_all_elements() {
-    let (mut node, mut plain) = filled(&["--appendonly", "yes", "--appendfsync", "no"]);
-    for node in [&node, &plain] {
-        let () = node.run(&["HPEXPIRE", LARGE[0], "1000000000", "FIELDS", "2", "1", "2"]).unwrap();
-        let () = node.run(&["XGROUP", "CREATE", LARGE[4], "group", "7"]).unwrap();
-        let () = node.run(&["COPY", LARGE[2], "copy"]).unwrap();
-    }
-    rewrite(&node);
-    assert!(number(&node, "aof_current_size") < MAXMEMORY * 5 / 4, "elements are in both kinds of files");
-    node.stop();
-    node.restart();
-    assert_eq!(number(&node, "tiering_reads"), 0);
-    assert_eq!(number(&node, "tiering_keys_in_parts"), LARGE.len() as u64 + 1);
-    assert_eq!(node.run::<Vec<i64>>(&["HPERSIST", LARGE[0], "FIELDS", "2", "2", "3"]).unwrap(), [1, -1]);
-    [&node, &plain].iter().for_each(|node| fill_large(node, ELEMENTS..ELEMENTS + 100));
-    let expected = digest(&plain);
-    node.kill();
-    node.restart();
-    assert_eq!(digest(&node), expected);
-
-    let () = node.run(&["BGSAVE"]).unwrap();
-    until("it is saved", || node.info("rdb_saves") == "1");
-    assert_memory_held(&node);
-    plain.kill();
-    std::fs::copy(node.dir.path().join("dump.rdb"), plain.dir.path().join("dump.rdb")).unwrap();
-    plain.restart();
-    assert_eq!(digest(&plain), expected);
-    plain.kill();
-    plain.restart_with(&TIERED);
-    assert_memory_held(&plain);
-    assert_eq!(digest(&plain), expected);
-}
-
-#[test]
-fn their_space_comes_back_and_tiering_can_be_switched_off() {
-    let (node, plain) = filled(&[]);
-    for node in [&node, &plain] {
-        let () = node.run(&[&["DEL"], &LARGE[1..]].concat()).unwrap();
-    }
-    until("only the hash is on the disk", || bytes_of_segments(&node) <= ELEMENTS as u64 * 800);
-    until_within_maxmemory(&node);
-    let refused = node.run::<()>(&["CONFIG", "SET", "kv-tiering", "no"]).unwrap_err().to_string();
-    assert!(refused.contains("maxmemory"), "{refused}");
-    let () = node.run(&["CONFIG", "SET", "maxmemory", "20mb", "kv-tiering", "no"]).unwrap();
-    until("the files are gone", || bytes_of_segments(&node) == 0);
-    assert_eq!(digest(&node), digest(&plain));
-}
-
 /// Flips a byte in every copy of `text` on disk. Calling it again with the result undoes the damage.
 fn flip(node: &Process, text: &[u8]) -> Vec<u8> {
     until("nothing waits in memory for the disk", || number(node, "tiering_pending_bytes") == 0);
@@ -234,4 +113,134 @@ fn a_damaged_part_is_an_error_that_names_its_key_and_changes_nothing() {
 
     flip(&node, &flipped);
     assert_eq!(state(&mut client), before);
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn single_elements_take_few_reads_for_which_nobody_else_waits() {
+        let (node, plain) = filled(&[]);
+        assert_memory_held(&node);
+        // With spare memory, no chunk is spilled again while its client waits.
+        configure(&node, "maxmemory", "100mb");
+        let ([hash, set, zset, list, stream], mut clients) = (LARGE, [&node, &plain].map(Wire::connect));
+        let (reads, blocking) = (number(&node, "tiering_reads"), number(&node, "tiering_blocking_reads"));
+        let mut commands = 0;
+        for n in (0..ELEMENTS).step_by(250) {
+            let (old, new) = (element(n), element(ELEMENTS + n));
+            for command in [
+                format!("HGET {hash} {n}"),
+                format!("HSET {hash} {} {new} new{n} {new}", n + 1),
+                format!("HDEL {hash} {}", n + 2),
+                format!("SISMEMBER {set} {old}"),
+                format!("SADD {set} {new}"),
+                format!("ZSCORE {zset} {old}"),
+                format!("ZRANK {zset} {}", element(n + 1)),
+                format!("ZADD {zset} {} {new}", n % 997),
+                format!("ZRANGE {zset} {n} {}", n + 3),
+                format!("ZRANGE {zset} {} +inf BYSCORE LIMIT 0 3", n % 991),
+                format!("ZPOPMIN {zset}"),
+                format!("LPUSH {list} {new}"),
+                format!("RPOP {list} 3"),
+                format!("LRANGE {list} {} {}", n / 2, n / 2 + 3),
+                format!("XADD {stream} {} field {new}", ELEMENTS + n + 1),
+                format!("XRANGE {stream} {} + COUNT 1", n + 1),
+            ] {
+                assert_same_replies(&mut clients, &command);
+                commands += 1;
+            }
+        }
+        let (reads, blocking) =
+            (number(&node, "tiering_reads") - reads, number(&node, "tiering_blocking_reads") - blocking);
+        assert!((commands / 4..commands * 2).contains(&reads), "{reads} reads for {commands} commands");
+        // Chunks that are merged, or split by a score change, are not prefetched.
+        assert!(blocking <= reads / 20, "all clients waited for {blocking} of {reads} reads");
+        assert_eq!(digest(&node), digest(&plain));
+    }
+
+    #[test]
+    fn whole_collections_are_read_within_maxmemory_as_they_were_at_one_moment() {
+        let (node, plain) = filled(&[]);
+        let ([hash, set, zset, list, _], mut clients) = (LARGE, [&node, &plain].map(Wire::connect));
+        assert_same_replies(&mut clients, &format!("ZRANGE {zset} 0 -1 REV WITHSCORES"));
+        assert_same_replies(&mut clients, &format!("LPOS {list} {}", element(ELEMENTS - 1)));
+        for command in [["HGETALL", hash], ["SMEMBERS", set]] {
+            let [mut ours, mut theirs] =
+                [&node, &plain].map(|node| node.run::<Vec<String>>(&command).unwrap());
+            ours.sort_unstable();
+            theirs.sort_unstable();
+            assert!(ours == theirs, "{command:?}");
+        }
+        let mut connection = node.connect();
+        let scan = redis::cmd("SSCAN").arg(set).cursor_arg(0).arg("COUNT").arg(100).clone();
+        assert_eq!(scan.iter::<String>(&mut connection).unwrap().count(), ELEMENTS);
+
+        // A long reply delays the same client's next request, but not other clients.
+        let before = number(&node, "total_commands_processed");
+        clients
+            .iter_mut()
+            .for_each(|client| client.send_bytes(format!("LRANGE {list} 0 -1\r\nPING\r\n").as_bytes()));
+        until("it has begun", || {
+            node.run::<String>(&["CLIENT", "LIST"]).unwrap().contains("cmd=lrange")
+                || number(&node, "total_commands_processed") > before + 1000
+        });
+        let () = node.run(&["LTRIM", list, "10", "20"]).unwrap();
+        let [ours, theirs] = clients.each_mut().map(|client| (client.read(), client.read()));
+        assert!(ours == theirs);
+        assert_memory_held(&node);
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_restart_reads_no_parts_and_a_snapshot_has_all_elements() {
+        let (mut node, mut plain) = filled(&["--appendonly", "yes", "--appendfsync", "no"]);
+        for node in [&node, &plain] {
+            let () = node.run(&["HPEXPIRE", LARGE[0], "1000000000", "FIELDS", "2", "1", "2"]).unwrap();
+            let () = node.run(&["XGROUP", "CREATE", LARGE[4], "group", "7"]).unwrap();
+            let () = node.run(&["COPY", LARGE[2], "copy"]).unwrap();
+        }
+        rewrite(&node);
+        assert!(number(&node, "aof_current_size") < MAXMEMORY * 5 / 4, "elements are in both kinds of files");
+        node.stop();
+        node.restart();
+        assert_eq!(number(&node, "tiering_reads"), 0);
+        assert_eq!(number(&node, "tiering_keys_in_parts"), LARGE.len() as u64 + 1);
+        assert_eq!(node.run::<Vec<i64>>(&["HPERSIST", LARGE[0], "FIELDS", "2", "2", "3"]).unwrap(), [1, -1]);
+        [&node, &plain].iter().for_each(|node| fill_large(node, ELEMENTS..ELEMENTS + 100));
+        let expected = digest(&plain);
+        node.kill();
+        node.restart();
+        assert_eq!(digest(&node), expected);
+
+        let () = node.run(&["BGSAVE"]).unwrap();
+        until("it is saved", || node.info("rdb_saves") == "1");
+        assert_memory_held(&node);
+        plain.kill();
+        std::fs::copy(node.dir.path().join("dump.rdb"), plain.dir.path().join("dump.rdb")).unwrap();
+        plain.restart();
+        assert_eq!(digest(&plain), expected);
+        plain.kill();
+        plain.restart_with(&TIERED);
+        assert_memory_held(&plain);
+        assert_eq!(digest(&plain), expected);
+    }
+
+    #[test]
+    fn their_space_comes_back_and_tiering_can_be_switched_off() {
+        let (node, plain) = filled(&[]);
+        for node in [&node, &plain] {
+            let () = node.run(&[&["DEL"], &LARGE[1..]].concat()).unwrap();
+        }
+        until("only the hash is on the disk", || bytes_of_segments(&node) <= ELEMENTS as u64 * 800);
+        until_within_maxmemory(&node);
+        let refused = node.run::<()>(&["CONFIG", "SET", "kv-tiering", "no"]).unwrap_err().to_string();
+        assert!(refused.contains("maxmemory"), "{refused}");
+        let () = node.run(&["CONFIG", "SET", "maxmemory", "20mb", "kv-tiering", "no"]).unwrap();
+        until("the files are gone", || bytes_of_segments(&node) == 0);
+        assert_eq!(digest(&node), digest(&plain));
+    }
 }

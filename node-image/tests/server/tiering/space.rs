@@ -64,20 +64,6 @@ fn when_the_disk_is_full_the_policy_applies() {
 }
 
 #[test]
-fn a_full_cache_leaves_room_for_its_rewrites() {
-    let Some(volume) = Volume::tmpfs("20m") else { return };
-    let own = ["--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes"];
-    let node = Process::node(&[&TIERED[..], &own, &["--dir", volume.name()]].concat());
-    let (mut connection, mut random) = (node.connect(), fastrand::Rng::with_seed(1));
-    for version in 0..1000 {
-        let from = random.usize(..10 * KEYS);
-        try_write(&mut connection, from..from + 10, version).unwrap();
-    }
-    assert!(number(&node, "evicted_keys") > 0 && number(&node, "aof_rewrites") > 1);
-    assert_eq!(node.info("aof_last_bgrewrite_status"), "ok");
-}
-
-#[test]
 fn a_slow_snapshot_gives_way_when_overwrites_fill_the_volume() {
     let node = start();
     write(&node, 0..KEYS, 0);
@@ -89,4 +75,22 @@ fn a_slow_snapshot_gives_way_when_overwrites_fill_the_volume() {
         assert!(bytes_of_segments(&node) <= VOLUME);
     }
     check(&node, 0..KEYS, 3);
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn a_full_cache_leaves_room_for_its_rewrites() {
+        let Some(volume) = Volume::tmpfs("20m") else { return };
+        let own = ["--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes"];
+        let node = Process::node(&[&TIERED[..], &own, &["--dir", volume.name()]].concat());
+        let (mut connection, mut random) = (node.connect(), fastrand::Rng::with_seed(1));
+        for version in 0..1000 {
+            let from = random.usize(..10 * KEYS);
+            try_write(&mut connection, from..from + 10, version).unwrap();
+        }
+        assert!(number(&node, "evicted_keys") > 0 && number(&node, "aof_rewrites") > 1);
+        assert_eq!(node.info("aof_last_bgrewrite_status"), "ok");
+    }
 }

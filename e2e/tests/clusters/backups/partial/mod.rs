@@ -1,6 +1,6 @@
 //! Restores into a running cluster.
 
-mod keys;
+mod long;
 mod shard;
 
 use std::process::Stdio;

@@ -97,52 +97,56 @@ async fn a_lost_shard_comes_back_despite_interruptions_while_the_other_loses_no_
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_lost_shards_come_back_in_turn_with_slots_that_have_migrated_since() -> Result<()> {
-    let (store, larger) = (Store::folder()?, Size { shards: 3, nodes: 1 });
-    let mut local = up(&store, SMALL, json!({})).await?;
-    let (data, time) = (fill(&local).await?, local.archived().await?);
-    local.apply(&manifest(&store, larger, json!({}))).await?;
-    settled(&local, larger).await?;
-    let has_slots = |view: &View| !view.metadata.annotations["kvcluster.io/founded"].contains("null");
-    local.wait("the slots are recorded", SETTLE_WITHIN, has_slots).await?;
-    local.lose_volumes(1, "appendonlydir").await?;
-    lost(&local, "shard 1 has lost").await?;
-    local.lose_volumes(2, "").await?;
-    lost(&local, "shard 2 has lost").await?;
-    says(&local.restore_shard(1, Some(time)).await?, "restored shard 1 as of");
-    lost(&local, "shard 2 has lost").await?;
-    local.restore_shard(2, Some(time)).await?;
-    settled(&local, larger).await?;
-    assert_eq!((data_of(&local).await?, total_keys(&local).await?), (data, 200));
-    Ok(())
-}
+mod long {
+    use super::*;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cancelled_shard_can_start_empty_and_still_be_restored_from_before_its_loss() -> Result<()> {
-    let store = Store::folder()?;
-    let mut local = up(&store, SMALL, json!({})).await?;
-    let data = fill(&local).await?;
-    local.archived().await?;
-    local.lose_volumes(1, "").await?;
-    lost(&local, "shard 1 has lost").await?;
-    let backup = stalled_restore(&local).await?;
-    let mut cancel = start(&local, &["--cancel"]).await?;
-    let waits = |view: &View| view.metadata.annotations[STATUS].contains("waiting for kv-backup to stop");
-    local.wait("the cancellation", SETTLE_WITHIN, waits).await?;
-    assert!(cancel.try_wait()?.is_none());
-    kill(backup, Signal::SIGCONT).unwrap();
-    assert!(cancel.wait().await?.success());
-    lost(&local, "its restore did not finish").await?;
-    let mut start_empty = std::process::Command::new(Programs::find()?.path("kv-operator"));
-    kv_e2e::store::output(
-        start_empty.args(["local", "start-empty", "--shard", "1", "--dir"]).arg(local.dir()),
-    )?;
-    settled(&local, SMALL).await?;
-    assert_eq!(run_at::<u64>(&master_address(&local, 1).await?, 0, "DBSIZE")?, 0);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn two_lost_shards_come_back_in_turn_with_slots_that_have_migrated_since() -> Result<()> {
+        let (store, larger) = (Store::folder()?, Size { shards: 3, nodes: 1 });
+        let mut local = up(&store, SMALL, json!({})).await?;
+        let (data, time) = (fill(&local).await?, local.archived().await?);
+        local.apply(&manifest(&store, larger, json!({}))).await?;
+        settled(&local, larger).await?;
+        let has_slots = |view: &View| !view.metadata.annotations["kvcluster.io/founded"].contains("null");
+        local.wait("the slots are recorded", SETTLE_WITHIN, has_slots).await?;
+        local.lose_volumes(1, "appendonlydir").await?;
+        lost(&local, "shard 1 has lost").await?;
+        local.lose_volumes(2, "").await?;
+        lost(&local, "shard 2 has lost").await?;
+        says(&local.restore_shard(1, Some(time)).await?, "restored shard 1 as of");
+        lost(&local, "shard 2 has lost").await?;
+        local.restore_shard(2, Some(time)).await?;
+        settled(&local, larger).await?;
+        assert_eq!((data_of(&local).await?, total_keys(&local).await?), (data, 200));
+        Ok(())
+    }
 
-    local.archived().await?;
-    local.restore_shard(1, None).await?;
-    assert_eq!((data_of(&local).await?, total_keys(&local).await?), (data, 200));
-    Ok(())
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cancelled_shard_can_start_empty_and_still_be_restored_from_before_its_loss() -> Result<()> {
+        let store = Store::folder()?;
+        let mut local = up(&store, SMALL, json!({})).await?;
+        let data = fill(&local).await?;
+        local.archived().await?;
+        local.lose_volumes(1, "").await?;
+        lost(&local, "shard 1 has lost").await?;
+        let backup = stalled_restore(&local).await?;
+        let mut cancel = start(&local, &["--cancel"]).await?;
+        let waits = |view: &View| view.metadata.annotations[STATUS].contains("waiting for kv-backup to stop");
+        local.wait("the cancellation", SETTLE_WITHIN, waits).await?;
+        assert!(cancel.try_wait()?.is_none());
+        kill(backup, Signal::SIGCONT).unwrap();
+        assert!(cancel.wait().await?.success());
+        lost(&local, "its restore did not finish").await?;
+        let mut start_empty = std::process::Command::new(Programs::find()?.path("kv-operator"));
+        kv_e2e::store::output(
+            start_empty.args(["local", "start-empty", "--shard", "1", "--dir"]).arg(local.dir()),
+        )?;
+        settled(&local, SMALL).await?;
+        assert_eq!(run_at::<u64>(&master_address(&local, 1).await?, 0, "DBSIZE")?, 0);
+
+        local.archived().await?;
+        local.restore_shard(1, None).await?;
+        assert_eq!((data_of(&local).await?, total_keys(&local).await?), (data, 200));
+        Ok(())
+    }
 }

@@ -1,14 +1,8 @@
 //! Local clusters as active-active sites.
 
-mod caches;
-mod changes;
 mod faults;
-mod imports;
-mod libraries;
 mod load;
-mod refusals;
-mod traffic;
-mod upgrade;
+mod long;
 
 use kv_e2e::cluster::Programs;
 use kv_e2e::cluster::containers::Containers;

@@ -1,0 +1,3 @@
+//! Tests that only `make test-long` runs.
+
+mod keys;

@@ -1,0 +1,4 @@
+//! Tests that run alone, because they need an idle host or disrupt shared components.
+
+mod failovers;
+mod quorum;

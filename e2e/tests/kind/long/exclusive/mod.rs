@@ -1,0 +1,11 @@
+//! Tests that run alone, because they need an idle host or disrupt shared components.
+
+mod drain;
+mod elections;
+mod gameday;
+mod hosts;
+mod operator;
+mod outside;
+mod production;
+mod sites;
+mod stalls;

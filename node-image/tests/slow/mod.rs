@@ -1,0 +1,4 @@
+//! Tests that take several seconds. CI runs them.
+
+mod bounded;
+mod crash;

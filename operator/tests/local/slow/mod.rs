@@ -1,0 +1,9 @@
+//! Tests that take several seconds. CI runs them.
+
+mod busy;
+mod capacity;
+mod policy;
+mod sizing;
+mod state;
+mod usage;
+mod volumes;
