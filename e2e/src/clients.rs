@@ -27,7 +27,7 @@ impl std::fmt::Display for Program {
 const NO_LANGUAGE: i32 = 3;
 
 /// Timeout for a client to make progress or to exit.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const POLL: Duration = Duration::from_millis(20);
 
@@ -181,10 +181,10 @@ impl Client {
                     self.program
                 )));
             }
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > TIMEOUT {
                 return Err(Error::TooLate {
                     what: format!("{more} more acknowledgements of {}", self.program),
-                    waited_s: PATIENCE.as_secs(),
+                    waited_s: TIMEOUT.as_secs(),
                     last: format!("{}, and {:?}", seen(), self.said().refused.last()),
                 });
             }
@@ -199,7 +199,7 @@ impl Client {
     /// If the program hangs or exits with an error.
     pub async fn finish(mut self) -> Result<(Vec<u64>, Vec<String>)> {
         drop(self.input.take());
-        let ended = tokio::time::timeout(PATIENCE, self.child.wait()).await;
+        let ended = tokio::time::timeout(TIMEOUT, self.child.wait()).await;
         let status = ended.map_err(|_| Error::Unexpected(format!("{} hangs", self.program)))??;
         if !status.success() {
             return Err(Error::Unexpected(format!("{} exited with {status}", self.program)));

@@ -72,9 +72,9 @@ pub async fn run(mode: &'static str, rounds: usize, seed: u64) -> Result<Run> {
         let faults: Vec<Fault> =
             (0..SIZE.shards).map(|_| *random.choice(&FAULTS).unwrap_or(&Fault::Kill)).collect();
         let lost = lose_all(&local, &mut ledger, &faults).await?;
-        let told: Vec<_> =
+        let descriptions: Vec<_> =
             lost.iter().map(|(fault, loss)| format!("{fault:?} {:.0} ms", loss.refused_ms)).collect();
-        eprintln!("{mode}, round {} of {rounds}: {}", round + 1, told.join(", "));
+        eprintln!("{mode}, round {} of {rounds}: {}", round + 1, descriptions.join(", "));
         losses.extend(lost);
     }
     if let Some(lie) = scenario::lies_of(&local, &mut ledger).await?.first() {

@@ -283,7 +283,7 @@ async fn main() -> ExitCode {
                 Err(error) => Err(error),
             }
         }
-        Command::Stock { seed, password_file, fill } => look_at_stock(seed, password_file, fill).await,
+        Command::Stock { seed, password_file, fill } => print_stock(seed, password_file, fill).await,
         Command::Plain { address, password_file } => match password(password_file) {
             Ok(password) => alone(move || plain::serve(&address, password.as_deref())).await,
             Err(error) => Err(error),
@@ -296,7 +296,7 @@ async fn main() -> ExitCode {
             })
             .await
         }
-        Command::Ask { address, password_file, command } => ask(&address, password_file, &command).await,
+        Command::Ask { address, password_file, command } => query(&address, password_file, &command).await,
         Command::Turnover { source, source_password, node, password_file, keys } => {
             let source = Server { address: source, password: source_password };
             let blocking = tokio::task::spawn_blocking(move || turn_over(source, node, password_file, keys));
@@ -394,13 +394,13 @@ fn write_section(path: &Path, section: &str) -> Result<(), String> {
     std::fs::write(path, text).map_err(|error| failed(&error))
 }
 
-async fn look_at_stock(seeds: Vec<String>, password_file: Option<PathBuf>, fill: bool) -> Result<(), String> {
+async fn print_stock(seeds: Vec<String>, password_file: Option<PathBuf>, fill: bool) -> Result<(), String> {
     let access = Access { seeds, password: password(password_file)? };
     println!("{}", stock::take(&access, fill).await.map_err(|error| error.to_string())?);
     Ok(())
 }
 
-async fn ask(address: &str, password_file: Option<PathBuf>, command: &[String]) -> Result<(), String> {
+async fn query(address: &str, password_file: Option<PathBuf>, command: &[String]) -> Result<(), String> {
     let access = Access { seeds: Vec::new(), password: password(password_file)? };
     let mut connection = access
         .connect(address, Duration::from_secs(5))

@@ -70,7 +70,7 @@ impl Load {
                 address: address.to_owned(),
                 password: password.map(str::to_owned),
                 counters: (0..KEYS)
-                    .map(|key| Counter { key: format!("plain:{number}:{key}"), least: 0, most: 0 })
+                    .map(|key| Counter { key: format!("plain:{number}:{key}"), min: 0, max: 0 })
                     .collect(),
                 progress: Arc::clone(&progress),
                 report: Report::default(),
@@ -148,14 +148,14 @@ pub fn serve(address: &str, password: Option<&str>) -> io::Result<()> {
 /// A key and its range of possible values. The range widens after a write with an unknown outcome.
 struct Counter {
     key: String,
-    least: i64,
-    most: i64,
+    min: i64,
+    max: i64,
 }
 
 impl Counter {
     fn may_be(&self, reply: &Value) -> bool {
         let value = redis::from_redis_value_ref::<Option<i64>>(reply);
-        value.is_ok_and(|value| (self.least..=self.most).contains(&value.unwrap_or_default()))
+        value.is_ok_and(|value| (self.min..=self.max).contains(&value.unwrap_or_default()))
     }
 }
 
@@ -250,7 +250,7 @@ impl Client {
         };
         let mut command = cmd(name);
         for counter in self.counters.get(range).unwrap_or_default() {
-            command.arg(&counter.key).arg(matches!(request, Request::Set(_)).then_some(counter.most + 1));
+            command.arg(&counter.key).arg(matches!(request, Request::Set(_)).then_some(counter.max + 1));
         }
         command
     }
@@ -261,27 +261,27 @@ impl Client {
             Request::GetMany(range) => range.start,
         };
         let Some([counter, others @ ..]) = self.counters.get_mut(first..) else { return };
-        let (least, most) = (counter.least, counter.most);
+        let (min, max) = (counter.min, counter.max);
         let is_right = match (request, reply) {
             (Request::Set(_) | Request::Increment(_), Value::ServerError(error))
                 if error.code() == "UNCERTAIN" =>
             {
-                counter.most += 1;
+                counter.max += 1;
                 *self.report.uncertain.entry(counter.key.clone()).or_default() += 1;
                 return;
             }
             // Third-party proxies do not report whether a failed write ran, so later reads must accept either outcome.
             (Request::Set(_) | Request::Increment(_), Value::ServerError(_)) => {
-                counter.most += 1;
+                counter.max += 1;
                 false
             }
             (Request::Set(_), Value::Okay) => {
-                (counter.least, counter.most) = (most + 1, most + 1);
+                (counter.min, counter.max) = (max + 1, max + 1);
                 true
             }
             (Request::Increment(_), Value::Int(value)) => {
-                (counter.least, counter.most) = (*value, *value);
-                (least + 1..=most + 1).contains(value)
+                (counter.min, counter.max) = (*value, *value);
+                (min + 1..=max + 1).contains(value)
             }
             (Request::Get(_), reply) => counter.may_be(reply),
             (Request::GetMany(range), Value::Array(values)) => {
@@ -294,7 +294,7 @@ impl Client {
         if is_right {
             self.report.answered += 1;
         } else {
-            let text = format!("{request:?} of {}, which was {least} to {most}: {reply:?}", counter.key);
+            let text = format!("{request:?} of {}, which was {min} to {max}: {reply:?}", counter.key);
             self.report.wrong += u64::from(!matches!(reply, Value::ServerError(_)));
             self.fail(text);
         }

@@ -63,10 +63,10 @@ impl Target {
             .map_err(unexpected)?
             .serial;
         let login = RedisConnectionInfo::default().set_skip_set_lib_name().set_password(&known.password);
-        let patience = AsyncConnectionConfig::new()
+        let timeouts = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(Some(SETTLE_WITHIN));
-        let (connection, driver) = MultiplexedConnection::new_with_config(&login, stream, patience).await?;
+        let (connection, driver) = MultiplexedConnection::new_with_config(&login, stream, timeouts).await?;
         tokio::spawn(driver);
         Ok((connection, serial))
     }
@@ -204,12 +204,18 @@ pub async fn rotate(
 ) -> Result<Outcome> {
     let mut known = Credentials { ca: secrets.ca().await?, password: password.to_owned() };
     let mut serial = everywhere(targets, &known, "").await?;
-    let (load, told, mut clients) =
+    let (load, updates, mut clients) =
         (Arc::<Load>::default(), watch::Sender::new(known.clone()), JoinSet::new());
     for (index, target) in targets.iter().enumerate() {
         let command = if index == 0 { redis::Cmd::incr("writes", 1) } else { redis::cmd("DBSIZE") };
         for each in [10, u64::MAX] {
-            clients.spawn(work(Arc::clone(&load), target.clone(), told.subscribe(), command.clone(), each));
+            clients.spawn(work(
+                Arc::clone(&load),
+                target.clone(),
+                updates.subscribe(),
+                command.clone(),
+                each,
+            ));
         }
     }
     let mut outcome = Outcome::default();
@@ -241,7 +247,7 @@ pub async fn rotate(
         }
         known = Credentials { ca, ..next };
         everywhere(targets, &known, "").await?;
-        told.send_replace(known.clone());
+        updates.send_replace(known.clone());
     }
     load.stop.store(true, Ordering::Relaxed);
     clients.join_all().await;

@@ -29,7 +29,7 @@ pub async fn take(access: &Access, fill: bool) -> RedisResult<String> {
     if fill {
         self::fill(access).await?;
     }
-    look(access).await
+    read_all(access).await
 }
 
 async fn fill(access: &Access) -> RedisResult<()> {
@@ -38,11 +38,11 @@ async fn fill(access: &Access) -> RedisResult<()> {
     futures::stream::iter((0..KEYS).map(put)).buffer_unordered(AT_ONCE).try_collect().await
 }
 
-async fn look(access: &Access) -> RedisResult<String> {
+async fn read_all(access: &Access) -> RedisResult<String> {
     let connection = connect_cluster(access).await?;
-    let look = |n: usize| look_at(connection.clone(), n);
+    let read = |n: usize| read_key(connection.clone(), n);
     let found: Vec<String> =
-        futures::stream::iter((0..KEYS).map(look)).buffered(AT_ONCE).try_collect().await?;
+        futures::stream::iter((0..KEYS).map(read)).buffered(AT_ONCE).try_collect().await?;
     Ok(digest(found.join("\n").as_bytes()))
 }
 
@@ -82,7 +82,7 @@ async fn put(mut to: ClusterConnection, n: usize) -> RedisResult<()> {
     Ok(())
 }
 
-async fn look_at(mut at: ClusterConnection, n: usize) -> RedisResult<String> {
+async fn read_key(mut at: ClusterConnection, n: usize) -> RedisResult<String> {
     let (key, kind) = key(n);
     let (read, more): (&[&str], &[&str]) = match kind {
         "hash" => (&["HGETALL"], &[]),

@@ -14,7 +14,7 @@ use redis::{Connection, RedisResult};
 use crate::cluster::{Error, Result};
 
 /// Reply timeout, after which the client tries another server.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 /// Number of keys that the writer cycles through.
 const KEYS: u64 = 1_000_003;
 /// Commands in one pipeline.
@@ -32,13 +32,13 @@ pub struct Server {
 }
 
 impl Server {
-    fn connect(&self, patience: Duration) -> RedisResult<Connection> {
+    fn connect(&self, timeout: Duration) -> RedisResult<Connection> {
         let client = redis::Client::open(format!("redis://{}", self.address))?;
         let mut connection = client.get_connection_with_timeout(Duration::from_secs(2))?;
         if let Some(password) = &self.password {
             redis::cmd("AUTH").arg(password).query::<()>(&mut connection)?;
         }
-        connection.set_read_timeout(Some(patience))?;
+        connection.set_read_timeout(Some(timeout))?;
         Ok(connection)
     }
 }
@@ -206,7 +206,7 @@ impl Lane {
 
     fn set(&mut self, key: &str, n: u64) -> bool {
         if self.connection.is_none() {
-            self.connection = self.server().and_then(|server| server.connect(PATIENCE).ok());
+            self.connection = self.server().and_then(|server| server.connect(TIMEOUT).ok());
         }
         let mut set = redis::cmd("SET");
         set.arg(key).arg(n);

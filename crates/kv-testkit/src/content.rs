@@ -39,12 +39,12 @@ pub fn content(server: &Process) -> Content {
 }
 
 fn items(connection: &mut Connection, keys: &[Vec<u8>]) -> Vec<Option<Item>> {
-    let ask = |connection: &mut Connection, command: fn(usize, &[u8], &mut Pipeline)| -> Vec<Value> {
+    let query = |connection: &mut Connection, command: fn(usize, &[u8], &mut Pipeline)| -> Vec<Value> {
         let mut pipe = redis::pipe();
         keys.iter().enumerate().for_each(|(index, key)| command(index, key, &mut pipe));
         pipe.query(connection).unwrap()
     };
-    let kinds = ask(connection, |_, key, pipe| _ = pipe.cmd("TYPE").arg(key));
+    let kinds = query(connection, |_, key, pipe| _ = pipe.cmd("TYPE").arg(key));
     let kinds: Vec<String> = kinds.into_iter().map(|kind| redis::from_redis_value(kind).unwrap()).collect();
     let mut pipe = redis::pipe();
     for (key, kind) in keys.iter().zip(&kinds) {
@@ -60,7 +60,7 @@ fn items(connection: &mut Connection, keys: &[Vec<u8>]) -> Vec<Option<Item>> {
         };
     }
     let values: Vec<Value> = pipe.query(connection).unwrap();
-    let expiries = ask(connection, |_, key, pipe| _ = pipe.cmd("PEXPIRETIME").arg(key));
+    let expiries = query(connection, |_, key, pipe| _ = pipe.cmd("PEXPIRETIME").arg(key));
     let item = |(kind, value, expires): (String, Value, Value)| {
         let expires: i64 = redis::from_redis_value(expires).unwrap();
         let elements = match kind.as_str() {

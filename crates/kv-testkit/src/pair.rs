@@ -36,11 +36,11 @@ impl Pair {
         configs[1].slots = SlotSet::default();
         let pair = Self { nodes, configs };
         (0..2).for_each(|shard| drop(accept(&pair.nodes[shard], &pair.configs[shard]).unwrap()));
-        pair.tell_map();
+        pair.send_map();
         pair
     }
 
-    pub fn tell_map(&self) {
+    pub fn send_map(&self) {
         let addresses: BTreeMap<_, _> =
             self.nodes.iter().map(|node| (node.report().id, address(node))).collect();
         let uid = self.configs[0].uid.clone();
@@ -106,13 +106,13 @@ impl Pair {
         let transfer = Transfer { slots: slots.clone(), from: 0, to: 1, id: self.arrived(&held) };
         self.give(&transfer).unwrap();
         self.take(&transfer).unwrap();
-        self.tell_map();
+        self.send_map();
         self.change(0, |config| {
             config.given.clear();
             config.left = config.left.clone().union(slots);
         })
         .unwrap();
         self.change(1, |config| config.taken.clear()).unwrap();
-        self.tell_map();
+        self.send_map();
     }
 }

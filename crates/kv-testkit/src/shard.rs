@@ -39,12 +39,12 @@ pub fn address(node: &Process) -> NodeAddress {
     }
 }
 
-pub fn tell_map(nodes: &[&Process], config: &ShardConfig) {
-    tell_map_at(nodes, config, &[]);
+pub fn send_map(nodes: &[&Process], config: &ShardConfig) {
+    send_map_at(nodes, config, &[]);
 }
 
 /// Sends the nodes a cluster map in which some ports are overridden.
-pub fn tell_map_at(nodes: &[&Process], config: &ShardConfig, ports: &[(NodeId, u16)]) {
+pub fn send_map_at(nodes: &[&Process], config: &ShardConfig, ports: &[(NodeId, u16)]) {
     let mut addresses: BTreeMap<_, _> = nodes.iter().map(|node| (node.report().id, address(node))).collect();
     for &(id, port) in ports {
         let at = addresses.entry(id).or_insert_with(|| NodeAddress {
@@ -86,7 +86,7 @@ impl Shard {
         adapt(&mut config);
         let shard = Self { nodes, config };
         shard.accept();
-        tell_map(&shard.nodes.iter().collect::<Vec<_>>(), &shard.config);
+        send_map(&shard.nodes.iter().collect::<Vec<_>>(), &shard.config);
         until("the replicas stream", || shard.nodes.iter().skip(1).all(streaming));
         shard
     }

@@ -22,7 +22,7 @@ impl Ledger {
     pub async fn now_us(&mut self) -> Result<u64, Error> {
         match self {
             Self::Here(session) => Ok(session.now_us()),
-            Self::There(remote) => match remote.ask(&Request::Now).await? {
+            Self::There(remote) => match remote.query(&Request::Now).await? {
                 Reply::Now(now) => Ok(now),
                 other => Err(unexpected(&other)),
             },
@@ -36,23 +36,23 @@ impl Ledger {
     pub async fn tally(&mut self) -> Result<Tally, Error> {
         match self {
             Self::Here(session) => Ok(session.tally()),
-            Self::There(remote) => match remote.ask(&Request::Tally).await? {
+            Self::There(remote) => match remote.query(&Request::Tally).await? {
                 Reply::Tally(tally) => Ok(tally),
                 other => Err(unexpected(&other)),
             },
         }
     }
 
-    /// The outages that ended after `since_us` and lasted at least `min`, limited to the `most` longest per
+    /// The outages that ended after `since_us` and lasted at least `min`, limited to the `max` longest per
     /// shard.
     ///
     /// # Errors
     /// If the ledger process has exited.
-    pub async fn outages(&mut self, since_us: u64, min: Duration, most: usize) -> Result<Vec<Outage>, Error> {
+    pub async fn outages(&mut self, since_us: u64, min: Duration, max: usize) -> Result<Vec<Outage>, Error> {
         let min_us = u64::try_from(min.as_micros()).unwrap_or(u64::MAX);
         match self {
-            Self::Here(session) => Ok(session.outages(since_us, min_us, most)),
-            Self::There(remote) => match remote.ask(&Request::Outages { since_us, min_us, most }).await? {
+            Self::Here(session) => Ok(session.outages(since_us, min_us, max)),
+            Self::There(remote) => match remote.query(&Request::Outages { since_us, min_us, max }).await? {
                 Reply::Outages(outages) => Ok(outages),
                 other => Err(unexpected(&other)),
             },
@@ -77,7 +77,7 @@ impl Ledger {
             Self::Here(session) => session.acknowledged_since(since_us, within).await,
             Self::There(remote) => {
                 let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-                match remote.ask(&Request::Acknowledged { since_us, within_ms }).await? {
+                match remote.query(&Request::Acknowledged { since_us, within_ms }).await? {
                     Reply::Ready => Ok(()),
                     other => Err(unexpected(&other)),
                 }
@@ -95,7 +95,7 @@ impl Ledger {
                 session.stop().await;
                 Ok(())
             }
-            Self::There(remote) => match remote.ask(&Request::Stop).await? {
+            Self::There(remote) => match remote.query(&Request::Stop).await? {
                 Reply::Ready => Ok(()),
                 other => Err(unexpected(&other)),
             },
@@ -111,7 +111,7 @@ impl Ledger {
             Self::Here(session) => session.finish(within).await,
             Self::There(mut remote) => {
                 let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-                match remote.ask(&Request::Finish { within_ms }).await? {
+                match remote.query(&Request::Finish { within_ms }).await? {
                     Reply::Report(report) => Ok(*report),
                     other => Err(unexpected(&other)),
                 }

@@ -167,9 +167,13 @@ impl Local {
         let folder = tempfile::Builder::new().prefix("kv-e2e-").tempdir()?;
         let (base_port, _port_reservation) = kv_testkit::reserve_cluster_ports();
         let said = Arc::new(Mutex::new(Vec::new()));
-        let (tell, master) = watch::channel(None);
-        let watcher =
-            tokio::spawn(look_on(programs.clone(), folder.path().join("cluster"), said.clone(), tell));
+        let (master_sender, master) = watch::channel(None);
+        let watcher = tokio::spawn(observe(
+            programs.clone(),
+            folder.path().join("cluster"),
+            said.clone(),
+            master_sender,
+        ));
         let mut local = Self {
             programs,
             folder,
@@ -585,7 +589,7 @@ impl LocalStatus {
 }
 
 /// Polls the status to record the Ready condition and publish the master's port.
-async fn look_on(
+async fn observe(
     programs: Programs,
     dir: PathBuf,
     said: Arc<Mutex<Vec<Said>>>,

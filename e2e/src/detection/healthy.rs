@@ -42,7 +42,7 @@ impl Watched {
     }
 
     /// Throttles new nodes, and counts the masters that have changed since the last call.
-    async fn look(&mut self) -> Result<()> {
+    async fn check(&mut self) -> Result<()> {
         for process in self.local.processes().await? {
             self.throttle.take(process.pid)?;
         }
@@ -64,7 +64,7 @@ pub(super) async fn with_slow_commands(Trial { size, minutes, spinners, .. }: Tr
     let sets = (0..size.shards).map(|shard| key_of(&cluster.view, shard)).collect::<Result<Vec<_>>>()?;
     let _spinners = Spinners::start(spinners);
     let (began, mut sorted, mut longest) = (Instant::now(), 0, Duration::ZERO);
-    cluster.look().await?;
+    cluster.check().await?;
     for (shard, key) in
         sets.iter().enumerate().cycle().take_while(|_| began.elapsed().as_secs() < minutes * 60)
     {
@@ -75,7 +75,7 @@ pub(super) async fn with_slow_commands(Trial { size, minutes, spinners, .. }: Tr
         }
         let _refused = cluster.run(shard, &["BGSAVE"]).await;
         sleep(Duration::from_secs(1)).await;
-        cluster.look().await?;
+        cluster.check().await?;
     }
     Ok(format!(
         "{} healthy masters were replaced in {:.1} shard-hours ({} shards of {} nodes), with {sorted} slow commands of up to \
@@ -94,13 +94,13 @@ pub(super) async fn with_moves(Trial { size, moves, spinners, .. }: Trial) -> Re
     let key = fill_collection(&cluster).await?;
     let _spinners = Spinners::start(spinners);
     let began = Instant::now();
-    cluster.look().await?;
+    cluster.check().await?;
     for shards in [1, 2].into_iter().cycle().take(moves) {
         let end = Instant::now() + MOVE_WITHIN;
         cluster.local.apply(&spec(Size { shards, ..size })).await?;
         while !cluster.view.settled(shards, size.nodes) && Instant::now() < end {
             sleep(Duration::from_secs(1)).await;
-            cluster.look().await?;
+            cluster.check().await?;
         }
         let found = cluster.run(shards - 1, &["EXISTS", &key]).await;
         if !matches!(found, Ok(redis::Value::Int(1))) {

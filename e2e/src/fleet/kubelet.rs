@@ -51,7 +51,7 @@ impl Kubelet {
         changes
             .applied_objects()
             .try_for_each_concurrent(AT_ONCE, |set| async move {
-                if let Err(error) = self.tend(&set).await {
+                if let Err(error) = self.reconcile(&set).await {
                     eprintln!("{}: {error}", set.name_any());
                 }
                 Ok(())
@@ -59,7 +59,7 @@ impl Kubelet {
             .await
     }
 
-    async fn tend(&self, set: &StatefulSet) -> Result<(), kube::Error> {
+    async fn reconcile(&self, set: &StatefulSet) -> Result<(), kube::Error> {
         let Some(spec) = &set.spec else { return Ok(()) };
         let (name, namespace) = (set.name_any(), set.namespace().unwrap_or_default());
         let replicas = spec.replicas.unwrap_or(1);

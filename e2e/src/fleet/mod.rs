@@ -241,7 +241,7 @@ mod tests {
 
     use super::*;
 
-    fn ask(connection: &mut redis::Connection, arguments: &[&str]) -> redis::RedisResult<pulse::Answer> {
+    fn query(connection: &mut redis::Connection, arguments: &[&str]) -> redis::RedisResult<pulse::Answer> {
         let text: String = redis::cmd("KV").arg(arguments).query(connection)?;
         Ok(pulse::Answer::read(text.as_bytes()).expect("a report"))
     }
@@ -254,18 +254,18 @@ mod tests {
         fleet.start(identity.clone(), place).expect("a free port");
         let client = redis::Client::open(format!("redis://kv-operator:x@{place}")).expect("an address");
         let mut connection = client.get_connection().expect("a connection");
-        let Ok(pulse::Answer::Report(report, _)) = ask(&mut connection, &["REPORT"]) else {
+        let Ok(pulse::Answer::Report(report, _)) = query(&mut connection, &["REPORT"]) else {
             panic!("no report")
         };
         let member = Member { id: report.id, name: identity.name, parent: None };
         let config = ShardConfig::new(identity.uid, 0, Epoch(1), report.id, vec![member], SlotSet::all());
         let config = serde_json::to_string(&config).expect("JSON");
-        ask(&mut connection, &["PREPARE", "u", "0", "1"]).expect("a promise");
-        ask(&mut connection, &["ACCEPT", &config]).expect("a new master");
+        query(&mut connection, &["PREPARE", "u", "0", "1"]).expect("a promise");
+        query(&mut connection, &["ACCEPT", &config]).expect("a new master");
         assert_eq!(fleet.leader("a-0-0"), Some(("a-0-0".to_owned(), Epoch(1))));
-        assert!(ask(&mut connection, &["PREPARE", "u", "0", "0"]).is_err(), "an old epoch");
+        assert!(query(&mut connection, &["PREPARE", "u", "0", "0"]).is_err(), "an old epoch");
         fleet.end("a-0-0");
-        assert!(ask(&mut connection, &["REPORT"]).is_err());
+        assert!(query(&mut connection, &["REPORT"]).is_err());
         assert!(client.get_connection().is_err());
         assert_eq!(fleet.leader("a-0-0"), None);
     }

@@ -141,7 +141,7 @@ impl Client {
     pub(super) async fn run(mut self, pause: Duration) -> Vec<Operation> {
         while !self.shared.ends.load(Relaxed) {
             let (key, request) = self.draw();
-            let is_answered = self.ask(key, request).await;
+            let is_answered = self.query(key, request).await;
             tokio::time::sleep(if is_answered { pause } else { AFTER_ERROR }).await;
         }
         self.history
@@ -151,7 +151,7 @@ impl Client {
     pub(super) async fn read_all(&mut self) -> Result<()> {
         let began = Instant::now();
         for key in 0..self.shared.oldest_key() + KEYS {
-            while !self.ask(key, Request::Get).await {
+            while !self.query(key, Request::Get).await {
                 if began.elapsed() > SETTLE_WITHIN {
                     return Err(Error::Unexpected(format!("key {key} cannot be read after the last fault")));
                 }
@@ -186,7 +186,7 @@ impl Client {
 
     /// Sends a request and records it, unless it failed with no possible effect. Returns whether it
     /// completed.
-    async fn ask(&mut self, key: u64, request: Request) -> bool {
+    async fn query(&mut self, key: u64, request: Request) -> bool {
         let name = format!("{PREFIX}{key}");
         let Some((address, mut connection)) = self.connection(&name).await else {
             self.routes = Routes::default();

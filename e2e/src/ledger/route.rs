@@ -125,8 +125,8 @@ impl Access {
     }
 }
 
-/// Parses a `CLUSTER SLOTS` reply. Missing host names default to `asked`, the queried host.
-fn parse_slots(reply: &Value, asked: &str) -> Routes {
+/// Parses a `CLUSTER SLOTS` reply. Missing host names default to `queried_host`, the queried host.
+fn parse_slots(reply: &Value, queried_host: &str) -> Routes {
     let mut routes = Routes::default();
     let Value::Array(entries) = reply else { return routes };
     for entry in entries {
@@ -136,7 +136,7 @@ fn parse_slots(reply: &Value, asked: &str) -> Routes {
             continue;
         };
         let slots: SlotSet = (*first..=*last).filter_map(|slot| Slot::try_from(slot).ok()).collect();
-        let mut nodes = fields.filter_map(|node| parse_node(node, asked));
+        let mut nodes = fields.filter_map(|node| parse_node(node, queried_host));
         let Some(master) = nodes.next() else { continue };
         let replicas: Vec<String> = nodes.collect();
         match routes.shards.iter_mut().find(|shard| shard.master == master) {
@@ -148,15 +148,15 @@ fn parse_slots(reply: &Value, asked: &str) -> Routes {
     routes
 }
 
-fn parse_node(node: &Value, asked: &str) -> Option<String> {
+fn parse_node(node: &Value, queried_host: &str) -> Option<String> {
     let Value::Array(fields) = node else { return None };
     let mut fields = fields.iter();
     let host: String = match fields.next()? {
-        Value::Nil => asked.to_owned(),
+        Value::Nil => queried_host.to_owned(),
         value => redis::from_redis_value_ref(value).ok()?,
     };
     let Value::Int(port) = fields.next()? else { return None };
-    Some(format!("{}:{port}", if host.is_empty() { asked } else { &host }))
+    Some(format!("{}:{port}", if host.is_empty() { queried_host } else { &host }))
 }
 
 /// Finds up to `count` hash tags per shard, each mapping to a different slot in that shard.

@@ -159,12 +159,12 @@ impl Session {
         self.outages(since_us, 0, 1)
     }
 
-    /// The outages that ended after `since_us` and lasted at least `min_us`, limited to the `most` longest
+    /// The outages that ended after `since_us` and lasted at least `min_us`, limited to the `max` longest
     /// per shard.
     #[must_use]
-    pub fn outages(&self, since_us: u64, min_us: u64, most: usize) -> Vec<Outage> {
+    pub fn outages(&self, since_us: u64, min_us: u64, max: usize) -> Vec<Outage> {
         let books: Vec<Book> = self.books.iter().map(|book| lock(book).clone()).collect();
-        outages_of(&books, self.shards, Span { since_us, min_us, most, now_us: self.end_us() })
+        outages_of(&books, self.shards, Span { since_us, min_us, max, now_us: self.end_us() })
     }
 
     /// Stops the writers, and returns when the outcome of each write is known.
@@ -185,7 +185,7 @@ impl Session {
         self.stop().await;
         let now_us = self.end_us();
         let books: Vec<Book> = self.books.iter().map(|book| lock(book).clone()).collect();
-        let longest = outages_of(&books, self.shards, Span { since_us: 0, min_us: 0, most: 1, now_us });
+        let longest = outages_of(&books, self.shards, Span { since_us: 0, min_us: 0, max: 1, now_us });
         let known: Vec<String> = self.shared.routes().nodes().cloned().collect();
         let read = read_back(&self.shared.access, &known, &books, &self.prefix, within).await?;
         let lanes = books
@@ -206,7 +206,7 @@ impl Drop for Session {
 struct Span {
     since_us: u64,
     min_us: u64,
-    most: usize,
+    max: usize,
     now_us: u64,
 }
 
@@ -217,7 +217,7 @@ fn outages_of(books: &[Book], shards: usize, span: Span) -> Vec<Outage> {
     shards
         .flat_map(|shard| {
             let mut found = outages(&books, shard, span.since_us, span.min_us, span.now_us);
-            found.truncate(span.most);
+            found.truncate(span.max);
             found
         })
         .collect()

@@ -26,7 +26,7 @@ pub enum Request {
         /// Minimum outage duration, in microseconds.
         min_us: u64,
         /// Maximum number of outages per shard, longest first.
-        most: usize,
+        max: usize,
     },
     /// Wait until every writer has an acknowledged write that started after `since_us`.
     Acknowledged {
@@ -102,9 +102,7 @@ async fn answer(session: &Session, request: Request) -> Reply {
     match request {
         Request::Now => Reply::Now(session.now_us()),
         Request::Tally => Reply::Tally(session.tally()),
-        Request::Outages { since_us, min_us, most } => {
-            Reply::Outages(session.outages(since_us, min_us, most))
-        }
+        Request::Outages { since_us, min_us, max } => Reply::Outages(session.outages(since_us, min_us, max)),
         Request::Acknowledged { since_us, within_ms } => {
             match session.acknowledged_since(since_us, Duration::from_millis(within_ms)).await {
                 Ok(()) => Reply::Ready,
@@ -155,7 +153,7 @@ impl Remote {
     ///
     /// # Errors
     /// If the process has exited or reports a failure.
-    pub async fn ask(&mut self, request: &Request) -> Result<Reply, Error> {
+    pub async fn query(&mut self, request: &Request) -> Result<Reply, Error> {
         let wire = |error: std::io::Error| Error::Wire(error.to_string());
         let mut line = serde_json::to_vec(request).map_err(|error| Error::Wire(error.to_string()))?;
         line.push(b'\n');

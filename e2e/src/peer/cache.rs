@@ -46,7 +46,7 @@ struct Application {
     random: fastrand::Rng,
     filler: Vec<u8>,
     requests: Vec<u8>,
-    asked: usize,
+    lookups: usize,
     hits: usize,
     refused: usize,
 }
@@ -89,7 +89,7 @@ impl Application {
         keys.iter().for_each(|(_, key)| Self::request(&mut self.requests, &[b"TOUCH", key.as_bytes()]));
         let replies = self.exchange(count)?;
         let missing: Vec<_> = keys.iter().zip(replies).filter(|(_, reply)| reply == ":0").collect();
-        (self.asked, self.hits) = (self.asked + count, self.hits + count - missing.len());
+        (self.lookups, self.hits) = (self.lookups + count, self.hits + count - missing.len());
         for ((phase, key), _) in &missing {
             let (command, mean) = kind(*phase);
             // Seed from the key, so that both servers get the same values regardless of which keys miss.
@@ -171,7 +171,7 @@ fn live(program: &Program, is_ours: bool, seconds: usize) -> Result<Vec<String>>
     let filler = (0..200_000).map(|_| random.alphanumeric() as u8).collect();
     let connection = BufReader::new(TcpStream::connect(master.address)?);
     let mut application =
-        Application { connection, random, filler, requests: Vec::new(), asked: 0, hits: 0, refused: 0 };
+        Application { connection, random, filler, requests: Vec::new(), lookups: 0, hits: 0, refused: 0 };
     let batches = seconds * BATCHES / POLICIES.len() / PHASES.len();
     let mut rows = Vec::new();
     for (turn, policy) in POLICIES.into_iter().enumerate() {
@@ -182,7 +182,7 @@ fn live(program: &Program, is_ours: bool, seconds: usize) -> Result<Vec<String>>
             // Without eviction, the old keys would never be removed.
             redis::cmd("FLUSHALL").arg("ASYNC").exec(&mut connection)?;
         }
-        (application.asked, application.hits, application.refused) = (0, 0, 0);
+        (application.lookups, application.hits, application.refused) = (0, 0, 0);
         let (ended, began) = (AtomicBool::new(false), Instant::now());
         let mut load = || {
             for batch in 0..batches * PHASES.len() {
@@ -203,7 +203,7 @@ fn live(program: &Program, is_ours: bool, seconds: usize) -> Result<Vec<String>>
         })?;
         let peaks = [process::take_peak_rss(master.pid())?, process::take_peak_rss(replica.pid())?];
         let [of_master, of_replica] = peaks.map(|peak| peak / MAXMEMORY as f64);
-        let hits = application.hits as f64 * 100.0 / application.asked as f64;
+        let hits = application.hits as f64 * 100.0 / application.lookups as f64;
         let refused = application.refused;
         rows.push(format!("| `{policy}` | {name} | {of_master:.2} | {of_replica:.2} | {hits:.1} % | {refused} | {p99:.1} ms |"));
     }

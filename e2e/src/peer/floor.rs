@@ -38,9 +38,9 @@ impl Floor {
     pub(super) fn start(bytes: usize, tls: Option<Tls>) -> Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let address = listener.local_addr()?;
-        let ((stop, stopped), (tell, started)) = (UnixStream::pair()?, mpsc::channel());
+        let ((stop, stopped), (notify, started)) = (UnixStream::pair()?, mpsc::channel());
         std::thread::Builder::new().name("floor".into()).spawn(move || {
-            let _ = tell.send(pin_to(&[SERVER_CORE]).map(|()| Clock::of_this_thread()));
+            let _ = notify.send(pin_to(&[SERVER_CORE]).map(|()| Clock::of_this_thread()));
             if let Err(error) = serve(&listener, &stopped, &Replies::new(bytes), tls.as_ref()) {
                 eprintln!("kv-e2e: the floor has failed: {error}");
             }

@@ -191,7 +191,7 @@ impl Schedule {
         let (mut next, mut steal) = (0, Steal::new(began));
         while self.answered.len() < counted && !ended.load(Ordering::Relaxed) {
             let now = Instant::now();
-            steal.look(now);
+            steal.sample(now);
             while next < self.count && due(next) <= now {
                 self.send(next, due(next))?;
                 next += 1;
@@ -202,7 +202,7 @@ impl Schedule {
                 return Err(Error::TooLate { what: "all replies".into(), waited_s: WITHIN.as_secs(), last });
             }
         }
-        steal.look(Instant::now());
+        steal.sample(Instant::now());
         Ok(steal.times(&self.answered))
     }
 

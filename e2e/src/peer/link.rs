@@ -38,7 +38,7 @@ impl Link {
     }
 
     /// Sends a space-separated command and returns the reply.
-    pub(super) fn ask<T: FromRedisValue>(&mut self, request: &str) -> Result<T> {
+    pub(super) fn query<T: FromRedisValue>(&mut self, request: &str) -> Result<T> {
         let mut bytes = Vec::new();
         encode_line(request, &mut bytes);
         self.send(&bytes)?;

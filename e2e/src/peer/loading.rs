@@ -72,14 +72,14 @@ impl Master<'_> {
         let replica = Server::start_with(&self.program, &["--repl-diskless-load", "swapdb"])?;
         let mut link = replica.link()?;
         let began = Instant::now();
-        link.ask::<()>(&format!("REPLICAOF {} {}", address.ip(), address.port()))?;
+        link.query::<()>(&format!("REPLICAOF {} {}", address.ip(), address.port()))?;
         until(&mut link, "INFO replication", |info| info.contains("master_link_status:up"))?;
         self.time_of(&replica, began)
     }
 
     /// Returns the seconds since `began`. Fails unless `other` has all keys.
     fn time_of(&self, other: &Server, began: Instant) -> Result<f64> {
-        match other.link()?.ask::<usize>("DBSIZE")? {
+        match other.link()?.query::<usize>("DBSIZE")? {
             found if found == self.keys => Ok(began.elapsed().as_secs_f64()),
             found => Err(Error::Unexpected(format!("{found} of {} keys have arrived", self.keys))),
         }

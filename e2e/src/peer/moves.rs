@@ -121,18 +121,18 @@ fn rests(node: &mut redis::Connection) -> Result<()> {
 fn watch(pair: &mut dyn Pair) -> Result<f64> {
     let pid = pair.source_pid();
     let memory_before = process::family_memory(pid)?;
-    let (began, mut most) = (Instant::now(), memory_before);
+    let (began, mut peak) = (Instant::now(), memory_before);
     let mut counted = began;
     pair.begin()?;
     let mut source = pair.connect(0)?;
     loop {
         let left = served(&mut source)?;
         if counted.elapsed() >= COUNT || left <= pair.kept() {
-            most = most.max(process::family_memory(pid)?);
+            peak = peak.max(process::family_memory(pid)?);
             counted = Instant::now();
         }
         if left <= pair.kept() {
-            return Ok((most - memory_before) / 1e6);
+            return Ok((peak - memory_before) / 1e6);
         }
         if began.elapsed() > WITHIN {
             let last = format!("{left} slots are left");

@@ -50,8 +50,8 @@ impl Columns {
         for group in Group::ALL {
             let rows: Vec<&Figures> = all.iter().filter(|one| one.row.group == group).collect();
             let counts = rows.iter().filter_map(|one| one.values.values().map(Vec::len).max());
-            if let Some((least, most)) = counts.clone().min().zip(counts.max()) {
-                let turns = if least == most { most.to_string() } else { format!("{least} to {most}") };
+            if let Some((min, max)) = counts.clone().min().zip(counts.max()) {
+                let turns = if min == max { max.to_string() } else { format!("{min} to {max}") };
                 text +=
                     &format!("\n### {} Runs: {turns}.\n\n{}", introduction(group, &rows), self.table(&rows));
             }

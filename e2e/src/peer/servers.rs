@@ -196,7 +196,7 @@ impl Server {
     /// Saves a snapshot, stops the server and returns its directory.
     pub(super) fn into_snapshot(self) -> Result<TempDir> {
         let mut link = self.link()?;
-        link.ask::<()>("BGSAVE")?;
+        link.query::<()>("BGSAVE")?;
         until(&mut link, "INFO persistence", |info| info.contains("rdb_bgsave_in_progress:0"))?;
         Ok(self.folder)
     }
@@ -250,7 +250,7 @@ impl Server {
     /// If the process has exited.
     pub fn settled_rss(&self) -> Result<f64> {
         const CALM: Duration = Duration::from_millis(500);
-        const AT_MOST: Duration = Duration::from_secs(5);
+        const MAX_WAIT: Duration = Duration::from_secs(5);
         let began = Instant::now();
         let (mut last, mut since) = (process::rss(self.pid())?, began);
         loop {
@@ -259,7 +259,7 @@ impl Server {
             if (now - last).abs() > last / 1000.0 {
                 (last, since) = (now, Instant::now());
             }
-            if since.elapsed() >= CALM || began.elapsed() >= AT_MOST {
+            if since.elapsed() >= CALM || began.elapsed() >= MAX_WAIT {
                 return Ok(now);
             }
         }
@@ -270,7 +270,7 @@ impl Server {
 pub(super) fn until(link: &mut Link, request: &str, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
     let began = Instant::now();
     loop {
-        let last: String = link.ask(request)?;
+        let last: String = link.query(request)?;
         if is_wanted(&last) {
             return Ok(());
         }
@@ -303,14 +303,14 @@ mod tests {
 
     #[test]
     fn versions_are_told_as_their_users_know_them() {
-        let told = |text| version(text).unwrap();
+        let parsed = |text| version(text).unwrap();
         assert_eq!(
-            told("Valkey server v=9.1.2 sha=0:0 malloc=jemalloc-5.3.0 bits=64 build=ab\n"),
+            parsed("Valkey server v=9.1.2 sha=0:0 malloc=jemalloc-5.3.0 bits=64 build=ab\n"),
             "Valkey 9.1.2"
         );
-        assert_eq!(told("Redis server v=7.0.15 sha=0:0 malloc=libc bits=64 build=cd"), "Redis 7.0.15");
+        assert_eq!(parsed("Redis server v=7.0.15 sha=0:0 malloc=libc bits=64 build=cd"), "Redis 7.0.15");
         assert_eq!(
-            told("kv-node server v=7.2.0 sha=0:0 malloc=libc bits=64 build=kv-0.1.0"),
+            parsed("kv-node server v=7.2.0 sha=0:0 malloc=libc bits=64 build=kv-0.1.0"),
             "kv-node 0.1.0"
         );
         assert_eq!(version("bash 5.2"), None);

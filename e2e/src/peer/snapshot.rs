@@ -100,12 +100,12 @@ fn save(server: &Server) -> Result<Saved> {
     let commands_before = commands(&mut connection)?;
     let began = Instant::now();
     redis::cmd("BGSAVE").query::<String>(&mut connection)?;
-    let (mut most, mut counted) = (memory_before, began);
+    let (mut peak, mut counted) = (memory_before, began);
     let state = loop {
         std::thread::sleep(LOOK);
         let now = Instant::now();
         if now - counted >= COUNT {
-            most = most.max(process::family_memory(server.pid())?);
+            peak = peak.max(process::family_memory(server.pid())?);
             counted = Instant::now();
         }
         let state = client::info(&mut connection, "persistence")?;
@@ -125,8 +125,8 @@ fn save(server: &Server) -> Result<Saved> {
     if !state.lines().any(|line| line.trim_end() == "rdb_last_bgsave_status:ok") {
         return Err(Error::Unexpected(format!("the snapshot failed: {state}")));
     }
-    most = most.max(process::family_memory(server.pid())?);
-    Ok(Saved { began, ended, extra_mb: (most - memory_before) / 1e6, commands })
+    peak = peak.max(process::family_memory(server.pid())?);
+    Ok(Saved { began, ended, extra_mb: (peak - memory_before) / 1e6, commands })
 }
 
 /// The send time and latency of a completed request.
@@ -162,7 +162,7 @@ impl Prober {
                 stream.write_all(request.as_bytes())?;
                 stream.read_exact(&mut reply)?;
                 probes.push((sent, sent.elapsed()));
-                steal.look(Instant::now());
+                steal.sample(Instant::now());
                 std::thread::sleep(PROBE);
             }
             Ok((probes, steal))

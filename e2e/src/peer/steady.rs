@@ -147,7 +147,7 @@ impl Loaded {
         let replica = state.is_deployed.then(|| Server::start_with(program, &settings)).transpose()?;
         if let Some(replica) = &replica {
             move_to(CLIENT_CORE, replica.pid())?;
-            replica.link()?.ask::<()>(&format!(
+            replica.link()?.query::<()>(&format!(
                 "REPLICAOF {} {}",
                 server.address.ip(),
                 server.address.port()
@@ -162,7 +162,7 @@ impl Loaded {
         if state.workload == Workload::CacheAside {
             loaded.run(state.workload, state.capacity())?;
         }
-        let evicted = info_number(&loaded.server.link()?.ask::<String>("INFO stats")?, "evicted_keys");
+        let evicted = info_number(&loaded.server.link()?.query::<String>("INFO stats")?, "evicted_keys");
         if state.megabytes > 0 && evicted == Some(0) {
             return Err(Error::Unexpected("the cache is not full".into()));
         }

@@ -22,7 +22,7 @@ impl Steal {
     }
 
     /// Samples the steal counter if the interval has elapsed.
-    pub(super) fn look(&mut self, now: Instant) {
+    pub(super) fn sample(&mut self, now: Instant) {
         if now.duration_since(self.looked) >= EVERY {
             self.note(ticks(), now);
         }

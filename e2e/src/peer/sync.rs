@@ -73,14 +73,14 @@ impl Scenario for FullSync {
         let took_s = reader.join()?;
         // Measure memory in a second run, because sampling stalls a server that has forked.
         let reader = Reader::start(&server)?;
-        let most = std::thread::scope(|scope| {
+        let peak = std::thread::scope(|scope| {
             scope.spawn(|| self.load(&server, WITHIN, &reader.ended));
-            most_memory(server.pid(), &reader.ended)
+            peak_memory(server.pid(), &reader.ended)
         })?;
         reader.join()?;
         let [p99_before, p99] = [&before, &meanwhile].map(|times| percentile(times, 99.0));
         let longest = meanwhile.last().copied().unwrap_or(0.0);
-        Ok(vec![took_s, p99_before, p99, longest, (most - memory_before) / 1e6])
+        Ok(vec![took_s, p99_before, p99, longest, (peak - memory_before) / 1e6])
     }
 }
 
@@ -97,13 +97,13 @@ impl FullSync {
 }
 
 /// Samples a process and its children until `ended` is set, and returns their peak memory in bytes.
-fn most_memory(pid: u32, ended: &AtomicBool) -> Result<f64> {
-    let (began, mut most) = (Instant::now(), process::family_memory(pid)?);
+fn peak_memory(pid: u32, ended: &AtomicBool) -> Result<f64> {
+    let (began, mut peak) = (Instant::now(), process::family_memory(pid)?);
     while !ended.load(Ordering::Relaxed) && began.elapsed() < WITHIN {
         std::thread::sleep(LOOK);
-        most = most.max(process::family_memory(pid)?);
+        peak = peak.max(process::family_memory(pid)?);
     }
-    Ok(most)
+    Ok(peak)
 }
 
 /// A replica that reads its snapshot and does nothing with it.

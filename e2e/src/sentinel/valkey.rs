@@ -105,9 +105,10 @@ impl Valkey {
         let mut named = Vec::new();
         for sentinel in self.sentinels() {
             let mut connection = Access::default().connect(&sentinel, Duration::from_secs(1)).await?;
-            let mut ask = redis::cmd("SENTINEL");
-            ask.arg("MASTER").arg(MASTER);
-            let facts: std::collections::BTreeMap<String, String> = ask.query_async(&mut connection).await?;
+            let mut command = redis::cmd("SENTINEL");
+            command.arg("MASTER").arg(MASTER);
+            let facts: std::collections::BTreeMap<String, String> =
+                command.query_async(&mut connection).await?;
             let fact = |name: &str| facts.get(name).cloned().unwrap_or_default();
             let complete =
                 fact("num-other-sentinels") == "2" && fact("num-slaves") == "2" && fact("flags") == "master";

@@ -20,7 +20,7 @@ const PACE: Duration = Duration::from_millis(2);
 /// Retry interval when no sentinel reports a master.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
 /// Timeout for writes to resume.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Keys per read pipeline.
 const CHUNK: usize = 500;
 
@@ -49,11 +49,11 @@ impl Writer {
     pub async fn wait_for_more(&self, more: usize) -> Result<()> {
         let (wanted, began) = (lock(&self.acknowledged).len() + more, Instant::now());
         while lock(&self.acknowledged).len() < wanted {
-            if began.elapsed() > PATIENCE {
+            if began.elapsed() > TIMEOUT {
                 let last = format!("{} writes", lock(&self.acknowledged).len());
                 return Err(Error::TooLate {
                     what: format!("{more} more writes"),
-                    waited_s: PATIENCE.as_secs(),
+                    waited_s: TIMEOUT.as_secs(),
                     last,
                 });
             }
@@ -140,10 +140,11 @@ async fn master(sentinels: &[String]) -> std::result::Result<MultiplexedConnecti
 
 async fn named_by(sentinel: &str) -> redis::RedisResult<Option<MultiplexedConnection>> {
     let access = Access::default();
-    let mut asked = access.connect_within(sentinel, CONNECT, ANSWER).await?;
-    let mut ask = redis::cmd("SENTINEL");
-    ask.arg("GET-MASTER-ADDR-BY-NAME").arg(MASTER);
-    let Some((host, port)) = ask.query_async::<Option<(String, u16)>>(&mut asked).await? else {
+    let mut sentinel_connection = access.connect_within(sentinel, CONNECT, ANSWER).await?;
+    let mut command = redis::cmd("SENTINEL");
+    command.arg("GET-MASTER-ADDR-BY-NAME").arg(MASTER);
+    let Some((host, port)) = command.query_async::<Option<(String, u16)>>(&mut sentinel_connection).await?
+    else {
         return Ok(None);
     };
     let mut named = access.connect_within(&format!("{host}:{port}"), CONNECT, ANSWER).await?;

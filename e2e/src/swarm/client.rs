@@ -14,7 +14,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::data::Key;
-use super::failure::{Failure, MAX_STRETCH, PATIENCE, Result, pending};
+use super::failure::{Failure, MAX_STRETCH, Result, TIMEOUT, pending};
 use super::model::Outcome;
 use super::site::Endpoint;
 
@@ -165,7 +165,7 @@ impl Client {
     }
 
     /// Runs a command on one server.
-    pub async fn ask<T: FromRedisValue>(&mut self, port: u16, db: u8, words: &[&str]) -> Result<T> {
+    pub async fn query<T: FromRedisValue>(&mut self, port: u16, db: u8, words: &[&str]) -> Result<T> {
         let mut command = Cmd::new();
         command.arg(words);
         let reply = self.pipeline(port, db, vec![command]).await?.pop().ok_or_else(|| pending("no reply"))?;
@@ -176,7 +176,7 @@ impl Client {
     pub async fn infos(&mut self) -> Result<Vec<String>> {
         let mut infos = Vec::new();
         for port in self.discover()? {
-            infos.push(self.ask(port, 0, &["INFO", "everything"]).await?);
+            infos.push(self.query(port, 0, &["INFO", "everything"]).await?);
         }
         Ok(infos)
     }
@@ -218,7 +218,7 @@ impl Client {
                 let config = ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
                 let connect =
                     TlsConnector::from(Arc::new(config)).connect(HOST.try_into().map_err(pending)?, stream);
-                handshake(tokio::time::timeout(PATIENCE, connect).await.map_err(pending)??, db).await?
+                handshake(tokio::time::timeout(TIMEOUT, connect).await.map_err(pending)??, db).await?
             }
         };
         let greeting = match self.route {
@@ -238,7 +238,7 @@ async fn handshake(
     let info = RedisConnectionInfo::default().set_skip_set_lib_name().set_db(db.into());
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
-        .set_response_timeout(Some(PATIENCE * MAX_STRETCH));
+        .set_response_timeout(Some(TIMEOUT * MAX_STRETCH));
     let (connection, driver) =
         MultiplexedConnection::new_with_config(&info, stream, config).await.map_err(pending)?;
     tokio::spawn(driver);

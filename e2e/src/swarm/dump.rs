@@ -38,7 +38,7 @@ async fn scan(endpoint: &Endpoint, route: Route, databases: u8) -> Result<Vec<Ke
         let (mut cursor, mut names) = ("0".to_owned(), BTreeSet::new());
         loop {
             let page: Vec<String>;
-            (cursor, page) = client.ask(port, db, &["SCAN", &cursor, "COUNT", "500"]).await?;
+            (cursor, page) = client.query(port, db, &["SCAN", &cursor, "COUNT", "500"]).await?;
             names.extend(page);
             if cursor == "0" {
                 break;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// How long a cluster may take to heal, or to complete any other step.
-pub(super) const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Failure {
@@ -57,7 +57,7 @@ pub(super) async fn eventually<T>(what: &str, mut attempt: impl AsyncFnMut() -> 
     loop {
         let waited = began.elapsed();
         match attempt().await {
-            Err(Failure::Pending(why)) if waited > PATIENCE && waited > stretched(PATIENCE) => {
+            Err(Failure::Pending(why)) if waited > TIMEOUT && waited > stretched(TIMEOUT) => {
                 return Err(Failure::Timeout(format!("waited {waited:.0?} for {what}: {why}")));
             }
             Err(Failure::Pending(_)) => tokio::time::sleep(Duration::from_millis(50) + waited / 20).await,

@@ -70,9 +70,10 @@ pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &W
             let failover = eventually("a failover", async || {
                 match timeout(Duration::from_secs(3), site.wait("a failover", is_replaced)).await {
                     Ok(view) => view.map(drop),
-                    Err(_) => {
-                        client.ask::<()>(port, 0, &isolate).await.and(Err(pending("the master is unchanged")))
-                    }
+                    Err(_) => client
+                        .query::<()>(port, 0, &isolate)
+                        .await
+                        .and(Err(pending("the master is unchanged"))),
                 }
             });
             futures::future::try_join(workload.write_behind(&site.endpoint, port, &isolate), failover)
@@ -96,7 +97,9 @@ pub(super) async fn stop_master_without_replicas(
     let (old, mut client) = (site.local.process(master).await?, Client::new(&site.endpoint, Route::Masters));
     let mut isolate = async |millis: &str| {
         for replica in shard.nodes.iter().filter(|node| node.name != master) {
-            client.ask::<()>(site.endpoint.port(&replica.name)?, 0, &["KVFAULT", "ISOLATE", millis]).await?;
+            client
+                .query::<()>(site.endpoint.port(&replica.name)?, 0, &["KVFAULT", "ISOLATE", millis])
+                .await?;
         }
         Ok::<_, Failure>(())
     };
@@ -161,7 +164,7 @@ async fn restart_master(site: &Site, shard: &Shard, fault: Feature, model: &RefC
         signal(process.pid, Signal::SIGKILL);
     }
     eventually(&format!("{master} to restart"), async || {
-        let info: String = client.ask(process.port, 0, &["INFO", "server"]).await?;
+        let info: String = client.query(process.port, 0, &["INFO", "server"]).await?;
         let is_new = info_number(&info, "process_id") != u64::try_from(process.pid).ok();
         is_new.then_some(()).ok_or_else(|| pending("the old process is still running"))
     })
@@ -171,7 +174,7 @@ async fn restart_master(site: &Site, shard: &Shard, fault: Feature, model: &RefC
 
 async fn master_info(client: &mut Client, shard: &Shard) -> Result<String> {
     let port = client.endpoint.port(shard.master.as_deref().unwrap_or_default())?;
-    eventually("the master's offset", async || client.ask(port, 0, &["INFO", "replication"]).await).await
+    eventually("the master's offset", async || client.query(port, 0, &["INFO", "replication"]).await).await
 }
 
 /// Waits until all nodes of a shard have reached the offset in the master's `info`.
@@ -179,7 +182,7 @@ async fn replicated(client: &mut Client, shard: &Shard, info: &str) -> Result<()
     for node in &shard.nodes {
         eventually(&format!("{} to catch up", node.name), async || {
             let own: String =
-                client.ask(client.endpoint.port(&node.name)?, 0, &["INFO", "replication"]).await?;
+                client.query(client.endpoint.port(&node.name)?, 0, &["INFO", "replication"]).await?;
             let has_caught_up =
                 info_number(&own, "master_repl_offset") >= info_number(info, "master_repl_offset");
             has_caught_up.then_some(()).ok_or_else(|| pending(own))

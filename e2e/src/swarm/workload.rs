@@ -123,7 +123,7 @@ impl<'a> Workload<'a> {
         let index = self.model.borrow_mut().flush(db, site, now());
         eventually("FLUSHDB", async || {
             for port in client.discover()? {
-                client.ask::<()>(port, db, &["FLUSHDB"]).await?;
+                client.query::<()>(port, db, &["FLUSHDB"]).await?;
             }
             Ok(())
         })

@@ -16,7 +16,7 @@ fn connect(address: &str) -> Connection {
     connection
 }
 
-fn ask<T: FromRedisValue>(connection: &mut Connection, request: &str) -> redis::RedisResult<T> {
+fn query<T: FromRedisValue>(connection: &mut Connection, request: &str) -> redis::RedisResult<T> {
     let mut command = redis::Cmd::new();
     request.split(' ').for_each(|word| _ = command.arg(word));
     command.query(connection)
@@ -72,13 +72,13 @@ async fn subscribers_are_counted_and_messages_keep_their_order_under_each_master
     let subscribe = || {
         ["SUBSCRIBE orders", "PSUBSCRIBE news.*", "SSUBSCRIBE b"].map(|request| {
             let mut subscriber = connect(&address);
-            ask::<redis::Value>(&mut subscriber, request).unwrap();
+            query::<redis::Value>(&mut subscriber, request).unwrap();
             subscriber
         })
     };
     let mut subscribers = subscribe();
-    ask::<()>(&mut client, "CONFIG SET notify-keyspace-events K$")?;
-    ask::<redis::Value>(&mut subscribers[0], "SUBSCRIBE __keyspace@0__:b")?;
+    query::<()>(&mut client, "CONFIG SET notify-keyspace-events K$")?;
+    query::<redis::Value>(&mut subscribers[0], "SUBSCRIBE __keyspace@0__:b")?;
     for change in ["switchover", "switchover back", "kill"] {
         if change == "kill" {
             local.kill(view.master(0).unwrap()).await?;
@@ -92,22 +92,22 @@ async fn subscribers_are_counted_and_messages_keep_their_order_under_each_master
                 assert!(!subscribers[index].recv_response().unwrap_err().is_timeout(), "still connected");
             }
             subscribers = subscribe();
-            ask::<redis::Value>(&mut subscribers[0], "SUBSCRIBE __keyspace@0__:b")?;
+            query::<redis::Value>(&mut subscribers[0], "SUBSCRIBE __keyspace@0__:b")?;
         }
         let mut master =
             connect(&format!("127.0.0.1:{}", local.process(view.master(0).unwrap()).await?.port));
         for connection in [&mut master, &mut client] {
             until(&format!("all subscribers count after: {change}"), async || {
                 let one = |name: &str| Some((name.to_owned(), 1));
-                ask(connection, "PUBSUB NUMSUB orders").ok() == one("orders")
-                    && ask(connection, "PUBSUB SHARDNUMSUB b").ok() == one("b")
-                    && ask(connection, "PUBSUB NUMPAT").ok() == Some(1)
+                query(connection, "PUBSUB NUMSUB orders").ok() == one("orders")
+                    && query(connection, "PUBSUB SHARDNUMSUB b").ok() == one("b")
+                    && query(connection, "PUBSUB NUMPAT").ok() == Some(1)
             })
             .await;
         }
         // A duplicate of either message would show up ahead of a later one.
         for (request, text) in [("SET b 1", "set"), ("PUBLISH __keyspace@0__:b hi", "hi")] {
-            ask::<()>(&mut client, request)?;
+            query::<()>(&mut client, request)?;
             let message: Vec<String> = redis::from_redis_value(subscribers[0].recv_response()?).unwrap();
             assert_eq!(message, ["message", "__keyspace@0__:b", text]);
         }
@@ -115,9 +115,9 @@ async fn subscribers_are_counted_and_messages_keep_their_order_under_each_master
 
         // The node delays replies on a connection that has published, so other requests use a separate
         // connection.
-        ask::<()>(&mut client, "EVAL return(redis.call('publish','c','')) 1 b")?;
-        ask::<()>(&mut client, "STRLEN b")?;
-        let links: String = ask(&mut master, "CLIENT LIST")?;
+        query::<()>(&mut client, "EVAL return(redis.call('publish','c','')) 1 b")?;
+        query::<()>(&mut client, "STRLEN b")?;
+        let links: String = query(&mut master, "CLIENT LIST")?;
         assert!(links.contains("cmd=eval ") && links.contains("cmd=strlen "), "{links}");
     }
     Ok(())
@@ -150,10 +150,10 @@ mod long {
         settled(&local, Size { shards: 1, nodes: 1 }).await?;
         let address = local.proxy().await?;
         let mut client = connect(&address);
-        ask::<()>(&mut client, "CONFIG SET notify-keyspace-events E$ maxmemory-samples 7")?;
-        let refusal = ask::<()>(&mut client, "CONFIG SET hz 12").unwrap_err().to_string();
+        query::<()>(&mut client, "CONFIG SET notify-keyspace-events E$ maxmemory-samples 7")?;
+        let refusal = query::<()>(&mut client, "CONFIG SET hz 12").unwrap_err().to_string();
         assert!(refusal.contains("spec.config"), "{refusal}");
-        ask::<()>(&mut client, "ACL SETUSER app on >pw ~* +@all")?;
+        query::<()>(&mut client, "ACL SETUSER app on >pw ~* +@all")?;
         local.run("sessions-0-0", &["CONFIG", "SET", "lfu-log-factor", "3"]).await?;
 
         // Only the node's file has the directives now.
@@ -161,7 +161,7 @@ mod long {
         local.kill("sessions-0-0").await?;
         local.start_operator()?;
         let mut client = connect(&local.proxy().await?);
-        until("the node serves again", async || ask::<()>(&mut client, "SET a 1").is_ok()).await;
+        until("the node serves again", async || query::<()>(&mut client, "SET a 1").is_ok()).await;
         let sha: String = cmd("SCRIPT").arg("LOAD").arg("return 1").query(&mut client)?;
         let library = "#!lua name=lib\nredis.register_function('two', function() return 2 end)";
         cmd("FUNCTION").arg("LOAD").arg(library).exec(&mut client)?;
@@ -171,10 +171,10 @@ mod long {
         settled(&local, size).await?;
         all_have(&local, "notify-keyspace-events", "$E").await?;
         all_have(&local, "lfu-log-factor", "10").await?;
-        ask::<()>(&mut client, "AUTH app pw")?;
+        query::<()>(&mut client, "AUTH app pw")?;
         for key in ["a", "b"] {
-            assert_eq!(ask::<u8>(&mut client, &format!("EVALSHA {sha} 1 {key}"))?, 1);
-            assert_eq!(ask::<u8>(&mut client, &format!("FCALL two 1 {key}"))?, 2);
+            assert_eq!(query::<u8>(&mut client, &format!("EVALSHA {sha} 1 {key}"))?, 1);
+            assert_eq!(query::<u8>(&mut client, &format!("FCALL two 1 {key}"))?, 2);
         }
 
         for (config, samples) in [(json!({"maxmemory-samples": "9"}), "9"), (json!({}), "5")] {
@@ -186,7 +186,7 @@ mod long {
         all_have(&local, "notify-keyspace-events", "$E").await?;
         all_have(&local, "maxmemory-samples", "5").await?;
         settled(&local, size).await?;
-        ask::<()>(&mut client, "CONFIG SET maxmemory-samples 8")?;
+        query::<()>(&mut client, "CONFIG SET maxmemory-samples 8")?;
         all_have(&local, "maxmemory-samples", "8").await?;
 
         local.apply(&sessions(2, replicas, &json!({"timeout": "1"}))).await?;

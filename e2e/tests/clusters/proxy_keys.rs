@@ -31,7 +31,7 @@ fn send(connection: &mut Connection, commands: &str) {
 }
 
 /// The replies to commands, separated by `, `.
-fn ask(connection: &mut Connection, commands: &str) -> String {
+fn query(connection: &mut Connection, commands: &str) -> String {
     send(connection, commands);
     commands.lines().map(|_| text(connection.recv_response().unwrap())).collect::<Vec<_>>().join(", ")
 }
@@ -47,10 +47,10 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
     .await?;
     let view = settled(&local, Size { shards: 3, nodes: 1 }).await?;
     let client = &mut connect(&local.proxy().await?);
-    assert_eq!(ask(client, "MSET a 1 b 2 c 3\nEVAL 'return #redis.call(\"time\")' 0"), "OK, 2");
+    assert_eq!(query(client, "MSET a 1 b 2 c 3\nEVAL 'return #redis.call(\"time\")' 0"), "OK, 2");
     let documents =
         "JSON.MSET {a}j $ [1] {b}j $ [2] {c}j $ [3]\nJSON.MGET {c}j a {a}j {b}j [0]\nDEL {a}j {b}j {c}j";
-    assert_eq!(ask(client, documents), "OK, [3 nil 1 2], 3");
+    assert_eq!(query(client, documents), "OK, [3 nil 1 2], 3");
 
     for call in [
         "'keys', '*'",
@@ -65,45 +65,45 @@ async fn a_script_reaches_the_shard_of_its_keys_and_never_takes_it_for_all() -> 
         "'cluster', 'nodes'",
     ] {
         let reply =
-            ask(client, &format!("EVAL \"redis.pcall({call}) redis.pcall('del', KEYS[1]) return 1\" 1 a"));
+            query(client, &format!("EVAL \"redis.pcall({call}) redis.pcall('del', KEYS[1]) return 1\" 1 a"));
         assert!(
             reply.contains("only one of several shards") && reply.ends_with("made no changes"),
             "{reply}"
         );
     }
-    let reply = ask(client, "EVAL \"redis.call('incr', 'a') return redis.call('incr', 'b')\" 0");
+    let reply = query(client, "EVAL \"redis.call('incr', 'a') return redis.call('incr', 'b')\" 0");
     assert!(
         reply.contains("non local key")
             && reply.contains("the same hash tag")
             && reply.ends_with("earlier writes were not rolled back"),
         "{reply}"
     );
-    assert_eq!(ask(client, "MGET a b c"), "[2 2 3]");
-    let reply = ask(client, "EVAL \"return redis.call('set', KEYS[1], 1)\" 2 '' a");
+    assert_eq!(query(client, "MGET a b c"), "[2 2 3]");
+    let reply = query(client, "EVAL \"return redis.call('set', KEYS[1], 1)\" 2 '' a");
     assert!(reply.contains("the empty key is in a different slot"), "{reply}");
-    assert_eq!(ask(client, "EVAL \"return redis.call('cluster', 'keyslot', 'a')\" 1 a"), "15495");
+    assert_eq!(query(client, "EVAL \"return redis.call('cluster', 'keyslot', 'a')\" 1 a"), "15495");
 
     // The hash tags map to the three shards. The script does not declare its key.
     for tag in ["{a}", "{b}", "{c}", "blog:"] {
         let count = format!("\"return redis.pcall('incr', '{tag}n')\"");
         let pipeline =
             format!("SET {tag}n 1\nEVAL {count} 0\nINCR {tag}n\nEVAL {count} 1 ''\nEVAL {count} 2 '' {tag}n");
-        assert_eq!(ask(client, &pipeline), "OK, 2, 3, 4, 5");
+        assert_eq!(query(client, &pipeline), "OK, 2, 3, 4, 5");
         assert_eq!(
-            ask(client, &format!("MULTI\nEVAL {count} 0\nEVAL {count} 0\nEXEC")),
+            query(client, &format!("MULTI\nEVAL {count} 0\nEVAL {count} 0\nEXEC")),
             "OK, QUEUED, QUEUED, [6 7]"
         );
         let clear = "\"return redis.call('del', unpack(redis.call('keys', ARGV[2])))\"";
-        assert_eq!(ask(client, &format!("EVAL {clear} 0 x {tag}*")), "1");
+        assert_eq!(query(client, &format!("EVAL {clear} 0 x {tag}*")), "1");
     }
     let forged = "EVAL \"redis.call('incr', KEYS[1]) return {err='MOVED 1'}\" 1 c\nGET c";
-    assert!(ask(client, forged).ends_with(", 4"));
+    assert!(query(client, forged).ends_with(", 4"));
 
     // Malformed requests get the same error as on a single server.
-    assert!(!ask(client, "OBJECT NOTHING a\nSET a 1").contains("TRYAGAIN"));
-    assert!(!ask(client, "SCAN -0").starts_with('-'));
-    assert!(ask(client, "XREAD STREAMS a b 0 0 0").starts_with("-ERR Unbalanced"));
-    assert!(ask(client, "MULTI\nXGROUP NOTHING a\nDISCARD").starts_with("OK, -ERR unknown subcommand"));
+    assert!(!query(client, "OBJECT NOTHING a\nSET a 1").contains("TRYAGAIN"));
+    assert!(!query(client, "SCAN -0").starts_with('-'));
+    assert!(query(client, "XREAD STREAMS a b 0 0 0").starts_with("-ERR Unbalanced"));
+    assert!(query(client, "MULTI\nXGROUP NOTHING a\nDISCARD").starts_with("OK, -ERR unknown subcommand"));
 
     // A cluster-aware client still gets each master's own keys.
     let own = local.run(view.master(0).unwrap(), &["EVAL", "return redis.call('keys', '*')", "0"]).await?;
@@ -121,22 +121,22 @@ async fn a_blocked_read_keeps_its_place_and_reads_at_replicas_count_as_uses() ->
     nodes.sort_by_key(|process| Some(process.node.as_str()) != view.master(0));
     let [master, replica] = &mut [0, 1].map(|index| connect(&format!("127.0.0.1:{}", nodes[index].port)));
 
-    assert_eq!(ask(master, "ACL SETUSER reader on nopass ~* +xread\nXADD {s}old 1-1 f v"), "OK, 1-1");
+    assert_eq!(query(master, "ACL SETUSER reader on nopass ~* +xread\nXADD {s}old 1-1 f v"), "OK, 1-1");
     for (read, key) in [("{s}old {s}none $ $", "{s}old"), ("{s}new +", "{s}new")] {
         let reader = &mut connect(&proxy);
-        assert_eq!(ask(reader, "AUTH reader any"), "OK");
+        assert_eq!(query(reader, "AUTH reader any"), "OK");
         send(reader, &format!("XREAD BLOCK 0 STREAMS {read}"));
-        until("the read waits", || ask(master, "INFO clients").contains("blocked_clients:1"));
-        ask(master, &format!("MULTI\nCLIENT KILL FLAGS b\nXADD {key} 2-1 f v\nXADD {key} 3-1 f v\nEXEC"));
+        until("the read waits", || query(master, "INFO clients").contains("blocked_clients:1"));
+        query(master, &format!("MULTI\nCLIENT KILL FLAGS b\nXADD {key} 2-1 f v\nXADD {key} 3-1 f v\nEXEC"));
         assert_eq!(text(reader.recv_response()?), format!("[[{key} [[2-1 [f v]] [3-1 [f v]]]]]"));
     }
 
-    assert_eq!(ask(master, "SET hot 1\nSET cold 1\nWAIT 1 0"), "OK, OK, 1");
-    assert_eq!(ask(replica, "READONLY\nEXISTS cold\nGET hot\nGET hot\nSTRLEN hot"), "OK, 1, 1, 1, 1");
-    until("the master counts three uses", || ask(master, "OBJECT FREQ hot") == "8");
-    assert_eq!(ask(master, "OBJECT FREQ cold"), "5");
+    assert_eq!(query(master, "SET hot 1\nSET cold 1\nWAIT 1 0"), "OK, OK, 1");
+    assert_eq!(query(replica, "READONLY\nEXISTS cold\nGET hot\nGET hot\nSTRLEN hot"), "OK, 1, 1, 1, 1");
+    until("the master counts three uses", || query(master, "OBJECT FREQ hot") == "8");
+    assert_eq!(query(master, "OBJECT FREQ cold"), "5");
 
     let client = &mut connect(&proxy);
-    assert_eq!(ask(client, "BF.ADD b x\nCLIENT SETINFO LIB-NAME go-redis\nBF.INFO b ITEMS"), "1, OK, [1]");
+    assert_eq!(query(client, "BF.ADD b x\nCLIENT SETINFO LIB-NAME go-redis\nBF.INFO b ITEMS"), "1, OK, [1]");
     Ok(())
 }

@@ -41,7 +41,7 @@ async fn expect_losses_and_write(kind: &Kind, count: usize) -> Result<()> {
     let receipts = object.data["status"]["failovers"].as_array().into_iter().flatten();
     assert_eq!(receipts.filter(|receipt| receipt["lost"] == "All").count(), count, "{object:?}");
     let view = scenario::settled(kind, SIZE).await?;
-    assert_eq!(kind.ask(view.master(0).unwrap(), &["INCR", "key"]).await?.trim(), "1");
+    assert_eq!(kind.query(view.master(0).unwrap(), &["INCR", "key"]).await?.trim(), "1");
     Ok(())
 }
 
@@ -86,7 +86,7 @@ mod long {
             kill_containers(&kind).await?;
             eventually("the nodes elect a master", SETTLE_WITHIN, async || {
                 for pod in PODS {
-                    if kind.ask(pod, &["DEL", "key"]).await.is_ok_and(|reply| reply.trim() == "0") {
+                    if kind.query(pod, &["DEL", "key"]).await.is_ok_and(|reply| reply.trim() == "0") {
                         return Ok(Ok(()));
                     }
                 }

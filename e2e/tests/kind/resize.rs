@@ -37,7 +37,8 @@ async fn has_memory(kind: &Kind, mebibytes: u64) -> Result<()> {
     eventually(&format!("a limit of {mebibytes}Mi"), SETTLE_WITHIN, async || {
         for pod in kind.pods().await? {
             let limit = json!(pod.status)["containerStatuses"][0]["resources"]["limits"]["memory"].take();
-            let maxmemory = info_number(&kind.ask(&pod.name_any(), &["INFO", "memory"]).await?, "maxmemory");
+            let maxmemory =
+                info_number(&kind.query(&pod.name_any(), &["INFO", "memory"]).await?, "maxmemory");
             let percent = maxmemory.unwrap_or(0) * 100 / (mebibytes << 20);
             if limit != format!("{mebibytes}Mi") || !(79..=80).contains(&percent) {
                 return Ok(Err(format!("{}: {limit} and {maxmemory:?}", pod.name_any())));
@@ -71,7 +72,7 @@ async fn memory_doubles_and_halves_without_a_restart() -> Result<()> {
     // On a slow host, a single script could run long enough for the clients to get BUSY.
     let delete = "for key = ARGV[1], ARGV[1] + 999 do redis.call('DEL', 'cold:' .. key) end return 1";
     for first in ["1000", "2000", "3000", "4000", "5000"] {
-        kind.ask(master, &["EVAL", delete, "0", first]).await?;
+        kind.query(master, &["EVAL", delete, "0", first]).await?;
     }
     clients.go_on("192Mi").await?;
 
@@ -248,7 +249,7 @@ mod long {
         reason(&kind, "WaitingForWindow").await?;
         let master = view.master(0).unwrap();
         tiering::fill(&kind, master, 4000).await?;
-        assert_eq!(kind.ask(master, &["DBSIZE"]).await?.trim(), "4000");
+        assert_eq!(kind.query(master, &["DBSIZE"]).await?.trim(), "4000");
         assert_eq!(containers(&kind).await?, before);
         Ok(())
     }

@@ -4,7 +4,7 @@ use kv_core::backup::orders::Problem;
 use kv_crdt::note::Note;
 use kv_data::active::is_converting;
 use kv_testkit::content::{assert_same, content};
-use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, until};
 
 use super::link::{Master, join};
@@ -14,7 +14,7 @@ use super::site::Site;
 /// Asks a master to convert its keys. Returns the reason and the message while it cannot replicate.
 fn convert(node: &Process, are_peers_empty: bool) -> Option<String> {
     let text: String =
-        Master(node, 0).ask("KV SITE CONVERT", &[are_peers_empty.to_string().as_bytes()]).unwrap();
+        Master(node, 0).query("KV SITE CONVERT", &[are_peers_empty.to_string().as_bytes()]).unwrap();
     let problem: Option<Problem> = serde_json::from_str(&text).unwrap();
     problem.map(|Problem { reason, message }| format!("{reason}: {message}"))
 }
@@ -80,7 +80,7 @@ fn a_conversion_that_lacks_memory_allows_writes_and_continues_after_a_failover()
 
     let next = config(2, replica, &[]);
     accept(replica, &next).unwrap();
-    tell_map(&[replica], &next);
+    send_map(&[replica], &next);
     until("the conversion", || Master(replica, 0).state().is_active);
     Master(us.master(), 0).catch_up(Master(replica, 0));
     assert_same(&content(us.master()), &expected, "the other site");

@@ -3,7 +3,7 @@
 use kv_core::slot::{SlotSet, key_slot};
 use kv_testkit::content::{assert_same, content};
 use kv_testkit::pair::Pair;
-use kv_testkit::shard::{accept, config, tell_map};
+use kv_testkit::shard::{accept, config, send_map};
 use kv_testkit::{Process, until};
 use redis::RedisResult;
 
@@ -51,15 +51,15 @@ pub fn merge(
 ) -> RedisResult<usize> {
     let (own, id) = (to.state(), fastrand::u32(..).to_string());
     let (site, term, id) = (own.status.wish.site.as_bytes(), own.term.as_bytes(), id.as_bytes());
-    to.ask::<()>("KV SITE BEGIN", &[term, id, key_slot(b"t").to_string().as_bytes()])?;
+    to.query::<()>("KV SITE BEGIN", &[term, id, key_slot(b"t").to_string().as_bytes()])?;
     let mut largest = 0;
     for round in (0..).take_while(|round| continues(*round)) {
         assert!(round < 1000, "the merge does not finish");
-        let request: Vec<u8> = to.ask("KV SITE REQUEST", &[term, id])?;
-        let (_, chunk): (String, Vec<u8>) = from.ask("SITESYNC CHUNK", &[site, id, &request])?;
+        let request: Vec<u8> = to.query("KV SITE REQUEST", &[term, id])?;
+        let (_, chunk): (String, Vec<u8>) = from.query("SITESYNC CHUNK", &[site, id, &request])?;
         let chunk = zstd::stream::decode_all(chunk.as_slice()).unwrap();
         largest = largest.max(chunk.len());
-        if to.ask::<String>("KV SITE CHUNK", &[term, id, &chunk])? == "true" {
+        if to.query::<String>("KV SITE CHUNK", &[term, id, &chunk])? == "true" {
             break;
         }
     }
@@ -81,7 +81,7 @@ fn a_large_slot_is_merged_in_small_chunks_despite_writes_and_a_failover() {
     wait_for_replica(old.0, new.0);
     let promotion = config(2, new.0, &[]);
     accept(new.0, &promotion).unwrap();
-    tell_map(&[new.0], &promotion);
+    send_map(&[new.0], &promotion);
 
     let mut rounds = 0;
     let largest = merge(new, a, |round| {

@@ -21,7 +21,7 @@ pub struct Master<'a>(pub &'a Process, pub u16);
 
 impl Master<'_> {
     /// Sends a command followed by the cluster UID, the shard index and `args`.
-    pub fn ask<T: FromRedisValue>(self, command: &str, args: &[&[u8]]) -> RedisResult<T> {
+    pub fn query<T: FromRedisValue>(self, command: &str, args: &[&[u8]]) -> RedisResult<T> {
         let login = if command.starts_with("KV") { "kv-operator:secret@" } else { "" };
         let client = redis::Client::open(format!("redis://{login}127.0.0.1:{}/", self.0.port))?;
         let mut request = redis::Cmd::new();
@@ -31,7 +31,7 @@ impl Master<'_> {
     }
 
     pub fn state(self) -> State {
-        let text: String = eventually("a master answers", || self.ask("SITESYNC STATE", &[]).ok());
+        let text: String = eventually("a master answers", || self.query("SITESYNC STATE", &[]).ok());
         serde_json::from_str(&text).unwrap()
     }
 
@@ -40,7 +40,7 @@ impl Master<'_> {
         let state = self.state();
         let heard = serde_json::json!({"sites": {state.peers[0].as_str(): time_ms}}).to_string();
         eventually("it is heard", || {
-            self.ask::<()>("KV SITE HEARD", &[state.term.as_bytes(), heard.as_bytes()]).ok()
+            self.query::<()>("KV SITE HEARD", &[state.term.as_bytes(), heard.as_bytes()]).ok()
         });
     }
 
@@ -49,7 +49,7 @@ impl Master<'_> {
         let (term, progress) =
             (self.state().term, serde_json::json!({"areUpgraded": are_upgraded}).to_string());
         eventually("it is told", || {
-            self.ask::<()>("KV SITE HEARD", &[term.as_bytes(), progress.as_bytes()]).ok()
+            self.query::<()>("KV SITE HEARD", &[term.as_bytes(), progress.as_bytes()]).ok()
         });
     }
 
@@ -68,7 +68,7 @@ impl Master<'_> {
         }
         let args: Vec<&[u8]> =
             [own.term.as_bytes()].into_iter().chain(words.iter().map(Vec::as_slice)).collect();
-        serde_json::from_str(&self.ask::<String>("KV SITE UPDATE", &args).unwrap()).unwrap()
+        serde_json::from_str(&self.query::<String>("KV SITE UPDATE", &args).unwrap()).unwrap()
     }
 
     /// Applies another site's stream from `offset`. The data must fit in one reply. Returns the slots that
@@ -79,7 +79,7 @@ impl Master<'_> {
         let args =
             [own.status.wish.site.as_bytes(), head.replid.as_bytes(), offset.as_bytes(), offset.as_bytes()];
         let bytes = eventually("the stream is confirmed", || {
-            let (state, bytes): (String, Vec<u8>) = from.ask("SITESYNC UPDATES", &args).unwrap();
+            let (state, bytes): (String, Vec<u8>) = from.query("SITESYNC UPDATES", &args).unwrap();
             (serde_json::from_str::<State>(&state).unwrap().status.head.confirmed >= head.end)
                 .then_some(bytes)
         });
@@ -93,7 +93,7 @@ impl Master<'_> {
         while let Some(first) = next {
             let (site, first) = (own.status.wish.site.as_bytes(), first.to_string());
             let (state, contexts): (String, Vec<u8>) =
-                from.ask("SITESYNC CONTEXTS", &[site, first.as_bytes()]).unwrap();
+                from.query("SITESYNC CONTEXTS", &[site, first.as_bytes()]).unwrap();
             next = serde_json::from_str::<(State, Option<Slot>)>(&state).unwrap().1;
             behind.push(self.take(&own, &contexts));
         }
@@ -104,9 +104,9 @@ impl Master<'_> {
     pub fn merge(self, from: Self, slots: &SlotSet) -> RedisResult<SlotSet> {
         let own = self.state();
         let (site, term) = (own.status.wish.site.as_bytes(), own.term.as_bytes());
-        let wanted: Vec<u8> = self.ask("KV SITE WANTED", &[term, &serde_json::to_vec(slots).unwrap()])?;
-        let (covered, copies): (String, Vec<u8>) = from.ask("SITESYNC COPY", &[site, &wanted])?;
-        self.ask::<()>("KV SITE MERGE", &[term, &zstd::stream::decode_all(copies.as_slice()).unwrap()])?;
+        let wanted: Vec<u8> = self.query("KV SITE WANTED", &[term, &serde_json::to_vec(slots).unwrap()])?;
+        let (covered, copies): (String, Vec<u8>) = from.query("SITESYNC COPY", &[site, &wanted])?;
+        self.query::<()>("KV SITE MERGE", &[term, &zstd::stream::decode_all(copies.as_slice()).unwrap()])?;
         Ok(serde_json::from_str(&covered).unwrap())
     }
 

@@ -6,7 +6,7 @@ use kv_crdt::protocol::Conflict;
 use kv_crdt::{Context, Dot, SlotCopy, Wire as _};
 use kv_testkit::content::{assert_same, content};
 use kv_testkit::pair::Pair;
-use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{Process, until};
 
@@ -101,7 +101,7 @@ fn refusals_name_their_cause_and_change_nothing() {
     }
     let term = master.state().term;
     let code = |master: Master<'_>, command, args: &[&[u8]]| {
-        master.ask::<()>(command, args).unwrap_err().code().unwrap().to_owned()
+        master.query::<()>(command, args).unwrap_err().code().unwrap().to_owned()
     };
     assert_eq!(code(master, "KV SITE UPDATE", &[b"other"]), "STALE");
     assert_eq!(code(master, "KV SITE UPDATE", &[term.as_bytes(), b"k", b"d\0\0\x01"]), "ERR");
@@ -111,7 +111,7 @@ fn refusals_name_their_cause_and_change_nothing() {
     assert_eq!(code(Master(plain.master(), 0), "SITESYNC STATE", &[]), "WRONGMODE");
     assert_eq!(node.run::<u64>(&["DBSIZE"]).unwrap(), 0);
 
-    let long = Master(plain.master(), 0).ask::<()>("KV SITE MERGE", &[b"term", &vec![0; 65 << 20]]);
+    let long = Master(plain.master(), 0).query::<()>("KV SITE MERGE", &[b"term", &vec![0; 65 << 20]]);
     assert_ne!(
         long.unwrap_err().code(),
         Some("WRONGMODE"),
@@ -134,7 +134,7 @@ fn a_script_that_needs_the_primary_fails_before_its_first_write() {
     let _: String = eu.master().run(&["FUNCTION", "LOAD", &library]).unwrap();
     let (master, payload) =
         (Master(us.master(), 0), eu.master().run::<Vec<u8>>(&["FUNCTION", "DUMP"]).unwrap());
-    master.ask::<()>("KV SITE FUNCTIONS", &[master.state().term.as_bytes(), &payload]).unwrap();
+    master.query::<()>("KV SITE FUNCTIONS", &[master.state().term.as_bytes(), &payload]).unwrap();
     let call = |node: &Process, [command, code]: [&str; 2]| {
         node.run::<u8>(&[command, code, "2", "{q}due", "{q}jobs"])
     };
@@ -177,11 +177,11 @@ fn files_and_full_copies_have_the_atoms() {
         let (nodes, second) = ([eu.master(), &fresh], config(2, eu.master(), &[&fresh]));
         nodes.iter().for_each(|node| join(node, "eu"));
         nodes.iter().for_each(|node| drop(accept(node, &second).unwrap()));
-        tell_map(&nodes, &second);
+        send_map(&nodes, &second);
         until("the replica streams", || streaming(&fresh));
         let third = config(3, &fresh, &[]);
         accept(&fresh, &third).unwrap();
-        tell_map(&[&fresh], &third);
+        send_map(&[&fresh], &third);
 
         let a = Master(&fresh, 0);
         assert!(!a.state().awaits_peers, "{before}");
@@ -207,7 +207,7 @@ fn a_shard_that_has_lost_its_data_deletes_nothing_and_gets_it_back() {
     join(eu.master(), "eu");
     eu.config.epoch = Epoch(2);
     eu.accept();
-    tell_map(&[eu.master()], &eu.config);
+    send_map(&[eu.master()], &eu.config);
     let a = Master(eu.master(), 0);
     assert_eq!(a.0.run::<u64>(&["INCR", "k"]).unwrap(), 1);
     for line in ["RPUSH l early", "XADD x * f v", "FUNCTION FLUSH"] {
@@ -216,7 +216,7 @@ fn a_shard_that_has_lost_its_data_deletes_nothing_and_gets_it_back() {
     b.catch_up(a);
     a.catch_up(b);
     assert!([a, b].iter().all(|site| get(site.0, "k").unwrap() == "6" && get(site.0, "{k}old").is_some()));
-    let give_libraries = || a.ask::<()>("KV SITE FUNCTIONS", &[a.state().term.as_bytes(), &libraries]);
+    let give_libraries = || a.query::<()>("KV SITE FUNCTIONS", &[a.state().term.as_bytes(), &libraries]);
     give_libraries().unwrap();
     a.hear(1);
     assert!(give_libraries().is_err(), "now its clients may have changed them");
@@ -357,7 +357,7 @@ fn many_contexts_come_in_several_answers() {
     for slot in slots.iter() {
         SlotCopy { slot, context: context.clone(), ..SlotCopy::default() }.write(&mut copies);
     }
-    a.ask::<()>("KV SITE MERGE", &[a.state().term.as_bytes(), &copies]).unwrap();
+    a.query::<()>("KV SITE MERGE", &[a.state().term.as_bytes(), &copies]).unwrap();
     let behind = b.compare(a);
     assert_eq!((behind.len(), behind.iter().fold(SlotSet::default(), SlotSet::union)), (2, slots));
 }
@@ -401,16 +401,17 @@ fn a_writer_id_is_released_once_and_only_a_node_with_all_its_writes_adopts_it() 
     let (origin, bytes) = (old.state().origin, old.0.info("kv_site_slot_metadata_bytes"));
     old.0.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
     crate::active::large::wait_for_replica(old.0, new.0);
-    let release = || old.ask::<String>("KV SITE RELEASE", &[]).unwrap();
-    let adopts =
-        |node: Master<'_>, id: &str| node.ask::<String>("KV SITE ADOPT", &[id.as_bytes()]).unwrap() == "true";
+    let release = || old.query::<String>("KV SITE RELEASE", &[]).unwrap();
+    let adopts = |node: Master<'_>, id: &str| {
+        node.query::<String>("KV SITE ADOPT", &[id.as_bytes()]).unwrap() == "true"
+    };
     let released = release();
     assert_eq!(release(), "null");
     assert!(!adopts(b, &released) && !adopts(new, &released.replace(r#""offset":"#, r#""offset":1"#)));
     assert!(adopts(new, &released));
     let promotion = config(2, new.0, &[]);
     accept(new.0, &promotion).unwrap();
-    tell_map(&[new.0], &promotion);
+    send_map(&[new.0], &promotion);
     run(new.0, "INCRBY n 2");
     assert_eq!((new.state().origin, new.0.info("kv_site_slot_metadata_bytes")), (origin, bytes));
     b.catch_up(new);

@@ -5,7 +5,7 @@ use kv_core::slot::{Slot, SlotSet, key_slot};
 use kv_crdt::floor::Prefix;
 use kv_crdt::{Context, Wire as _};
 use kv_testkit::content::{assert_same, content};
-use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{CLOCK, until};
 
 use super::large::wait_for_replica;
@@ -17,7 +17,7 @@ const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 /// The context of the slot of the hash tag `{k}`.
 fn context(master: Master<'_>) -> Context {
     let slots = serde_json::to_vec(&SlotSet::from_iter([key_slot(b"k")])).unwrap();
-    let wanted: Vec<u8> = master.ask("KV SITE WANTED", &[master.state().term.as_bytes(), &slots]).unwrap();
+    let wanted: Vec<u8> = master.query("KV SITE WANTED", &[master.state().term.as_bytes(), &slots]).unwrap();
     Vec::<(Slot, Context)>::decode(&wanted).unwrap().remove(0).1
 }
 
@@ -28,7 +28,7 @@ fn entries(master: Master<'_>) -> usize {
 /// Writes with a new writer ID in each round, as a series of failovers does.
 fn write_as_new_masters(master: Master<'_>, rounds: std::ops::Range<u32>) {
     for round in rounds {
-        master.ask::<String>("KV SITE RELEASE", &[]).unwrap();
+        master.query::<String>("KV SITE RELEASE", &[]).unwrap();
         run(master.0, &format!("SET {{k}}{round} v; HSET {{k}}hash {round} v; INCR {{k}}counter"));
     }
 }
@@ -47,7 +47,7 @@ fn restart(shard: &mut Shard, site: &str) {
     shard.master().control(&["PREPARE", "uid", "0", &shard.config.epoch.0.to_string(), "ENDED"]).unwrap();
     join(shard.master(), site);
     shard.accept();
-    tell_map(&[shard.master()], &shard.config);
+    send_map(&[shard.master()], &shard.config);
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn a_promoted_replica_chooses_an_id_that_can_be_retired() {
     wait_for_replica(old.0, new.0);
     let promotion = config(2, new.0, &[]);
     accept(new.0, &promotion).unwrap();
-    tell_map(&[new.0], &promotion);
+    send_map(&[new.0], &promotion);
     assert!(writes_with_prefix(new) && new.state().origin != origin);
 }
 
@@ -68,7 +68,7 @@ fn a_promoted_replica_chooses_an_id_that_can_be_retired() {
 fn a_master_omits_the_prefix_if_it_has_lost_its_data_or_a_site_is_not_upgraded() {
     let omits_prefix = |master: Master<'_>| {
         (0..2).any(|_| {
-            master.ask::<String>("KV SITE RELEASE", &[]).unwrap();
+            master.query::<String>("KV SITE RELEASE", &[]).unwrap();
             !writes_with_prefix(master)
         })
     };

@@ -22,11 +22,11 @@ fn configure(node: &Process, primary: &str) {
 fn enter(master: Master<'_>, epoch: u64, role: SiteRole) {
     let order = Order { stage: Stage { epoch, role, ..Stage::default() }, ..Order::default() };
     let order = serde_json::to_vec(&order).unwrap();
-    eventually("the stage is entered", || master.ask::<()>("KV SITE ENTER", &[&order]).ok());
+    eventually("the stage is entered", || master.query::<()>("KV SITE ENTER", &[&order]).ok());
 }
 
-fn ask<T: DeserializeOwned>(master: Master<'_>, command: &str) -> T {
-    serde_json::from_str(&eventually(command, || master.ask::<String>(command, &[]).ok())).unwrap()
+fn query<T: DeserializeOwned>(master: Master<'_>, command: &str) -> T {
+    serde_json::from_str(&eventually(command, || master.query::<String>(command, &[]).ok())).unwrap()
 }
 
 fn primary() -> Pair {
@@ -46,12 +46,12 @@ fn crash(pair: &mut Pair, shard: usize) {
     config.epoch = Epoch(config.epoch.0 + 100);
     node.control(&["PREPARE", "uid", &shard.to_string(), &config.epoch.to_string(), "ENDED"]).unwrap();
     accept(node, config).unwrap();
-    pair.tell_map();
+    pair.send_map();
 }
 
 /// A standby that has all writes of this master.
 fn standby_of(master: Master<'_>) -> Status {
-    let copied: Status = ask(master, "SITESYNC STATUS");
+    let copied: Status = query(master, "SITESYNC STATUS");
     let place = Place { slots: SlotSet::all(), position: copied.position(copied.head.end, 0) };
     let record =
         Record { places: [place].into_iter().collect(), synced_ms: Some(copied.now_ms), ..Record::default() };
@@ -61,7 +61,7 @@ fn standby_of(master: Master<'_>) -> Status {
 /// Whether the replicator would refuse to copy the master's slots to the standby.
 fn has_lost(master: Master<'_>, standby: &Status) -> bool {
     let (restarts, status): (Restarts, Status) =
-        (ask(master, "SITESYNC RESTARTS"), ask(master, "SITESYNC STATUS"));
+        (query(master, "SITESYNC RESTARTS"), query(master, "SITESYNC STATUS"));
     let mut places = standby.record.iter().flat_map(|record| record.places.iter());
     restarts.loss(&status, standby).is_some() || places.any(|place| status.has_lost(&place.position))
 }
@@ -112,8 +112,8 @@ fn a_loss_at_the_primary_is_still_evident_after_another_restart_and_a_slot_migra
         run(&pair.nodes[0], before);
         let standby = standby_of(Master(&pair.nodes[0], 0));
         let shows_loss = |master: Master<'_>| {
-            let restarts: Restarts = ask(master, "SITESYNC RESTARTS");
-            restarts.loss(&ask(master, "SITESYNC STATUS"), &standby).is_some()
+            let restarts: Restarts = query(master, "SITESYNC RESTARTS");
+            restarts.loss(&query(master, "SITESYNC STATUS"), &standby).is_some()
         };
         for _ in 0..2 {
             crash(&mut pair, 0);
@@ -136,7 +136,7 @@ fn files_from_before_a_forced_promotion_are_a_loss_for_the_former_primary() {
         let mut pair = Pair::with(&["--save", "", "--appendonly", "no"]);
         configure(&pair.nodes[0], "us");
         enter(Master(&pair.nodes[0], 0), 1, SiteRole::Standby);
-        Master(&pair.nodes[0], 0).ask::<()>("KV SITE SYNCED", &[b"1", saved_ms.as_bytes()]).unwrap();
+        Master(&pair.nodes[0], 0).query::<()>("KV SITE SYNCED", &[b"1", saved_ms.as_bytes()]).unwrap();
         run(&pair.nodes[0], "SAVE");
         crash(&mut pair, 0);
         configure(&pair.nodes[0], "eu");
@@ -144,7 +144,7 @@ fn files_from_before_a_forced_promotion_are_a_loss_for_the_former_primary() {
         let stage = Stage { epoch: 2, role: SiteRole::Primary, forced, ..Stage::default() };
         let order = serde_json::to_vec(&Order { stage: stage.clone(), ..Order::default() }).unwrap();
         let master = Master(&pair.nodes[0], 0);
-        eventually("the promotion", || master.ask::<()>("KV SITE ENTER", &[&order]).ok());
+        eventually("the promotion", || master.query::<()>("KV SITE ENTER", &[&order]).ok());
         let discarded = Some(Discarded { epoch: 2, ..Discarded::default() });
         let record = Some(Record { stage: stage.with(SiteRole::Standby), discarded, ..Record::default() });
         let former_primary = Status { slots: SlotSet::all(), record, ..Status::default() };
@@ -169,12 +169,12 @@ fn a_standby_with_a_full_volume_keeps_memory_to_read_its_longest_record() {
     node.control(&["CONFIG", &full_standby.to_string()]).unwrap();
     enter(master, 2, SiteRole::Standby);
     let apply = |key: usize| {
-        let from = ask::<Status>(master, "SITESYNC STATUS").record.unwrap().places;
+        let from = query::<Status>(master, "SITESYNC STATUS").record.unwrap().places;
         let (slots, to, groups) = (SlotSet::all(), Position::default(), KeyGroups::default());
         let batch =
             serde_json::to_vec(&Batch { epoch: 2, groups, slots, from, to, replaces: false }).unwrap();
         let write = redis::cmd("SETRANGE").arg(key).arg(60_000).arg("x").get_packed_command();
-        master.ask::<()>("KV SITE APPLY", &[&batch, &write])
+        master.query::<()>("KV SITE APPLY", &[&batch, &write])
     };
     let refusal = (0..1000).find_map(|key| apply(key).err()).unwrap().to_string();
     assert!(refusal.contains("to read the largest value on disk"), "{refusal}");

@@ -124,7 +124,7 @@ impl Subject {
 
 fn speak(server: &mut Redis, protocol: Protocol) {
     if protocol == Protocol::Resp3 {
-        server.ask(&["HELLO", "3"]);
+        server.query(&["HELLO", "3"]);
     }
 }
 
@@ -163,7 +163,7 @@ impl Comparison {
                 let writes = table::lookup(&command[0]).is_some_and(|spec| spec.flags.contains(Flags::WRITE));
                 if (writes || !is_listed) && !(theirs.is_error() && ours.is_error()) {
                     self.history.clear();
-                    self.redis.ask(&["FLUSHALL"]);
+                    self.redis.query(&["FLUSHALL"]);
                     self.subject.execute(&[argv(&["FLUSHALL"])]);
                     break;
                 }
@@ -192,8 +192,8 @@ impl Comparison {
             // exact sum on both sides.
             let text = |bytes| std::str::from_utf8(bytes).unwrap();
             match name {
-                "INCRBYFLOAT" => self.redis.ask(&["SET", text(&command[1]), text(sum), "KEEPTTL"]),
-                _ => self.redis.ask(&["HSET", text(&command[1]), text(&command[2]), text(sum)]),
+                "INCRBYFLOAT" => self.redis.query(&["SET", text(&command[1]), text(sum), "KEEPTTL"]),
+                _ => self.redis.query(&["HSET", text(&command[1]), text(&command[2]), text(sum)]),
             };
             return true;
         }

@@ -48,7 +48,7 @@ impl Redis {
 
     /// Detects the server type. Must be called before switching to RESP3.
     pub fn kind(&mut self) -> Kind {
-        match format!("{:?}", self.ask(&["INFO", "server"])) {
+        match format!("{:?}", self.query(&["INFO", "server"])) {
             info if info.contains("valkey_version:") => Kind::Valkey,
             info if info.contains("redis_version:7.") => Kind::Redis7,
             _ => Kind::Redis8,
@@ -57,17 +57,17 @@ impl Redis {
 
     /// Reads a numeric `INFO` field.
     pub fn number(&mut self, field: &str) -> usize {
-        let info = format!("{:?}", self.ask(&["INFO"]));
+        let info = format!("{:?}", self.query(&["INFO"]));
         let (_, rest) = info.split_once(&format!("{field}:")).expect("a field of INFO");
         rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().expect("a number")
     }
 
     /// Whether the server has this command.
     pub fn knows(&mut self, name: &str) -> bool {
-        matches!(self.ask(&["COMMAND", "INFO", name]), Reply::Array(_, rows) if matches!(rows[0], Reply::Array(..)))
+        matches!(self.query(&["COMMAND", "INFO", name]), Reply::Array(_, rows) if matches!(rows[0], Reply::Array(..)))
     }
 
-    pub fn ask(&mut self, words: &[&str]) -> Reply {
+    pub fn query(&mut self, words: &[&str]) -> Reply {
         let commands = [crate::differential::argv(words)];
         self.send(&commands);
         self.receive(&commands).remove(0)

@@ -12,7 +12,7 @@ use kv_core::control::{DataState, LinkState, NodeReport};
 use kv_core::shard::ShardConfig;
 use kv_core::source::{Source, Writers};
 use kv_testkit::peers;
-use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, Run, until};
 use redis::RedisResult;
 
@@ -132,7 +132,7 @@ fn another_node_goes_on_to_follow_where_the_master_stood() {
             source: shard.config.source.clone(),
             ..config(18, &shard.nodes[1], &[&shard.nodes[2]])
         };
-        tell_map(&[&shard.nodes[1], &shard.nodes[2]], &next);
+        send_map(&[&shard.nodes[1], &shard.nodes[2]], &next);
         for node in &shard.nodes[1..] {
             accept(node, &next).unwrap();
             until("it goes on", || get(node, "meanwhile").is_some());

@@ -95,15 +95,15 @@ fn config_set_takes_all_pairs_or_none() {
 }
 
 /// Runs `program` with `redis.conf`, sends the requests over its Unix socket, and kills it.
-fn ask(program: &str, dir: &Path, requests: &[&[&str]]) -> Vec<String> {
+fn query(program: &str, dir: &Path, requests: &[&[&str]]) -> Vec<String> {
     let mut server =
         Command::new(program).arg("redis.conf").current_dir(dir).stdout(Stdio::null()).spawn().unwrap();
-    let ask = |request: &[&str]| {
+    let query = |request: &[&str]| {
         let output = Command::new("redis-cli").args(["-s", "socket"]).args(request).current_dir(dir).output();
         String::from_utf8(output.unwrap().stdout).unwrap().trim_end().to_owned()
     };
-    until("it answers", || ask(&["PING"]) == "PONG");
-    let replies = requests.iter().map(|request| ask(request)).collect();
+    until("it answers", || query(&["PING"]) == "PONG");
+    let replies = requests.iter().map(|request| query(request)).collect();
     server.kill().unwrap();
     server.wait().unwrap();
     let _ = std::fs::remove_file(dir.join("socket")); // already gone if the server was shutting down
@@ -119,15 +119,15 @@ fn what_config_rewrite_writes_starts_the_node_and_redis() {
     let node = env!("CARGO_BIN_EXE_kv-node");
     let set = "CONFIG SET hash-max-listpack-entries 7 maxmemory 64mb client-output-buffer-limit";
     let set: Vec<_> = set.split(' ').chain(["replica 1mb 1mb 9"]).collect();
-    assert_eq!(ask(node, dir.path(), &[&set, &["CONFIG", "REWRITE"]]), ["OK", "OK"]);
+    assert_eq!(query(node, dir.path(), &[&set, &["CONFIG", "REWRITE"]]), ["OK", "OK"]);
     let new = std::fs::read(&file).unwrap();
     let kept = b"# Gr\xfc\xdfe\r\nport 0\r\nunixsocket socket\r\nsave \"\"\r\nhash-max-ziplist-entries 7\n";
     assert!(new.starts_with(kept), "{}", String::from_utf8_lossy(&new));
     let get = ["CONFIG", "GET", "maxmemory"];
     let limits = ["CONFIG", "GET", "client-output-buffer-limit"];
-    let of_node = ask(node, dir.path(), &[&get, &limits]);
+    let of_node = query(node, dir.path(), &[&get, &limits]);
     assert_eq!(of_node[0], "maxmemory\n67108864");
-    assert_eq!(ask("redis-server", dir.path(), &[&get, &limits]), of_node);
+    assert_eq!(query("redis-server", dir.path(), &[&get, &limits]), of_node);
 }
 
 #[test]
@@ -135,8 +135,8 @@ fn line_breaks_in_a_value_add_no_directive_to_the_file() {
     let (dir, node) = (tempfile::tempdir().unwrap(), env!("CARGO_BIN_EXE_kv-node"));
     std::fs::write(dir.path().join("redis.conf"), "port 0\nunixsocket socket\nsave \"\"\n").unwrap();
     let set = ["CONFIG", "SET", "masterauth", "x\"\nmaxmemory 1mb\n#"];
-    assert_eq!(ask(node, dir.path(), &[&set, &["CONFIG", "REWRITE"]]), ["OK", "OK"]);
-    let read = ask(node, dir.path(), &[&["CONFIG", "GET", "maxmemory"], &["CONFIG", "GET", "masterauth"]]);
+    assert_eq!(query(node, dir.path(), &[&set, &["CONFIG", "REWRITE"]]), ["OK", "OK"]);
+    let read = query(node, dir.path(), &[&["CONFIG", "GET", "maxmemory"], &["CONFIG", "GET", "masterauth"]]);
     assert_eq!(read, ["maxmemory\n0".to_owned(), format!("masterauth\n{}", set[3])]);
 }
 
@@ -145,12 +145,12 @@ fn debug_restart_keeps_changed_directives_in_the_file() {
     let (dir, node) = (tempfile::tempdir().unwrap(), env!("CARGO_BIN_EXE_kv-node"));
     let text = "port 0\nunixsocket socket\nsave \"\"\nenable-debug-command yes\n";
     std::fs::write(dir.path().join("redis.conf"), text).unwrap();
-    ask(
+    query(
         node,
         dir.path(),
         &[&["SET", "k", "v"], &["CONFIG", "SET", "appendonly", "yes"], &["DEBUG", "RESTART"]],
     );
-    assert_eq!(ask(node, dir.path(), &[&["GET", "k"]]), ["v"]);
+    assert_eq!(query(node, dir.path(), &[&["GET", "k"]]), ["v"]);
 }
 
 #[test]

@@ -366,7 +366,7 @@ fn the_health_port_bears_floods_and_comes_back_after_the_files_ran_out() {
     let port = kv_testkit::free_port();
     let node = Process::node(&["--kv-health-port", &port.to_string()]);
     let is_well = || {
-        let ask = || {
+        let query = || {
             let mut stream = TcpStream::connect(("127.0.0.1", port))?;
             stream.set_read_timeout(Some(Duration::from_secs(30)))?;
             stream.write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")?;
@@ -374,7 +374,7 @@ fn the_health_port_bears_floods_and_comes_back_after_the_files_ran_out() {
             stream.read_to_string(&mut reply)?;
             std::io::Result::Ok(reply)
         };
-        ask().is_ok_and(|reply| reply.starts_with("HTTP/1.1 200 OK\r\n") && reply.ends_with("\r\n\r\nok\n"))
+        query().is_ok_and(|reply| reply.starts_with("HTTP/1.1 200 OK\r\n") && reply.ends_with("\r\n\r\nok\n"))
     };
     until("it answers", is_well);
     node.limit_open_files(Some(3));

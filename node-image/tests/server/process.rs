@@ -67,13 +67,13 @@ fn a_log_that_nobody_reads_holds_up_neither_clients_nor_the_end() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    until("it answers", || ask(&socket, "PING").is_some_and(|reply| reply == "+PONG"));
+    until("it answers", || query(&socket, "PING").is_some_and(|reply| reply == "+PONG"));
     // Each request logs a line, which overflows the pipe's 64 KB buffer.
     for _ in 0..1500 {
-        let reply = ask(&socket, "*1\r\nno request").unwrap();
+        let reply = query(&socket, "*1\r\nno request").unwrap();
         assert!(reply.contains("Protocol error"), "{reply}");
     }
-    assert_eq!(ask(&socket, "PING").unwrap(), "+PONG");
+    assert_eq!(query(&socket, "PING").unwrap(), "+PONG");
     kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
     assert!(node.wait().unwrap().success());
     let mut text = String::new();
@@ -145,7 +145,7 @@ fn run(args: &[&str]) -> Output {
 }
 
 /// Sends a request over a Unix socket. Returns the first line of the reply, or of the body for a bulk string.
-fn ask(socket: &Path, line: &str) -> Option<String> {
+fn query(socket: &Path, line: &str) -> Option<String> {
     let mut stream = BufReader::new(UnixStream::connect(socket).ok()?);
     stream.get_ref().set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     stream.get_mut().write_all(format!("{line}\r\n").as_bytes()).unwrap();
@@ -171,13 +171,13 @@ fn clients_of_this_machine_come_by_a_unix_socket() {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        until("it answers", || ask(&socket, "PING").is_some_and(|reply| reply == "+PONG"));
+        until("it answers", || query(&socket, "PING").is_some_and(|reply| reply == "+PONG"));
         assert_eq!(fs::metadata(&socket).unwrap().permissions().mode() & 0o777, 0o760);
-        let client = ask(&socket, "CLIENT LIST").unwrap();
+        let client = query(&socket, "CLIENT LIST").unwrap();
         assert!(client.contains(&format!(" addr={path}:0 laddr={path}:0 ")), "{client}");
         assert!(client.contains(" flags=U "), "{client}");
         let long = "x".repeat(300_000);
-        assert_eq!(ask(&socket, &format!("ECHO {}", &long[..60_000])).unwrap(), long[..60_000]);
+        assert_eq!(query(&socket, &format!("ECHO {}", &long[..60_000])).unwrap(), long[..60_000]);
         kill_process(Pid::from_child(&node), Signal::TERM).unwrap();
         assert!(node.wait().unwrap().success());
         assert!(!socket.exists());

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use kv_core::slot::SlotSet;
 use kv_testkit::pair::Pair;
-use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{FREE, Process, until};
 
@@ -82,7 +82,7 @@ fn clients_of_a_cluster_see_the_same_with_any_number_of_shards() {
 #[test]
 fn a_shard_with_a_part_of_the_slots_is_no_single_server() {
     let shard = Shard::new(0, |config| config.slots = (0..16_000).collect());
-    tell_map(&[shard.master()], &shard.config);
+    send_map(&[shard.master()], &shard.config);
     let mut client = Wire::connect(shard.master());
     assert!(client.run("MSET a 1 b 2").starts_with("-CROSSSLOT "));
     assert_eq!(client.run("SWAPDB 0 1"), "-ERR SWAPDB is not allowed in cluster mode");

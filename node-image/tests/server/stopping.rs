@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_core::control::{DataState, LinkState};
 use kv_testkit::proxy::Proxy;
-use kv_testkit::shard::{Shard, accept, config, long_lease, streaming, tell_map_at};
+use kv_testkit::shard::{Shard, accept, config, long_lease, send_map_at, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{FREE, Process, Run, until};
 use rustix::process::Signal;
@@ -164,7 +164,7 @@ fn a_master_stays_until_its_first_replica_has_the_data() {
     let slow = Proxy::slow(a.port, Duration::from_millis(5));
     a.control(&["PREPARE", "uid", "0", "2", "RENEWAL", "1"]).unwrap();
     accept(&a, &both).unwrap();
-    tell_map_at(&[&a, &b], &both, &[(a.report().id, slow.port)]);
+    send_map_at(&[&a, &b], &both, &[(a.report().id, slow.port)]);
     accept(&b, &both).unwrap();
     until("data come", || b.report().link.is_some_and(|link| link.state == LinkState::Syncing));
     a.signal(Signal::TERM);
@@ -244,7 +244,7 @@ fn a_stopping_master_without_persistence_waits_for_a_restarting_replica() {
     until("writes are paused", || a.report().paused);
     assert!(a.log().contains("waiting for a replica to take over"), "{}", a.log());
     b.restart();
-    tell_map_at(&[&a, &b], &a.report().config.unwrap(), &[]);
+    send_map_at(&[&a, &b], &a.report().config.unwrap(), &[]);
     until("the replica has the data", || b.report().keys == 1);
 }
 

@@ -70,17 +70,17 @@ fn every_type_comes_back_as_it_was() {
         transcript(node, "a SREM all:set:packed a b\na LTRIM all:list:plain 1 1\na HDEL all:hash:table f");
     }
     let keys: Vec<String> = plain.run(&["KEYS", "*"]).unwrap();
-    let ask = |node: &Process, command: &str| {
+    let query = |node: &Process, command: &str| {
         let mut client = Wire::connect(node);
         keys.iter()
             .map(|key| format!("{key} {}", client.run(&format!("{command} {key}"))))
             .collect::<Vec<_>>()
     };
-    let collections = ask(&plain, "TYPE").iter().filter(|line| !line.ends_with("+string")).count() as u64;
+    let collections = query(&plain, "TYPE").iter().filter(|line| !line.ends_with("+string")).count() as u64;
     let cool = || until("the collections are on disk", || on_disk(&node) >= collections + 2);
     cool();
-    assert_eq!(ask(&node, "TYPE"), ask(&plain, "TYPE"));
-    assert_eq!(ask(&node, "OBJECT ENCODING"), ask(&plain, "OBJECT ENCODING"));
+    assert_eq!(query(&node, "TYPE"), query(&plain, "TYPE"));
+    assert_eq!(query(&node, "OBJECT ENCODING"), query(&plain, "OBJECT ENCODING"));
     cool();
     assert_eq!(rare_types(&node), rare_types(&plain));
     assert_eq!(digest(&node), digest(&plain));
@@ -89,7 +89,7 @@ fn every_type_comes_back_as_it_was() {
         let () = node.run(&["DEL", "bloom", "stream", "all:stream:groups"]).unwrap();
     }
     assert_same(&content(&node), &content(&plain), "from the disk");
-    assert_eq!(ask(&node, "OBJECT ENCODING"), ask(&plain, "OBJECT ENCODING"));
+    assert_eq!(query(&node, "OBJECT ENCODING"), query(&plain, "OBJECT ENCODING"));
 }
 
 #[test]

@@ -112,11 +112,11 @@ fn clients_show_a_certificate_that_the_authority_signed() {
     let (authority, other) = (Authority::new(), Authority::new());
     let (node, port) = start(Process::node, &authority, "localhost", &[]);
     let ca = authority.file("ca.crt");
-    let ask = |(certificate, key): (String, String)| {
+    let query = |(certificate, key): (String, String)| {
         cli(port, &["--cacert", &ca, "--cert", &certificate, "--key", &key, "PING"])
     };
-    assert_eq!(ask(authority.sign("client")).stdout, b"PONG\n");
-    assert_ne!(ask(other.sign("client")).stdout, b"PONG\n", "it is not trusted");
+    assert_eq!(query(authority.sign("client")).stdout, b"PONG\n");
+    assert_ne!(query(other.sign("client")).stdout, b"PONG\n", "it is not trusted");
     assert_ne!(cli(port, &["--cacert", &ca, "PING"]).stdout, b"PONG\n", "it must show one");
     assert_eq!(node.run::<String>(&["PING"]).unwrap(), "PONG", "the port without TLS goes on");
 
@@ -161,12 +161,12 @@ fn authorities_may_be_files_of_a_folder() {
     let more = ["--tls-ca-cert-file", "", "--tls-ca-cert-dir", folder.path().to_str().unwrap()];
     let (_node, port) = start(Process::node, &first, "localhost", &more);
     let ca = first.file("ca.crt");
-    let ask = |(certificate, key): (String, String)| {
+    let query = |(certificate, key): (String, String)| {
         cli(port, &["--cacert", &ca, "--cert", &certificate, "--key", &key, "PING"])
     };
-    assert_eq!(ask(first.sign("client")).stdout, b"PONG\n");
-    assert_eq!(ask(second.sign("client")).stdout, b"PONG\n");
-    assert_ne!(ask(stranger.sign("client")).stdout, b"PONG\n", "it is not trusted");
+    assert_eq!(query(first.sign("client")).stdout, b"PONG\n");
+    assert_eq!(query(second.sign("client")).stdout, b"PONG\n");
+    assert_ne!(query(stranger.sign("client")).stdout, b"PONG\n", "it is not trusted");
 }
 
 /// Uses self-signed certificates like those from `openssl req -x509`.
@@ -186,11 +186,11 @@ fn one_certificate_may_serve_the_node_and_its_clients() {
     let files = ["--tls-cert-file", &own, "--tls-key-file", &key, "--tls-ca-cert-file", &own];
     let node = Process::node(&[&["--tls-port", FREE], &files[..]].concat());
     let port = node.arg("--tls-port").parse().unwrap();
-    let ask = |certificate, key| {
+    let query = |certificate, key| {
         cli(port, &["--cacert", &own, "--cert", certificate, "--key", key, "PING"]).stdout == b"PONG\n"
     };
-    assert!(ask(&own, &key));
-    assert!(!ask(&other, &other_key), "it is not trusted");
+    assert!(query(&own, &key));
+    assert!(!query(&other, &other_key), "it is not trusted");
 }
 
 #[test]

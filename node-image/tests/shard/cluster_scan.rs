@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kv_core::slot::key_slot;
-use kv_testkit::shard::{accept, config, tell_map};
+use kv_testkit::shard::{accept, config, send_map};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
 
@@ -63,6 +63,6 @@ fn a_managed_node_is_scanned() {
     let master = Process::managed("s-0-0", &[]);
     let first = config(1, &master, &[]);
     accept(&master, &first).unwrap();
-    tell_map(&[&master], &first);
+    send_map(&[&master], &first);
     check_options(&master);
 }

@@ -71,7 +71,7 @@ fn a_flushed_database_stays_empty_through_a_move() {
     pair.give(&transfer).unwrap();
     assert!(one.run("FLUSHDB").starts_with("-CLUSTERDOWN "), "no client knows the target yet");
     pair.take(&transfer).unwrap();
-    pair.tell_map();
+    pair.send_map();
     pair.change(0, |config| config.given.clear()).unwrap();
     assert_eq!(one.run("FLUSHDB"), "+OK");
     assert_eq!(pair.nodes[1].report().keys, 1);
@@ -131,7 +131,7 @@ fn a_proxy_learns_that_its_flush_may_miss_keys_that_have_left() {
     let transfer = Transfer { slots: slots(), from: 0, to: 1, id };
     pair.give(&transfer).unwrap();
     pair.take(&transfer).unwrap();
-    pair.tell_map();
+    pair.send_map();
     assert!(proxy.run("FLUSHALL").starts_with("-CLUSTERDOWN "), "the proxy may have the old map");
     assert_eq!(client(&pair.nodes[0], 0).run("FLUSHALL"), "+OK");
     pair.change(0, |config| config.given.clear()).unwrap();

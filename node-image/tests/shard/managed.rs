@@ -9,7 +9,7 @@ use kv_core::pulse::Answer;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::{SLOT_COUNT, SlotSet, key_slot};
 use kv_testkit::proxy::Proxy;
-use kv_testkit::shard::{accept, address, config, streaming, tell_map, tell_map_at};
+use kv_testkit::shard::{accept, address, config, send_map, send_map_at, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, until};
 
@@ -24,7 +24,7 @@ fn shard_of(args: &[&str]) -> (Process, Process) {
     for node in [&a, &b] {
         accept(node, &first).unwrap();
     }
-    tell_map(&[&a, &b], &first);
+    send_map(&[&a, &b], &first);
     until("the replica streams", || streaming(&b));
     (a, b)
 }
@@ -75,7 +75,7 @@ fn a_cluster_that_is_made_again_has_the_data_of_its_volumes() {
     for node in [&b, &a] {
         accept(node, &second).unwrap();
     }
-    tell_map(&[&a, &b], &second);
+    send_map(&[&a, &b], &second);
     until("the replica streams", || streaming(&a));
     assert_eq!(b.run::<String>(&["GET", "a"]).unwrap(), "1");
 
@@ -96,7 +96,7 @@ fn who_has_a_report_is_told_only_what_grew_until_something_changes() {
     let (master, replica) = shard();
     let mut connection = master.connect();
     let () = connection.run(&["AUTH", "kv-operator", "secret"]).unwrap();
-    let mut ask = |args: &[&str]| {
+    let mut query = |args: &[&str]| {
         let text: String = connection.run(&[&["KV", "REPORT"], args].concat()).unwrap();
         Answer::read(text.as_bytes()).unwrap()
     };
@@ -104,10 +104,10 @@ fn who_has_a_report_is_told_only_what_grew_until_something_changes() {
         Answer::Report(report, digest) => (report, digest.unwrap()),
         Answer::Pulse(..) => panic!("{answer:?}"),
     };
-    let (mut report, mut digest) = whole(ask(&[]));
+    let (mut report, mut digest) = whole(query(&[]));
     // Client activity and replica acknowledgements change only counters.
     let () = master.run(&["SET", "a", "1"]).unwrap();
-    until("a short answer tells of the write", || match ask(&["SINCE", &digest]) {
+    until("a short answer tells of the write", || match query(&["SINCE", &digest]) {
         Answer::Pulse(since, pulse) => {
             assert_eq!(since, digest);
             pulse.put(&mut report);
@@ -120,11 +120,11 @@ fn who_has_a_report_is_told_only_what_grew_until_something_changes() {
     });
     let clock = report.clock_ms.to_string();
     let grant = [report.run_id.as_str(), "1", &clock, "since", &digest];
-    assert!(matches!(ask(&grant), Answer::Pulse(..)));
+    assert!(matches!(query(&grant), Answer::Pulse(..)));
     assert_eq!(master.control(&["REPORT", &digest]).unwrap_err().code(), Some("ERR"));
 
     let _ = master.control(&["PREPARE", &report.uid.0, "0", "17", "ENDED"]).unwrap();
-    let (fenced, _) = whole(ask(&["SINCE", &digest]));
+    let (fenced, _) = whole(query(&["SINCE", &digest]));
     assert_eq!((fenced.state, fenced.promised), (NodeState::Fenced, Epoch(17)));
     drop(replica);
 }
@@ -202,7 +202,7 @@ fn a_master_that_lost_its_memory_does_not_say_that_it_discarded_nothing() {
     b.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     let second = config(2, &b, &[&a]);
     [&b, &a].into_iter().for_each(|node| drop(accept(node, &second).unwrap()));
-    tell_map(&[&a, &b], &second);
+    send_map(&[&a, &b], &second);
     until("it follows", || streaming(&a));
     let discarded = a.report().discarded.unwrap();
     assert_eq!((discarded.epoch, discarded.bytes), (Epoch(2), None));
@@ -608,7 +608,7 @@ mod slow {
         let slow = Proxy::slow(a.port, Duration::from_millis(20));
         a.control(&["PREPARE", "uid", "0", "2", "RENEWAL", "1"]).unwrap();
         accept(&a, &both).unwrap();
-        tell_map_at(&[&a, &b], &both, &[(a.report().id, slow.port)]);
+        send_map_at(&[&a, &b], &both, &[(a.report().id, slow.port)]);
         accept(&b, &both).unwrap();
         until("data come", || b.report().data == DataState::Syncing);
         let mut reader = Wire::connect(&b);

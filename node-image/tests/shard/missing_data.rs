@@ -1,7 +1,7 @@
 //! A node that should have data, but has not received it yet, never looks like an empty database.
 
 use kv_core::source::{Source, Writers};
-use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, free_port, until};
 
 const READS: [&[&str]; 11] = [
@@ -44,7 +44,7 @@ fn a_new_replica_describes_no_data_before_its_first_sync() {
     assert_is_loading(&replica);
     accept(&master, &config).unwrap();
     assert_eq!(master.run::<u64>(&["DBSIZE"]).unwrap(), 0);
-    tell_map(&[&master, &replica], &config);
+    send_map(&[&master, &replica], &config);
     until("the replica knows that the shard is empty", || replica.run::<u64>(&["DBSIZE"]).is_ok());
 }
 

@@ -297,7 +297,7 @@ fn nothing_is_given_or_taken_that_was_not_sent() {
     let transfer = Transfer { id: pair.arrived(&held), ..late };
     pair.give(&transfer).unwrap();
     pair.take(&transfer).unwrap();
-    pair.tell_map();
+    pair.send_map();
     assert_eq!(pair.nodes[1].run::<String>(&["GET", &low(0)]).unwrap(), "late");
 }
 
@@ -336,7 +336,7 @@ fn watched_transactions_end_before_their_slots_leave_and_new_ones_begin_at_the_t
     let transfer = Transfer { id, ..early };
     pair.give(&transfer).unwrap();
     pair.take(&transfer).unwrap();
-    pair.tell_map();
+    pair.send_map();
     assert!(late.read().starts_with("-MOVED "));
     for (key, value) in [(low(0), "mine"), (low(1), "theirs")] {
         assert_eq!(pair.nodes[1].run::<String>(&["GET", &key]).unwrap(), value);
@@ -401,13 +401,13 @@ fn slots_that_were_given_away_are_sent_again_to_who_lost_them() {
     let held = pair.hold(&slots, "10000").unwrap();
     let transfer = Transfer { slots: slots.clone(), from: 0, to: 1, id: pair.arrived(&held) };
     pair.give(&transfer).unwrap();
-    pair.tell_map();
+    pair.send_map();
     // The target loses the keys, which were only in memory.
     pair.nodes[1].kill();
     pair.nodes[1].restart();
     pair.nodes[1].control(&["PREPARE", "uid", "1", "2", "ENDED"]).unwrap();
     pair.change(1, |_| {}).unwrap();
-    pair.tell_map();
+    pair.send_map();
     assert!(pair.take(&transfer).is_err());
     // Requests for the slot wait in the meantime.
     let mut asking = pair.nodes[0].connect();
@@ -419,7 +419,7 @@ fn slots_that_were_given_away_are_sent_again_to_who_lost_them() {
         import.and_then(|import| import.complete).is_some_and(|complete| complete.id == transfer.id)
     });
     pair.take(&transfer).unwrap();
-    pair.tell_map();
+    pair.send_map();
     assert!(is_moved(asks.join().unwrap()));
     let mut target = pair.nodes[1].connect();
     let after: Vec<_> = keys.iter().enumerate().map(|(n, key)| content(&mut target, n, key)).collect();

@@ -1,6 +1,6 @@
 //! `WAITOFFSET`: read-your-writes consistency on replicas.
 
-use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, Run, until};
 use redis::{Connection, RedisResult, Value};
 use rustix::process::Signal;
@@ -48,7 +48,7 @@ fn it_waits_across_a_change_of_master_and_is_told_what_was_lost() {
     // Simulate writes on the old master that no replica received.
     let lost = [kept[0].clone(), (kept[1].parse::<u64>().unwrap() + 1_000_000).to_string()];
     let next = config(18, new, &[replica, other]);
-    tell_map(&[new, replica, other], &next);
+    send_map(&[new, replica, other], &next);
     let mut reader = replica.connect();
     shard.signal(&[0, 2], Signal::STOP);
     [new, other].iter().for_each(|node| drop(accept(node, &next).unwrap()));

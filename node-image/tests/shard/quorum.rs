@@ -7,7 +7,7 @@ use kv_core::control::NodeReport;
 use kv_core::quorum::{Acknowledge, Electorate};
 use kv_core::shard::ShardConfig;
 use kv_testkit::proxy::Proxy;
-use kv_testkit::shard::{Shard, accept, config, long_lease, tell_map, tell_map_at};
+use kv_testkit::shard::{Shard, accept, config, long_lease, send_map, send_map_at};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
 use rustix::process::Signal;
@@ -192,7 +192,7 @@ fn semisync_recovers_under_steady_load_as_soon_as_replicas_keep_up() {
     let shard = Shard { nodes, config };
     shard.accept();
     let both: Vec<_> = shard.nodes.iter().collect();
-    tell_map_at(&both, &shard.config, &[(shard.master().report().id, slow.port)]);
+    send_map_at(&both, &shard.config, &[(shard.master().report().id, slow.port)]);
     until("the master knows who has what", || settled(&shard));
     let ended = AtomicBool::new(false);
     std::thread::scope(|scope| {
@@ -348,7 +348,7 @@ fn data_are_of_an_epoch_when_they_hold_its_barrier() {
     accept(&shard.nodes[2], &second).unwrap();
     assert_eq!(written_epoch(&shard.nodes[2].report()), 1, "its data are still of the first");
     accept(&shard.nodes[1], &second).unwrap();
-    tell_map(&shard.nodes.iter().collect::<Vec<_>>(), &second);
+    send_map(&shard.nodes.iter().collect::<Vec<_>>(), &second);
     until("the barrier arrives", || written_epoch(&shard.nodes[2].report()) == 2);
     assert_eq!(shard.nodes[2].report().full_syncs, 1, "only the first one");
     assert_eq!(shard.nodes[1].run::<String>(&["SET", "a", "1"]).unwrap(), "OK");

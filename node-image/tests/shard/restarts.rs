@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_core::control::DataState;
-use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::{Process, Run, until};
 
 const DURABLE: [&str; 2] = ["--appendonly", "yes"];
@@ -85,7 +85,7 @@ fn a_master_that_comes_back_as_a_replica_goes_on_unless_it_wrote_what_nobody_got
         let next = config(epoch, &nodes[new], &[&nodes[old]]);
         accept(&nodes[new], &next).unwrap();
         accept(&nodes[old], &next).unwrap();
-        tell_map(&[&nodes[0], &nodes[1]], &next);
+        send_map(&[&nodes[0], &nodes[1]], &next);
         until("the old master follows", || streaming(&nodes[old]));
         let () = nodes[new].run(&["SET", "b", &epoch.to_string()]).unwrap();
         assert_same(&nodes[new], &nodes[old]);

@@ -17,18 +17,18 @@ impl Reader {
         Self(client.unwrap().get_connection().unwrap())
     }
 
-    pub fn ask<T: FromRedisValue>(&mut self, word: &str, args: impl redis::ToRedisArgs) -> RedisResult<T> {
+    pub fn query<T: FromRedisValue>(&mut self, word: &str, args: impl redis::ToRedisArgs) -> RedisResult<T> {
         redis::cmd("KV").arg(&["STREAM", word, "uid", "0"]).arg(args).query(&mut self.0)
     }
 
     pub fn json<T: serde::de::DeserializeOwned>(&mut self, word: &str, args: &[u64]) -> T {
-        let text: String = eventually(word, || self.ask(word, args).ok());
+        let text: String = eventually(word, || self.query(word, args).ok());
         serde_json::from_str(&text).unwrap()
     }
 
     fn read(&mut self, replid: &str, offset: u64) -> (Head, String) {
         let (head, bytes): (String, String) =
-            eventually("a read", || self.ask("READ", (replid, offset, offset)).ok());
+            eventually("a read", || self.query("READ", (replid, offset, offset)).ok());
         (serde_json::from_str(&head).unwrap(), bytes)
     }
 }
@@ -60,7 +60,7 @@ fn the_reader_gets_only_what_enough_nodes_have_and_is_none_of_them() {
     shard.signal(&[1], Signal::CONT);
     until("it is confirmed", || reader.read(&replid, end).1.contains("second"));
     assert_eq!(reader.read("another history", end).1, "");
-    assert!(Reader::of(&shard.nodes[1]).ask::<()>("READ", (&replid, end, end)).is_err());
+    assert!(Reader::of(&shard.nodes[1]).query::<()>("READ", (&replid, end, end)).is_err());
 }
 
 #[test]
@@ -80,12 +80,12 @@ fn a_mark_says_whether_the_data_has_changed_and_holds_no_write_for_long() {
     let (mut reader, mut client) = (Reader::of(shard.master()), Wire::connect(shard.master()));
     assert_eq!(client.run("SET a 1"), "+OK");
     assert_eq!(reader.json::<Mark>("MARK", &[7, 50]).keys, 1);
-    assert_eq!([8, 7, 7].map(|id| reader.ask::<u8>("RELEASE", id).unwrap()), [0, 1, 0]);
+    assert_eq!([8, 7, 7].map(|id| reader.query::<u8>("RELEASE", id).unwrap()), [0, 1, 0]);
 
     reader.json::<Mark>("MARK", &[9, 3_600_000]);
     assert_eq!(client.run("SET a 2"), "+OK", "nobody has released the mark");
     assert_ne!(shard.master().info("paused_backup_mark_milliseconds"), "0");
-    assert_eq!(reader.ask::<u8>("RELEASE", 9).unwrap(), 0);
+    assert_eq!(reader.query::<u8>("RELEASE", 9).unwrap(), 0);
 }
 
 #[test]
@@ -94,14 +94,14 @@ fn a_snapshot_of_a_replica_has_the_data_of_its_beginning() {
     let (mut reader, mut client) = (Reader::of(&shard.nodes[1]), Wire::connect(shard.master()));
     assert_eq!([client.run("SET before 1"), client.run("WAIT 1 0")], ["+OK", ":1"]);
     let cancelled: SnapshotStart = reader.json("SNAPSHOT", &[]);
-    reader.ask::<()>("CANCEL", &cancelled.id).unwrap();
-    assert!(reader.ask::<()>("NEXT", &cancelled.id).is_err());
+    reader.query::<()>("CANCEL", &cancelled.id).unwrap();
+    assert!(reader.query::<()>("NEXT", &cancelled.id).is_err());
 
     let start: SnapshotStart = reader.json("SNAPSHOT", &[]);
     assert_eq!([client.run("SET after 1"), client.run("WAIT 1 0")], ["+OK", ":1"]);
     let (mut file, mut keys) = (Vec::new(), Vec::new());
     until("the last bytes", || {
-        let (is_last, bytes): (bool, Vec<u8>) = reader.ask("NEXT", &start.id).unwrap();
+        let (is_last, bytes): (bool, Vec<u8>) = reader.query("NEXT", &start.id).unwrap();
         file.extend(bytes);
         is_last
     });

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kv_core::slot::key_slot;
 use kv_testkit::content::{Content, assert_same, content, fill, rounded};
-use kv_testkit::shard::{accept, config, streaming, tell_map};
+use kv_testkit::shard::{accept, config, send_map, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, eventually, until};
 use redis::{Connection, FromRedisValue, RedisResult};
@@ -192,12 +192,12 @@ fn keys_of_a_slot_that_moves_are_found_where_they_are() {
     );
     let () = a.run(&["CLUSTER", "SETSLOT", &slot, "MIGRATING", &id(&b)]).unwrap();
     let () = b.run(&["CLUSTER", "SETSLOT", &slot, "IMPORTING", &id(&a)]).unwrap();
-    let ask = format!("-ASK {slot} 127.0.0.1:{port}");
+    let redirect = format!("-ASK {slot} 127.0.0.1:{port}");
     assert_eq!(wire.run("GET {t}1"), "\"x\"");
-    assert_eq!(wire.run("GET {t}3"), ask);
+    assert_eq!(wire.run("GET {t}3"), redirect);
     assert_eq!(wire.run("MGET {t}1 {t}3"), "-TRYAGAIN Multiple keys request during rehashing of slot");
     assert_eq!(wire.run(&format!("MIGRATE 127.0.0.1 {port} {{t}}1 0 5000")), "+OK");
-    assert_eq!(wire.run("GET {t}1"), ask);
+    assert_eq!(wire.run("GET {t}1"), redirect);
     let mut there = Wire::connect(&b);
     assert_eq!(there.run("GET {t}1"), format!("-MOVED {slot} 127.0.0.1:{}", a.port));
     assert_eq!(there.run("ASKING"), "+OK");
@@ -222,7 +222,7 @@ fn managed_nodes_are_checked_and_say_what_to_change_instead() {
     let (master, replica) = (Process::managed("s-0-0", &[]), Process::managed("s-0-1", &[]));
     let first = config(1, &master, &[&replica]);
     [&master, &replica].into_iter().for_each(|node| _ = accept(node, &first).unwrap());
-    tell_map(&[&master, &replica], &first);
+    send_map(&[&master, &replica], &first);
     until("the replica streams", || streaming(&replica));
     check(&replica);
     assert!(manage(&["info", &at(&master)]).contains("[OK] 0 keys in 1 masters."));

@@ -51,7 +51,7 @@ impl Running {
         self.1.by_ref().take(count).map(Result::unwrap).collect::<Vec<_>>().join(" ")
     }
 
-    fn ask(&mut self, commands: &str, lines: usize) -> String {
+    fn query(&mut self, commands: &str, lines: usize) -> String {
         writeln!(self.0.stdin.as_ref().unwrap(), "{commands}").unwrap();
         self.lines(lines)
     }
@@ -158,13 +158,13 @@ fn a_session_goes_on_after_a_switchover_whose_inner_steps_are_no_events() {
     let old = master(&cluster.wait_ready(), 0);
     let mut session = Running::start(&cluster, &["cli"]);
     assert_eq!(
-        session.ask("SELECT 2\nDBSIZE\nMULTI\nSET a 1\nSET b 2\nEXEC", 7),
+        session.query("SELECT 2\nDBSIZE\nMULTI\nSET a 1\nSET b 2\nEXEC", 7),
         "OK 0 OK QUEUED QUEUED OK OK"
     );
     let mut logs = Running::start(&cluster, &["logs", "--all", "--follow", "--tail", "1"]);
     logs.lines(1);
     assert!(cluster.run(&["switchover", "--shard", "0"]).status.success());
-    assert_eq!(session.ask("INCR a\nMGET a b", 3), "2 2 2");
+    assert_eq!(session.query("INCR a\nMGET a b", 3), "2 2 2");
     assert!(
         logs.1
             .by_ref()

@@ -8,7 +8,7 @@ fn a_client_hears_of_its_keys_on_each_shard() {
     let proxy = Proxy::start(&cluster[0], "threads: 2");
     let (mut caching, mut writer, [a, b]) =
         (proxy.client(), proxy.client(), [0, 1].map(|shard| key_of(shard, 2)));
-    caching.ask("HELLO 3");
+    caching.query("HELLO 3");
     caching.expect_part("CLIENT TRACKING ON PREFIX a", "-ERR PREFIX option requires BCAST");
     caching.expect(
         &format!("CLIENT TRACKING ON OPTIN\nGET unwanted\nCLIENT CACHING YES\nMGET {a} {b}"),
@@ -21,7 +21,7 @@ fn a_client_hears_of_its_keys_on_each_shard() {
     }
     caching.expect("CLIENT TRACKING OFF\nCLIENT TRACKING ON BCAST PREFIX key", "OK, OK");
     for shard in &cluster {
-        shard.client().ask("CLIENT KILL TYPE normal");
+        shard.client().query("CLIENT KILL TYPE normal");
         assert_eq!(caching.next(), ">[invalidate nil]", "the node has forgotten the client");
         shard.until_info("tracking_clients:1");
     }
@@ -29,8 +29,8 @@ fn a_client_hears_of_its_keys_on_each_shard() {
     assert_eq!(caching.next(), format!(">[invalidate [{b}]]"));
 
     let (mut listener, mut old) = (proxy.client(), proxy.client());
-    let id = listener.ask("CLIENT ID");
-    listener.ask("SUBSCRIBE __redis__:invalidate");
+    let id = listener.query("CLIENT ID");
+    listener.query("SUBSCRIBE __redis__:invalidate");
     old.expect_part("CLIENT TRACKING ON REDIRECT 1", "does not exist");
     old.expect(
         &format!("CLIENT TRACKING ON REDIRECT {id}\nCLIENT GETREDIR\nGET {b}"),

@@ -116,7 +116,7 @@ fn three_shards_answer_as_one_server() {
     client.expect_part("INFO cluster", "cluster_enabled:0");
     let (mut cursor, mut found) = ("0".to_owned(), BTreeSet::new());
     while cursor != "0" || found.is_empty() {
-        let reply = client.ask(&format!("SCAN {cursor} COUNT 20"));
+        let reply = client.query(&format!("SCAN {cursor} COUNT 20"));
         let mut words = reply.split(['[', ' ', ']']).filter(|word| !word.is_empty()).map(String::from);
         cursor = words.next().unwrap();
         found.extend(words);
@@ -144,7 +144,7 @@ fn requests_may_be_inline_large_many_or_malformed() {
     let proxy = Proxy::start(&server, "");
     let (mut client, value) = (proxy.client(), "x".repeat(3 << 20));
     client.expect(&format!("SET large {value}"), "OK");
-    assert!(client.ask("GET large") == value);
+    assert!(client.query("GET large") == value);
     // Like most libraries, the client writes the whole pipeline before reading.
     client.send_bytes("INCR n\r\n\r\n".repeat(50_000).as_bytes());
     assert!((1..=50_000).all(|n| client.next() == n.to_string()));
@@ -166,7 +166,7 @@ fn a_blocked_client_holds_up_nobody_and_takes_nothing_once_it_is_gone() {
     let server = Server::start("");
     let proxy = Proxy::start(&server, "threads: 2");
     let (mut blocked, mut other, mut gone) = (proxy.client(), proxy.client(), proxy.client());
-    let id = blocked.ask("CLIENT ID");
+    let id = blocked.query("CLIENT ID");
     blocked.send("BLPOP list 0\nBLPOP list 0\nPING");
     gone.send("BLPOP other 0");
     server.until_info("blocked_clients:2");

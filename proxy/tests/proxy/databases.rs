@@ -13,7 +13,7 @@ fn nothing_runs_after_a_refused_select_where_the_servers_have_no_databases() {
         let mut sessions = proxy.client();
         sessions.expect("SELECT 0\nSET session 1", "OK, OK");
         for select in ["SELECT 1", "SELECT 7", "SELECT 99"] {
-            let replies = proxy.client().ask(&format!("GET session\n{select}\nSET page 1\nFLUSHDB"));
+            let replies = proxy.client().query(&format!("GET session\n{select}\nSET page 1\nFLUSHDB"));
             assert!(replies.starts_with("1, -ERR ") && replies.ends_with(", closed, closed"), "{replies}");
         }
         proxy.client().expect_part("MULTI\nSELECT 1\nEXEC\nFLUSHDB", "previous errors., closed");
@@ -28,7 +28,7 @@ fn a_user_without_the_right_to_select_is_served_on_as_by_a_single_server() {
     let server = Server::start("");
     server.client().expect("ACL SETUSER app on >pw ~* +@all -select", "OK");
     let proxy = Proxy::start(&server, "");
-    let replies = proxy.client().ask("AUTH app pw\nSELECT 2\nINCR n");
+    let replies = proxy.client().query("AUTH app pw\nSELECT 2\nINCR n");
     assert!(replies.starts_with("OK, -NOPERM ") && replies.ends_with(", 1"), "{replies}");
 }
 
@@ -46,18 +46,18 @@ mod slow {
         first.expect(&format!("SET {kept} old"), "OK");
         source.expect("CLIENT PAUSE 60000 WRITE", "OK");
         flushing.send("FLUSHALL");
-        until("the first shard is flushed", || first.ask("DBSIZE") == "0");
+        until("the first shard is flushed", || first.query("DBSIZE") == "0");
         cluster[1].until_info("blocked_clients:1");
         first.expect(&format!("SET {kept} new"), "OK");
 
         let (slot, from, to) =
-            (key_slot(moved.as_bytes()), source.ask("CLUSTER MYID"), new.client().ask("CLUSTER MYID"));
+            (key_slot(moved.as_bytes()), source.query("CLUSTER MYID"), new.client().query("CLUSTER MYID"));
         let take = format!(
             "CLUSTER SETSLOT {slot} IMPORTING {from}\nASKING\nSET {moved} old\nCLUSTER SETSLOT {slot} NODE {to}"
         );
         new.client().expect(&take, "OK, OK, OK, OK");
         for server in &cluster {
-            until("all know the new shard", || server.client().ask("CLUSTER SLOTS").contains(&to));
+            until("all know the new shard", || server.client().query("CLUSTER SLOTS").contains(&to));
         }
         until("the proxy knows it", || proxy.metric("node_up", &[&format!(":{}\"", new.port)]).is_some());
         proxy.client().expect(&format!("GET {moved}"), "old");

@@ -9,7 +9,7 @@ use crate::support::{Client, Proxy, Server, key_of};
 fn blocked(server: &mut Client) -> String {
     let mut id = None;
     until("a client waits", || {
-        let list = server.ask("CLIENT LIST");
+        let list = server.query("CLIENT LIST");
         let line = list.lines().find(|line| {
             line.contains("flags=b") && !line.contains(" idle=0 ") && !line.contains(" idle=1 ")
         });
@@ -25,7 +25,7 @@ fn a_script_that_would_see_one_shard_is_refused_and_others_find_their_shard() {
     let proxy = Proxy::start(&cluster[0], "");
     let (mut client, [one, other]) = (proxy.client(), [0, 1].map(|shard| key_of(shard, 2)));
     client.expect(&format!("MSET {one} 1 {other} 2 {{t}}k 3"), "OK");
-    let sha = client.ask("SCRIPT LOAD \"return redis.call('dbsize')\"");
+    let sha = client.query("SCRIPT LOAD \"return redis.call('dbsize')\"");
     for request in [
         "EVAL \"return redis.call('del', unpack(redis.call('keys', ARGV[1])))\" 0 *",
         "EVAL \"return redis.call(ARGV[1])\" 0 flushall",
@@ -35,7 +35,7 @@ fn a_script_that_would_see_one_shard_is_refused_and_others_find_their_shard() {
     ] {
         client.expect_part(request, "in a script would see only one of several shards");
     }
-    let unseen = cluster[0].client().ask("SCRIPT LOAD \"return redis.call('randomkey')\"");
+    let unseen = cluster[0].client().query("SCRIPT LOAD \"return redis.call('randomkey')\"");
     client.expect_part(&format!("EVALSHA {unseen} 0"), "-NOSCRIPT");
     let get = "EVAL \"return redis.call('get', ARGV[1])\" 0";
     client.expect(&format!("{get} {one}\n{get} {other}\nEVAL \"return 1\" 0"), "1, 2, 1");
@@ -52,7 +52,7 @@ fn a_blocked_read_that_is_sent_again_keeps_its_place_and_its_end() {
     client.send("XREAD BLOCK 900000 STREAMS old new $ $\nPING");
     let id = blocked(&mut direct);
     monitor.expect("MONITOR", "OK");
-    direct.ask(&format!("MULTI\nCLIENT KILL ID {id}\nXADD old 3-1 f v\nXADD new 1-1 f v\nEXEC"));
+    direct.query(&format!("MULTI\nCLIENT KILL ID {id}\nXADD old 3-1 f v\nXADD new 1-1 f v\nEXEC"));
     assert_eq!([client.next(), client.next()], ["[[old [[3-1 [f v]]]] [new [[1-1 [f v]]]]]", "PONG"]);
     let again = std::iter::repeat_with(|| monitor.next()).find(|line| line.contains("\"BLOCK\"")).unwrap();
     assert!(again.contains("\"BLOCK\" \"8") || again.contains("\"BLOCK\" \"7"), "{again}");
@@ -74,7 +74,9 @@ fn a_master_that_evicts_sees_the_keys_that_are_read_at_its_replica() {
     let proxy = Proxy::start(&master, "reads: {from: Replicas, maxStaleness: 1h}");
     let mut client = proxy.client();
     let reads = || proxy.metric("node_reads_total", &[&format!(":{}\"", replica.port)]).unwrap_or(0.0);
-    until("the replica answers reads", || client.ask("GET calm") == "nil" && reads() > 0.0);
+    until("the replica answers reads", || client.query("GET calm") == "nil" && reads() > 0.0);
     direct.expect("OBJECT FREQ hot", "5");
-    until("the master sees a use", || client.ask("GET hot") == "1" && direct.ask("OBJECT FREQ hot") != "5");
+    until("the master sees a use", || {
+        client.query("GET hot") == "1" && direct.query("OBJECT FREQ hot") != "5"
+    });
 }

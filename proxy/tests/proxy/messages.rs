@@ -13,7 +13,7 @@ fn a_subscriber_gets_each_message_and_each_notification_once() {
     subscriber.expect("PSUBSCRIBE *\nSSUBSCRIBE c\nPING", "[psubscribe * 1], [ssubscribe c 1], [pong ]");
     subscriber.expect_part("GET a", "only (P|S)SUBSCRIBE");
     for shard in 0..3 {
-        cluster[usize::from(shard)].client().ask(&format!("PUBLISH news {shard}"));
+        cluster[usize::from(shard)].client().query(&format!("PUBLISH news {shard}"));
         assert_eq!(subscriber.next(), format!("[pmessage * news {shard}]"));
         other.expect(&format!("SET {} 1", key_of(shard, 3)), "OK");
         assert_eq!(subscriber.next(), format!("[pmessage * __keyevent@0__:set {}]", key_of(shard, 3)));
@@ -28,7 +28,7 @@ fn a_subscriber_gets_each_message_and_each_notification_once() {
     let mut monitor = proxy.client();
     monitor.expect("MONITOR", "OK");
     for shard in 0..3 {
-        other.ask(&format!("STRLEN {}", key_of(shard, 3)));
+        other.query(&format!("STRLEN {}", key_of(shard, 3)));
         until("the command shows", || {
             monitor.next().contains(&format!("\"STRLEN\" \"{}\"", key_of(shard, 3)))
         });
@@ -40,7 +40,7 @@ fn a_subscriber_that_may_have_lost_messages_is_closed() {
     let server = Server::start("");
     let proxy = Proxy::start(&server, "");
     let mut subscriber = proxy.client();
-    subscriber.ask("HELLO 3");
+    subscriber.query("HELLO 3");
     subscriber.expect("SUBSCRIBE a\nSET k 1\nSUBSCRIBE b", ">[subscribe a 1], OK, >[subscribe b 2]");
     subscriber.expect("PUBLISH b hi", "1");
     assert_eq!(subscriber.next(), ">[message b hi]");
@@ -54,6 +54,6 @@ fn a_subscriber_that_does_not_read_is_closed() {
     let proxy = Proxy::start(&server, "");
     let (mut subscriber, mut publisher, message) = (proxy.client(), server.client(), "x".repeat(1 << 20));
     subscriber.expect("SUBSCRIBE c", "[subscribe c 1]");
-    (0..64).for_each(|_| drop(publisher.ask(&format!("PUBLISH c {message}"))));
+    (0..64).for_each(|_| drop(publisher.query(&format!("PUBLISH c {message}"))));
     until("the subscriber is closed", || proxy.metric("evicted_clients_total", &[]) == Some(1.0));
 }

@@ -23,8 +23,8 @@ fn with_split_a_pop_waits_for_keys_of_several_shards() {
     worker.expect_part(&format!("BLMOVE {a} {b} LEFT LEFT 0"), "-CROSSSLOT");
 
     // Later requests wait, and only one element is popped.
-    let id = worker.ask("CLIENT ID");
-    let is_blocked = || proxy.client().ask(&format!("CLIENT LIST ID {id}")).contains("flags=b");
+    let id = worker.query("CLIENT ID");
+    let is_blocked = || proxy.client().query(&format!("CLIENT LIST ID {id}")).contains("flags=b");
     worker.send(&format!("BLPOP {a} {b} {c} 0\nLLEN {c}"));
     until("the worker waits", is_blocked);
     other.expect(&format!("RPUSH {c} one two"), "2");
@@ -32,7 +32,7 @@ fn with_split_a_pop_waits_for_keys_of_several_shards() {
 
     worker.send(&format!("BLPOP {a} {b} 0"));
     until("the worker is released", || {
-        other.ask(&format!("CLIENT UNBLOCK {id}"));
+        other.query(&format!("CLIENT UNBLOCK {id}"));
         !is_blocked()
     });
     assert_eq!(worker.next(), "nil");
@@ -40,7 +40,7 @@ fn with_split_a_pop_waits_for_keys_of_several_shards() {
     worker.send(&format!("BLPOP {a} {b} 0"));
     until("the worker waits", is_blocked);
     drop(worker);
-    until("the worker is gone", || other.ask(&format!("CLIENT LIST ID {id}")).is_empty());
+    until("the worker is gone", || other.query(&format!("CLIENT LIST ID {id}")).is_empty());
     servers.iter().for_each(|server| server.until_info("blocked_clients:0"));
     other.expect(&format!("RPUSH {a} kept\nBLPOP {b} {a} 0"), &format!("1, [{a} kept]"));
 }

@@ -39,7 +39,7 @@ fn clients_beyond_the_limit_are_told_so_and_hot_keys_are_shown() {
     let server = Server::start("");
     let proxy = Proxy::start(&server, "maxClients: 1");
     let mut client = proxy.client();
-    client.ask(&"GET hot\n".repeat(5000));
+    client.query(&"GET hot\n".repeat(5000));
     assert_eq!(proxy.client().next(), "-ERR max number of clients reached");
     client.expect_part("PROXY INFO", "recent_errorstat_MAXCLIENTS:count=1\r");
     client.expect_part("PROXY HOTKEYS 1", "[hot ");
@@ -122,14 +122,14 @@ fn both_sides_speak_tls_and_a_new_certificate_needs_no_restart() {
     };
     let (mut client, value) = (connect(&trust), "x".repeat(5 << 20));
     client.expect(&format!("SET large {value}"), "OK");
-    assert!(client.ask("GET large") == value);
+    assert!(client.query("GET large") == value);
     let before = proxy.process.peak_memory();
     client.expect("SETRANGE huge 49999999 x", "50000000");
-    assert_eq!(client.ask("GET huge").len(), 50_000_000);
+    assert_eq!(client.query("GET huge").len(), 50_000_000);
     assert!(proxy.process.peak_memory() < before + (10 << 20), "the reply is streamed");
     proxy.client().expect("PING", "-ERR this port accepts only TLS");
 
     let renewed = certificate(&own);
-    until("the new certificate is served", || connect(&renewed).ask("PING") == "PONG");
+    until("the new certificate is served", || connect(&renewed).query("PING") == "PONG");
     client.expect("STRLEN large", "5242880");
 }

@@ -13,7 +13,7 @@ fn the_reports_of_all_shards_become_one() {
     other.expect("ACL SETUSER app on >pw ~app:* +@all\nAUTH app pw", "OK, OK");
     for protocol in [2, 3] {
         let mut client = proxy.client();
-        client.ask(&format!("HELLO {protocol}"));
+        client.query(&format!("HELLO {protocol}"));
         let map = |text: &str| if protocol == 2 { format!("[{text}]") } else { format!("{{{text}}}") };
         client.expect("CONFIG GET cluster-enabled", &map("cluster-enabled no"));
         client.expect("CONFIG GET port", &map(&format!("port {}", proxy.port)));
@@ -27,19 +27,19 @@ fn the_reports_of_all_shards_become_one() {
         client.expect_part("LATENCY HISTOGRAM set", "calls 3 ");
         client.expect_part("MEMORY STATS", "keys.count 3 ");
         client.expect("CONFIG SET slowlog-log-slower-than -1", "OK");
-        let log = client.ask("SLOWLOG GET -1");
+        let log = client.query("SLOWLOG GET -1");
         assert!(keys.iter().all(|key| log.contains(&format!("[SET {key} 1]"))), "{log}");
-        assert_eq!(client.ask("SLOWLOG GET 2").matches("127.0.0.1:").count(), 2);
-        let log = client.ask("ACL LOG");
+        assert_eq!(client.query("SLOWLOG GET 2").matches("127.0.0.1:").count(), 2);
+        let log = client.query("ACL LOG");
         assert!(keys.iter().all(|key| log.contains(&format!("object {key} "))), "{log}");
-        assert_eq!(client.ask("ACL LOG 2").matches("reason key").count(), 2);
+        assert_eq!(client.query("ACL LOG 2").matches("reason key").count(), 2);
     }
-    until("only one client is left", || other.ask("INFO clients").contains("connected_clients:1\r"));
+    until("only one client is left", || other.query("INFO clients").contains("connected_clients:1\r"));
     other.expect_part("DEBUG DIGEST", "several shards");
-    let earliest = cluster.iter().map(|server| server.client().ask("LASTSAVE")).min().unwrap();
+    let earliest = cluster.iter().map(|server| server.client().query("LASTSAVE")).min().unwrap();
     other.expect("LASTSAVE", &earliest);
 
-    let sha = other.ask("EVAL \"return redis.sha1hex('return 1')\" 1 app:a");
+    let sha = other.query("EVAL \"return redis.sha1hex('return 1')\" 1 app:a");
     other.expect(&format!("EVAL \"return 1\" 1 app:a\nSCRIPT EXISTS {sha}"), "1, [1]");
 
     other.expect("CONFIG SET notify-keyspace-events Ex", "OK");
@@ -54,7 +54,7 @@ fn no_replica_shows() {
     let _replica = Server::replica_of(master.port);
     let proxy = Proxy::start(&master, "");
     let mut client = proxy.client();
-    let (role, info) = (client.ask("ROLE"), client.ask("INFO"));
+    let (role, info) = (client.query("ROLE"), client.query("INFO"));
     assert!(role.starts_with("[master ") && role.ends_with(" []]"), "{role}");
     assert!(info.contains("connected_slaves:0\r") && !info.contains("slave0:"), "{info}");
     assert!(info.contains(&format!("tcp_port:{}\r", proxy.port)), "{info}");
@@ -74,7 +74,7 @@ fn timeout_closes_idle_clients_but_none_that_waits_or_listens() {
     let mut last = proxy.client();
     until("the timeout is lifted", || {
         last = proxy.client();
-        last.ask("CONFIG SET timeout 0") == "OK"
+        last.query("CONFIG SET timeout 0") == "OK"
     });
     last.expect("RPUSH list a\nPUBLISH c hi", "1, 1");
     assert_eq!([blocked.next(), subscriber.next()], ["[list a]", "[message c hi]"]);
@@ -88,7 +88,7 @@ fn a_reset_of_the_proxys_slow_log_leaves_the_nodes_log_and_the_clients_watch() {
     client.expect("SET early 1\nWATCH a", "OK, OK");
     client.expect_part("PROXY SLOWLOG -1", " set early ");
     client.expect("PROXY SLOWLOG RESET\nPROXY SLOWLOG RESET", "OK, OK");
-    assert!(!client.ask("PROXY SLOWLOG -1").contains("early"));
+    assert!(!client.query("PROXY SLOWLOG -1").contains("early"));
     server.client().expect_part("SLOWLOG GET -1", "early");
     server.client().expect("SET a 1", "OK");
     client.expect("MULTI\nSET a 2\nEXEC\nGET a", "OK, QUEUED, nil, 1");
@@ -121,7 +121,7 @@ fn keys_that_were_read_once_are_not_hot() {
     let server = Server::start("");
     let proxy = Proxy::start(&server, "");
     let (mut client, prefix) = (proxy.client(), "x".repeat(200));
-    client.ask(&(0..2000).map(|n| format!("GET {prefix}{n}")).collect::<Vec<_>>().join("\n"));
+    client.query(&(0..2000).map(|n| format!("GET {prefix}{n}")).collect::<Vec<_>>().join("\n"));
     client.expect("PROXY HOTKEYS", "[]");
 }
 
@@ -130,12 +130,12 @@ fn feature_probes_and_monitoring_are_not_application_traffic() {
     let cluster = Server::cluster(2);
     let proxy = Proxy::start(&cluster[0], "");
     let mut client = proxy.client();
-    client.ask("CONFIG GET maxmemory\nLATENCY LATEST\nSLOWLOG LEN\nSELECT 0");
+    client.query("CONFIG GET maxmemory\nLATENCY LATEST\nSLOWLOG LEN\nSELECT 0");
     client.expect_part("PROXY INFO", "recent_application_requests:0\r");
-    client.ask("CLIENT MAINT_NOTIFICATIONS ON\nHELLO 4\nCLUSTER NODES\nSENTINEL MASTERS");
+    client.query("CLIENT MAINT_NOTIFICATIONS ON\nHELLO 4\nCLUSTER NODES\nSENTINEL MASTERS");
     client.expect_part("EVAL return 2 test1 test2", "-CROSSSLOT");
     client.expect_part("CLIENT INFO", "tot-errors=0");
-    client.ask("EVAL return 2 a b\nHELLO 3 AUTH nobody wrong");
+    client.query("EVAL return 2 a b\nHELLO 3 AUTH nobody wrong");
     let codes = "errorstat_CROSSSLOT:count=1\r\nerrorstat_PROBE:count=5\r\nerrorstat_WRONGPASS:count=1\r\n";
     client.expect("INFO errorstats", &format!("# Errorstats\r\n{codes}"));
 }

@@ -11,7 +11,7 @@ fn evalsha_works_on_every_shard_without_the_permission_to_load_scripts() {
     let cluster = Server::cluster(3);
     let proxy = Proxy::start(&cluster[0], "");
     let [first, second, third] = [0, 1, 2].map(|shard| key_of(shard, 3));
-    let sha = cluster[0].client().ask(&format!("SCRIPT LOAD {SCRIPT}"));
+    let sha = cluster[0].client().query(&format!("SCRIPT LOAD {SCRIPT}"));
     let connect = |user: &str, rules: &str| {
         let mut client = proxy.client();
         client.expect(
@@ -42,9 +42,9 @@ fn a_library_reaches_a_shard_that_gets_its_first_slot_during_the_load() {
     cluster[1].process.signal(Signal::STOP);
     client
         .send(r##"FUNCTION LOAD "#!lua name=lib\nredis.register_function('one', function() return 1 end)""##);
-    until("the first shard has the library", || cluster[0].client().ask("FCALL one 0") == "1");
+    until("the first shard has the library", || cluster[0].client().query("FCALL one 0") == "1");
 
-    let assign = format!("CLUSTER SETSLOT 1 NODE {}", new.client().ask("CLUSTER MYID"));
+    let assign = format!("CLUSTER SETSLOT 1 NODE {}", new.client().query("CLUSTER MYID"));
     new.client().expect_part(&format!("CLUSTER BUMPEPOCH\n{assign}"), ", OK");
     cluster[0].client().expect(&assign, "OK");
     until("the proxy knows the new shard", || {

@@ -18,7 +18,7 @@ fn the_replies_are_those_of_a_single_server() {
     let (mut ours, mut theirs) = (proxy.client(), single.client());
     for protocol in ["HELLO 2", "HELLO 3"] {
         for client in [&mut ours, &mut theirs] {
-            client.ask(&format!("{protocol}\nFLUSHALL"));
+            client.query(&format!("{protocol}\nFLUSHALL"));
         }
         for commands in [
             "MSET a 1 b 2 c 3\nEXPIRE a 100\nEXPIRE b 100\nEXPIRE none 100",
@@ -29,7 +29,7 @@ fn the_replies_are_those_of_a_single_server() {
             "GET b\nGET c",
         ] {
             let all = format!("INCR b\nMULTI\n{commands}\nEXEC\nMGET a b c");
-            assert_eq!(ours.ask(&all), theirs.ask(&all));
+            assert_eq!(ours.query(&all), theirs.query(&all));
         }
     }
 }
@@ -72,7 +72,7 @@ fn split_can_be_limited_to_users() {
     client.expect_part(&pop, r#"splitTransactionsFor: {users: ["default", "jobs"]}"#);
     client.expect("AUTH jobs pw", "OK");
     assert_eq!(exec(&mut client, &both), "[1 1]");
-    assert!(client.ask(&pop).starts_with('['));
+    assert!(client.query(&pop).starts_with('['));
 }
 
 mod slow {

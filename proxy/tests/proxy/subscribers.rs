@@ -50,11 +50,13 @@ fn a_subscriber_rests_while_a_master_stands_still_and_is_counted_there_afterward
     let (mut subscriber, mut client) = (proxy.client(), proxy.client());
     cluster[1].process.signal(Signal::STOP);
     client.expect_part("ROLE", "[master ");
-    until("the proxy knows of the silence", || client.ask("PROXY INFO").contains("answers=0"));
+    until("the proxy knows of the silence", || client.query("PROXY INFO").contains("answers=0"));
     subscriber.expect("SUBSCRIBE news", "[subscribe news 1]");
-    until("no client is tried again and again", || client.ask("PROXY INFO").contains("waiting_clients:0"));
+    until("no client is tried again and again", || client.query("PROXY INFO").contains("waiting_clients:0"));
     cluster[1].process.signal(Signal::CONT);
-    until("the master counts the subscriber", || cluster[1].client().ask("PUBSUB NUMSUB news") == "[news 1]");
+    until("the master counts the subscriber", || {
+        cluster[1].client().query("PUBSUB NUMSUB news") == "[news 1]"
+    });
 }
 
 #[test]

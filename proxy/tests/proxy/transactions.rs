@@ -35,7 +35,7 @@ fn a_watch_whose_link_was_lost_aborts_its_transaction() {
         "WATCH a\nSELECT 1\nMULTI\nSET a 1\nEXEC\nGET a\nSELECT 0\nWATCH a",
         "OK, OK, OK, QUEUED, [OK], 1, OK, OK",
     );
-    server.client().ask("CLIENT KILL TYPE normal");
+    server.client().query("CLIENT KILL TYPE normal");
     client.expect("GET a\nMULTI\nSET a 1\nEXEC\nGET a", "nil, OK, QUEUED, nil, nil");
 }
 

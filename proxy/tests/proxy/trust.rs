@@ -16,7 +16,7 @@ fn an_error_of_a_script_reaches_its_client_and_the_script_runs_once() {
     let proxy = Proxy::start(&cluster[0], "");
     let stranger = TcpListener::bind("127.0.0.1:0").unwrap();
     let (mut client, key) = (proxy.client(), key_of(0, 2));
-    let sha = client.ask(&format!("SCRIPT LOAD \"{FORGER}\""));
+    let sha = client.query(&format!("SCRIPT LOAD \"{FORGER}\""));
     let library = format!("#!lua name=l\\nredis.register_function('f', function(KEYS, ARGV) {FORGER} end)");
     client.expect(&format!("FUNCTION LOAD \"{library}\""), "l");
     let (slot, mut runs) = (key_slot(key.as_bytes()), 0);
@@ -54,7 +54,7 @@ fn scripts_follow_their_slot_to_a_master_that_had_none() {
     let (mut client, mut from, mut to) = (proxy.client(), source.client(), target.client());
     let count = "EVAL \"return redis.call('incr', KEYS[1])\" 1 n";
     client.expect(count, "1");
-    let (slot, source_id, target_id) = (key_slot(b"n"), from.ask("CLUSTER MYID"), to.ask("CLUSTER MYID"));
+    let (slot, source_id, target_id) = (key_slot(b"n"), from.query("CLUSTER MYID"), to.query("CLUSTER MYID"));
     to.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {source_id}"), "OK");
     from.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"), "OK");
     from.expect(&format!("MIGRATE 127.0.0.1 {} n 0 60000", target.port), "OK");
@@ -138,7 +138,7 @@ fn commands_that_the_proxy_answers_need_the_users_right() {
     admin.expect_part("SLOWLOG GET -1", "early");
 
     server.client().expect("ACL SETUSER app -echo", "OK");
-    until("the right has ended", || user.ask("ECHO a").starts_with("-NOPERM"));
+    until("the right has ended", || user.query("ECHO a").starts_with("-NOPERM"));
     server.process.signal(Signal::KILL);
     proxy.until_readiness("a shard has no master");
     user.expect_part("PING\nECHO a", "PONG, -NOPERM");

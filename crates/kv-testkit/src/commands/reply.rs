@@ -161,11 +161,11 @@ impl Reply {
     fn shorten_numbers(&mut self, has_scores: bool, strict: bool) {
         // Redis 7.0 prints 17 digits even if fewer suffice, and uses an exponent for very large and very
         // small numbers.
-        let most = if has_scores { usize::MAX } else { 17 };
+        let max = if has_scores { usize::MAX } else { 17 };
         let shortened = |text: &str| match text {
             "-0" => Some("0".to_owned()),
             _ if strict && !(has_scores && digits(text) >= 16) => None,
-            _ if has_scores && text.contains(['.', 'e']) || (16..=most).contains(&digits(text)) => {
+            _ if has_scores && text.contains(['.', 'e']) || (16..=max).contains(&digits(text)) => {
                 Some(text.parse::<f64>().ok()?.to_string())
             }
             _ => None,

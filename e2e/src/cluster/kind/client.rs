@@ -40,7 +40,7 @@ pub async fn command(kind: &Kind, cluster: &str, line: &[&str]) -> Result<tokio:
 }
 
 /// Sends one command to one node and returns the reply's text.
-pub async fn ask(kind: &Kind, cluster: &str, address: &str, command: &[&str]) -> Result<String> {
+pub async fn query(kind: &Kind, cluster: &str, address: &str, command: &[&str]) -> Result<String> {
     let client = ensure(kind, cluster).await?;
     let mut line = vec!["/kv-e2e", "ask", "--address", address, "--password-file", PASSWORD_FILE, "--"];
     line.extend(command);

@@ -85,8 +85,8 @@ impl Process {
     /// # Errors
     /// If docker fails.
     pub async fn runs(&self) -> Result<bool> {
-        let look = format!("if [ -e /proc/{} ]; then echo yes; else echo no; fi", self.pid);
-        Ok(docker(&["exec", &self.node, "sh", "-c", &look]).await?.trim() == "yes")
+        let script = format!("if [ -e /proc/{} ]; then echo yes; else echo no; fi", self.pid);
+        Ok(docker(&["exec", &self.node, "sh", "-c", &script]).await?.trim() == "yes")
     }
 
     /// Runs a shell script in the process's `/proc` directory, and returns its output.

@@ -235,20 +235,21 @@ impl Kind {
     ///
     /// # Errors
     /// If the node cannot be reached, or replies with an error.
-    pub async fn ask(&self, node: &str, command: &[&str]) -> Result<String> {
+    pub async fn query(&self, node: &str, command: &[&str]) -> Result<String> {
         let status = self.pod(node).await?.status.unwrap_or_default();
         let ip = status.pod_ip.ok_or_else(|| Error::Unexpected(format!("{node} has no address yet")))?;
-        client::ask(self, &self.name, &format!("{ip}:6379"), command).await
+        client::query(self, &self.name, &format!("{ip}:6379"), command).await
     }
 
-    /// Like [`Kind::ask`], through a new connection to the cluster IP of the `NAME-master` Service.
+    /// Like [`Kind::query`], through a new connection to the cluster IP of the `NAME-master` Service.
     ///
     /// # Errors
     /// If the Service cannot be reached, or the master replies with an error.
-    pub async fn ask_master_service(&self, command: &[&str]) -> Result<String> {
+    pub async fn query_master_service(&self, command: &[&str]) -> Result<String> {
         let services = self.api::<k8s_openapi::api::core::v1::Service>();
         let spec = services.get(&format!("{}-master", self.name)).await?.spec.unwrap_or_default();
-        client::ask(self, &self.name, &format!("{}:6379", spec.cluster_ip.unwrap_or_default()), command).await
+        client::query(self, &self.name, &format!("{}:6379", spec.cluster_ip.unwrap_or_default()), command)
+            .await
     }
 
     fn watch(&mut self) {
@@ -307,7 +308,7 @@ impl Cluster for Kind {
     }
 
     async fn info(&self, node: &str) -> Result<String> {
-        self.ask(node, &["INFO"]).await
+        self.query(node, &["INFO"]).await
     }
 
     fn history(&self) -> String {

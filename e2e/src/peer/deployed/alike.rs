@@ -29,20 +29,20 @@ struct Node {
 impl Alike {
     pub(super) fn start(&mut self, program: &Program, replicas: usize, tls: Option<&Tls>) -> Result<Shard> {
         let mut master = self.node(program, tls)?;
-        master.link.ask::<()>("CLUSTER ADDSLOTSRANGE 0 16383")?;
-        let id: String = master.link.ask("CLUSTER MYID")?;
+        master.link.query::<()>("CLUSTER ADDSLOTSRANGE 0 16383")?;
+        let id: String = master.link.query("CLUSTER MYID")?;
         let mut replicas: Vec<Node> =
             (0..replicas).map(|_| self.node(program, tls)).collect::<Result<_>>()?;
         for Node { pid, link, .. } in &mut replicas {
             move_to(CLIENT_CORE, *pid)?;
-            link.ask::<()>(&format!(
+            link.query::<()>(&format!(
                 "CLUSTER MEET {} {} {}",
                 master.address.ip(),
                 master.address.port(),
                 master.bus
             ))?;
             until(link, "CLUSTER NODES", |nodes| nodes.contains(&id))?;
-            link.ask::<()>(&format!("CLUSTER REPLICATE {id}"))?;
+            link.query::<()>(&format!("CLUSTER REPLICATE {id}"))?;
         }
         until(&mut master.link, "INFO replication", |info| {
             info.matches("state=online").count() == replicas.len()
@@ -80,8 +80,8 @@ impl Alike {
         }
         let server = Server::start_with(program, &settings)?;
         let mut link = server.link()?;
-        link.ask::<()>(&format!("CONFIG SET requirepass {PASSWORD}"))?;
-        link.ask::<()>(&format!("AUTH {PASSWORD}"))?;
+        link.query::<()>(&format!("CONFIG SET requirepass {PASSWORD}"))?;
+        link.query::<()>(&format!("AUTH {PASSWORD}"))?;
         let address = if tls.is_some() { loopback(tls_port) } else { server.address };
         let node = Node { address, bus, pid: server.pid(), link };
         self.0.push(server);
@@ -105,5 +105,7 @@ fn proxy(shard: &Shard) -> Result<Server> {
     let process = Process::on_cores(&[CLIENT_CORE], &program, |command| {
         command.arg("--config").arg(file).stdout(output).stderr(errors);
     })?;
-    Server::once(&program, process, folder, shard.proxy, |proxy| shard.log_in(proxy.address)?.ask("GET key"))
+    Server::once(&program, process, folder, shard.proxy, |proxy| {
+        shard.log_in(proxy.address)?.query("GET key")
+    })
 }

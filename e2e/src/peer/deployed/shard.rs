@@ -31,7 +31,7 @@ impl Shard {
 
     pub(super) fn log_in(&self, address: SocketAddr) -> Result<Link> {
         let mut link = Link::connect(address, self.tls.as_ref())?;
-        link.ask::<()>(&format!("AUTH {PASSWORD}"))?;
+        link.query::<()>(&format!("AUTH {PASSWORD}"))?;
         Ok(link)
     }
 
@@ -53,7 +53,7 @@ pub(super) struct Nodes {
 impl Nodes {
     /// Waits until the replicas have caught up and no AOF rewrite is running.
     pub(super) fn rest(&mut self) -> Result<()> {
-        let info: String = self.master.ask("INFO replication")?;
+        let info: String = self.master.query("INFO replication")?;
         let written = info_number(&info, "master_repl_offset")
             .ok_or_else(|| Error::Unexpected(format!("no offset in {info}")))?;
         for replica in &mut self.replicas {

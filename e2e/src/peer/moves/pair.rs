@@ -179,9 +179,9 @@ impl Plain {
             cluster(&mut target, &["SETSLOT", &slot, "IMPORTING", from])?;
             cluster(&mut source, &["SETSLOT", &slot, "MIGRATING", to])?;
             loop {
-                let mut look = redis::cmd("CLUSTER");
+                let mut command = redis::cmd("CLUSTER");
                 let keys: Vec<String> =
-                    look.arg("GETKEYSINSLOT").arg(&slot).arg(TOGETHER).query(&mut source)?;
+                    command.arg("GETKEYSINSLOT").arg(&slot).arg(TOGETHER).query(&mut source)?;
                 if keys.is_empty() {
                     break;
                 }

@@ -84,7 +84,7 @@ impl Client {
             // Scatter the keys so that they are not accessed in insertion order.
             self.request(number.wrapping_mul(7919) % self.keys.len(), number.is_multiple_of(2))?;
             all.push((sent, sent.elapsed()));
-            steal.look(Instant::now());
+            steal.sample(Instant::now());
             std::thread::sleep(PACE);
         }
         Ok(Requests { all, steal })
@@ -97,9 +97,9 @@ impl Client {
         if write {
             command.arg(&self.value);
         }
-        let mut asks = None;
+        let mut redirect = None;
         loop {
-            let Some(master) = self.masters.get_mut(asks.take().unwrap_or(*at)) else { return Ok(()) };
+            let Some(master) = self.masters.get_mut(redirect.take().unwrap_or(*at)) else { return Ok(()) };
             let outcome = command.query::<redis::Value>(master);
             match outcome.as_ref().map_err(redis::RedisError::code) {
                 Ok(_) => return Ok(()),
@@ -109,7 +109,7 @@ impl Client {
                     if let Some(master) = self.masters.get_mut(other) {
                         redis::cmd("ASKING").query::<()>(master)?;
                     }
-                    asks = Some(other);
+                    redirect = Some(other);
                 }
                 Err(Some("TRYAGAIN" | "CLUSTERDOWN")) => std::thread::sleep(AGAIN),
                 Err(_) => return outcome.map(drop).map_err(Error::from),

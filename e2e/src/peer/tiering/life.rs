@@ -66,18 +66,18 @@ async fn write(ours: &Tiered, data: Dataset, rounds: std::ops::Range<usize>) -> 
     let (target, folder) = (ours.target().await?, folder(ours).await?);
     let writer =
         std::thread::spawn(move || rounds.map(|round| load::fill(target, data, round)).sum::<Result<f64>>());
-    let (mut last, mut most) = (0.0, 0.0_f64);
+    let (mut last, mut peak) = (0.0, 0.0_f64);
     while !writer.is_finished() {
         tokio::time::sleep(LOOK).await;
         last = bytes_in(&folder) as f64 / data.bytes() as f64;
-        most = most.max(last);
+        peak = peak.max(last);
     }
     let seconds = writer.join().map_err(|_| Error::Unexpected("the writer panicked".into()))??;
     let (calm, rest) = (rest(target, &folder).await?, bytes_in(&folder) as f64 / data.bytes() as f64);
     Ok((
         seconds,
         format!(
-            "volume, times the data: {most:.2} at most, {last:.2} at the end, {rest:.2} at rest {calm:.0} s later"
+            "volume, times the data: {peak:.2} at most, {last:.2} at the end, {rest:.2} at rest {calm:.0} s later"
         ),
     ))
 }

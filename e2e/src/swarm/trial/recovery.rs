@@ -50,7 +50,7 @@ impl Trial<'_> {
         self.note("deleting and restoring all keys");
         let mut client = Client::new(&self.main.endpoint, Route::Masters);
         for port in client.discover()? {
-            eventually("FLUSHALL", async || client.ask::<()>(port, 0, &["FLUSHALL"]).await).await?;
+            eventually("FLUSHALL", async || client.query::<()>(port, 0, &["FLUSHALL"]).await).await?;
         }
         self.main.local.restore_keys("*", Some(time_ms), false).await?;
         self.verify().await?;

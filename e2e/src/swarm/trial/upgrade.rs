@@ -65,7 +65,7 @@ impl Trial<'_> {
         for node in self.main.settled().await?.nodes() {
             let port = self.main.endpoint.port(&node.name)?;
             let info: String =
-                eventually("INFO", async || client.ask(port, 0, &["INFO", "server"]).await).await?;
+                eventually("INFO", async || client.query(port, 0, &["INFO", "server"]).await).await?;
             count += usize::from(!info.contains(&format!("kv_version:{}\r", kv_types::VERSION)));
         }
         Ok(count)

@@ -93,14 +93,14 @@ fn read(server: &mut Connection, data: &mut Data) -> Result<()> {
 fn entry(server: &mut Connection, key: &str) -> Result<Entry> {
     let (kind, expires): (String, i64) =
         redis::pipe().cmd("TYPE").arg(key).cmd("PEXPIRETIME").arg(key).query(server)?;
-    let mut ask =
+    let mut query =
         |name: &str, rest: &[&str]| redis::cmd(name).arg(key).arg(rest).query::<Vec<String>>(server);
     let pairs = |words: Vec<String>| -> Vec<String> { words.chunks(2).map(|pair| pair.join(" ")).collect() };
     let mut elements = match kind.as_str() {
-        "list" => ask("LRANGE", &["0", "-1"])?,
-        "set" => ask("SMEMBERS", &[])?,
-        "hash" => pairs(ask("HGETALL", &[])?),
-        "zset" => pairs(ask("ZRANGE", &["0", "-1", "WITHSCORES"])?),
+        "list" => query("LRANGE", &["0", "-1"])?,
+        "set" => query("SMEMBERS", &[])?,
+        "hash" => pairs(query("HGETALL", &[])?),
+        "zset" => pairs(query("ZRANGE", &["0", "-1", "WITHSCORES"])?),
         "stream" => {
             let events: Vec<redis::Value> = redis::cmd("XRANGE").arg(key).arg("-").arg("+").query(server)?;
             let value = |event: &redis::Value| {

@@ -55,7 +55,7 @@ impl Connection {
         stream.set_read_timeout(Some(SETTLE_WITHIN)).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut connection = Self(BufReader::new(stream));
-        connection.ask(words(&["HELLO", protocol]));
+        connection.query(words(&["HELLO", protocol]));
         connection
     }
 
@@ -68,7 +68,7 @@ impl Connection {
         (0..pipeline.len()).map(|_| Reply::read(&mut self.0)).collect()
     }
 
-    fn ask(&mut self, command: Words) -> Reply {
+    fn query(&mut self, command: Words) -> Reply {
         self.pipeline([&command].into_iter()).remove(0)
     }
 
@@ -76,7 +76,7 @@ impl Connection {
     fn scan(&mut self) -> Words {
         let (mut cursor, mut keys) = (b"0".to_vec(), Vec::new());
         loop {
-            let mut page = items(self.ask(vec![b"SCAN".into(), cursor, b"COUNT".into(), b"50".into()]));
+            let mut page = items(self.query(vec![b"SCAN".into(), cursor, b"COUNT".into(), b"50".into()]));
             keys.extend(items(page.remove(1)).iter().map(bytes));
             cursor = bytes(&page[0]);
             if cursor == b"0" {
@@ -307,7 +307,7 @@ fn compare(proxy: &str, single: &str) {
     assert!(comparison.differences.is_empty(), "SEED={seed}:\n{}", comparison.differences.join("\n"));
 
     let on_data = ["read", "write"]
-        .map(|it| comparison.oracle.ask(words(&["COMMAND", "LIST", "FILTERBY", "ACLCAT", it])));
+        .map(|it| comparison.oracle.query(words(&["COMMAND", "LIST", "FILTERBY", "ACLCAT", it])));
     let names = on_data.into_iter().flat_map(items).map(|name| String::from_utf8(bytes(&name)).unwrap());
     let is_missing =
         |name: &String| !requests.drawn.contains(name) && !LEFT_OUT.iter().any(|it| name.starts_with(it));

@@ -107,7 +107,7 @@ fn slot(key: &[u8]) -> Slot {
 
 /// A command's keys, as reported by the single node. In a malformed command, any argument may be a key.
 fn keys(command: &Words, single: &mut Connection) -> Words {
-    match single.ask([words(&["COMMAND", "GETKEYS"]), command.clone()].concat()) {
+    match single.query([words(&["COMMAND", "GETKEYS"]), command.clone()].concat()) {
         Reply::Array(_, keys) => keys.iter().map(super::bytes).collect(),
         Reply::Line(error) if error.contains("no key arguments") => Vec::new(),
         _ if name(command).starts_with("EVAL") || name(command).starts_with("FCALL") => Vec::new(),

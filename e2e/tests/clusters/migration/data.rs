@@ -112,20 +112,20 @@ impl Drop for Writer {
     }
 }
 
-fn ask<T: redis::FromRedisValue>(connection: &mut Connection, name: &str, key: &[u8], rest: &str) -> T {
+fn query<T: redis::FromRedisValue>(connection: &mut Connection, name: &str, key: &[u8], rest: &str) -> T {
     command(name).arg(key).arg(rest.split_whitespace().collect::<Vec<_>>()).query(connection).unwrap()
 }
 
 fn stream(connection: &mut Connection, key: &[u8]) -> String {
-    let mut text = format!("{:?}", ask::<Value>(connection, "XRANGE", key, "- +"));
+    let mut text = format!("{:?}", query::<Value>(connection, "XRANGE", key, "- +"));
     text += &format!(
         "{:?}",
-        ask::<BTreeMap<String, Value>>(connection, "XINFO STREAM", key, "")["last-generated-id"]
+        query::<BTreeMap<String, Value>>(connection, "XINFO STREAM", key, "")["last-generated-id"]
     );
-    for group in ask::<Vec<BTreeMap<String, Value>>>(connection, "XINFO GROUPS", key, "") {
+    for group in query::<Vec<BTreeMap<String, Value>>>(connection, "XINFO GROUPS", key, "") {
         let name: String = redis::from_redis_value(group["name"].clone()).unwrap();
         let pending: Vec<(String, String, i64, u64)> =
-            ask(connection, "XPENDING", key, &format!("{name} - + 100000"));
+            query(connection, "XPENDING", key, &format!("{name} - + 100000"));
         let pending: Vec<_> =
             pending.iter().map(|(id, consumer, _, deliveries)| (id, consumer, deliveries)).collect();
         text += &format!(" {name} {:?} {:?} {pending:?}", group["last-delivered-id"], group["consumers"]);
@@ -134,19 +134,21 @@ fn stream(connection: &mut Connection, key: &[u8]) -> String {
 }
 
 fn value(connection: &mut Connection, key: &[u8]) -> String {
-    match ask::<String>(connection, "TYPE", key, "").as_str() {
+    match query::<String>(connection, "TYPE", key, "").as_str() {
         // The bytes of a HyperLogLog include a cached count.
         "string" if key.starts_with(b"p") => {
-            format!("{:?}", ask::<Vec<u8>>(connection, "GETRANGE", key, "16 -1"))
+            format!("{:?}", query::<Vec<u8>>(connection, "GETRANGE", key, "16 -1"))
         }
-        "string" | "bitmap" => format!("{:?}", ask::<Value>(connection, "GET", key, "")),
-        "list" => format!("{:?}", ask::<Vec<String>>(connection, "LRANGE", key, "0 -1")),
-        "set" => format!("{:?}", ask::<std::collections::BTreeSet<String>>(connection, "SMEMBERS", key, "")),
-        "zset" => format!("{:?}", ask::<Vec<(String, f64)>>(connection, "ZRANGE", key, "0 -1 WITHSCORES")),
-        "ReJSON-RL" => ask(connection, "JSON.GET", key, ""),
+        "string" | "bitmap" => format!("{:?}", query::<Value>(connection, "GET", key, "")),
+        "list" => format!("{:?}", query::<Vec<String>>(connection, "LRANGE", key, "0 -1")),
+        "set" => {
+            format!("{:?}", query::<std::collections::BTreeSet<String>>(connection, "SMEMBERS", key, ""))
+        }
+        "zset" => format!("{:?}", query::<Vec<(String, f64)>>(connection, "ZRANGE", key, "0 -1 WITHSCORES")),
+        "ReJSON-RL" => query(connection, "JSON.GET", key, ""),
         "stream" => stream(connection, key),
         "hash" => {
-            let fields: BTreeMap<String, String> = ask(connection, "HGETALL", key, "");
+            let fields: BTreeMap<String, String> = query(connection, "HGETALL", key, "");
             let names = Vec::from_iter(fields.keys());
             let times =
                 command("HPEXPIRETIME").arg(key).arg("FIELDS").arg(names.len()).arg(&names).query(connection);
@@ -163,13 +165,16 @@ pub fn contents(ports: &[u16]) -> BTreeMap<String, String> {
         let connection = &mut connect(*port).unwrap();
         let info: String = command("INFO keyspace").query(connection).unwrap();
         for (db, _) in info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')) {
-            ask::<()>(connection, "SELECT", db.as_bytes(), "");
-            for key in ask::<Vec<Vec<u8>>>(connection, "KEYS", b"*", "")
+            query::<()>(connection, "SELECT", db.as_bytes(), "");
+            for key in query::<Vec<Vec<u8>>>(connection, "KEYS", b"*", "")
                 .iter()
                 .filter(|key| !key.starts_with(b"volatile"))
             {
-                let text =
-                    format!("{} {}", ask::<i64>(connection, "PEXPIRETIME", key, ""), value(connection, key));
+                let text = format!(
+                    "{} {}",
+                    query::<i64>(connection, "PEXPIRETIME", key, ""),
+                    value(connection, key)
+                );
                 assert_eq!(all.insert(format!("{db} {}", key.escape_ascii()), text), None);
             }
         }

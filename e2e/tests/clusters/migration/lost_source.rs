@@ -71,7 +71,7 @@ async fn the_writes_that_a_failover_of_the_source_loses_are_reported() -> Result
         let mut new = Target::start(shards, 0, json!({"source": old.address()})).await?;
         let masters = new.masters(&new.says("FollowingSource", &[]).await?).await?;
         old.run("SET k replicated");
-        until("the replica has the key", || replica.ask::<u64>("DBSIZE") == 1);
+        until("the replica has the key", || replica.query::<u64>("DBSIZE") == 1);
         replica.run("REPLICAOF NO ONE");
         old.run("SET k lost");
         until("the write is copied", || contents(&masters) == contents(&[old.port]));

@@ -106,14 +106,14 @@ impl Server {
             server.run(&format!("CLUSTER ADDSLOTSRANGE {slots}"));
         }
         for other in &all {
-            let (_, bus): (String, u16) = other.ask("CONFIG GET cluster-port");
+            let (_, bus): (String, u16) = other.query("CONFIG GET cluster-port");
             all.iter().for_each(|server| server.run(&format!("CLUSTER MEET 127.0.0.1 {} {bus}", other.port)));
         }
         until("the cluster is up", || {
-            all.iter().all(|server| server.ask::<String>("CLUSTER INFO").contains("state:ok"))
+            all.iter().all(|server| server.query::<String>("CLUSTER INFO").contains("state:ok"))
         });
-        all[3].run(&format!("CLUSTER REPLICATE {}", all[0].ask::<String>("CLUSTER MYID")));
-        until("the replica is in sync", || all[3].ask::<String>("INFO").contains("master_link_status:up"));
+        all[3].run(&format!("CLUSTER REPLICATE {}", all[0].query::<String>("CLUSTER MYID")));
+        until("the replica is in sync", || all[3].query::<String>("INFO").contains("master_link_status:up"));
         all
     }
 
@@ -132,14 +132,14 @@ impl Server {
         json!({"host": "127.0.0.1", "port": self.port})
     }
 
-    pub fn ask<T: FromRedisValue>(&self, line: &str) -> T {
+    pub fn query<T: FromRedisValue>(&self, line: &str) -> T {
         command(line)
             .query(&mut connect(self.port).unwrap())
             .unwrap_or_else(|error| panic!("{line}: {error}"))
     }
 
     pub fn run(&self, line: &str) {
-        self.ask(line)
+        self.query(line)
     }
 
     /// Whether writes are paused. `PUBLISH` waits like a write, but changes nothing.

@@ -29,7 +29,7 @@ async fn a_standalone_server_with_cross_slot_commands_needs_one_snapshot() -> Re
     new.cut_over(&[old.port]).await?;
     assert!(old.is_paused());
     assert_eq!(new.log().matches("migration: Connecting").count(), 0, "{}", new.log());
-    assert!(old.ask::<String>("INFO stats").contains("sync_full:1\r"));
+    assert!(old.query::<String>("INFO stats").contains("sync_full:1\r"));
     Ok(())
 }
 
@@ -42,8 +42,8 @@ async fn cluster_with_failover(method: &str, (reason, text): (&str, &str)) -> Re
     new.says(reason, &[text]).await?;
     // This is also the only node that the spec names.
     drop(old.remove(0));
-    until("the replica is promoted", || old[2].ask::<String>("INFO").contains("role:master"));
-    until("the new master is written to", || old[2].ask::<String>("CLUSTER INFO").contains("state:ok"));
+    until("the replica is promoted", || old[2].query::<String>("INFO").contains("role:master"));
+    until("the new master is written to", || old[2].query::<String>("CLUSTER INFO").contains("state:ok"));
     fill(&ports[1..], SINGLE_KEY);
     new.cut_over(&ports[1..]).await?;
     new.says("WritesPaused", &[]).await?;
@@ -103,10 +103,10 @@ mod long {
                 slots.iter().any(|(_, slot)| slot["key-count"] > 5)
             })
         });
-        assert!(old[0].ask::<String>("INFO").contains("rdb_bgsave_in_progress:1"));
+        assert!(old[0].query::<String>("INFO").contains("rdb_bgsave_in_progress:1"));
         // The next snapshot lacks these keys, so the ones that have arrived must be discarded.
         old[0].run(&each("'DEL','{b}'..i"));
-        until("the replica has deleted the keys", || old[3].ask::<Vec<String>>("KEYS {b}*").is_empty());
+        until("the replica has deleted the keys", || old[3].query::<Vec<String>>("KEYS {b}*").is_empty());
         drop(old.remove(0));
         new.says("FollowingSource", &["replication"]).await?;
         assert!(new.log().contains("the snapshot of"), "{}", new.log());

@@ -83,18 +83,18 @@ impl Site {
     }
 
     /// Runs a command through the proxy.
-    async fn ask<T: FromRedisValue>(&self, db: u8, words: &[&str]) -> RedisResult<T> {
+    async fn query<T: FromRedisValue>(&self, db: u8, words: &[&str]) -> RedisResult<T> {
         let mut line = connect(&self.proxy).await?;
         redis::cmd("SELECT").arg(db).exec_async(&mut line).await?;
         redis::cmd(words[0]).arg(&words[1..]).query_async(&mut line).await
     }
 
     async fn run(&self, words: &[&str]) {
-        self.ask::<()>(0, words).await.unwrap();
+        self.query::<()>(0, words).await.unwrap();
     }
 
     async fn refuses_writes(&self) -> bool {
-        self.ask::<()>(0, &["SET", "probe", "1"]).await.is_err_and(|error| error.code() == Some("READONLY"))
+        self.query::<()>(0, &["SET", "probe", "1"]).await.is_err_and(|error| error.code() == Some("READONLY"))
     }
 
     /// Waits until the condition has this reason and a message that contains `words`. Returns the message.
@@ -169,7 +169,7 @@ async fn switch(sites: &mut [Site; 2], to: usize, first: usize) -> Result<()> {
     for site in [first, 1 - first] {
         sites[site].change(|spec| spec["sites"]["primary"] = json!(NAMES[to])).await?;
     }
-    until("writes at the new primary", async || sites[to].ask::<()>(0, &["DEL", "probe"]).await.is_ok())
+    until("writes at the new primary", async || sites[to].query::<()>(0, &["DEL", "probe"]).await.is_ok())
         .await;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Sends a command to the site's first node. The proxy would retry an error until its timeout.
-async fn ask_node(local: &Local, words: &[&str]) -> Result<RedisResult<redis::Value>> {
+async fn query_node(local: &Local, words: &[&str]) -> Result<RedisResult<redis::Value>> {
     let mut node = connect(&format!("127.0.0.1:{}", local.processes().await?[0].port)).await?;
     Ok(redis::cmd(words[0]).arg(&words[1..]).query_async(&mut node).await)
 }
@@ -16,7 +16,7 @@ async fn not_ready(local: &Local, reason: &str) -> Result<View> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_recreated_primary_does_not_start_while_its_standby_has_the_data() -> Result<()> {
     let [eu, mut us] =
-        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.query(0, &["SET", "order", "1"]).await?)).await?;
     let (mut cluster, line) = (eu.cluster.clone(), eu.line.clone());
     eu.local.kill_all();
     drop(eu);
@@ -28,14 +28,14 @@ async fn a_recreated_primary_does_not_start_while_its_standby_has_the_data() -> 
         .await?;
     us.says("PeerUnreachable", "promoted by force").await?;
     not_ready(&local, "StandbyHasData").await?;
-    assert!(ask_node(&local, &["GET", "order"]).await?.is_err());
-    assert!(ask_node(&local, &["SET", "order", "2"]).await?.is_err());
+    assert!(query_node(&local, &["GET", "order"]).await?.is_err());
+    assert!(query_node(&local, &["SET", "order", "2"]).await?.is_err());
 
     cluster["spec"]["sites"]["primary"] = json!("us");
     local.apply(&with_secret(&cluster)).await?;
     let sites = [Site::new(local, cluster, ONE, line).await?, us];
     in_sync(&sites, US, 2).await?;
-    assert_eq!(sites[EU].ask(0, &["GET", "order"]).await, Ok(1));
+    assert_eq!(sites[EU].query(0, &["GET", "order"]).await, Ok(1));
     Ok(())
 }
 
@@ -44,7 +44,7 @@ async fn a_recreated_primary_waits_while_its_standby_rejects_the_credentials() -
     /// Longer than a primary waits for an unreachable standby.
     const GRACE_PERIOD: Duration = Duration::from_secs(5);
     let [eu, us] =
-        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.query(0, &["SET", "order", "1"]).await?)).await?;
     let mut manifest = with_secret(&eu.cluster);
     eu.local.kill_all();
     drop(eu);
@@ -65,7 +65,7 @@ async fn a_recreated_primary_waits_while_its_standby_rejects_the_credentials() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_standby_keeps_its_data_if_the_primary_is_recreated_during_a_partition() -> Result<()> {
     let [eu, us] =
-        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.query(0, &["SET", "order", "1"]).await?)).await?;
     let (cluster, line) = (eu.cluster.clone(), eu.line.clone());
     eu.local.kill_all();
     drop(eu);
@@ -76,14 +76,14 @@ async fn a_standby_keeps_its_data_if_the_primary_is_recreated_during_a_partition
     us.line.cut(false);
     us.says("Unrelated", "forceEpoch: 2").await?;
     eu.says("Unrelated", "").await?;
-    assert_eq!(us.ask(0, &["GET", "order"]).await, Ok(1));
+    assert_eq!(us.query(0, &["GET", "order"]).await, Ok(1));
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partitioned_primary_is_fenced_by_its_own_spec() -> Result<()> {
     let mut sites =
-        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "order", "1"]).await?)).await?;
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.query(0, &["SET", "order", "1"]).await?)).await?;
     sites.iter().for_each(|site| site.line.cut(true));
     let eu = &mut sites[EU];
     eu.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
@@ -92,7 +92,7 @@ async fn a_partitioned_primary_is_fenced_by_its_own_spec() -> Result<()> {
     eu.says("PeerUnreachable", "this site rejects writes").await?;
     eu.fail_over(0, ONE).await?;
     assert!(eu.refuses_writes().await);
-    assert_eq!(eu.ask(0, &["GET", "order"]).await, Ok(1));
+    assert_eq!(eu.query(0, &["GET", "order"]).await, Ok(1));
     Ok(())
 }
 
@@ -109,18 +109,18 @@ mod long {
         let us = Site::new(eu.local.beside(&with_secret(&us))?, us, ONE, lines[US].clone()).await?;
         not_ready(&us.local, "InitialSync").await?;
         for command in ["GET order", "EXISTS order", "SCAN 0", "KEYS *", "RANDOMKEY", "DBSIZE"] {
-            let reply = ask_node(&us.local, &Vec::from_iter(command.split(' '))).await?;
+            let reply = query_node(&us.local, &Vec::from_iter(command.split(' '))).await?;
             assert_eq!(
                 reply.as_ref().err().and_then(|error| error.code()),
                 Some("LOADING"),
                 "{command}: {reply:?}"
             );
         }
-        assert!(us.refuses_writes().await && ask_node(&us.local, &["INFO"]).await?.is_ok());
+        assert!(us.refuses_writes().await && query_node(&us.local, &["INFO"]).await?.is_ok());
 
         eu.line.cut(false);
         settled(&us.local, ONE).await?;
-        assert_eq!(us.ask(0, &["GET", "order"]).await, Ok(1));
+        assert_eq!(us.query(0, &["GET", "order"]).await, Ok(1));
         us.says("InSync", "").await?;
 
         let (replicator, _) = us.local.backup_process().unwrap();

@@ -15,22 +15,22 @@ async fn a_standby_has_everything_and_switchovers_lose_nothing() -> Result<()> {
     let mut sites = pair(sizes, Duration::ZERO, async |eu| {
         eu.local.stock(true).await?;
         eu.run(&["FUNCTION", "LOAD", LIBRARY]).await;
-        Ok(eu.ask(3, &["SET", "before", "3"]).await?)
+        Ok(eu.query(3, &["SET", "before", "3"]).await?)
     })
     .await?;
     let [eu, us] = &sites;
     let stock = eu.local.stock(false).await?;
     assert_eq!(us.local.stock(false).await?, stock);
     assert!(us.refuses_writes().await);
-    let script = us.ask::<()>(0, &["EVAL", "return redis.call('SET', KEYS[1], 1)", "1", "probe"]).await;
+    let script = us.query::<()>(0, &["EVAL", "return redis.call('SET', KEYS[1], 1)", "1", "probe"]).await;
     assert!(script.unwrap_err().to_string().contains("standby"));
 
-    eu.ask::<()>(5, &["SET", "after", "5"]).await?;
+    eu.query::<()>(5, &["SET", "after", "5"]).await?;
     eu.run(&["ACL", "SETUSER", "clerk", "on", ">till", "+ping"]).await;
-    until("the user", async || us.ask::<()>(0, &["AUTH", "clerk", "till"]).await.is_ok()).await;
-    until("the write", async || us.ask::<u8>(5, &["GET", "after"]).await == Ok(5)).await;
+    until("the user", async || us.query::<()>(0, &["AUTH", "clerk", "till"]).await.is_ok()).await;
+    until("the write", async || us.query::<u8>(5, &["GET", "after"]).await == Ok(5)).await;
     assert_eq!(
-        (us.ask(3, &["GET", "before"]).await, us.ask(0, &["FCALL_RO", "answer", "0"]).await),
+        (us.query(3, &["GET", "before"]).await, us.query(0, &["FCALL_RO", "answer", "0"]).await),
         (Ok(3), Ok(42))
     );
 
@@ -46,7 +46,7 @@ async fn a_standby_has_everything_and_switchovers_lose_nothing() -> Result<()> {
     assert_eq!([sites[EU].copies(), sites[US].copies()], [0, copies], "a way back has needed a copy");
     assert_eq!(sites[EU].local.stock(false).await?, stock);
     sites[US].run(&["ACL", "DELUSER", "clerk"]).await;
-    until("no user", async || sites[EU].ask::<()>(0, &["AUTH", "clerk", "till"]).await.is_err()).await;
+    until("no user", async || sites[EU].query::<()>(0, &["AUTH", "clerk", "till"]).await.is_err()).await;
     Ok(())
 }
 

@@ -33,25 +33,25 @@ async fn a_retried_hgetall_of_a_huge_hash_restarts_no_container() -> Result<()> 
     let proxy = view.status.proxy.as_ref().unwrap().instances[0].name.as_str();
     let digest = kind.stock(true).await?;
     for batch in 0..BATCHES {
-        kind.ask(master, &["EVAL", ADD_BATCH, "1", "big", &batch.to_string()]).await?;
+        kind.query(master, &["EVAL", ADD_BATCH, "1", "big", &batch.to_string()]).await?;
     }
 
     for pod in [master, proxy] {
         let deadline = Instant::now() + Duration::from_secs(short_or_long(3, 60));
         while Instant::now() < deadline {
-            let reply = kind.ask(pod, &["HGETALL", "big"]).await?;
+            let reply = kind.query(pod, &["HGETALL", "big"]).await?;
             assert!(reply.len() > BATCHES * 500 * 10_000, "{pod}: {reply:.300}");
-            let reply = kind.ask(pod, &["DUMP", "big"]).await.unwrap_or_else(|error| error.to_string());
+            let reply = kind.query(pod, &["DUMP", "big"]).await.unwrap_or_else(|error| error.to_string());
             assert!(reply.contains("OOM") && reply.contains("less data at a time"), "{pod}: {reply:.300}");
         }
-        assert_eq!(kind.ask(pod, &["HLEN", "big"]).await?.trim(), (BATCHES * 500).to_string());
+        assert_eq!(kind.query(pod, &["HLEN", "big"]).await?.trim(), (BATCHES * 500).to_string());
     }
 
     assert_eq!(kind.stock(false).await?, digest);
-    let keys = kind.ask(master, &["DBSIZE"]).await?;
+    let keys = kind.query(master, &["DBSIZE"]).await?;
     for pod in kind.pods().await? {
         eventually("each node has all keys", SETTLE_WITHIN, async || {
-            let found = kind.ask(&pod.name_any(), &["DBSIZE"]).await?;
+            let found = kind.query(&pod.name_any(), &["DBSIZE"]).await?;
             Ok(if found == keys { Ok(()) } else { Err(found) })
         })
         .await?;

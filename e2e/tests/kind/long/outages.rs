@@ -39,18 +39,18 @@ fn machine(pod: &Pod) -> String {
 }
 
 /// Sends a command over a new connection to the Service of the proxies. Returns the reply or the error.
-async fn ask_anew(kind: &Kind, command: &[&str]) -> Result<String> {
+async fn query_on_new_connection(kind: &Kind, command: &[&str]) -> Result<String> {
     // Connect by IP address, since DNS may be running on the failed Kubernetes node.
     let ip = kind.api::<Service>().get("shop-proxy").await?.spec.unwrap().cluster_ip.unwrap();
     let address = format!("{ip}:6379");
-    let ask = ["/kv-e2e", "ask", "--address", &address, "--password-file", "/auth/password", "--"];
-    let output = kind.client_command(&[&ask, command].concat()).await?.output().await?;
+    let query = ["/kv-e2e", "ask", "--address", &address, "--password-file", "/auth/password", "--"];
+    let output = kind.client_command(&[&query, command].concat()).await?.output().await?;
     Ok(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned())
 }
 
 async fn until_written(kind: &Kind, key: &str) -> Result<()> {
     eventually("a write succeeds", SETTLE_WITHIN, async || {
-        let reply = ask_anew(kind, &["SET", key, "1"]).await?;
+        let reply = query_on_new_connection(kind, &["SET", key, "1"]).await?;
         Ok(if reply == "OK" { Ok(()) } else { Err(reply) })
     })
     .await
@@ -68,10 +68,15 @@ async fn new_clients_of_the_proxies_are_served_while_another_shard_is_cut_off() 
     }
     let (fault, began) = (Fault::cut_off_pod(&kind.pod("shop-1-0").await?).await?, Instant::now());
     while began.elapsed() < OUTAGE {
-        assert_eq!(ask_anew(&kind, &["SET", KEYS[0], "1"]).await?, "OK", "after {:?}", began.elapsed());
+        assert_eq!(
+            query_on_new_connection(&kind, &["SET", KEYS[0], "1"]).await?,
+            "OK",
+            "after {:?}",
+            began.elapsed()
+        );
     }
     assert!(proxy_pods(&kind).await?.iter().all(is_ready));
-    let refusal = ask_anew(&kind, &["SET", KEYS[1], "1"]).await?;
+    let refusal = query_on_new_connection(&kind, &["SET", KEYS[1], "1"]).await?;
     assert!(refusal.contains("without a writable master"), "{refusal}");
     let view = kind.view().await?;
     assert!(view.holds("Degraded") && view.proxy(2).is_some(), "{}", view.summary());
@@ -202,7 +207,7 @@ mod exclusive {
             let since = began.elapsed();
             for _ in 0..IN_A_ROW {
                 stays_degraded().await?;
-                let reply = ask_anew(&kind, &["SET", "a", "1"]).await?;
+                let reply = query_on_new_connection(&kind, &["SET", "a", "1"]).await?;
                 if reply != "OK" {
                     return Ok(Err(reply));
                 }

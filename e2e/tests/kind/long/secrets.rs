@@ -83,7 +83,7 @@ async fn the_uri_follows_password_and_proxies() -> Result<()> {
     let changed = Patch::Merge(json!({"stringData": {"password": "a@b/c d"}}));
     kind.api::<Secret>().patch("shop-auth", &PatchParams::default(), &changed).await?;
     uri_is(&kind, &format!("redis://default:a%40b%2Fc%20d@{master}")).await?;
-    assert_eq!(kind.ask("shop-0-0", &["AUTH", "default", "a@b/c d"]).await?.trim(), "OK");
+    assert_eq!(kind.query("shop-0-0", &["AUTH", "default", "a@b/c d"]).await?.trim(), "OK");
 
     kind.apply(&in_memory(patient_manifest(NAME, 1, 0, &json!({"proxy": {"replicas": 1}})))).await?;
     uri_is(&kind, &format!("redis://default:a%40b%2Fc%20d@{proxy}")).await?;

@@ -102,7 +102,7 @@ async fn a_change_that_cannot_work_leaves_the_data_where_it_is_and_can_be_revert
 
     kind.apply(&manifest("broken", "1Gi")).await?;
     println!("{}", told(&kind, "Degraded", "VolumeNotBound").await?);
-    kind.ask("shop-0-0", &["SET", "key", "value"]).await?;
+    kind.query("shop-0-0", &["SET", "key", "value"]).await?;
 
     kind.apply(&manifest(DEFAULT_CLASS, "1Gi")).await?;
     has_volumes(&kind, size, DEFAULT_CLASS, "1Gi").await?;
@@ -121,7 +121,7 @@ async fn the_volume_of_a_single_node_grows_up_to_its_maximum_and_can_be_removed(
     scenario::settled(&kind, size).await?;
     tiering::fill(&kind, "shop-0-0", 2000).await?;
     has_volumes(&kind, size, DEFAULT_CLASS, "100Mi").await?;
-    assert_eq!(kind.ask("shop-0-0", &["DBSIZE"]).await?.trim(), "2000");
+    assert_eq!(kind.query("shop-0-0", &["DBSIZE"]).await?.trim(), "2000");
     assert_eq!(kind.kvclusters().get(NAME).await?.data["spec"]["storage"]["volume"]["size"], "64Mi");
 
     kind.apply(&patient_manifest(NAME, 1, 0, &json!({"storage": {}}))).await?;
@@ -131,13 +131,13 @@ async fn the_volume_of_a_single_node_grows_up_to_its_maximum_and_can_be_removed(
         Ok(if is_done { Ok(()) } else { Err(view.summary()) })
     })
     .await?;
-    assert_eq!(kind.ask("shop-0-0", &["DBSIZE"]).await?.trim(), "2000");
+    assert_eq!(kind.query("shop-0-0", &["DBSIZE"]).await?.trim(), "2000");
     assert!(!has_aof(&kind).await?);
     Ok(())
 }
 
 async fn has_aof(kind: &Kind) -> Result<bool> {
-    Ok(kind.ask("shop-0-0", &["INFO", "persistence"]).await?.contains("aof_enabled:1"))
+    Ok(kind.query("shop-0-0", &["INFO", "persistence"]).await?.contains("aof_enabled:1"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -148,7 +148,7 @@ async fn a_node_keeps_its_volume_while_the_removal_waits_for_a_window() -> Resul
     let mut kind = Kind::new("pending").await?;
     kind.apply(&manifest(volume(DEFAULT_CLASS, "1Gi"))).await?;
     scenario::settled(&kind, Size { shards: 1, nodes: 1 }).await?;
-    kind.ask("shop-0-0", &["SET", "key", "value"]).await?;
+    kind.query("shop-0-0", &["SET", "key", "value"]).await?;
     kind.apply(&manifest(json!({}))).await?;
     let is_waiting =
         |view: &View| view.condition("UpToDate").is_some_and(|one| one.reason == "WaitingForWindow");
@@ -161,7 +161,7 @@ async fn a_node_keeps_its_volume_while_the_removal_waits_for_a_window() -> Resul
     kind.apply(&manifest(volume(DEFAULT_CLASS, "1Gi"))).await?;
     has_volumes(&kind, Size { shards: 1, nodes: 1 }, DEFAULT_CLASS, "1Gi").await?;
     assert!(has_aof(&kind).await?);
-    assert_eq!(kind.ask("shop-0-0", &["GET", "key"]).await?.trim(), "value");
+    assert_eq!(kind.query("shop-0-0", &["GET", "key"]).await?.trim(), "value");
     Ok(())
 }
 
@@ -205,13 +205,13 @@ mod exclusive {
         ledger.acknowledged(SETTLE_WITHIN).await?;
         let report = ledger.finish(Duration::from_secs(60)).await?;
         assert!(report.verdict.clean(), "{report}");
-        let keys = kind.ask("shop-0-0", &["DBSIZE"]).await?;
+        let keys = kind.query("shop-0-0", &["DBSIZE"]).await?;
         for node in ["shop-0-0", "shop-0-1"] {
             kind.delete_pod(node, Some(1)).await?;
         }
         kind.wait("the restart", SETTLE_WITHIN, |view| !view.ready()).await?;
         scenario::settled(&kind, size).await?;
-        assert_eq!(kind.ask("shop-0-0", &["DBSIZE"]).await?, keys);
+        assert_eq!(kind.query("shop-0-0", &["DBSIZE"]).await?, keys);
         Ok(())
     }
 }

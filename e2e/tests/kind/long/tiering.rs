@@ -30,7 +30,7 @@ async fn run(kind: &Kind, node: &str, script: &str, keys: Range<usize>) -> Resul
     words.extend(keys.map(|key| format!("cold:{key}")));
     let words: Vec<_> = words.iter().map(String::as_str).collect();
     eventually("the script runs", SETTLE_WITHIN, async || {
-        let reply = kind.ask(node, &words).await?;
+        let reply = kind.query(node, &words).await?;
         Ok(reply.trim().parse().map_err(|_| reply.clone()))
     })
     .await

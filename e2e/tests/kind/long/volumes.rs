@@ -39,7 +39,7 @@ async fn delete_claims(kind: &Kind) -> Result<()> {
 
 async fn keys(kind: &Kind, size: Size) -> Result<String> {
     let view = scenario::settled(kind, size).await?;
-    Ok(kind.ask(view.master(0).unwrap(), &["DBSIZE"]).await?.trim().to_owned())
+    Ok(kind.query(view.master(0).unwrap(), &["DBSIZE"]).await?.trim().to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -67,7 +67,7 @@ async fn deleted_claims_are_replaced_without_a_loss_and_unused_ones_are_named() 
     let mut kind = Kind::new("claims").await?;
     kind.apply(&manifest(1)).await?;
     let view = scenario::settled(&kind, size).await?;
-    kind.ask(view.master(0).unwrap(), &["SET", "key", "value"]).await?;
+    kind.query(view.master(0).unwrap(), &["SET", "key", "value"]).await?;
     let before = keys(&kind, size).await?;
     delete_claims(&kind).await?;
     for _ in 0..size.nodes {
@@ -92,7 +92,7 @@ async fn a_memory_limit_below_the_data_waits_until_they_fit() -> Result<()> {
     kind.apply(&manifest("256Mi")).await?;
     scenario::settled(&kind, Size { shards: 1, nodes: 1 }).await?;
     let (node, uid) = ("shop-0-0", kind.pod("shop-0-0").await?.uid());
-    kind.ask(node, &["SETRANGE", "large", "45000000", "x"]).await?;
+    kind.query(node, &["SETRANGE", "large", "45000000", "x"]).await?;
     eventually("the status shows the data", SETTLE_WITHIN, async || {
         let usage = kind.kvclusters().get(NAME).await?.data["status"]["shards"][0]["usage"].take();
         Ok(if usage["usedBytes"].as_u64() > Some(45_000_000) { Ok(()) } else { Err(usage.to_string()) })
@@ -100,12 +100,12 @@ async fn a_memory_limit_below_the_data_waits_until_they_fit() -> Result<()> {
     .await?;
     kind.apply(&manifest("48Mi")).await?;
     told(&kind, "Degraded", "MemoryLimitRefused").await?;
-    kind.ask(node, &["SET", "key", "value"]).await?;
+    kind.query(node, &["SET", "key", "value"]).await?;
     assert_eq!(kind.pod(node).await?.uid(), uid);
 
-    kind.ask(node, &["FLUSHALL"]).await?;
+    kind.query(node, &["FLUSHALL"]).await?;
     eventually("the lower maxmemory", SETTLE_WITHIN, async || {
-        let most = kind.ask(node, &["CONFIG", "GET", "maxmemory"]).await?;
+        let most = kind.query(node, &["CONFIG", "GET", "maxmemory"]).await?;
         Ok(if most.contains("40222720") { Ok(()) } else { Err(most) })
     })
     .await?;

@@ -94,31 +94,31 @@ impl Watched {
         self.apply(json!({})).await?;
         self.firing(&[]).await?;
 
-        self.kind.ask(&master, &["SETRANGE", "ballast", "28500000", "x"]).await?;
+        self.kind.query(&master, &["SETRANGE", "ballast", "28500000", "x"]).await?;
         self.firing(&["KvMemoryNearlyFull"]).await?;
         self.apply(json!({"autoscaling": {"shards": {"min": 1, "max": 1}}})).await?;
         self.firing(&["KvMemoryNearlyFull", "KvAutoscalingBlocked"]).await?;
         // A full cache must not trigger an alert.
         self.apply(json!({"config": {"maxmemory": "30mb", "maxmemory-policy": "allkeys-lru"}})).await?;
         let (master, _) = self.healthy().await?;
-        self.kind.ask(&master, &["FLUSHALL"]).await.map(drop)
+        self.kind.query(&master, &["FLUSHALL"]).await.map(drop)
     }
 
     async fn a_snapshot_cannot_be_written(&mut self) -> Result<()> {
         let (_, replica) = self.healthy().await?;
         let process = Process::of(&self.kind.pod(&replica).await?).await?;
         process.on_file("mkdir", "/data/dump.rdb").await?;
-        self.kind.ask(&replica, &["BGSAVE"]).await?;
+        self.kind.query(&replica, &["BGSAVE"]).await?;
         self.firing(&["KvDiskFailing"]).await?;
         process.on_file("rmdir", "/data/dump.rdb").await?;
-        self.kind.ask(&replica, &["BGSAVE"]).await.map(drop)
+        self.kind.query(&replica, &["BGSAVE"]).await.map(drop)
     }
 
     async fn nodes_freeze(&mut self) -> Result<()> {
         let (master, replica) = self.healthy().await?;
         let one = ["KvNodeDown", "KvClusterDegraded", "KvClusterNotReady", "KvWritesNotDurable"];
         self.kind.freeze(&replica).await?;
-        self.kind.ask(&master, &["SET", "unconfirmed", "1"]).await?;
+        self.kind.query(&master, &["SET", "unconfirmed", "1"]).await?;
         self.firing(&one).await?;
         self.kind.freeze(&master).await?;
         self.firing(&[&one[..], &["KvShardDown"]].concat()).await?;
@@ -218,7 +218,7 @@ impl Watched {
         let (master, _) = self.healthy().await?;
         tiering::fill(&self.kind, &master, 3000).await?;
         self.has_values("min(kv_tiering_cold_keys) > 0").await?;
-        self.kind.ask(&master, &["GET", "cold:0"]).await?;
+        self.kind.query(&master, &["GET", "cold:0"]).await?;
         self.firing(&[]).await
     }
 
@@ -238,13 +238,13 @@ impl Watched {
         Process::of(&self.kind.pod(&master).await?).await?.empty_files("/data/values").await?;
         let keys: Vec<_> = (0..20).map(|key| format!("cold:{key}")).collect();
         let read: Vec<_> = std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
-        assert!(self.kind.ask(&master, &read).await.is_err());
+        assert!(self.kind.query(&master, &read).await.is_err());
         // The master switches over and does a full resync, which triggers other alerts too.
         self.has_values("max_over_time(ALERTS{alertname=\"KvValuesUnreadable\"}[10s])").await?;
         self.fired.insert("KvValuesUnreadable");
         self.firing(&["KvTieringNearlyFull"]).await?;
         let view = self.kind.wait("the shard is whole", SETTLE_WITHIN, |view| view.settled(1, 2)).await?;
-        self.kind.ask(view.master(0).unwrap(), &["FLUSHALL"]).await.map(drop)
+        self.kind.query(view.master(0).unwrap(), &["FLUSHALL"]).await.map(drop)
     }
 
     /// This step must be last, because its alerts resolve only after several minutes.
@@ -258,7 +258,7 @@ impl Watched {
         self.firing(&[]).await?;
         for error in ["CROSSSLOT test", "UNCERTAIN test", "EVICTED test", "OOM test"] {
             let script = ["EVAL", "return redis.error_reply(ARGV[1])", "1", "key", error];
-            assert!(self.kind.ask(&proxy, &script).await.is_err());
+            assert!(self.kind.query(&proxy, &script).await.is_err());
         }
         self.firing(&[
             "KvProxyCrossSlot",

@@ -21,7 +21,7 @@ fn allow(wanted: u64) -> usize {
 }
 
 /// Sends a request on all connections, and then reads a reply from each.
-fn ask(streams: &mut [TcpStream], request: &str, reply: &str) {
+fn query(streams: &mut [TcpStream], request: &str, reply: &str) {
     streams.iter_mut().for_each(|stream| stream.write_all(request.as_bytes()).unwrap());
     let mut bytes = vec![0; reply.len()];
     for stream in streams {
@@ -50,16 +50,16 @@ fn an_idle_connection_takes_less_than_four_kilobytes() {
     until("all are there", || node.info("connected_clients").parse::<usize>().unwrap() > count);
     each("that were just made");
     let value = "v".repeat(1000);
-    ask(&mut idle, "PING\r\n", "+PONG\r\n");
-    ask(&mut idle, &format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000\r\n{value}\r\n"), "+OK\r\n");
-    ask(&mut idle, "*2\r\n$3\r\nGET\r\n$1\r\nk\r\n", &format!("$1000\r\n{value}\r\n"));
+    query(&mut idle, "PING\r\n", "+PONG\r\n");
+    query(&mut idle, &format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000\r\n{value}\r\n"), "+OK\r\n");
+    query(&mut idle, "*2\r\n$3\r\nGET\r\n$1\r\nk\r\n", &format!("$1000\r\n{value}\r\n"));
     each("that sent a few commands");
     // Fragmented requests and a medium-sized reply.
-    ask(&mut idle, "*1\r\n$4\r\nPI", "");
-    ask(&mut idle, "NG\r\n", "+PONG\r\n");
-    ask(&mut idle, "*9\r\n$4\r\nMGET\r\n", "");
+    query(&mut idle, "*1\r\n$4\r\nPI", "");
+    query(&mut idle, "NG\r\n", "+PONG\r\n");
+    query(&mut idle, "*9\r\n$4\r\nMGET\r\n", "");
     let values = format!("$1000\r\n{value}\r\n").repeat(8);
-    ask(&mut idle, &"$1\r\nk\r\n".repeat(8), &format!("*8\r\n{values}"));
+    query(&mut idle, &"$1\r\nk\r\n".repeat(8), &format!("*8\r\n{values}"));
     each("that sent pieces and got eight kilobytes");
     let mut active = node.connect();
     assert_eq!(active.run::<usize>(&["DEL", "k"]).unwrap(), 1);

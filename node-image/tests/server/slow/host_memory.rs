@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use kv_testkit::shard::{accept, config, long_lease, streaming, tell_map};
+use kv_testkit::shard::{accept, config, long_lease, send_map, streaming};
 use kv_testkit::{Process, Run as _, eventually, until};
 use rustix::process::Signal;
 
@@ -79,7 +79,7 @@ fn the_host_of_a_cascading_replica_limits_the_master() {
     for node in nodes {
         accept(node, &chain).unwrap();
     }
-    tell_map(&nodes, &chain);
+    send_map(&nodes, &chain);
     until("the replicas are in sync", || streaming(&middle) && streaming(&small));
     let value = "x".repeat(10 << 20);
     // On a slow host, the replica's report may expire while the data grows.
@@ -106,7 +106,7 @@ fn a_shortage_on_the_host_of_a_replica_does_not_shrink_a_cache_and_an_unresponsi
     for node in nodes {
         accept(node, &pair).unwrap();
     }
-    tell_map(&nodes, &pair);
+    send_map(&nodes, &pair);
     until("the replica is in sync", || streaming(&replica));
     until("the master has no limit", || master.info("kv_memory_limit") == "0");
     fill(&master).unwrap();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kv_core::control::DataState;
 use kv_testkit::cgroup::Group;
 use kv_testkit::proxy::Proxy;
-use kv_testkit::shard::{Shard, streaming, tell_map_at};
+use kv_testkit::shard::{Shard, send_map_at, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, until};
 use rustix::process::Signal;
@@ -91,7 +91,7 @@ fn a_node_of_a_shard_says_that_it_has_nothing_while_its_data_make_room() {
     let answers = |node: &Process| node.try_connect().is_ok_and(|mut it| it.run::<String>(&["PING"]).is_ok());
     until("it has its data", || answers(&shard.nodes[1]));
     let nodes = [&shard.nodes[0], &shard.nodes[1]];
-    tell_map_at(&nodes, &shard.config, &[(master, slow.port)]);
+    send_map_at(&nodes, &shard.config, &[(master, slow.port)]);
     let replica = &shard.nodes[1];
     until("the old data make room", || said(replica, FREED));
     slow.stall(false, true);

@@ -4,7 +4,7 @@ use kv_core::control::NodeState;
 use kv_core::lease::{Failover, OnIsolation};
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
-use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::{Process, eventually, until};
 use rustix::process::Signal;
 
@@ -133,7 +133,7 @@ fn who_missed_changes_of_members_finds_the_new_ones() {
     for node in &new {
         accept(node, &last).unwrap();
     }
-    tell_map(&[&shard.nodes[2], &new[0], &new[1]], &last);
+    send_map(&[&shard.nodes[2], &new[0], &new[1]], &last);
     shard.nodes[0].kill();
     shard.nodes[1].kill();
     until("it knows", || shard.nodes[2].report().config.unwrap().epoch == last.epoch);

@@ -2,7 +2,7 @@
 
 use kv_core::lease::Failover;
 use kv_core::opinion::{self, Opinion, Trouble};
-use kv_testkit::shard::{Shard, tell_map_at};
+use kv_testkit::shard::{Shard, send_map_at};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, eventually, until};
 use rustix::process::Signal;
@@ -50,7 +50,7 @@ fn who_answers_only_some_is_suspected_by_the_others_alone() {
     let [a, b, c] = &shard.nodes[..] else { panic!() };
     let id = c.report().id;
     // Give the first node a dead address for the third, which can still reach the first.
-    tell_map_at(&[a], &shard.config, &[(id, kv_testkit::free_port())]);
+    send_map_at(&[a], &shard.config, &[(id, kv_testkit::free_port())]);
     until("it is rejected", || thinks(a, c).trouble == Some(Trouble::Rejected));
     until("it is suspected", || flags(a, &id.to_string()) == "slave,fail?");
     assert_eq!(thinks(b, c), Opinion { id, down: false, trouble: None });

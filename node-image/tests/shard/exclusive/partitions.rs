@@ -11,7 +11,7 @@ use fastrand::Rng;
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
 use kv_testkit::proxy::Proxy;
-use kv_testkit::shard::{Shard, tell_map_at};
+use kv_testkit::shard::{Shard, send_map_at};
 use kv_testkit::wire::Wire;
 use kv_testkit::{eventually, until};
 
@@ -88,7 +88,7 @@ fn no_partition_makes_two_masters_or_loses_what_was_acknowledged() {
     for (from, node) in shard.nodes.iter().enumerate() {
         let of_node = links.iter().filter(|((one, _), _)| *one == from);
         let ports: Vec<_> = of_node.map(|((_, to), link)| (ids[*to], link.port)).collect();
-        tell_map_at(&[node], &shard.config, &ports);
+        send_map_at(&[node], &shard.config, &ports);
     }
     let (next, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let acks = Arc::new(Mutex::new(Vec::new()));

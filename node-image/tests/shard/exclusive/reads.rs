@@ -3,7 +3,7 @@
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
-use kv_testkit::shard::{Shard, accept, config, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
 use rustix::process::Signal;
@@ -115,7 +115,7 @@ fn a_former_master_answers_reads_without_a_key_once_it_follows_its_successor() {
     accept(shard.master(), &second).unwrap();
     assert_refused();
     shard.signal(&[1, 2], Signal::CONT);
-    tell_map(&shard.nodes.iter().collect::<Vec<_>>(), &second);
+    send_map(&shard.nodes.iter().collect::<Vec<_>>(), &second);
     until("it answers as a replica", || client.run("DBSIZE") == ":1");
 }
 

@@ -8,7 +8,7 @@ use kv_core::control::NodeState;
 use kv_core::lease::{Failover, OnIsolation};
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::SlotSet;
-use kv_testkit::shard::{Shard, accept, address, config, tell_map};
+use kv_testkit::shard::{Shard, accept, address, config, send_map};
 use kv_testkit::wire::Wire;
 use kv_testkit::{FREE, Process, SECRET, eventually, free_port, until};
 use rustix::process::Signal;
@@ -83,7 +83,7 @@ fn switch_over(shard: &Shard, epoch: u64, to: usize) {
     }
     accept(nodes[to], &next).unwrap();
     others.iter().for_each(|node| drop(accept(node, &next).unwrap()));
-    tell_map(&nodes, &next);
+    send_map(&nodes, &next);
 }
 
 /// A real Redis with a replica and two Sentinels. Tests query the first Sentinel.

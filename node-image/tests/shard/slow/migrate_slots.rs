@@ -382,14 +382,14 @@ fn a_move_key_by_key_is_known_to_replicas_and_goes_on_with_successors() {
     let send = |from: &Process, to: &Process, key: &str| {
         assert_eq!(Wire::connect(from).run(&format!("MIGRATE 127.0.0.1 {} {key} 0 20000", to.port)), "+OK");
     };
-    let ask = |to: &Process| format!("-ASK {slot} 127.0.0.1:{}", to.port);
+    let redirect = |to: &Process| format!("-ASK {slot} 127.0.0.1:{}", to.port);
     let () = source.run(&["MSET", "{x}1", "v", "{x}2", "v"]).unwrap();
     mark(&target, "IMPORTING", &source);
     mark(&source, "MIGRATING", &target);
     send(&source, &target, "{x}1");
     let mut reader = Wire::connect(&source_heir);
     assert_eq!(reader.run("READONLY"), "+OK");
-    until("the reader is sent on", || reader.run("EXISTS {x}1") == ask(&target));
+    until("the reader is sent on", || reader.run("EXISTS {x}1") == redirect(&target));
     until("the other key is read here", || reader.run("EXISTS {x}2") == ":1");
     assert!(reader.run("DEL {x}1").starts_with("-MOVED"));
     let mut asking = Wire::connect(&target_heir);
@@ -398,7 +398,7 @@ fn a_move_key_by_key_is_known_to_replicas_and_goes_on_with_successors() {
 
     switch_over(&source_heir, &source);
     switch_over(&target_heir, &target);
-    until("clients are sent to the successor", || reader.run("EXISTS {x}1") == ask(&target_heir));
+    until("clients are sent to the successor", || reader.run("EXISTS {x}1") == redirect(&target_heir));
     send(&source_heir, &target_heir, "{x}2");
     until("the target knows the source's successor", || {
         Wire::connect(&target_heir).run("CLUSTER NODES").contains(&format!("-<-{}]", id(&source_heir)))

@@ -70,7 +70,7 @@ fn back_up(master: &Process, args: &[&str], meanwhile: impl FnOnce()) -> Process
     let start: SnapshotStart = reader.json("SNAPSHOT", &[]);
     meanwhile();
     loop {
-        let (is_last, bytes): (bool, Vec<u8>) = reader.ask("NEXT", &start.id).unwrap();
+        let (is_last, bytes): (bool, Vec<u8>) = reader.query("NEXT", &start.id).unwrap();
         file.extend(bytes);
         if is_last {
             break;

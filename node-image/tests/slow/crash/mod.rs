@@ -289,8 +289,8 @@ fn write_until_struck(
         for ((writer, connection), acknowledged) in writers.iter_mut().zip(connections).zip(&acknowledged) {
             threads.push(scope.spawn(move || writer.write(connection, acknowledged)));
         }
-        let patience = Instant::now() + Duration::from_secs(30);
-        while !acknowledged.iter().all(|flag| flag.load(Ordering::Relaxed)) && Instant::now() < patience {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while !acknowledged.iter().all(|flag| flag.load(Ordering::Relaxed)) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1)); // poll interval
         }
         let end = Instant::now() + Duration::from_millis(random.u64(..most));
@@ -303,10 +303,10 @@ fn write_until_struck(
         let before = Instant::now();
         let failed = disk.map(|disk| disk.fail().map(|()| Instant::now())).transpose();
         // Writers stop at their first error. Give a node that ignores the failure time to acknowledge more.
-        let patience = Instant::now() + Duration::from_secs(1);
+        let deadline = Instant::now() + Duration::from_secs(1);
         while disk.is_some()
             && !threads.iter().all(|thread| thread.is_finished())
-            && Instant::now() < patience
+            && Instant::now() < deadline
         {
             std::thread::sleep(Duration::from_millis(1)); // poll interval
         }

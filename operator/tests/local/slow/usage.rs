@@ -129,9 +129,9 @@ fn nodes_are_started_anew_one_by_one_for_a_directive_and_when_asked() {
         }),
         ("restart", &|| cluster.run(&["restart"])),
     ];
-    for (what, ask) in steps {
+    for (what, query) in steps {
         let before = pids(&cluster.status().unwrap());
-        let output = ask();
+        let output = query();
         assert!(output.status.success(), "{}", text(&output));
         let status = cluster.wait_for(what, |status| {
             let now = pids(status);

@@ -70,7 +70,7 @@ fn no_request_fails_or_changes_its_order_while_slots_move() {
         let slot = kv_core::slot::key_slot(b"a");
         for (from, to) in [(&cluster[1], &cluster[0]), (&cluster[0], &cluster[1])] {
             let (mut source, mut target) = (from.client(), to.client());
-            let (source_id, target_id) = (source.ask("CLUSTER MYID"), target.ask("CLUSTER MYID"));
+            let (source_id, target_id) = (source.query("CLUSTER MYID"), target.query("CLUSTER MYID"));
             progress();
             target.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {source_id}"), "OK");
             source.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {target_id}"), "OK");
@@ -83,7 +83,7 @@ fn no_request_fails_or_changes_its_order_while_slots_move() {
                 node.expect(&format!("CLUSTER SETSLOT {slot} NODE {target_id}"), "OK");
             }
             until("the source knows the target's new epoch", || {
-                source.ask("CLUSTER SLOTS") == target.ask("CLUSTER SLOTS")
+                source.query("CLUSTER SLOTS") == target.query("CLUSTER SLOTS")
             });
             progress();
         }
@@ -109,7 +109,7 @@ fn a_shard_that_stands_still_fills_sockets_and_not_the_proxy() {
         socket
     };
     let clients: Vec<_> = (0..200).map(flood).collect();
-    until("all clients wait", || healthy.ask("CLIENT LIST").matches("cmd=set").count() == clients.len());
+    until("all clients wait", || healthy.query("CLIENT LIST").matches("cmd=set").count() == clients.len());
     assert!(proxy.metric("client_memory_bytes", &[]).unwrap() > 8e6, "the flood has reached the proxy");
     healthy.expect(&vec![format!("GET {other}"); 100].join("\n"), &["1"; 100].join(", "));
     assert_eq!(proxy.metric("evicted_clients_total", &[]), Some(0.0));
@@ -150,7 +150,7 @@ fn a_request_waits_no_longer_than_the_bound() {
         "MULTI\nSET a 2\nEXEC",
         "OK, QUEUED, -EXECABORT Transaction discarded because of: CLUSTERDOWN",
     );
-    let replies = selecting.ask("SELECT 5\nSET b 1");
+    let replies = selecting.query("SELECT 5\nSET b 1");
     assert!(replies.starts_with("-CLUSTERDOWN ") && replies.ends_with(", closed"), "{replies}");
     server.process.signal(Signal::CONT);
     client.expect("SET a 5\nPING", "OK, PONG");

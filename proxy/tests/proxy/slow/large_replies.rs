@@ -84,14 +84,14 @@ fn concurrent_and_merged_replies_share_the_budget() {
                 let mut client = proxy.client();
                 scope.spawn(move || {
                     for _ in 0..3 {
-                        let reply = client.ask(request);
+                        let reply = client.query(request);
                         assert!(reply.len() >= megabytes * 1_000_000, "{reply:.200}");
                     }
                 });
             }
         });
     }
-    assert_eq!(proxy.client().ask(&requests[0]).len(), 28_000_000);
+    assert_eq!(proxy.client().query(&requests[0]).len(), 28_000_000);
 }
 
 #[test]

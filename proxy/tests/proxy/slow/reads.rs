@@ -23,7 +23,9 @@ fn reads(proxy: &Proxy, server: &Server) -> f64 {
 fn until_it_answers(proxy: &Proxy, client: &mut Client, replica: &Server) {
     weight(proxy, replica, "InSync");
     let before = reads(proxy, replica);
-    until("the replica answers reads", || client.ask("GET calm") == "nil" && reads(proxy, replica) > before);
+    until("the replica answers reads", || {
+        client.query("GET calm") == "nil" && reads(proxy, replica) > before
+    });
 }
 
 #[test]
@@ -51,14 +53,14 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
         pooled.expect("GET own", &next.to_string());
 
         let asked = Instant::now();
-        let seen: usize = client.ask("GET theirs").parse().unwrap();
+        let seen: usize = client.query("GET theirs").parse().unwrap();
         oldest = oldest.max(replaced.get(seen).map_or(Duration::ZERO, |at| asked.duration_since(*at)));
     }
     println!("{} rounds; the oldest read was {oldest:?} behind", replaced.len());
     assert!(oldest <= MAX_STALENESS, "{oldest:?}");
     assert_eq!(weight(&proxy, &held, "Stale"), 0.0);
     client.expect_part("PROXY INFO", "weight=0,reason=Stale");
-    assert_ne!(client.ask("SET own 0\nWAIT 2 300"), "OK, 2");
+    assert_ne!(client.query("SET own 0\nWAIT 2 300"), "OK, 2");
     client.expect("WAIT 1 0", "1");
 
     relay.hold(false);
@@ -81,7 +83,7 @@ fn a_replica_answers_for_all_keys_but_those_whose_writes_it_lacks() {
     master.client().expect("SET theirs 1", "OK");
     client.expect("RPUSH own 1\nLLEN own", "1, 1");
     pooled.expect("LLEN own", "1");
-    until("the replica shows its old data", || client.ask("GET theirs") == "nil");
+    until("the replica shows its old data", || client.query("GET theirs") == "nil");
     client.expect("SORT own STORE copy", "1");
     client.expect("LLEN copy", "1");
 }
@@ -102,7 +104,7 @@ fn the_nearest_replica_answers() {
     // replica by chance.
     until("only the near replica answers", || {
         let before = [&master, &far].map(|server| reads(&proxy, server));
-        client.ask(&["GET calm"; 50].join("\n"));
+        client.query(&["GET calm"; 50].join("\n"));
         [&master, &far].map(|server| reads(&proxy, server)) == before
     });
 }
@@ -115,8 +117,8 @@ fn a_key_that_has_left_its_shard_is_not_read_as_missing() {
     let (mut client, mut source, mut target) = (proxy.client(), cluster[1].client(), cluster[0].client());
     let slot = kv_core::slot::key_slot(b"a");
     source.expect("SET a 1", "OK");
-    target.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {}", source.ask("CLUSTER MYID")), "OK");
-    source.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {}", target.ask("CLUSTER MYID")), "OK");
+    target.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {}", source.query("CLUSTER MYID")), "OK");
+    source.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {}", target.query("CLUSTER MYID")), "OK");
     source.expect(&format!("MIGRATE 127.0.0.1 {} a 0 60000\nWAIT 1 0", cluster[0].port), "OK, 1");
     weight(&proxy, &replica, "InSync");
     until("the replica is asked", || {

@@ -52,7 +52,7 @@ fn a_pipeline_of_long_replies_from_several_shards_arrives_in_order() {
     let before = proxy.process.peak_memory();
     for protocol in [2, 3] {
         let mut client = proxy.client();
-        client.ask(&format!("HELLO {protocol}\nDEL n"));
+        client.query(&format!("HELLO {protocol}\nDEL n"));
         let (list, string) = (long_list(&mut client, &a), long_string(&mut client, &b));
         client.send(&format!(
             "LRANGE {a} 0 -1\nINCR n\nGET {b}\nPING\nCLIENT REPLY SKIP\nGET {b}\n\
@@ -87,7 +87,7 @@ fn stuck_readers_delay_nobody_and_do_not_time_out() {
     }
     drop(readers);
     until("the node has dropped the unread replies", || {
-        server.client().ask("CLIENT LIST").lines().all(|line| line.contains(" omem=0 "))
+        server.client().query("CLIENT LIST").lines().all(|line| line.contains(" omem=0 "))
     });
 }
 
@@ -129,7 +129,7 @@ fn a_node_failure_in_the_middle_of_a_reply_closes_the_client() {
     long_string(&mut client, "long");
     client.send("GET long\nPING");
     client.await_reply();
-    server.client().ask("CLIENT KILL TYPE normal");
+    server.client().query("CLIENT KILL TYPE normal");
     expect_replies(&mut client, &["closed"]);
 }
 
@@ -152,8 +152,8 @@ fn a_message_waits_for_the_end_of_a_reply() {
     let proxy = Proxy::start(&server, SETTINGS);
     let (mut client, mut witness) = (proxy.client(), proxy.client());
     let string = long_string(&mut client, "long");
-    client.ask("HELLO 3\nSUBSCRIBE news");
-    witness.ask("SUBSCRIBE news");
+    client.query("HELLO 3\nSUBSCRIBE news");
+    witness.query("SUBSCRIBE news");
     client.send("GET long");
     client.await_reply();
     server.client().expect("PUBLISH news hello", "2");
@@ -172,7 +172,7 @@ fn a_replica_serves_a_long_read() {
     until("the replica has served the read", || {
         client.send("LRANGE list 0 -1");
         expect_replies(&mut client, &[&list]);
-        replica.client().ask("INFO commandstats").contains("cmdstat_lrange")
+        replica.client().query("INFO commandstats").contains("cmdstat_lrange")
     });
 }
 
@@ -182,7 +182,7 @@ fn a_long_reply_does_not_block_the_retry_of_an_earlier_request() {
     let proxy = Proxy::start(&cluster[0], SETTINGS);
     let (mut client, [a, b]) = (proxy.client(), [0, 1].map(|shard| key_of(shard, 2)));
     let (list, slot) = (long_list(&mut client, &b), kv_core::slot::key_slot(a.as_bytes()));
-    let [source, target] = [0, 1].map(|shard| cluster[shard].client().ask("CLUSTER MYID"));
+    let [source, target] = [0, 1].map(|shard| cluster[shard].client().query("CLUSTER MYID"));
     cluster[1].client().expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {source}"), "OK");
     cluster[0].client().expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {target}"), "OK");
     for count in ["1", "2"] {
@@ -202,7 +202,7 @@ fn mget_across_shards_is_streamed_in_the_order_of_its_keys() {
     expect_replies(&mut client, &["1", &replies[0], &replies[1], "1"]);
 
     let keys: Vec<_> = (0..LONG / 8000).map(|index| format!("k{index}")).collect();
-    client.ask(&keys.iter().map(|key| format!("SETRANGE {key} 8000 {key}\n")).collect::<String>());
+    client.query(&keys.iter().map(|key| format!("SETRANGE {key} 8000 {key}\n")).collect::<String>());
     let values: Vec<_> = keys.iter().map(|key| "\0".repeat(8000) + key).collect();
     let mut client = proxy.client();
     client.send(&format!("MGET {}", keys.join(" ")));

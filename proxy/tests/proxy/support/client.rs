@@ -80,20 +80,20 @@ impl Client {
     }
 
     /// Pipelines commands and returns their replies, joined by `, `.
-    pub fn ask(&mut self, commands: &str) -> String {
+    pub fn query(&mut self, commands: &str) -> String {
         self.send(commands);
         commands.lines().map(|_| self.next()).collect::<Vec<_>>().join(", ")
     }
 
     #[track_caller]
     pub fn expect(&mut self, commands: &str, replies: &str) {
-        assert_eq!(self.ask(commands), replies, "{commands}");
+        assert_eq!(self.query(commands), replies, "{commands}");
     }
 
     /// Asserts that the replies contain `part`.
     #[track_caller]
     pub fn expect_part(&mut self, commands: &str, part: &str) {
-        let replies = self.ask(commands);
+        let replies = self.query(commands);
         assert!(replies.contains(part), "{commands}: {replies:?} lacks {part:?}");
     }
 }

@@ -48,7 +48,7 @@ impl Server {
     pub fn replica_of(port: u16) -> Self {
         let replica = Self::start(&format!("--replicaof 127.0.0.1 {port}"));
         until("the replica follows", || {
-            replica.client().ask("INFO replication").contains("master_link_status:up")
+            replica.client().query("INFO replication").contains("master_link_status:up")
         });
         replica
     }
@@ -72,7 +72,7 @@ impl Server {
         }
         for server in &servers {
             until("the cluster has formed", || {
-                let info = server.client().ask("CLUSTER INFO");
+                let info = server.client().query("CLUSTER INFO");
                 info.contains("cluster_state:ok") && info.contains("cluster_slots_ok:16384")
             });
         }
@@ -82,10 +82,10 @@ impl Server {
     /// Adds another server to this server's cluster, without slots.
     pub fn meet(&self, other: &Self) {
         other.client().expect(&format!("CLUSTER MEET 127.0.0.1 {} {}", self.port, self.bus_port), "OK");
-        let id = other.client().ask("CLUSTER MYID");
+        let id = other.client().query("CLUSTER MYID");
         until("the two have met", || {
-            self.client().ask("CLUSTER NODES").contains(&id)
-                && other.client().ask("CLUSTER INFO").contains("cluster_state:ok")
+            self.client().query("CLUSTER NODES").contains(&id)
+                && other.client().query("CLUSTER INFO").contains("cluster_state:ok")
         });
     }
 
@@ -93,12 +93,12 @@ impl Server {
     pub fn add_replica(&self) -> Self {
         let replica = Self::start("--cluster-enabled yes");
         replica.client().expect(&format!("CLUSTER MEET 127.0.0.1 {} {}", self.port, self.bus_port), "OK");
-        let id = self.client().ask("CLUSTER MYID");
+        let id = self.client().query("CLUSTER MYID");
         until("the replica knows its master", || {
-            replica.client().ask(&format!("CLUSTER REPLICATE {id}")) == "OK"
+            replica.client().query(&format!("CLUSTER REPLICATE {id}")) == "OK"
         });
         until("the master lists the replica", || {
-            self.client().ask("SET {a}offset 1\nCLUSTER SLOTS").contains(&format!(" {} ", replica.port))
+            self.client().query("SET {a}offset 1\nCLUSTER SLOTS").contains(&format!(" {} ", replica.port))
         });
         replica
     }
@@ -109,7 +109,7 @@ impl Server {
 
     /// Waits until an `INFO` line starts with `line`.
     pub fn until_info(&self, line: &str) {
-        until(line, || self.client().ask("INFO everything").lines().any(|found| found.starts_with(line)));
+        until(line, || self.client().query("INFO everything").lines().any(|found| found.starts_with(line)));
     }
 }
 

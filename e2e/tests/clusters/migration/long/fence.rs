@@ -55,7 +55,7 @@ async fn a_promoted_replica_is_reported_only_if_it_was_written_to() -> Result<()
     for (replica, line, reason) in
         [(&old[3], "PUBLISH channel message", "WritesPaused"), (&old[0], "SET {b} 2", "SourceWritten")]
     {
-        until("the replica is in sync", || replica.ask::<String>("INFO").contains("master_link_status:up"));
+        until("the replica is in sync", || replica.query::<String>("INFO").contains("master_link_status:up"));
         await_checks(replica);
         kill(migrator, Signal::SIGSTOP).unwrap();
         replica.run("CLUSTER FAILOVER TAKEOVER");

@@ -14,8 +14,8 @@ async fn two_sites_merge_what_they_wrote_while_apart_and_name_the_conflicts() ->
     eu.run(&["FUNCTION", "LOAD", LIBRARY]).await;
     us.run(&["ACL", "SETUSER", "clerk", "on", ">till", "+ping"]).await;
     mesh.all_say(&["AUTH", "clerk", "till"], ()).await;
-    until("the library", async || us.ask::<u8>(0, &["FCALL", "count", "1", "calls"]).await.is_ok()).await;
-    let refusal = us.ask::<()>(0, &["RPUSH", "queue", "job"]).await.unwrap_err();
+    until("the library", async || us.query::<u8>(0, &["FCALL", "count", "1", "calls"]).await.is_ok()).await;
+    let refusal = us.query::<()>(0, &["RPUSH", "queue", "job"]).await.unwrap_err();
     assert!(refusal.code() == Some("WRONGSITE") && refusal.to_string().contains("eu"), "{refusal}");
 
     mesh.cut(|_, _| true);

@@ -17,7 +17,7 @@ use super::*;
 const KEYS: u64 = 8;
 
 /// Maximum number of items.
-const MOST_ITEMS: usize = 400;
+const MAX_ITEMS: usize = 400;
 
 enum Client {
     Proxy(MultiplexedConnection),
@@ -87,7 +87,7 @@ impl Load {
         })
     }
 
-    async fn ask(&mut self, site: usize, command: &Cmd) -> RedisResult<redis::Value> {
+    async fn query(&mut self, site: usize, command: &Cmd) -> RedisResult<redis::Value> {
         let way = if self.has_only_proxies { 0 } else { self.random.usize(..2) };
         let address = &self.addresses[site][way];
         let mut client = match self.clients.remove(&(site, way)) {
@@ -112,7 +112,7 @@ impl Load {
 
     /// Returns the reply, or `None` if the request failed with an unknown outcome.
     async fn send(&mut self, site: usize, command: &Cmd) -> Option<redis::Value> {
-        match self.ask(site, command).await {
+        match self.query(site, command).await {
             Err(error) if error.code() == Some("WRONGTYPE") => Some(redis::Value::Nil),
             Err(error) => {
                 self.failures.entry(site).or_default().push(error.to_string());
@@ -127,7 +127,7 @@ impl Load {
 
     async fn step(&mut self, site: usize) {
         match self.random.u8(..10) {
-            0..3 if self.items.len() < MOST_ITEMS => {
+            0..3 if self.items.len() < MAX_ITEMS => {
                 self.next += 1;
                 self.next += u64::from(is_in_list(self.next) && site != EU);
                 let is_known = self.send(site, &item(self.next).1).await.is_some();

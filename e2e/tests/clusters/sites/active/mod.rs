@@ -99,7 +99,7 @@ impl Mesh {
     /// Waits until a command has this reply at all sites.
     async fn all_say<T: FromRedisValue + PartialEq>(&self, words: &[&str], wanted: T) {
         for site in &self.sites {
-            let says = async || site.ask::<T>(0, words).await.is_ok_and(|found| found == wanted);
+            let says = async || site.query::<T>(0, words).await.is_ok_and(|found| found == wanted);
             until(&format!("the reply to {words:?}"), says).await;
         }
     }

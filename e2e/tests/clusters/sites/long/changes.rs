@@ -88,10 +88,10 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
     .await?;
     let [eu, us] = &mut sites;
     let has = async |us: &Site, db, key: &str, value: Option<&str>| {
-        until(key, async || us.ask::<Option<String>>(db, &["GET", key]).await.unwrap().as_deref() == value)
+        until(key, async || us.query::<Option<String>>(db, &["GET", key]).await.unwrap().as_deref() == value)
             .await;
     };
-    assert_eq!(us.ask(0, &["DBSIZE"]).await, Ok(12));
+    assert_eq!(us.query(0, &["DBSIZE"]).await, Ok(12));
     eu.run(&["MSET", "a", "1", "b", "2", "c", "3", "{large}0", &large.repeat(3)]).await;
     eu.run(&["RENAME", "a", "b"]).await;
     has(us, 0, "b", Some("1")).await;
@@ -100,22 +100,22 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
     eu.run(&["SWAPDB", "0", "1"]).await;
     has(us, 1, "c", Some("3")).await;
     eu.run(&["FLUSHALL"]).await;
-    until("the flush", async || us.ask(1, &["DBSIZE"]).await == Ok(0)).await;
+    until("the flush", async || us.query(1, &["DBSIZE"]).await == Ok(0)).await;
 
     // The key's TTL passes on the standby, although the primary has removed the TTL.
     eu.run(&["SET", "kept", "1"]).await;
     has(us, 0, "kept", Some("1")).await;
     eu.run(&["EXPIRE", "kept", "5"]).await;
-    until("the time", async || us.ask::<i64>(0, &["TTL", "kept"]).await.unwrap() >= 0).await;
+    until("the time", async || us.query::<i64>(0, &["TTL", "kept"]).await.unwrap() >= 0).await;
     eu.line.cut(true);
-    assert_eq!(eu.ask(0, &["PERSIST", "kept"]).await, Ok(1));
+    assert_eq!(eu.query(0, &["PERSIST", "kept"]).await, Ok(1));
     has(us, 0, "kept", None).await;
     eu.line.cut(false);
     has(us, 0, "kept", Some("1")).await;
 
     us.change(|spec| spec["config"] = json!({"maxmemory": "4mb", "maxmemory-policy": "allkeys-lru"})).await?;
     until("maxmemory", async || {
-        us.ask::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
+        us.query::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
     })
     .await;
     for part in 0..12 {
@@ -123,14 +123,14 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
     }
     us.says("NoRoomForData", "cannot evict keys").await?;
     us.change(|spec| spec["config"] = json!({})).await?;
-    until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(13)).await;
+    until("all keys", async || us.query(0, &["DBSIZE"]).await == Ok(13)).await;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_beyond_the_backlog_leads_to_a_copy() -> Result<()> {
     let sites = pair([ONE, ONE], Duration::ZERO, async |eu| {
-        Ok(eu.ask(0, &["MSET", "gone", "1", "kept", "1"]).await?)
+        Ok(eu.query(0, &["MSET", "gone", "1", "kept", "1"]).await?)
     })
     .await?;
     let ([eu, us], large) = (&sites, "x".repeat(1 << 20));
@@ -141,11 +141,11 @@ async fn an_outage_beyond_the_backlog_leads_to_a_copy() -> Result<()> {
     }
     eu.line.cut(false);
     until("the copy", async || {
-        assert_eq!(us.ask(0, &["GET", "kept"]).await, Ok(1));
+        assert_eq!(us.query(0, &["GET", "kept"]).await, Ok(1));
         us.copies() == 2
     })
     .await;
-    assert_eq!(us.ask(0, &["EXISTS", "gone", "large", "large"]).await, Ok(2));
+    assert_eq!(us.query(0, &["EXISTS", "gone", "large", "large"]).await, Ok(2));
     Ok(())
 }
 
@@ -166,7 +166,7 @@ async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -
     // A copy writes some slots, and then waits for memory.
     us.change(|spec| spec["config"] = json!({"maxmemory": "4mb"})).await?;
     until("maxmemory", async || {
-        us.ask::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
+        us.query::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
     })
     .await;
     eu.line.cut(true);
@@ -195,9 +195,9 @@ async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -
     until("the interruption", async || us.link_log().contains("stopped spooling")).await;
 
     // The copy times out, and the standby applies the spool as far as its memory allows.
-    until("the deletion", async || us.ask(0, &["EXISTS", SLOT_0]).await == Ok(0)).await;
+    until("the deletion", async || us.query(0, &["EXISTS", SLOT_0]).await == Ok(0)).await;
     us.change(|spec| spec["config"] = json!({})).await?;
-    until("all keys", async || us.ask(0, &["DBSIZE"]).await == Ok(202)).await;
+    until("all keys", async || us.query(0, &["DBSIZE"]).await == Ok(202)).await;
     Ok(())
 }
 
@@ -220,7 +220,7 @@ async fn a_full_standby_recovers_once_the_primary_has_shrunk() -> Result<()> {
     let [eu, us] = &mut sites;
     us.change(|spec| spec["config"] = json!({"maxmemory": "20mb"})).await?;
     until("maxmemory", async || {
-        us.ask::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
+        us.query::<Vec<String>>(0, &["CONFIG", "GET", "maxmemory"]).await.unwrap()[1] != "0"
     })
     .await;
     let write = async |bytes: usize| {
@@ -237,7 +237,7 @@ async fn a_full_standby_recovers_once_the_primary_has_shrunk() -> Result<()> {
     write(150_000).await?;
     us.says("InSync", "").await?;
     for key in 0..100 {
-        assert_eq!(us.ask(0, &["STRLEN", &key.to_string()]).await, Ok(150_000));
+        assert_eq!(us.query(0, &["STRLEN", &key.to_string()]).await, Ok(150_000));
     }
     Ok(())
 }

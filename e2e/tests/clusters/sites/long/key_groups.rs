@@ -14,11 +14,11 @@ impl Site {
     async fn has_all_keys(&self) {
         let keys = keys();
         let words: Vec<_> = std::iter::once("EXISTS").chain(keys.iter().map(String::as_str)).collect();
-        until("all keys", async || self.ask(0, &words).await == Ok(keys.len())).await;
+        until("all keys", async || self.query(0, &words).await == Ok(keys.len())).await;
     }
 
     async fn matches_tags(&self) -> bool {
-        self.ask::<u8>(0, &["EVAL", "return 1", "2", "order:1", "lock:{order:1}"]).await.is_ok()
+        self.query::<u8>(0, &["EVAL", "return 1", "2", "order:1", "lock:{order:1}"]).await.is_ok()
     }
 }
 
@@ -50,7 +50,7 @@ async fn groups_keep_their_keys_through_an_upgrade_a_new_standby_and_an_edit_at_
     }
     until("the new rule", async || sites[EU].matches_tags().await).await;
     sites[EU].run(&["SET", "rq:1", "1"]).await;
-    until("replication", async || sites[US].ask(0, &["GET", "rq:1"]).await == Ok(1)).await;
+    until("replication", async || sites[US].query(0, &["GET", "rq:1"]).await == Ok(1)).await;
     for site in &sites {
         site.has_all_keys().await;
     }

@@ -44,8 +44,8 @@ async fn fill(site: &Site, command: &str, megabytes: usize) -> Result<()> {
 }
 
 async fn catch_up([eu, us]: &[Site; 2]) {
-    let mark: u64 = eu.ask(0, &["INCR", "mark"]).await.unwrap();
-    until("the last write", async || us.ask(0, &["GET", "mark"]).await == Ok(mark)).await;
+    let mark: u64 = eu.query(0, &["INCR", "mark"]).await.unwrap();
+    until("the last write", async || us.query(0, &["GET", "mark"]).await == Ok(mark)).await;
 }
 
 fn assert_within_limits(containers: &Containers) {
@@ -66,8 +66,8 @@ async fn copy_under_writes(megabytes: usize) -> Result<()> {
         let value = "x".repeat(MB / 2);
         while !is_copied.load(Ordering::Relaxed) {
             eu.run(&["HINCRBY", "hash", "count", "1"]).await;
-            eu.ask::<()>(1, &["SET", "cached", &value]).await.unwrap();
-            eu.ask::<()>(1, &["FLUSHDB"]).await.unwrap();
+            eu.query::<()>(1, &["SET", "cached", &value]).await.unwrap();
+            eu.query::<()>(1, &["FLUSHDB"]).await.unwrap();
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
@@ -88,10 +88,10 @@ async fn copy_under_writes(megabytes: usize) -> Result<()> {
     catch_up(&sites).await;
     for command in ["DBSIZE", "HLEN hash", "TTL hash", "HMGET hash count field7", "GET {group}99"] {
         let words: Vec<_> = command.split(' ').collect();
-        assert_eq!(us.ask::<redis::Value>(0, &words).await?, eu.ask(0, &words).await?, "{command}");
+        assert_eq!(us.query::<redis::Value>(0, &words).await?, eu.query(0, &words).await?, "{command}");
     }
     assert_eq!(us.copies(), 1);
-    println!("{}{} writes", us.link_log(), eu.ask::<u64>(0, &["HGET", "hash", "count"]).await?);
+    println!("{}{} writes", us.link_log(), eu.query::<u64>(0, &["HGET", "hash", "count"]).await?);
     assert_within_limits(&containers);
     Ok(())
 }
@@ -115,7 +115,7 @@ async fn large_writes_flushes_and_cross_slot_commands_need_no_copy() -> Result<(
     in_sync(&sites, EU, 1).await?;
     let mut primary = master(eu).await?;
     redis::cmd("SET").arg("huge").arg(vec![7_u8; 100 * MB]).exec_async(&mut primary).await?;
-    until("the large value", async || us.ask(0, &["STRLEN", "huge"]).await == Ok(100 * MB)).await;
+    until("the large value", async || us.query(0, &["STRLEN", "huge"]).await == Ok(100 * MB)).await;
     // The keys b and c belong to the first shard, a and d to the second.
     let mut transaction = redis::pipe();
     transaction.atomic().cmd("FLUSHALL").cmd("MSET").arg(&["{a}1", &"x".repeat(MB), "{b}1", "1"]);
@@ -126,10 +126,10 @@ async fn large_writes_flushes_and_cross_slot_commands_need_no_copy() -> Result<(
     transaction.exec_async(&mut primary).await?;
     eu.run(&["RPOPLPUSH", "c", "d"]).await;
     for (db, key) in [(0, "c"), (0, "d"), (0, "a"), (0, "b"), (2, "b")] {
-        let list = async |site: &Site| site.ask::<Vec<u64>>(db, &["LRANGE", key, "0", "-1"]).await.unwrap();
+        let list = async |site: &Site| site.query::<Vec<u64>>(db, &["LRANGE", key, "0", "-1"]).await.unwrap();
         until(key, async || list(us).await == list(eu).await).await;
     }
-    assert_eq!((us.ask(0, &["DBSIZE"]).await, us.ask(0, &["STRLEN", "{a}1"]).await), (Ok(5), Ok(MB)));
+    assert_eq!((us.query(0, &["DBSIZE"]).await, us.query(0, &["STRLEN", "{a}1"]).await), (Ok(5), Ok(MB)));
     assert_eq!(us.copies(), 1);
     assert_within_limits(&containers);
     Ok(())
@@ -152,7 +152,7 @@ async fn a_full_standby_first_deletes_the_keys_that_the_primary_has_flushed() ->
     }
     eu.line.cut(false);
     until("the copy", async || us.copies() == 2).await;
-    assert_eq!(us.ask(0, &["DBSIZE"]).await, Ok(13 * 256));
+    assert_eq!(us.query(0, &["DBSIZE"]).await, Ok(13 * 256));
     Ok(())
 }
 
@@ -167,8 +167,8 @@ async fn a_partial_copy_is_not_served_after_a_failover_or_detaching() -> Result<
     us.says("NoRoomForData", "").await?;
     eu.line.cut(true);
     us.fail_over(0, size).await?;
-    assert_eq!(us.ask::<usize>(0, &["HLEN", "hash"]).await.unwrap_err().code(), Some("LOADING"));
+    assert_eq!(us.query::<usize>(0, &["HLEN", "hash"]).await.unwrap_err().code(), Some("LOADING"));
     us.change(|spec| _ = spec.as_object_mut().unwrap().remove("sites")).await?;
-    until("the deletion of the incomplete hash", async || us.ask(0, &["DBSIZE"]).await == Ok(0)).await;
+    until("the deletion of the incomplete hash", async || us.query(0, &["DBSIZE"]).await == Ok(0)).await;
     Ok(())
 }

@@ -24,7 +24,7 @@ pub async fn older_release() -> Result<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
     let mut sites =
-        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.ask(0, &["SET", "kept", "1"]).await?)).await?;
+        pair([ONE, ONE], Duration::ZERO, async |eu| Ok(eu.query(0, &["SET", "kept", "1"]).await?)).await?;
     let [eu, us] = &mut sites;
     let (right, own) = (us.cluster["spec"].clone(), us.line.address());
     let old_address = older_release().await?;
@@ -47,7 +47,7 @@ async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
         us.change(|spec| *spec = wrong).await?;
         us.says(reason, "").await?;
         assert!(us.refuses_writes().await && !eu.refuses_writes().await, "{reason}");
-        assert_eq!(us.ask(0, &["GET", "kept"]).await, Ok(1), "{reason}");
+        assert_eq!(us.query(0, &["GET", "kept"]).await, Ok(1), "{reason}");
     }
     let refused =
         us.change(|spec| spec["sites"]["mode"] = json!("ActiveActive")).await.unwrap_err().to_string();
@@ -68,10 +68,10 @@ async fn each_mistake_is_named_and_nothing_is_lost() -> Result<()> {
     // Removing the field makes the site independent. It cannot become a standby again while it has keys.
     us.change(|spec| _ = spec.as_object_mut().unwrap().remove("sites")).await?;
     eu.says("PeerHasNoSites", "").await?;
-    until("writes", async || us.ask::<()>(0, &["SET", "own", "1"]).await.is_ok()).await;
+    until("writes", async || us.query::<()>(0, &["SET", "own", "1"]).await.is_ok()).await;
     us.change(|spec| *spec = right.clone()).await?;
     us.says("NotEmpty", "FLUSHALL").await?;
-    assert_eq!(us.ask(0, &["GET", "own"]).await, Ok(1));
+    assert_eq!(us.query(0, &["GET", "own"]).await, Ok(1));
     Ok(())
 }
 
@@ -85,7 +85,7 @@ async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
     let mut us = Site::new(eu.local.beside(&with_secret(&us))?, us, size, lines[US].clone()).await?;
     eu.run(&["MSET", "a", "1", "b", "2"]).await;
     us.says("InSync", "").await?;
-    until("the keys", async || us.ask(0, &["DBSIZE"]).await == Ok(2)).await;
+    until("the keys", async || us.query(0, &["DBSIZE"]).await == Ok(2)).await;
 
     eu.local.kill("eu-1-0").await?;
     us.says("PrimaryLostData", "forceEpoch: 2").await?;
@@ -95,10 +95,10 @@ async fn a_standby_keeps_what_a_shard_of_the_primary_has_lost() -> Result<()> {
     settled(&eu.local, ONE).await?;
     // Every reported lag of 10 s or more ends in "0 s", so the migration's duration does not matter.
     us.says("PrimaryLostData", "0 s; if eu is lost").await?;
-    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    assert_eq!((eu.query(0, &["DBSIZE"]).await, us.query(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
         .await?;
-    until("the lost key", async || eu.ask(0, &["DBSIZE"]).await == Ok(2)).await;
+    until("the lost key", async || eu.query(0, &["DBSIZE"]).await == Ok(2)).await;
     Ok(())
 }
 
@@ -141,7 +141,7 @@ async fn a_standby_keeps_what_the_primary_lost_and_migrated_during_a_partition()
     settled(&eu.local, ONE).await?;
     eu.line.cut(false);
     us.says("PrimaryLostData", "forceEpoch: 2").await?;
-    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    assert_eq!((eu.query(0, &["DBSIZE"]).await, us.query(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     Ok(())
 }
 
@@ -164,7 +164,7 @@ async fn a_standby_keeps_the_slots_that_a_snapshot_of_the_primary_predates() -> 
     eu.fail_over(0, ONE).await?;
     eu.line.cut(false);
     us.says("PrimaryLostData", "forceEpoch: 2").await?;
-    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    assert_eq!((eu.query(0, &["DBSIZE"]).await, us.query(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     Ok(())
 }
 
@@ -178,7 +178,7 @@ async fn a_standby_that_resharded_during_a_partition_keeps_what_the_primary_lost
     us.says("InSync", "").await?;
     eu.local.run("eu-1-0", &["SAVE"]).await?;
     eu.run(&["MSET", "a", "1", "b", "2"]).await;
-    until("the keys", async || us.ask(0, &["DBSIZE"]).await == Ok(2)).await;
+    until("the keys", async || us.query(0, &["DBSIZE"]).await == Ok(2)).await;
 
     // All slots of the primary's second shard migrate within the standby.
     eu.line.cut(true);
@@ -187,7 +187,7 @@ async fn a_standby_that_resharded_during_a_partition_keeps_what_the_primary_lost
     eu.fail_over(1, two).await?;
     eu.line.cut(false);
     us.says("PrimaryLostData", "forceEpoch: 2").await?;
-    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
+    assert_eq!((eu.query(0, &["DBSIZE"]).await, us.query(0, &["DBSIZE"]).await), (Ok(1), Ok(2)));
     Ok(())
 }
 
@@ -204,10 +204,10 @@ async fn a_former_primary_keeps_what_the_new_primary_lost_before_the_resync() ->
     lines.iter().for_each(|line| line.cut(true));
     us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
         .await?;
-    until("the promotion", async || us.ask::<()>(0, &["MSET", "a", "1", "b", "2"]).await.is_ok()).await;
+    until("the promotion", async || us.query::<()>(0, &["MSET", "a", "1", "b", "2"]).await.is_ok()).await;
     us.fail_over(1, two).await?;
     lines.iter().for_each(|line| line.cut(false));
     eu.says("PrimaryLostData", "").await?;
-    assert_eq!((eu.ask(0, &["DBSIZE"]).await, us.ask(0, &["DBSIZE"]).await), (Ok(2), Ok(1)));
+    assert_eq!((eu.query(0, &["DBSIZE"]).await, us.query(0, &["DBSIZE"]).await), (Ok(2), Ok(1)));
     Ok(())
 }

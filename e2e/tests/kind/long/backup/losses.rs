@@ -11,7 +11,7 @@ use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::json;
 
 use super::s3::S3;
-use super::{ask, delete_namespace};
+use super::{delete_namespace, query};
 use crate::long::chart::run;
 
 const LOSSES: usize = 3;
@@ -73,7 +73,7 @@ async fn the_same_manifests_bring_a_deleted_namespace_back_three_times() -> Resu
         assert_eq!(apply_manifests(&mut kind, &s3).await?, "RestoreFinished");
         let keys: Vec<&str> =
             kept.iter().chain(writes.iter().map(|(key, _)| key)).map(String::as_str).collect();
-        let values = ask(&kind, &format!("MGET {}", keys.join(" ")))?;
+        let values = query(&kind, &format!("MGET {}", keys.join(" ")))?;
         let present: BTreeSet<_> = values.split_whitespace().map(str::to_owned).collect();
         assert!(present.is_superset(&kept), "keys from before the previous loss are missing");
 

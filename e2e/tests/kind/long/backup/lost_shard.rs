@@ -11,7 +11,7 @@ use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::json;
 
 use super::s3::S3;
-use super::{ask, listed};
+use super::{listed, query};
 
 /// Waits until the archive has all writes so far. Returns a time that it covers, in Unix milliseconds.
 async fn archived(kind: &Kind) -> Result<u64> {
@@ -34,7 +34,7 @@ async fn a_shard_that_loses_all_its_volumes_comes_back_and_the_other_loses_no_wr
     kind.wait("Restorable", SETTLE_WITHIN, |view| view.holds("Restorable")).await?;
     // The tag `a` belongs to shard 1, and `b` to shard 0.
     let pairs: Vec<_> = (0..200).map(|number| format!("{{a}}{number} {number}")).collect();
-    ask(&kind, &format!("MSET {}", pairs.join(" ")))?;
+    query(&kind, &format!("MSET {}", pairs.join(" ")))?;
     let time = archived(&kind).await?;
 
     for claim in ["data-shop-1-0", "data-shop-1-1"] {
@@ -49,24 +49,24 @@ async fn a_shard_that_loses_all_its_volumes_comes_back_and_the_other_loses_no_wr
 
     // Shard 0 acknowledges writes that no recovery point contains, before and during the restore.
     let (mut command, mut writes) = (kind.restore_command().await?, 1);
-    assert_eq!(ask(&kind, "INCR {b}counter")?, "1");
+    assert_eq!(query(&kind, "INCR {b}counter")?, "1");
     let mut restore = command.args(["--shard", "1", "--yes"]).kill_on_drop(true).spawn()?;
     let began = std::time::Instant::now();
     while restore.try_wait()?.is_none() {
         assert!(began.elapsed() < SETTLE_WITHIN, "{}", kind.view().await?.summary());
         writes += 1;
-        assert_eq!(ask(&kind, "INCR {b}counter")?, writes.to_string());
+        assert_eq!(query(&kind, "INCR {b}counter")?, writes.to_string());
     }
     assert!(restore.wait().await?.success());
     scenario::settled(&kind, size).await?;
-    assert_eq!([ask(&kind, "DBSIZE")?, ask(&kind, "GET {a}7")?], ["201", "7"]);
-    assert_eq!(ask(&kind, "GET {b}counter")?, writes.to_string());
+    assert_eq!([query(&kind, "DBSIZE")?, query(&kind, "GET {a}7")?], ["201", "7"]);
+    assert_eq!(query(&kind, "GET {b}counter")?, writes.to_string());
 
     // Archiving resumes, and the time before the loss can still be restored.
-    assert_eq!(ask(&kind, "DEL {a}7")?, "1");
+    assert_eq!(query(&kind, "DEL {a}7")?, "1");
     archived(&kind).await?;
     let said = kind.restore_keys("{a}*", Some(time), false).await?;
     assert!(said.contains("1 restored, 199 skipped as existing"), "{said}");
-    assert_eq!(ask(&kind, "GET {a}7")?, "7");
+    assert_eq!(query(&kind, "GET {a}7")?, "7");
     Ok(())
 }

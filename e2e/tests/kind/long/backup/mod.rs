@@ -27,7 +27,7 @@ pub fn plugin(kind: &Kind, subcommand: &str, arguments: &[&str]) -> Result<Strin
     run(command.args([subcommand, "shop", "--namespace", kind.namespace()]).args(arguments))
 }
 
-pub fn ask(kind: &Kind, line: &str) -> Result<String> {
+pub fn query(kind: &Kind, line: &str) -> Result<String> {
     let words: Vec<_> = ["--"].into_iter().chain(line.split_whitespace()).collect();
     Ok(plugin(kind, "cli", &words)?.trim().to_owned())
 }
@@ -107,7 +107,7 @@ async fn backups_are_made_tried_and_deleted_and_bring_a_deleted_namespace_back_i
     scenario::settled(&kind, Size { shards: 2, nodes: 2 }).await?;
     reaches(&kind, "early", "Pending", "NoStore").await?;
     let pairs: Vec<_> = (0..KEYS).map(|number| format!("key:{number} {number}")).collect();
-    ask(&kind, &format!("MSET {}", pairs.join(" ")))?;
+    query(&kind, &format!("MSET {}", pairs.join(" ")))?;
 
     let before = pod_uids(&kind).await?;
     let each_minute = json!({"cron": "* * * * *"});
@@ -134,7 +134,7 @@ async fn backups_are_made_tried_and_deleted_and_bring_a_deleted_namespace_back_i
     assert!(objects.contains("shop") && !objects.contains("early"), "{objects}");
     assert_eq!(pod_uids(&kind).await?, before, "no node has restarted");
 
-    ask(&kind, "SET last write")?;
+    query(&kind, "SET last write")?;
     archived(&kind).await?;
     delete_namespace(kind).await?;
 
@@ -146,9 +146,9 @@ async fn backups_are_made_tried_and_deleted_and_bring_a_deleted_namespace_back_i
     kind.apply(&patient_manifest("shop", 3, 1, &rest)).await?;
     let view = kind.wait("Ready", SETTLE_WITHIN, |view| view.ready() && view.holds("Restored")).await?;
     println!("{}", view.condition("Restored").unwrap().message);
-    assert_eq!(ask(&kind, "DBSIZE")?, (KEYS + 1).to_string());
-    assert_eq!([ask(&kind, "GET last")?, ask(&kind, "GET key:7")?], ["write", "7"]);
-    assert_eq!(ask(&kind, "SET new 1")?, "OK");
+    assert_eq!(query(&kind, "DBSIZE")?, (KEYS + 1).to_string());
+    assert_eq!([query(&kind, "GET last")?, query(&kind, "GET key:7")?], ["write", "7"]);
+    assert_eq!(query(&kind, "SET new 1")?, "OK");
     eventually("kv-backup is removed", SETTLE_WITHIN, async || {
         Ok(kind
             .api::<Deployment>()

@@ -30,7 +30,7 @@ async fn longest_outage(kind: &Kind, pods: &[&str]) -> Result<Duration> {
     let (mut served, mut longest) = (Instant::now(), Duration::ZERO);
     while marked.is_none_or(|marked| marked.elapsed() < OBSERVED_FOR) {
         assert!(started.elapsed() < SETTLE_WITHIN, "the pods are still ready");
-        let is_served = kind.ask_master_service(&["SET", "probe", "1"]).await.is_ok();
+        let is_served = kind.query_master_service(&["SET", "probe", "1"]).await.is_ok();
         longest = longest.max(served.elapsed());
         served = if is_served { Instant::now() } else { served };
         let all = kind.pods().await?;
@@ -54,7 +54,7 @@ async fn the_master_service_works_while_kubelets_are_stopped() -> Result<()> {
     kind.apply(&patient_manifest("shop", 1, 2, &json!({}))).await?;
     let first = scenario::settled(&kind, SIZE).await?;
     eventually("the Service works", SETTLE_WITHIN, async || {
-        Ok(Ok(kind.ask_master_service(&["PING"]).await?))
+        Ok(Ok(kind.query_master_service(&["PING"]).await?))
     })
     .await?;
 

@@ -132,7 +132,7 @@ struct Client {
 }
 
 impl Client {
-    async fn ask<T: FromRedisValue>(&mut self, words: &[&str]) -> Result<T> {
+    async fn query<T: FromRedisValue>(&mut self, words: &[&str]) -> Result<T> {
         let mut address = self.start.clone();
         loop {
             let mut line = match self.lines.remove(&address) {
@@ -157,7 +157,7 @@ impl Client {
     async fn numbers(&mut self) -> Result<Vec<usize>> {
         let mut all = Vec::new();
         for list in 0..LISTS {
-            all.extend(self.ask::<Vec<usize>>(&["LRANGE", &format!("list:{list}"), "0", "-1"]).await?);
+            all.extend(self.query::<Vec<usize>>(&["LRANGE", &format!("list:{list}"), "0", "-1"]).await?);
         }
         all.sort_unstable();
         Ok(all)
@@ -169,7 +169,7 @@ async fn write(clients: &mut [Client; 2], count: &AtomicUsize, ends: &AtomicBool
     let mut acknowledged = Vec::new();
     for number in (0..).take_while(|_| !ends.load(Ordering::Relaxed)) {
         let (site, list) = (number % 2, format!("list:{}", number / 2 % LISTS));
-        if clients[site].ask::<()>(&["RPUSH", &list, &number.to_string()]).await.is_ok() {
+        if clients[site].query::<()>(&["RPUSH", &list, &number.to_string()]).await.is_ok() {
             acknowledged.push((number, site));
             count.fetch_add(1, Ordering::Relaxed);
         }
@@ -189,7 +189,7 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
     let mut clients = [sites[0].client().await?, sites[1].client().await?];
     // kube-proxy opens the port a moment after the first pod is ready.
     eventually("a write", SETTLE_WITHIN, async || {
-        Ok(Ok(sites[0].client().await?.ask::<()>(&["SET", "before", "1"]).await?))
+        Ok(Ok(sites[0].client().await?.query::<()>(&["SET", "before", "1"]).await?))
     })
     .await?;
 
@@ -208,7 +208,7 @@ async fn a_standby_follows_and_switches_over_and_back_without_a_lost_write() -> 
         assert!(refusal.to_string().contains(words), "{refusal}");
     }
     sites[1].is_in_sync("is the standby in site epoch 1;").await?;
-    assert_eq!(clients[1].ask::<u8>(&["GET", "before"]).await?, 1);
+    assert_eq!(clients[1].query::<u8>(&["GET", "before"]).await?, 1);
 
     let (count, ends) = (AtomicUsize::new(0), AtomicBool::new(false));
     let more_writes = async || {
@@ -303,7 +303,7 @@ async fn active_active_sites_both_take_writes_and_become_equal() -> Result<()> {
     for (site, name) in sites.iter().zip(SITES) {
         site.client().await?;
         eventually("a write", SETTLE_WITHIN, async || {
-            Ok(Ok(site.client().await?.ask::<()>(&["SADD", "before", name]).await?))
+            Ok(Ok(site.client().await?.query::<()>(&["SADD", "before", name]).await?))
         })
         .await?;
     }
@@ -317,15 +317,15 @@ async fn active_active_sites_both_take_writes_and_become_equal() -> Result<()> {
     }
 
     let mut clients = [sites[0].client().await?, sites[1].client().await?];
-    let refusal = clients[1].ask::<()>(&["RPUSH", "list:0", "0"]).await.unwrap_err();
+    let refusal = clients[1].query::<()>(&["RPUSH", "list:0", "0"]).await.unwrap_err();
     assert!(refusal.to_string().contains("the site 'eu'"), "{refusal}");
     for round in 0..ROUNDS {
         let (key, number) = (round % LISTS, round.to_string());
-        clients[0].ask::<()>(&["RPUSH", &format!("list:{key}"), &number]).await?;
+        clients[0].query::<()>(&["RPUSH", &format!("list:{key}"), &number]).await?;
         for (client, name) in clients.iter_mut().zip(SITES) {
-            client.ask::<()>(&["INCR", &format!("counter:{key}")]).await?;
-            client.ask::<()>(&["HSET", &format!("hash:{key}"), &format!("{name}:{round}"), "1"]).await?;
-            client.ask::<()>(&["SET", &format!("string:{key}"), &format!("{name}:{round}")]).await?;
+            client.query::<()>(&["INCR", &format!("counter:{key}")]).await?;
+            client.query::<()>(&["HSET", &format!("hash:{key}"), &format!("{name}:{round}"), "1"]).await?;
+            client.query::<()>(&["SET", &format!("string:{key}"), &format!("{name}:{round}")]).await?;
         }
     }
     eventually("equal data", SETTLE_WITHIN, async || {
@@ -333,12 +333,12 @@ async fn active_active_sites_both_take_writes_and_become_equal() -> Result<()> {
         for site in &sites {
             let (mut client, mut counts, mut own) = (site.client().await?, Vec::new(), Vec::<String>::new());
             for key in 0..LISTS {
-                counts.push(client.ask::<usize>(&["GET", &format!("counter:{key}")]).await?);
-                counts.push(client.ask(&["HLEN", &format!("hash:{key}")]).await?);
-                own.push(client.ask(&["GET", &format!("string:{key}")]).await?);
+                counts.push(client.query::<usize>(&["GET", &format!("counter:{key}")]).await?);
+                counts.push(client.query(&["HLEN", &format!("hash:{key}")]).await?);
+                own.push(client.query(&["GET", &format!("string:{key}")]).await?);
             }
             let (before, numbers) =
-                (client.ask::<usize>(&["SCARD", "before"]).await?, client.numbers().await?);
+                (client.query::<usize>(&["SCARD", "before"]).await?, client.numbers().await?);
             if before != 2
                 || counts != [2 * ROUNDS / LISTS; 2 * LISTS]
                 || !numbers.iter().copied().eq(0..ROUNDS)

@@ -8,7 +8,7 @@ use kv_core::heartbeat::Heartbeat;
 use kv_core::lease::Failover;
 use kv_core::quorum::Acknowledge;
 use kv_core::shard::ShardConfig;
-use kv_testkit::shard::{Shard, accept, config, streaming, tell_map};
+use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, eventually, until};
 use rustix::process::Signal;
@@ -143,7 +143,7 @@ fn a_master_that_was_replaced_ends_its_script_and_discards_the_writes() {
     until("it says why", || shard.master().log().contains("was stopped because this master was replaced"));
 
     accept(shard.master(), &second).unwrap();
-    tell_map(&shard.nodes.iter().collect::<Vec<_>>(), &second);
+    send_map(&shard.nodes.iter().collect::<Vec<_>>(), &second);
     until("it follows", || streaming(shard.master()) && shard.master().report().state == NodeState::Replica);
     let mut reader = Wire::connect(shard.master());
     assert_eq!(reader.run("READONLY"), "+OK");

@@ -14,7 +14,7 @@ async fn a_session_in_use_outlives_a_partition_and_a_flush_reaches_both_sites() 
     eu.run(&["EXPIRE", "session", "3600"]).await;
     eu.run(&["HSET", "session", "visits", "1"]).await;
     us.run(&["PEXPIRE", "session", "1"]).await;
-    until("the expiration", async || us.ask::<u8>(0, &["DBSIZE"]).await == Ok(0)).await;
+    until("the expiration", async || us.query::<u8>(0, &["DBSIZE"]).await == Ok(0)).await;
     mesh.heal();
     mesh.all_say(&["HLEN", "session"], 2).await;
     mesh.in_sync().await?;

@@ -31,7 +31,8 @@ async fn a_site_is_added_takes_over_as_the_primary_and_is_removed() -> Result<()
     mesh.sites[EU].run(&["RPUSH", "queue", "eu"]).await;
     mesh.all_say(&["LLEN", "queue"], 1).await;
     name_primary(&mut mesh, "ap").await?;
-    until("the primary", async || mesh.sites[AP].ask::<()>(0, &["RPUSH", "queue", "ap"]).await.is_ok()).await;
+    until("the primary", async || mesh.sites[AP].query::<()>(0, &["RPUSH", "queue", "ap"]).await.is_ok())
+        .await;
     mesh.all_say(&["LRANGE", "queue", "0", "-1"], ["eu", "ap"].map(str::to_owned)).await;
     name_primary(&mut mesh, "eu").await?;
 
@@ -43,7 +44,7 @@ async fn a_site_is_added_takes_over_as_the_primary_and_is_removed() -> Result<()
     for own in [EU, US] {
         let peers = mesh.peers(own, 2);
         mesh.sites[own].change(|spec| spec["sites"]["peers"] = json!(peers)).await?;
-        until("the primary", async || mesh.sites[EU].ask::<()>(0, &["LPOP", "queue"]).await.is_ok()).await;
+        until("the primary", async || mesh.sites[EU].query::<()>(0, &["LPOP", "queue"]).await.is_ok()).await;
     }
     load.write(&[EU, US], 200).await;
     load.check(&mesh).await;
@@ -85,17 +86,18 @@ async fn a_site_that_has_lost_its_data_gets_it_back() -> Result<()> {
     load.check(&mesh).await;
     mesh.sites[EU].run(&["FUNCTION", "LOAD", faults::LIBRARY]).await;
     // The key is in the first shard.
-    let has_library =
-        async |site: usize| mesh.sites[site].ask::<()>(0, &["FCALL", "count", "1", "{b}calls"]).await.is_ok();
+    let has_library = async |site: usize| {
+        mesh.sites[site].query::<()>(0, &["FCALL", "count", "1", "{b}calls"]).await.is_ok()
+    };
     until("the library", async || has_library(US).await).await;
-    let push = async |item: &str| mesh.sites[EU].ask::<()>(0, &["RPUSH", "{b}queue", item]).await;
+    let push = async |item: &str| mesh.sites[EU].query::<()>(0, &["RPUSH", "{b}queue", item]).await;
     push("old").await?;
     mesh.all_say(&["LLEN", "{b}queue"], 1).await;
 
     mesh.cut(|reader, _| reader == EU);
     mesh.sites[EU].local.kill("eu-0-0").await?;
     until("an empty primary", async || {
-        mesh.sites[EU].ask::<u8>(0, &["LLEN", "{b}queue"]).await.is_ok_and(|length| length == 0)
+        mesh.sites[EU].query::<u8>(0, &["LLEN", "{b}queue"]).await.is_ok_and(|length| length == 0)
     })
     .await;
     assert_eq!(push("early").await.unwrap_err().code(), Some("TRYAGAIN"));
@@ -162,7 +164,7 @@ async fn a_slot_that_cannot_be_merged_is_named_and_holds_up_no_other() -> Result
     us.says("NoRoomForData", "raise maxmemory").await?;
     eu.run(&["LPOP", "a", "3"]).await;
     mesh.all_say(&["LLEN", "a"], 1).await;
-    assert_eq!(us.ask::<u8>(0, &["LLEN", "b"]).await?, 3);
+    assert_eq!(us.query::<u8>(0, &["LLEN", "b"]).await?, 3);
     us.run(&["CONFIG", "SET", "maxmemory", "0"]).await;
     mesh.all_say(&["LLEN", "b"], 4).await;
     mesh.in_sync().await
@@ -172,7 +174,8 @@ async fn a_slot_that_cannot_be_merged_is_named_and_holds_up_no_other() -> Result
 async fn a_site_gets_from_a_second_what_a_third_has_evicted() -> Result<()> {
     let mesh = Mesh::of(&[ONE, ONE, ONE], &json!({"storage": null})).await?;
     let (us, ap) = (&mesh.sites[US], &mesh.sites[AP]);
-    let lacks = async |site: &Site| site.ask::<u8>(0, &["EXISTS", "key"]).await.is_ok_and(|count| count == 0);
+    let lacks =
+        async |site: &Site| site.query::<u8>(0, &["EXISTS", "key"]).await.is_ok_and(|count| count == 0);
     mesh.sites[EU].run(&["SET", "key", "value"]).await;
     mesh.all_say(&["EXISTS", "key"], 1).await;
     us.run(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", "1"]).await;
@@ -189,7 +192,7 @@ async fn a_site_gets_from_a_second_what_a_third_has_evicted() -> Result<()> {
     mesh.heal();
     mesh.in_sync().await?;
     until("the value", async || {
-        ap.ask::<String>(0, &["GET", "key"]).await.is_ok_and(|found| found == "value")
+        ap.query::<String>(0, &["GET", "key"]).await.is_ok_and(|found| found == "value")
     })
     .await;
     Ok(())

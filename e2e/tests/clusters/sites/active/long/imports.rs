@@ -48,13 +48,13 @@ async fn the_first_site_starts_from_a_source_and_deleted_keys_are_restored_at_al
     let source = json!({"host": "127.0.0.1", "port": old.processes().await?[0].port});
     let mut mesh = Mesh::without_sites();
     mesh.start_beside(&old, ONE, &json!({"source": source, "backup": store.spec(json!({}))})).await?;
-    until("the copy", async || mesh.sites[EU].ask::<u8>(0, &["DBSIZE"]).await == Ok(5)).await;
+    until("the copy", async || mesh.sites[EU].query::<u8>(0, &["DBSIZE"]).await == Ok(5)).await;
     mesh.sites[EU].change(|spec| _ = spec.as_object_mut().unwrap().remove("source")).await?;
     mesh.in_sync().await?;
     all_have_the_shop(&mesh).await;
 
     let time_ms = mesh.sites[EU].local.archived().await?;
-    until("a flush", async || mesh.sites[US].ask::<()>(0, &["FLUSHALL"]).await.is_ok()).await;
+    until("a flush", async || mesh.sites[US].query::<()>(0, &["FLUSHALL"]).await.is_ok()).await;
     mesh.all_say(&["DBSIZE"], 0).await;
     mesh.sites[EU].local.restore_keys("*", Some(time_ms), false).await?;
     all_have_the_shop(&mesh).await;
@@ -77,7 +77,7 @@ async fn a_restored_site_does_not_overwrite_the_data_of_another_site() -> Result
     mesh.heal();
     us.says("NotEmpty", "eu has keys").await?;
     eu.says("NotEmpty", "another site has data").await?;
-    assert_eq!(us.ask(0, &["GET", "name"]).await, Ok("newer".to_owned()));
+    assert_eq!(us.query(0, &["GET", "name"]).await, Ok("newer".to_owned()));
     us.run(&["DEL", "name"]).await;
     mesh.in_sync().await?;
     all_have_the_shop(&mesh).await;
@@ -101,6 +101,6 @@ async fn a_restore_whose_largest_key_cannot_be_replicated_is_refused_before_it_w
     site.run(&["DEL", "small"]).await;
     let refusal = site.local.restore_keys("*", Some(time_ms), false).await.unwrap_err().to_string();
     assert!(refusal.contains("replicating the largest key"), "{refusal}");
-    assert_eq!(site.ask(0, &["DBSIZE"]).await, Ok(0));
+    assert_eq!(site.query(0, &["DBSIZE"]).await, Ok(0));
     Ok(())
 }

@@ -20,7 +20,7 @@ async fn libraries_lose_no_session_and_serve_no_cleared_value_through_partitions
     for number in 0..2000 {
         eu.run(&["SET", &format!("filler:{number}"), &filler]).await;
     }
-    until("a flush", async || us.ask::<()>(1, &["FLUSHDB"]).await.is_ok()).await;
+    until("a flush", async || us.query::<()>(1, &["FLUSHDB"]).await.is_ok()).await;
     let mut running = Vec::new();
     for addresses in [[&eu.proxy, &us.proxy], [&us.proxy, &eu.proxy]] {
         running.extend(clients::start(&PROGRAMS, &addresses.map(String::as_str).join(","), "").await?);

@@ -21,7 +21,7 @@ async fn each_mistake_is_named_and_the_site_serves_on() -> Result<()> {
     let is_named = async |eu: &Site, reason: &str| {
         eu.says(reason, "").await?;
         eu.run(&["INCR", "writes"]).await;
-        assert_eq!(eu.ask(0, &["EXISTS", "foreign"]).await, Ok(0), "{reason}");
+        assert_eq!(eu.query(0, &["EXISTS", "foreign"]).await, Ok(0), "{reason}");
         Result::Ok(())
     };
     for (address, reason) in [(eu.line.address(), "PeerIsSelf"), (older_release().await?, "PeerTooOld")] {
@@ -43,7 +43,7 @@ async fn each_mistake_is_named_and_the_site_serves_on() -> Result<()> {
         is_named(eu, reason).await?;
         if reason != "SameName" {
             stranger.says(reason, "").await?;
-            assert_eq!(stranger.ask(0, &["EXISTS", "writes"]).await, Ok(0), "{reason}");
+            assert_eq!(stranger.query(0, &["EXISTS", "writes"]).await, Ok(0), "{reason}");
         }
     }
     eu.change(|spec| *spec = right.clone()).await?;

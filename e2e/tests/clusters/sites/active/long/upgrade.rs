@@ -49,7 +49,8 @@ impl Mesh {
         for (site, name) in self.sites.iter().zip(ALL_NAMES) {
             site.write(&format!("{name}{rounds}")).await?;
         }
-        until("a push", async || self.sites[EU].ask::<()>(0, &["RPUSH", "jobs", "job"]).await.is_ok()).await;
+        until("a push", async || self.sites[EU].query::<()>(0, &["RPUSH", "jobs", "job"]).await.is_ok())
+            .await;
         self.each_key_says("HLEN hash:#", 2 * rounds).await;
         self.each_key_says("GET counter:#", 2 * rounds).await;
         self.all_say(&["LLEN", "jobs"], rounds).await;
@@ -78,12 +79,12 @@ async fn sites_are_upgraded_one_at_a_time_and_then_apply_the_new_rules_to_their_
 
     mesh.upgrade(EU).await?;
     mesh.write_round(2).await?;
-    let refusal = mesh.sites[EU].ask::<()>(0, &["FLUSHDB"]).await.unwrap_err().to_string();
+    let refusal = mesh.sites[EU].query::<()>(0, &["FLUSHDB"]).await.unwrap_err().to_string();
     assert!(refusal.contains("have been upgraded"), "{refusal}");
 
     mesh.upgrade(US).await?;
     for site in &mesh.sites {
-        until("the new rules", async || site.ask::<()>(1, &["FLUSHDB"]).await.is_ok()).await;
+        until("the new rules", async || site.query::<()>(1, &["FLUSHDB"]).await.is_ok()).await;
     }
     mesh.write_round(3).await?;
 
@@ -95,7 +96,7 @@ async fn sites_are_upgraded_one_at_a_time_and_then_apply_the_new_rules_to_their_
         eu.for_each(&format!("PERSIST {key}")).await?;
         us.for_each(&format!("PEXPIRE {key} 1")).await?;
     }
-    until("the expirations", async || us.ask(0, &["DBSIZE"]).await == Ok(6 * KEYS + 1)).await;
+    until("the expirations", async || us.query(0, &["DBSIZE"]).await == Ok(6 * KEYS + 1)).await;
     mesh.heal();
     mesh.each_key_says("HLEN hash:#", 6).await;
     mesh.each_key_says("EXISTS eu1:#", 1).await;

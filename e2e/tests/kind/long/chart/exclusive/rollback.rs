@@ -116,7 +116,7 @@ async fn from_release_0_1_and_back_and_forth_no_write_and_no_field_is_lost() -> 
     kind.apply(&cluster).await?;
     scenario::settled(&kind, SIZE).await?;
     assert_eq!(spec(&kind).await?, whole);
-    assert!(kind.ask("shop-0-0", &["ACL", "DRYRUN", "app", "GET", "app:a"]).await?.contains("OK"));
+    assert!(kind.query("shop-0-0", &["ACL", "DRYRUN", "app", "GET", "app:a"]).await?.contains("OK"));
     assert!(kind.info("shop-0-0").await?.contains("# TLS"));
     nothing_is_lost(ledger).await
 }
@@ -163,7 +163,7 @@ async fn from_a_later_chart_and_back_and_forth_no_write_and_no_field_is_lost() -
     kind.kvclusters().patch("shop", &PatchParams::default(), &change).await?;
     assert!(stalled(&kind, "UnknownFields").await?.contains("spec.failover.later"));
     eventually("the known fields are applied", SETTLE_WITHIN, async || {
-        let timeout = kind.ask("shop-0-0", &["CONFIG", "GET", "timeout"]).await?;
+        let timeout = kind.query("shop-0-0", &["CONFIG", "GET", "timeout"]).await?;
         Ok(if timeout.contains("77") { Ok(()) } else { Err(timeout) })
     })
     .await?;

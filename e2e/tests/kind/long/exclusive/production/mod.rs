@@ -18,7 +18,7 @@ use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, from_value, json};
 
 use crate::long::backup::s3::S3;
-use crate::long::backup::{archived, ask};
+use crate::long::backup::{archived, query};
 
 const HEAL_WITHIN: Duration = Duration::from_secs(900);
 
@@ -189,10 +189,10 @@ impl Production {
         restore["cluster"] = json!("shop");
         restored.set(&json!({"restore": restore, "podTemplate": template})).await?;
         restored.settled(&["Restored"]).await?;
-        let keys = ask(&self.primary.kind, "DBSIZE")?;
+        let keys = query(&self.primary.kind, "DBSIZE")?;
         for site in [&self.standby, &restored] {
             eventually(&format!("{keys} keys in {}", site.kind.namespace()), SETTLE_WITHIN, async || {
-                let found = ask(&site.kind, "DBSIZE")?;
+                let found = query(&site.kind, "DBSIZE")?;
                 Ok(if found == keys { Ok(()) } else { Err(found) })
             })
             .await?;

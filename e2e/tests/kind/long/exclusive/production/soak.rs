@@ -137,7 +137,7 @@ async fn cycle(production: &mut Production, steps: impl Iterator<Item = Step>) -
     for shard in production.healthy().await?.status.shards {
         let (master, mut cursor) = (shard.master.unwrap(), "0".to_owned());
         loop {
-            cursor = production.primary.kind.ask(&master, &["EVAL", CLEAN_UP, "0", cursor.trim()]).await?;
+            cursor = production.primary.kind.query(&master, &["EVAL", CLEAN_UP, "0", cursor.trim()]).await?;
             if cursor.trim() == "0" {
                 break;
             }

@@ -67,6 +67,6 @@ async fn an_upgrade_a_rollback_and_another_upgrade_lose_no_write() -> Result<()>
     println!("{report}");
     assert!(report.verdict.clean(), "{report}");
     assert_eq!(kind.kvclusters().get("shop").await?.data["spec"], spec);
-    assert!(kind.ask("shop-0-0", &["ACL", "DRYRUN", "app", "GET", "app:a"]).await?.contains("OK"));
+    assert!(kind.query("shop-0-0", &["ACL", "DRYRUN", "app", "GET", "app:a"]).await?.contains("OK"));
     production.verify_copies().await
 }
