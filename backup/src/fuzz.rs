@@ -120,24 +120,33 @@ pub fn seeds() -> Vec<Vec<u8>> {
 mod tests {
     use super::*;
 
-    #[test]
-    fn seeds_restore_and_their_mutations_do_not_panic() {
-        let seeds = seeds();
-        seeds.iter().for_each(|seed| restore(seed[0], &seed[1..]).unwrap());
-        kv_testkit::check_seeds(check, &seeds, 100);
+    mod slow {
+        use super::*;
+
+        #[test]
+        fn seeds_restore_and_their_mutations_do_not_panic() {
+            let seeds = seeds();
+            seeds.iter().for_each(|seed| restore(seed[0], &seed[1..]).unwrap());
+            kv_testkit::check_seeds(check, &seeds, 100);
+        }
     }
 
-    /// The fuzzer's byte mutations rarely reach these fields, because the index has a length prefix.
-    #[test]
-    fn the_largest_number_in_any_field_of_an_index_does_not_panic() {
-        for flags in [6, 5 | POINT_IN_TIME, 4 | POINT_IN_TIME] {
-            let seed = seeds().into_iter().find(|seed| seed[0] == flags).unwrap();
-            let (length, rest) = seed[1..].split_first_chunk().unwrap();
-            let (index, chunks) = rest.split_at(usize::from_le_bytes(*length));
-            for at in (1..index.len()).filter(|at| index[at - 1] == b':' && index[*at].is_ascii_digit()) {
-                let digits = index[at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
-                let index = [&index[..at], u64::MAX.to_string().as_bytes(), &index[at + digits..]].concat();
-                check(&[&[flags][..], &index.len().to_le_bytes(), &index, chunks].concat());
+    mod long {
+        use super::*;
+
+        /// The fuzzer's byte mutations rarely reach these fields, because the index has a length prefix.
+        #[test]
+        fn the_largest_number_in_any_field_of_an_index_does_not_panic() {
+            for flags in [6, 5 | POINT_IN_TIME, 4 | POINT_IN_TIME] {
+                let seed = seeds().into_iter().find(|seed| seed[0] == flags).unwrap();
+                let (length, rest) = seed[1..].split_first_chunk().unwrap();
+                let (index, chunks) = rest.split_at(usize::from_le_bytes(*length));
+                for at in (1..index.len()).filter(|at| index[at - 1] == b':' && index[*at].is_ascii_digit()) {
+                    let digits = index[at..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+                    let index =
+                        [&index[..at], u64::MAX.to_string().as_bytes(), &index[at + digits..]].concat();
+                    check(&[&[flags][..], &index.len().to_le_bytes(), &index, chunks].concat());
+                }
             }
         }
     }

@@ -211,57 +211,6 @@ fn named_times(refusal: &str) -> Vec<u64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn random_damage_never_gives_wrong_data_and_never_blocks_intact_data() {
-    let generated = Generated::new(24, 8).await;
-    let objects = generated.archive.store.list_all("shop/one", None).await.unwrap();
-    let mut refusals = 0;
-    for seed in 0..200 {
-        let mut random = fastrand::Rng::with_seed(seed);
-        let count = random.usize(1..=3);
-        let lost: BTreeSet<_> =
-            random.choose_multiple(objects.iter().map(|one| one.name.clone()), count).into_iter().collect();
-        let originals: Vec<_> = lost
-            .iter()
-            .map(|name| generated.path(name))
-            .map(|path| (fs::read(&path).unwrap(), path))
-            .collect();
-        for (bytes, path) in &originals {
-            let (at, mut changed) = (random.usize(..bytes.len()), bytes.clone());
-            changed[at] ^= 0x80;
-            match random.u8(..3) {
-                0 => fs::remove_file(path).unwrap(),
-                1 => fs::write(path, &bytes[..at]).unwrap(),
-                _ => fs::write(path, changed).unwrap(),
-            }
-        }
-        let (wanted, target) = match random.u64(..generated.last() + 8) {
-            number if number < generated.last() => {
-                (number, Target::Time(time_of(number) + random.u64(..1000)))
-            }
-            // Nothing shows that deleted segments at the end of the log ever existed.
-            _ => (generated.archive.last_segment().await.unwrap().unwrap(), Target::Latest),
-        };
-        let context = format!("seed {seed}: {target:?} without {lost:?}");
-        match generated.restore(&target).await {
-            Ok(segment) => assert_eq!(segment, wanted, "{context}"),
-            Err(error) => {
-                refusals += 1;
-                assert!(!generated.is_intact(wanted, &lost), "{context}: {error}");
-                let nearest = (0..wanted).rev().find(|segment| generated.is_intact(*segment, &lost));
-                let named = named_times(&error.to_string());
-                assert!(nearest.is_none() || !named.is_empty(), "{context}: {error}");
-                for time_ms in named {
-                    let restored = generated.restore(&Target::Time(time_ms)).await;
-                    assert_eq!(restored.map(time_of).ok(), Some(time_ms), "{context}: {error}");
-                }
-            }
-        }
-        originals.iter().for_each(|(bytes, path)| fs::write(path, bytes).unwrap());
-    }
-    assert!((20..150).contains(&refusals), "{refusals} of 200 restores were refused");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn the_listed_window_leaves_out_what_is_missing_or_modified() {
     let generated = Generated::new(24, 8).await;
     let listed = async || {
@@ -320,12 +269,73 @@ async fn compacted_log_is_restored_from_either_copy(segments: u64) -> usize {
     objects.len()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_pack_and_its_segments_replace_each_other() {
-    assert_eq!(compacted_log_is_restored_from_either_copy(1020).await, 1 + 20);
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_pack_and_its_segments_replace_each_other() {
+        assert_eq!(compacted_log_is_restored_from_either_copy(1020).await, 1 + 20);
+    }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_day_of_log_takes_a_few_hundred_requests_at_scale() {
-    assert_eq!(compacted_log_is_restored_from_either_copy(86_400).await, 86 + 400);
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn random_damage_never_gives_wrong_data_and_never_blocks_intact_data() {
+        let generated = Generated::new(24, 8).await;
+        let objects = generated.archive.store.list_all("shop/one", None).await.unwrap();
+        let mut refusals = 0;
+        for seed in 0..200 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let count = random.usize(1..=3);
+            let lost: BTreeSet<_> = random
+                .choose_multiple(objects.iter().map(|one| one.name.clone()), count)
+                .into_iter()
+                .collect();
+            let originals: Vec<_> = lost
+                .iter()
+                .map(|name| generated.path(name))
+                .map(|path| (fs::read(&path).unwrap(), path))
+                .collect();
+            for (bytes, path) in &originals {
+                let (at, mut changed) = (random.usize(..bytes.len()), bytes.clone());
+                changed[at] ^= 0x80;
+                match random.u8(..3) {
+                    0 => fs::remove_file(path).unwrap(),
+                    1 => fs::write(path, &bytes[..at]).unwrap(),
+                    _ => fs::write(path, changed).unwrap(),
+                }
+            }
+            let (wanted, target) = match random.u64(..generated.last() + 8) {
+                number if number < generated.last() => {
+                    (number, Target::Time(time_of(number) + random.u64(..1000)))
+                }
+                // Nothing shows that deleted segments at the end of the log ever existed.
+                _ => (generated.archive.last_segment().await.unwrap().unwrap(), Target::Latest),
+            };
+            let context = format!("seed {seed}: {target:?} without {lost:?}");
+            match generated.restore(&target).await {
+                Ok(segment) => assert_eq!(segment, wanted, "{context}"),
+                Err(error) => {
+                    refusals += 1;
+                    assert!(!generated.is_intact(wanted, &lost), "{context}: {error}");
+                    let nearest = (0..wanted).rev().find(|segment| generated.is_intact(*segment, &lost));
+                    let named = named_times(&error.to_string());
+                    assert!(nearest.is_none() || !named.is_empty(), "{context}: {error}");
+                    for time_ms in named {
+                        let restored = generated.restore(&Target::Time(time_ms)).await;
+                        assert_eq!(restored.map(time_of).ok(), Some(time_ms), "{context}: {error}");
+                    }
+                }
+            }
+            originals.iter().for_each(|(bytes, path)| fs::write(path, bytes).unwrap());
+        }
+        assert!((20..150).contains(&refusals), "{refusals} of 200 restores were refused");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_day_of_log_takes_a_few_hundred_requests_at_scale() {
+        assert_eq!(compacted_log_is_restored_from_either_copy(86_400).await, 86 + 400);
+    }
 }

@@ -209,27 +209,6 @@ fn a_command_whose_temporary_memory_cannot_fit_fails_with_the_memory_that_it_nee
 }
 
 #[test]
-fn collections_larger_than_the_memory_limit_are_restored() {
-    for (snapshot_at, dialect) in [(2500, Dialect::Redis), (4999, Dialect::Valkey)] {
-        let mut master = Master::new();
-        master.run(0, &format!("HSETEX hash PXAT {LATER} FIELDS 1 expiring 1"));
-        master.run(0, "SETRANGE string 5000000 x");
-        for n in 0..5000 {
-            master.run(0, &format!("HSET hash {n} {n:0800}"));
-            master.run(0, &format!("RPUSH list {n:0800}"));
-            master.run(1, &format!("XADD stream {n}-1 field {n:0800}"));
-            master.run(1, &format!("SADD set {n:0200}"));
-            master.run(1, &format!("ZADD zset {n} {n:0100}"));
-            master.run(2, &format!("APPEND text{} {n:0100}", n % 500));
-            if n == snapshot_at {
-                master.save();
-            }
-        }
-        master.restore(dialect).unwrap();
-    }
-}
-
-#[test]
 fn the_size_of_an_undecoded_collection_is_close_to_its_memory_usage() {
     let ratios = ["RPUSH k", "SADD k", "ZADD k 1", "HSET k", "XADD k * f"].map(|command| {
         let (mut master, value) = (Master::new(), if command == "HSET k" { " value" } else { "" });
@@ -307,4 +286,29 @@ fn restore_active_active_site(flush_at: Option<u32>) {
         }
     }
     master.restore(Dialect::Redis).unwrap();
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn collections_larger_than_the_memory_limit_are_restored() {
+        for (snapshot_at, dialect) in [(2500, Dialect::Redis), (4999, Dialect::Valkey)] {
+            let mut master = Master::new();
+            master.run(0, &format!("HSETEX hash PXAT {LATER} FIELDS 1 expiring 1"));
+            master.run(0, "SETRANGE string 5000000 x");
+            for n in 0..5000 {
+                master.run(0, &format!("HSET hash {n} {n:0800}"));
+                master.run(0, &format!("RPUSH list {n:0800}"));
+                master.run(1, &format!("XADD stream {n}-1 field {n:0800}"));
+                master.run(1, &format!("SADD set {n:0200}"));
+                master.run(1, &format!("ZADD zset {n} {n:0100}"));
+                master.run(2, &format!("APPEND text{} {n:0100}", n % 500));
+                if n == snapshot_at {
+                    master.save();
+                }
+            }
+            master.restore(dialect).unwrap();
+        }
+    }
 }

@@ -586,26 +586,31 @@ mod tests {
     }
 
     #[test]
-    fn a_save_is_not_harmed_by_one_that_was_given_up_just_before() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("dump.rdb");
-        let mut keyspace = filled();
-        for _ in 0..20 {
-            save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS)
-                .unwrap()
-                .cancel(&mut keyspace);
-            let mut save = save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
-            wait(&mut save, &mut keyspace).unwrap();
-        }
-        assert_eq!(read_back(&path), 5000);
-    }
-
-    #[test]
     fn a_refusing_disk_is_an_error_with_the_name_of_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("missing").join("dump.rdb");
         let error = save_blocking(&filled(), &path, &AuxFields::default(), OPTIONS).unwrap_err().to_string();
         assert!(error.contains("dump.rdb"), "{error}");
         assert!(save_in_background(&mut filled(), &path, &AuxFields::default(), OPTIONS).is_err());
+    }
+
+    mod long {
+        use super::*;
+
+        #[test]
+        fn a_save_is_not_harmed_by_one_that_was_given_up_just_before() {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("dump.rdb");
+            let mut keyspace = filled();
+            for _ in 0..20 {
+                save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS)
+                    .unwrap()
+                    .cancel(&mut keyspace);
+                let mut save =
+                    save_in_background(&mut keyspace, &path, &AuxFields::default(), OPTIONS).unwrap();
+                wait(&mut save, &mut keyspace).unwrap();
+            }
+            assert_eq!(read_back(&path), 5000);
+        }
     }
 }

@@ -93,37 +93,6 @@ fn no_script_gets_the_random_numbers_of_another() {
 }
 
 #[test]
-fn a_script_that_never_ends_is_stopped_unless_it_wrote() {
-    let stuck = eval("while true do end").unwrap_err();
-    assert!(stuck.contains("ran for too long"), "{stuck}");
-    let stuck = eval("while true do pcall(function() while true do end end) end").unwrap_err();
-    assert!(stuck.contains("ran for too long"), "{stuck}");
-    let again = "while true do coroutine.resume(coroutine.create(function() while true do end end)) end";
-    let stuck = eval(again).unwrap_err();
-    assert!(stuck.contains("ran for too long"), "{stuck}");
-    let stuck = eval("coroutine.wrap(function() while true do end end)()").unwrap_err();
-    assert!(stuck.contains("ran for too long"), "{stuck}");
-    let writes: &mut Call<'_> = &mut |_, _| Ok(Called { reply: b"+OK\r\n".to_vec(), wrote: true });
-    let slow = "redis.call('set') local n = 0 for i = 1, 3e7 do n = n + 1 end return n";
-    assert_eq!(eval_with(slow, writes).unwrap(), ":30000000\r\n");
-}
-
-#[test]
-fn memory_is_bounded() {
-    let mut scripts = Scripts::new().unwrap();
-    let greedy = scripts
-        .load(b"local t = {} while true do t[#t + 1] = string.rep('x', 1e6) .. #t end", false)
-        .unwrap();
-    let modest = scripts.load(b"return #string.rep('x', 1e7)", false).unwrap();
-    let run = |digest| scripts.run(digest, (&[], &[]), FREE, &mut |_, _| Err(CommandError::Syntax));
-    for _ in 0..2 {
-        let error = run(&greedy).unwrap_err().to_string();
-        assert!(error.contains("not enough memory"), "{error}");
-        assert_eq!(run(&modest).unwrap(), b":10000000\r\n");
-    }
-}
-
-#[test]
 fn a_reply_that_holds_itself_many_times_over_ends() {
     let reply = eval("local t = {1} for i = 1, 90 do t = {t, t} end return t").unwrap();
     assert!(reply.len() < 1 << 20 && reply.ends_with("-ERR reached lua stack limit\r\n"));
@@ -194,6 +163,45 @@ fn no_bytes_make_a_library_panic() {
         for args in [[&format[..], &bytes[..]], [&bytes[..], &format[..]]] {
             let reply = scripts.run(&digest, (&[], &args), FREE, &mut |_, _| Err(CommandError::Syntax));
             assert_eq!(reply.unwrap(), b":1\r\n", "{args:?}");
+        }
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn a_script_that_never_ends_is_stopped_unless_it_wrote() {
+        let stuck = eval("while true do end").unwrap_err();
+        assert!(stuck.contains("ran for too long"), "{stuck}");
+        let stuck = eval("while true do pcall(function() while true do end end) end").unwrap_err();
+        assert!(stuck.contains("ran for too long"), "{stuck}");
+        let again = "while true do coroutine.resume(coroutine.create(function() while true do end end)) end";
+        let stuck = eval(again).unwrap_err();
+        assert!(stuck.contains("ran for too long"), "{stuck}");
+        let stuck = eval("coroutine.wrap(function() while true do end end)()").unwrap_err();
+        assert!(stuck.contains("ran for too long"), "{stuck}");
+        let writes: &mut Call<'_> = &mut |_, _| Ok(Called { reply: b"+OK\r\n".to_vec(), wrote: true });
+        let slow = "redis.call('set') local n = 0 for i = 1, 3e7 do n = n + 1 end return n";
+        assert_eq!(eval_with(slow, writes).unwrap(), ":30000000\r\n");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn memory_is_bounded() {
+        let mut scripts = Scripts::new().unwrap();
+        let greedy = scripts
+            .load(b"local t = {} while true do t[#t + 1] = string.rep('x', 1e6) .. #t end", false)
+            .unwrap();
+        let modest = scripts.load(b"return #string.rep('x', 1e7)", false).unwrap();
+        let run = |digest| scripts.run(digest, (&[], &[]), FREE, &mut |_, _| Err(CommandError::Syntax));
+        for _ in 0..2 {
+            let error = run(&greedy).unwrap_err().to_string();
+            assert!(error.contains("not enough memory"), "{error}");
+            assert_eq!(run(&modest).unwrap(), b":10000000\r\n");
         }
     }
 }

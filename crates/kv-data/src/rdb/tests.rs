@@ -314,19 +314,6 @@ fn a_flipped_bit_is_an_error_or_changes_no_data() {
     }
 }
 
-#[test]
-fn without_a_checksum_flipped_bits_do_not_panic() {
-    let end = BY_REDIS.len() - 8;
-    for at in 9..end {
-        for bit in 0..8 {
-            let mut bytes = BY_REDIS.to_vec();
-            bytes[at] ^= 1 << bit;
-            bytes[end..].fill(0);
-            let _ = items(&bytes);
-        }
-    }
-}
-
 /// Builds a version 9 file with no checksum and a single value under the key `k`.
 fn one(kind: u8, value: &[u8]) -> Vec<u8> {
     let mut bytes = b"REDIS0009".to_vec();
@@ -544,5 +531,22 @@ fn errors_name_hash_templates_and_a_remedy() {
             error.contains("Redis 8.10 hash template") && error.contains("recreate with HSET"),
             "{error}"
         );
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn without_a_checksum_flipped_bits_do_not_panic() {
+        let end = BY_REDIS.len() - 8;
+        for at in 9..end {
+            for bit in 0..8 {
+                let mut bytes = BY_REDIS.to_vec();
+                bytes[at] ^= 1 << bit;
+                bytes[end..].fill(0);
+                let _ = items(&bytes);
+            }
+        }
     }
 }

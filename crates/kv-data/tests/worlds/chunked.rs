@@ -497,24 +497,28 @@ impl World {
     }
 }
 
-#[test]
-fn chunked_merges_converge_despite_writes_and_faults() {
-    // These worlds are much slower than those of the other simulations, which read the same variable.
-    let count = number("SEEDS").map_or(0, |seeds| seeds / 10).max(300);
-    let from = number("FROM").unwrap_or(0);
-    let (mut tally, mut failed) = (BTreeMap::new(), Vec::new());
-    for seed in number("WORLD").map_or(from..from + count, |seed| seed..seed + 1) {
-        let mut world = World::new(seed);
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            (0..world.random.usize(30..400)).for_each(|_| world.step());
-            world.heal();
-            world.check();
-            world.check_cached_strings();
-        }));
-        failed.extend(outcome.is_err().then_some(seed));
-        world.tally.into_iter().for_each(|(event, count)| *tally.entry(event).or_insert(0) += count);
+mod slow {
+    use super::*;
+
+    #[test]
+    fn chunked_merges_converge_despite_writes_and_faults() {
+        // These worlds are much slower than those of the other simulations, which read the same variable.
+        let count = number("SEEDS").map_or(0, |seeds| seeds / 10).max(300);
+        let from = number("FROM").unwrap_or(0);
+        let (mut tally, mut failed) = (BTreeMap::new(), Vec::new());
+        for seed in number("WORLD").map_or(from..from + count, |seed| seed..seed + 1) {
+            let mut world = World::new(seed);
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+                (0..world.random.usize(30..400)).for_each(|_| world.step());
+                world.heal();
+                world.check();
+                world.check_cached_strings();
+            }));
+            failed.extend(outcome.is_err().then_some(seed));
+            world.tally.into_iter().for_each(|(event, count)| *tally.entry(event).or_insert(0) += count);
+        }
+        assert!(failed.is_empty(), "replay with WORLD=N, N one of {failed:?}");
+        println!("{tally:?}");
+        assert!(number("WORLD").is_some() || tally.len() == 7, "some situations never occurred");
     }
-    assert!(failed.is_empty(), "replay with WORLD=N, N one of {failed:?}");
-    println!("{tally:?}");
-    assert!(number("WORLD").is_some() || tally.len() == 7, "some situations never occurred");
 }

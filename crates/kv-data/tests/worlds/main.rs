@@ -187,7 +187,11 @@ impl Master for Node {
     }
 }
 
-#[test]
-fn every_world_converges() {
-    sites::run_worlds::<Node>(1000, "-p kv-data --test worlds");
+mod slow {
+    use super::*;
+
+    #[test]
+    fn every_world_converges() {
+        sites::run_worlds::<Node>(1000, "-p kv-data --test worlds");
+    }
 }

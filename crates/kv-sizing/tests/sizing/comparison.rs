@@ -87,22 +87,26 @@ fn compare(curve: Curve, varies: Varies) -> [Outcome; 2] {
     totals
 }
 
-#[test]
-fn the_autoscaler_is_over_capacity_less_than_the_hpa_with_no_more_memory() {
-    let mut failures = Vec::new();
-    for (name, curve) in CURVES {
-        let mut minutes = [0.0; 2];
-        for varies in [Varies::Data, Varies::Requests, Varies::Both] {
-            let [ours, hpa] = compare(curve, varies);
-            println!("{name}, {varies:?}: {ours:.1?}, HPA: {hpa:.1?}");
-            minutes = [minutes[0] + ours.minutes_over, minutes[1] + hpa.minutes_over];
-            if ours.memory_hours > 1.1 * hpa.memory_hours || ours.reversals > 0 {
-                failures.push(format!("{name}, {varies:?}"));
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_autoscaler_is_over_capacity_less_than_the_hpa_with_no_more_memory() {
+        let mut failures = Vec::new();
+        for (name, curve) in CURVES {
+            let mut minutes = [0.0; 2];
+            for varies in [Varies::Data, Varies::Requests, Varies::Both] {
+                let [ours, hpa] = compare(curve, varies);
+                println!("{name}, {varies:?}: {ours:.1?}, HPA: {hpa:.1?}");
+                minutes = [minutes[0] + ours.minutes_over, minutes[1] + hpa.minutes_over];
+                if ours.memory_hours > 1.1 * hpa.memory_hours || ours.reversals > 0 {
+                    failures.push(format!("{name}, {varies:?}"));
+                }
+            }
+            if minutes[0] > minutes[1] / 2.0 {
+                failures.push(format!("{name}: {minutes:.1?} minutes over capacity"));
             }
         }
-        if minutes[0] > minutes[1] / 2.0 {
-            failures.push(format!("{name}: {minutes:.1?} minutes over capacity"));
-        }
+        assert_eq!(failures, [""; 0]);
     }
-    assert_eq!(failures, [""; 0]);
 }

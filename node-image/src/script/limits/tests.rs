@@ -40,39 +40,47 @@ fn whatever_takes_too_long_is_stopped() {
 }
 
 #[test]
-fn libraries_take_no_more_memory_than_scripts() {
-    let many = "local s, t = string.rep('x', 2^20), {} for i = 1, 1000 do t[i] = s end ";
-    for (call, why) in [
-        ("return #cmsgpack.pack(t)", "not enough memory"),
-        ("return #struct.pack(string.rep('s', 1000), unpack(t))", "not enough memory"),
-        ("for i = 1001, 2000 do t[i] = s end return redis.call('echo', unpack(t))", "exceeds 1 GB"),
-        ("return t", "exceeds 268435456 bytes"),
-        ("return {cmsgpack.unpack(string.rep('\\192', 1e5))}", "too many results"),
-        ("return {struct.unpack(string.rep('b', 1e5), string.rep('b', 1e5))}", "too many results"),
-    ] {
-        let error = eval(&format!("{many}{call}"), Duration::from_secs(60), usize::MAX).unwrap_err();
-        assert!(error.contains(why), "{call}: {error}");
-    }
-}
-
-#[test]
 fn a_reply_is_cut_off_where_its_client_is_closed() {
     let script = "local s, t = string.rep('x', 2^20), {} for i = 1, 100 do t[i] = s end return t";
     let reply = eval(script, Duration::from_secs(60), 1 << 21).unwrap();
     assert!(reply.len() < 1 << 23, "{} bytes", reply.len());
 }
 
-#[test]
-fn strings_that_resemble_each_other_take_no_longer_than_others() {
-    let takes = |text: &str| {
-        let script = format!("local t, x = {{}}, string.rep('x', 3000) for i = 1, 5000 do t[i] = {text} end");
-        let run = || {
-            let began = Instant::now();
-            eval(&script, Duration::from_secs(60), usize::MAX).unwrap();
-            began.elapsed()
+mod slow {
+    use super::*;
+
+    #[test]
+    fn libraries_take_no_more_memory_than_scripts() {
+        let many = "local s, t = string.rep('x', 2^20), {} for i = 1, 1000 do t[i] = s end ";
+        for (call, why) in [
+            ("return #cmsgpack.pack(t)", "not enough memory"),
+            ("return #struct.pack(string.rep('s', 1000), unpack(t))", "not enough memory"),
+            ("for i = 1001, 2000 do t[i] = s end return redis.call('echo', unpack(t))", "exceeds 1 GB"),
+            ("return t", "exceeds 268435456 bytes"),
+            ("return {cmsgpack.unpack(string.rep('\\192', 1e5))}", "too many results"),
+            ("return {struct.unpack(string.rep('b', 1e5), string.rep('b', 1e5))}", "too many results"),
+        ] {
+            let error = eval(&format!("{many}{call}"), Duration::from_secs(60), usize::MAX).unwrap_err();
+            assert!(error.contains(why), "{call}: {error}");
+        }
+    }
+
+    #[test]
+    fn strings_that_resemble_each_other_take_no_longer_than_others() {
+        let takes = |text: &str| {
+            let script =
+                format!("local t, x = {{}}, string.rep('x', 3000) for i = 1, 5000 do t[i] = {text} end");
+            let run = || {
+                let began = Instant::now();
+                eval(&script, Duration::from_secs(60), usize::MAX).unwrap();
+                began.elapsed()
+            };
+            (0..3).map(|_| run()).min().unwrap()
         };
-        (0..3).map(|_| run()).min().unwrap()
-    };
-    let (alike, others) = (takes("x .. i .. x"), takes("string.rep(i .. ' ', 1200)"));
-    assert!(alike < others * 20, "{alike:?} for strings that differ in the middle, {others:?} for others");
+        let (alike, others) = (takes("x .. i .. x"), takes("string.rep(i .. ' ', 1200)"));
+        assert!(
+            alike < others * 20,
+            "{alike:?} for strings that differ in the middle, {others:?} for others"
+        );
+    }
 }
