@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::CommandFactory;
 use clap_complete::Shell;
-use kv_operator::cli::{Cli, kubectl::Kubectl};
+use kv_cli::{Cli, kubectl::Kubectl};
 
 fn main() -> io::Result<()> {
     kv_core::commit::set(option_env!("KV_COMMIT"));

@@ -4,12 +4,12 @@ use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, Parser};
-use kv_operator::cli::{self, Cli};
+use kv_cli::Cli;
 
 #[tokio::main]
 async fn main() -> ExitCode {
     kv_core::commit::set(option_env!("KV_COMMIT"));
-    cli::run(Cli::try_parse().unwrap_or_else(|error| suggest_local(error).exit())).await
+    kv_cli::run(Cli::try_parse().unwrap_or_else(|error| suggest_local(error).exit())).await
 }
 
 /// Suggests `local up` for `up`, and likewise for the other subcommands of `local`.

@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::Parser;
-use kv_operator::cli::{Failure, kubectl, outcome};
+use kv_cli::{Failure, kubectl, outcome};
 
 /// The usual size of the main thread's stack on Unix. Windows provides only 1 MiB.
 const STACK_SIZE: usize = 8 << 20;

@@ -3,20 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kv_api::IssuerRef;
+use kv_api::annotations::Annotations;
+use kv_api::compat::convert::same_json;
 use kv_archive::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Problem, Template, Vote, Workload};
 use kv_core::source::Source;
+use kv_engine::certificates::Order;
+use kv_engine::provider::tenure::Tenure;
+use kv_engine::provider::{
+    AnnotationStore, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl, Login,
+    MemoryLimits, SecretStore, SecretValues, SightedBackup, TlsProvider, VoteStore, Workloads,
+};
 
 use super::provider::Provider;
-use crate::api::IssuerRef;
-use crate::compat::convert::same_json;
-use crate::provider::tenure::Tenure;
-use crate::provider::{
-    AnnotationStore, Annotations, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl,
-    Login, MemoryLimits, SecretStore, SecretValues, SightedBackup, TlsProvider, VoteStore, Workloads,
-};
-use crate::tls::Order;
 
 pub(super) struct Adapter<P>(pub Arc<P>);
 

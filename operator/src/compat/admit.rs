@@ -1,12 +1,9 @@
 //! Functions of `provider::local::admit` that are kept for backward compatibility.
 
+use kv_api::compat::resource::KvCluster;
 use kv_core::spec::ClusterSpec;
-
-use crate::compat::resource::KvCluster;
-use crate::provider::local::admit::{
-    AdmitError, admit_manifest, load_cluster, parse_manifest, restore_manifest,
-};
-use crate::provider::local::layout::Layout;
+use kv_local::admit::{AdmitError, admit_manifest, load_cluster, parse_manifest, restore_manifest};
+use kv_local::layout::Layout;
 
 /// Stores a KvCluster and any Secrets in the same manifest. Like an API server, it adds a UID, a creation
 /// timestamp, and a generation that increases with each spec change.
@@ -41,9 +38,7 @@ pub fn restore(layout: &Layout, cluster: &KvCluster) -> Result<bool, AdmitError>
     restore_manifest(layout, &cluster.clone().into())
 }
 
-fn released(
-    (cluster, spec): (crate::api::KvCluster, kv_core::spec::PlannerSpec),
-) -> (KvCluster, ClusterSpec) {
-    let spec = super::entries::released_spec(&cluster, spec);
+fn released((cluster, spec): (kv_api::KvCluster, kv_core::spec::PlannerSpec)) -> (KvCluster, ClusterSpec) {
+    let spec = kv_api::compat::entries::released_spec(&cluster, spec);
     (cluster.into(), spec)
 }

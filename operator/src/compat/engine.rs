@@ -3,19 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use kv_api::annotations::force::Force;
+use kv_api::compat::convert::boxed;
+use kv_api::compat::entries;
+use kv_api::{Access, InvalidField, KvClusterStatus};
 use kv_core::plan::Problem;
 use kv_core::spec::{ClusterSpec, PlannerSpec};
+use kv_engine::{ClusterEngine, DesiredState, Identity};
 use tokio::sync::{Notify, watch};
 
 use super::adapter::Adapter;
-use super::convert::boxed;
-use super::entries;
-use crate::api::{Access, InvalidField, KvClusterStatus};
+use crate::compat::provider::Provider;
 use crate::compat::status::{Publisher, PublisherSink};
 use crate::compat::tls::WantedTls;
-use crate::engine::{ClusterEngine, DesiredState, Identity};
-use crate::force::Force;
-use crate::provider::Provider;
 
 /// The cluster's current desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,8 +5,8 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use crate::compat::resource::KvCluster;
-use crate::gameday::{Blind, ClusterAccess, GameDayError, Options, Outcome, Stream, inject_faults};
+use kv_api::compat::resource::KvCluster;
+use kv_cli::gameday::{Blind, ClusterAccess, GameDayError, Options, Outcome, Stream, inject_faults};
 
 /// The cluster against which a game day runs.
 pub trait Ground: Send + Sync + 'static {
@@ -23,7 +23,7 @@ pub trait Ground: Send + Sync + 'static {
 struct Adapter<G>(Arc<G>);
 
 impl<G: Ground> ClusterAccess for Adapter<G> {
-    async fn cluster(&self) -> Result<crate::api::KvCluster, Blind> {
+    async fn cluster(&self) -> Result<kv_api::KvCluster, Blind> {
         self.0.cluster().await.map(Into::into)
     }
 

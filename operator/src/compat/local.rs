@@ -1,8 +1,9 @@
 //! Functions of `provider::local` that are kept for backward compatibility.
 
+use kv_local::layout::{Layout, Settings};
+use kv_local::observe_processes;
+
 use crate::compat::sighting::Sighting;
-use crate::provider::local::layout::{Layout, Settings};
-use crate::provider::local::observe_processes;
 
 /// Observes a cluster's nodes without supervising them.
 #[must_use]

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use crate::compat::resource::KvCluster;
-use crate::provider::local::layout::{Layout, LayoutError};
-use crate::provider::local::tls::initial_bundle;
+use kv_api::compat::resource::KvCluster;
+use kv_local::layout::{Layout, LayoutError};
+use kv_local::tls::initial_bundle;
 
 /// Returns the certificate bundle if nodes should use TLS before the engine has decided. This follows the
 /// stored state, or else the running nodes, or else the spec. If the file is missing, a node fails to start

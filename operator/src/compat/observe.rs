@@ -1,10 +1,10 @@
 //! Backward-compatible functions that observe nodes without an engine.
 
 use kv_core::plan::Observed;
+use kv_engine::dialer::Dialer;
+use kv_engine::{Identity, Prober, combine_reports, observe_once};
 
 use crate::compat::sighting::Sighting;
-use crate::engine::dialer::Dialer;
-use crate::engine::{Identity, Prober, combine_reports, observe_once};
 
 /// Observes a cluster once, without an engine: every node is asked for a report, and has half a second to answer.
 pub async fn look(identity: &Identity, sighting: &Sighting) -> Observed {

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use kv_api::annotations::{Annotations, consent};
+use kv_api::compat::convert::same_json;
 use kv_core::backup::orders::Report;
 use kv_core::id::Epoch;
 use kv_core::plan::{Template, Vote, Workload};
 use kv_core::source::Source;
-
-use crate::compat::convert::same_json;
-use crate::compat::sighting::Sighting;
-use crate::consent;
-use crate::provider::tenure::Tenure;
-use crate::provider::{
-    AnnotationStore, Annotations, Applied, BackupHost, Capacity, LifecycleControl, Login, MemoryLimits,
-    SecretStore, SecretValues, SightedBackup, TlsProvider, VoteStore, Workloads,
+use kv_engine::provider::tenure::Tenure;
+use kv_engine::provider::{
+    AnnotationStore, Applied, BackupHost, Capacity, LifecycleControl, Login, MemoryLimits, SecretStore,
+    SecretValues, SightedBackup, TlsProvider, VoteStore, Workloads,
 };
+
+use crate::compat::sighting::Sighting;
 
 /// Runs the nodes of one cluster.
 pub trait Provider: TlsProvider {
@@ -72,7 +72,7 @@ pub trait Provider: TlsProvider {
         BTreeSet::new()
     }
 
-    /// Records which shards have used the permission to fail over without a quorum ([`crate::force`]), or
+    /// Records which shards have used the permission to fail over without a quorum ([`kv_api::annotations::force`]), or
     /// removes the record if `text` is `None`. Does nothing if the stored record does not match `before`.
     ///
     /// # Errors
@@ -332,6 +332,6 @@ macro_rules! impl_provider {
 }
 
 #[cfg(target_os = "linux")]
-impl_provider!(crate::provider::local::LocalProvider, crate::provider::local::LocalError);
+impl_provider!(kv_local::LocalProvider, kv_local::LocalError);
 #[cfg(feature = "kubernetes")]
-impl_provider!(crate::provider::kubernetes::KubernetesProvider, crate::provider::kubernetes::Error);
+impl_provider!(kv_kubernetes::KubernetesProvider, kv_kubernetes::Error);

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_api::released_struct;
 use kv_core::plan::{Condition, Problem, Vote, Workload};
-
-use super::convert::released_struct;
-use crate::provider::{Inventory, SightedNode, SightedProxies};
+use kv_engine::provider::{Inventory, SightedNode, SightedProxies};
 
 released_struct! {
     /// A cluster's state, as observed by its provider.

@@ -1,12 +1,11 @@
 //! The backward-compatible API for publishing a status.
 
 use jiff::Timestamp;
+use kv_api::compat::resource::KvCluster;
+use kv_api::{KvClusterStatus, MoveStatus, ProxyStatus, Receipt};
 use kv_core::plan::{ClusterStatus, Overview};
+use kv_engine::{Event, StatusReport, StatusSink, build_status};
 use tokio::time::Instant;
-
-use super::resource::KvCluster;
-use crate::api::{KvClusterStatus, MoveStatus, ProxyStatus, Receipt};
-use crate::engine::{Event, StatusReport, StatusSink, build_status};
 
 /// The planner's status, plus the additional data shown in a KvCluster's status.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -99,7 +98,7 @@ impl<P: Publisher> StatusSink for PublisherSink<P> {
 }
 
 #[cfg(feature = "kubernetes")]
-impl Publisher for crate::controller::publish::KubernetesPublisher {
+impl Publisher for kv_kubernetes::controller::publish::KubernetesPublisher {
     type Error = kube::Error;
 
     async fn status(&self, update: &StatusUpdate) -> Result<(), kube::Error> {

@@ -1,13 +1,13 @@
 //! Tests that newer fields survive a round trip through the backward-compatible types, which do not declare
 //! them.
 
-use super::crd::{KvCluster, Scalar};
+use kv_api::annotations::force::Force;
+use kv_api::archiving::Archiving;
+use kv_api::lifecycle::Lifecycle;
+use kv_api::testing::cluster;
+
 use super::engine::Wanted;
-use crate::api;
-use crate::force::Force;
-use crate::lifecycle::Lifecycle;
-use crate::provider::backup::Archiving;
-use crate::testing::cluster;
+use crate::crd::{KvCluster, Scalar};
 
 const FIELDS: &str = "state: Paused, backup: {store: {url: 'file:///b', claimName: b}}, \
     keyGroups: [{prefix: q}], updates: {windows: [{start: '0 3 * * 6', duration: 2h}]}";
@@ -37,7 +37,7 @@ fn newer_fields_survive_a_round_trip() {
     assert_eq!(released.spec.config.len(), 11);
     let text = serde_json::to_string(&released).unwrap();
     assert_eq!(text, serde_json::to_string(&current).unwrap());
-    assert_eq!(api::KvCluster::from(serde_json::from_str::<KvCluster>(&text).unwrap()), current);
+    assert_eq!(kv_api::KvCluster::from(serde_json::from_str::<KvCluster>(&text).unwrap()), current);
 }
 
 #[test]

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::convert::{boxed, released_struct};
-use crate::compat::resource::KvCluster;
-use crate::compat::spec::Tls;
-use crate::tls::{DesiredTls, Order};
+use kv_api::compat::convert::boxed;
+use kv_api::compat::resource::KvCluster;
+use kv_api::compat::spec::Tls;
+use kv_api::released_struct;
+use kv_engine::certificates::{DesiredTls, Order};
 
 released_struct! {
     /// The desired TLS settings of a KvCluster.

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kv_core::plan::Workload;
-
-use crate::compat::kubernetes::cluster::Cluster;
-use crate::provider::kubernetes::apply::{Admitted, ApplyError, Change, plan_changes, write_change};
-use crate::provider::kubernetes::stores::Stores;
+use kv_kubernetes::apply::{Admitted, ApplyError, Change, plan_changes, write_change};
+use kv_kubernetes::compat::cluster::Cluster;
+use kv_kubernetes::stores::Stores;
 
 /// Returns the changes needed to reach the desired state, plus an error for each object that the cluster does
 /// not own. `hidden` lists the cluster's pods that are missing from the watches.

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use kv_api::ExternalStatus;
+use kv_kubernetes::build::DesiredCluster;
+use kv_kubernetes::compat::cluster::Cluster;
+use kv_kubernetes::external::ExternalAccess;
+use kv_kubernetes::stores::Stores;
 
-use crate::api::ExternalStatus;
-use crate::compat::kubernetes::cluster::Cluster;
-use crate::provider::Sighting;
-use crate::provider::kubernetes::build::DesiredCluster;
-use crate::provider::kubernetes::external::ExternalAccess;
-use crate::provider::kubernetes::stores::Stores;
+use crate::compat::sighting::Sighting;
 
 /// A cluster's external addresses.
 pub struct Exposure<'a> {

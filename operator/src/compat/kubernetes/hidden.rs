@@ -1,10 +1,9 @@
 //! Functions of `provider::kubernetes::hidden` that are kept for backward compatibility.
 
 use k8s_openapi::api::core::v1::Pod;
+use kv_kubernetes::compat::cluster::Cluster;
+use kv_kubernetes::hidden::{is_node_pod, missing_labels};
 use serde_json::Value;
-
-use crate::compat::kubernetes::cluster::Cluster;
-use crate::provider::kubernetes::hidden::{is_node_pod, missing_labels};
 
 /// Whether a pod runs a node of this cluster, whatever its labels are.
 #[must_use]

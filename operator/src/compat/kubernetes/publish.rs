@@ -1,10 +1,9 @@
 //! Functions of `controller::publish` that are kept for backward compatibility.
 
 use kube::Client;
-
-use crate::api::KvClusterStatus;
-use crate::compat::resource::KvCluster;
-use crate::controller::publish::patch_status;
+use kv_api::KvClusterStatus;
+use kv_api::compat::resource::KvCluster;
+use kv_kubernetes::controller::publish::patch_status;
 
 /// Writes the status of a KvCluster.
 ///

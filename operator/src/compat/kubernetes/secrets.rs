@@ -4,17 +4,16 @@ use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::Client;
+use kv_api::PROXY_PASSWORD_KEY;
 use kv_core::source::Source;
-
-use crate::api::PROXY_PASSWORD_KEY;
-use crate::compat::kubernetes::cluster::Cluster;
-use crate::provider::kubernetes::build::DesiredCluster;
-use crate::provider::kubernetes::names;
-use crate::provider::kubernetes::secrets::{
+use kv_engine::provider::{Login, SecretValues};
+use kv_kubernetes::build::DesiredCluster;
+use kv_kubernetes::compat::cluster::Cluster;
+use kv_kubernetes::names;
+use kv_kubernetes::secrets::{
     CONTROL_KEY, PASSWORD_KEY, Passwords, SecretError, ensure_one, read_control_password, read_credentials,
     read_values,
 };
-use crate::provider::{Login, SecretValues};
 
 /// Returns the control password, if its Secret exists.
 ///

@@ -1,10 +1,9 @@
 //! Functions of `provider::kubernetes::tls` that are kept for backward compatibility.
 
 use kube::Client;
-
-use crate::compat::kubernetes::cluster::Cluster;
-use crate::provider::kubernetes::tls::{TlsError, load_state};
-use crate::tls::State;
+use kv_engine::certificates::State;
+use kv_kubernetes::compat::cluster::Cluster;
+use kv_kubernetes::tls::{TlsError, load_state};
 
 /// Reads a cluster's stored TLS state, or returns `None` if it has never used TLS.
 ///

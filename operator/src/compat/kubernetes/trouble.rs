@@ -4,11 +4,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
-
-use crate::compat::kubernetes::cluster::Cluster;
-use crate::provider::kubernetes::stores::Stores;
-use crate::provider::kubernetes::trouble::inquiry::Answers;
-use crate::provider::kubernetes::trouble::{Findings, diagnose};
+use kv_kubernetes::compat::cluster::Cluster;
+use kv_kubernetes::stores::Stores;
+use kv_kubernetes::trouble::inquiry::Answers;
+use kv_kubernetes::trouble::{Findings, diagnose};
 
 /// Diagnoses a cluster. `hidden` lists its pods that are missing from the watches.
 #[must_use]

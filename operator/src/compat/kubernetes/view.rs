@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
+use kv_kubernetes::stores::Stores;
+use kv_kubernetes::view::inventory;
 
 use crate::compat::sighting::Sighting;
-use crate::provider::kubernetes::stores::Stores;
-use crate::provider::kubernetes::view::inventory;
 
 /// Builds a cluster's observed state from the watches, plus the `hidden` pods that they miss.
 #[must_use]

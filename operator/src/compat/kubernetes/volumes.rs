@@ -3,9 +3,8 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-
-use crate::compat::kubernetes::cluster::Cluster;
-use crate::provider::kubernetes::volumes::smallest_size;
+use kv_kubernetes::compat::cluster::Cluster;
+use kv_kubernetes::volumes::smallest_size;
 
 /// Returns the size of the smallest volume among the desired nodes, which is the minimum that the spec may
 /// request.

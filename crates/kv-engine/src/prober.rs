@@ -1,0 +1,600 @@
+//! Polls every node for its report several times per second, and wakes the engine on significant changes.
+//!
+//! While a report is overdue, the prober requests heartbeats on a second connection, because the node may
+//! just be busy or a packet may have been lost.
+//!
+//! A new prober recovers the full state in one polling round.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use kv_core::capacity::MemoryReports;
+use kv_core::directive::SharedDirectives;
+use kv_core::id::{ClusterUid, Epoch, NodeId};
+use kv_core::key_groups::KeyGroups;
+use kv_core::key_groups::advice::{Constraints, Observation, ScriptReport};
+use kv_core::key_groups::protocol::{Count, Order, Report};
+use kv_core::plan::{NodeObserved, Presence, Site};
+use kv_core::shard::NodeAddress;
+use kv_core::shard::ShardConfig;
+use kv_core::sizing::load::Sample;
+use kv_core::stop::StopRecord;
+use kv_core::terms::TermHistory;
+use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::client::{ClientError, NodeClient, Request};
+use super::dialer::Dialer;
+use super::seen::{PERIOD, Seen};
+use crate::provider::SightedNode;
+use crate::provider::tenure::Tenure;
+
+/// Requests are sent at multiples of this time, so that one timer serves many nodes.
+const GRID: Duration = Duration::from_millis(10);
+
+/// Minimum interval between requests to a node that keeps closing its connections.
+const SOON: Duration = Duration::from_millis(20);
+
+/// How long the prober keeps renewing a master's lease without confirmation from the engine. This ensures that
+/// a hung or stopped engine stops granting leases.
+pub(super) const STANDS_FOR: Duration = Duration::from_secs(1);
+
+/// Maximum interval between heartbeats. A node closes a connection that is idle for a minute.
+const KEEP_OPEN: Duration = Duration::from_secs(20);
+
+/// Interval between queries for the key prefixes that clients use together.
+const LISTING: Duration = Duration::from_secs(1);
+
+/// Upper bound on the duration of a lease.
+const LONGEST: Duration = Duration::from_secs(24 * 3600);
+
+/// A handle for sending requests to a node. The prober also records the replies.
+#[derive(Clone)]
+pub struct NodeHandle {
+    client: Arc<NodeClient>,
+    seen: Arc<Mutex<Seen>>,
+    wake: Arc<Notify>,
+    /// Notified to probe the node immediately.
+    hurry: Arc<Notify>,
+    /// Notified when a heartbeat is needed.
+    late: Arc<Notify>,
+    /// Notified when a node reports cross-slot requests from its clients.
+    combines: Arc<Notify>,
+}
+
+impl NodeHandle {
+    /// Sends a request and records the reply.
+    ///
+    /// # Errors
+    /// If no report is received.
+    pub async fn call(&self, request: &Request) -> Result<(), ClientError> {
+        let outcome = self.client.call_extended(request).await;
+        let error = outcome.as_ref().err().cloned();
+        if lock(&self.seen).record_extended(outcome) {
+            self.wake.notify_one();
+        }
+        error.map_or(Ok(()), Err)
+    }
+
+    /// Sends a request whose reply is not a report.
+    ///
+    /// # Errors
+    /// If no valid reply is received.
+    pub async fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T, ClientError> {
+        self.client.ask(request).await
+    }
+
+    /// See [`NodeClient::order_groups`].
+    pub(super) async fn order_groups(&self, order: &Order) -> Result<Option<Report>, ClientError> {
+        self.client.order_groups(order).await
+    }
+
+    /// See [`NodeClient::count_groups`].
+    pub(super) async fn count_groups(&self, groups: &KeyGroups) -> Result<Option<Count>, ClientError> {
+        self.client.count_groups(groups).await
+    }
+
+    /// See [`NodeClient::exchange_advice`].
+    pub(super) async fn exchange_advice(&self, constraints: &Constraints) -> Option<ScriptReport> {
+        self.client.exchange_advice("KV COMBINED", constraints).await
+    }
+
+    /// See [`NodeClient::persist`].
+    pub(super) async fn persist(&self) -> super::lifecycle::Save {
+        self.client.persist().await
+    }
+
+    /// See [`NodeClient::ask_site`].
+    pub(super) async fn ask_site(
+        &self,
+        name: &'static str,
+        shard: u16,
+        argument: Option<&[u8]>,
+    ) -> Result<Vec<u8>, ClientError> {
+        self.client.ask_site(name, shard, argument).await
+    }
+
+    /// See [`NodeClient::cancel_persist`].
+    pub(super) async fn cancel_persist(&self) -> Result<(), ClientError> {
+        self.client.cancel_persist().await
+    }
+
+    /// See [`NodeClient::share_directives`].
+    pub(super) async fn share_directives(
+        &self,
+        directives: &SharedDirectives,
+    ) -> Result<Option<SharedDirectives>, ClientError> {
+        self.client.share_directives(directives).await
+    }
+
+    /// See [`NodeClient::refuses_password`].
+    pub(super) async fn refuses_password(&self, password: &[u8]) -> bool {
+        self.client.refuses_password(password).await
+    }
+
+    /// See [`NodeClient::damage`].
+    pub(super) async fn damage(&self) -> Result<Option<String>, ClientError> {
+        self.client.damage().await
+    }
+
+    /// The stop record in the node's last report.
+    pub(super) fn stop_record(&self) -> Option<StopRecord> {
+        lock(&self.seen).stop
+    }
+
+    /// See [`NodeClient::send_stop_record`].
+    pub(super) async fn send_stop_record(&self, shard: u16, stop: &StopRecord) {
+        self.client.send_stop_record(shard, stop).await;
+    }
+
+    /// The node's load counters, or `None` if it does not report them.
+    pub(super) async fn sample(&self) -> Option<Sample> {
+        self.client.try_ask("KV LOAD").await
+    }
+
+    /// Asks the node to release unused memory and its page cache.
+    pub(super) async fn release(&self) {
+        self.client.try_ask::<serde::de::IgnoredAny>("KV RELEASE").await;
+    }
+
+    /// Whether the node runs a release without heartbeat support.
+    pub(super) fn refuses_heartbeats(&self) -> bool {
+        lock(&self.seen).refuses_heartbeats
+    }
+
+    /// Polls for reports, and for heartbeats through the second client.
+    async fn watch(self, second: NodeClient) {
+        tokio::join!(self.probe_forever(), self.beat_forever(&second), self.list_forever());
+    }
+
+    /// Polls for the key prefixes that clients use together, as long as reports indicate any.
+    async fn list_forever(&self) {
+        loop {
+            self.combines.notified().await;
+            if let Some(list) = Box::pin(self.client.try_ask::<Vec<Observation>>("KV COMBINED")).await
+                && std::mem::replace(&mut lock(&self.seen).combinations, list.clone()) != list
+            {
+                self.wake.notify_one();
+            }
+            sleep(LISTING).await;
+        }
+    }
+
+    async fn beat_forever(&self, client: &NodeClient) {
+        loop {
+            let outcome = client.heartbeat().await;
+            let is_broken = outcome.is_err();
+            if lock(&self.seen).record_heartbeat(outcome) {
+                self.wake.notify_one();
+            }
+            let period = lock(&self.seen).period();
+            sleep(period).await;
+            if !is_broken && !lock(&self.seen).needs_heartbeats() {
+                let _ = timeout(KEEP_OPEN, self.late.notified()).await;
+            }
+        }
+    }
+
+    /// Runs while a report is pending. Starts heartbeats once the report is overdue, and wakes the engine as
+    /// soon as the node is considered down.
+    async fn mind_silence(&self, began: Instant) -> std::convert::Infallible {
+        let period = lock(&self.seen).period();
+        sleep_until(together(began + period)).await;
+        lock(&self.seen).is_late = true;
+        self.late.notify_one();
+        let down_at = || lock(&self.seen).down_at().filter(|at| *at > Instant::now());
+        while let Some(at) = down_at() {
+            sleep_until(at).await;
+            if down_at().is_none() {
+                self.wake.notify_one();
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn probe_forever(&self) {
+        // Stagger the probes of nodes that were discovered at the same time.
+        let mut early = PERIOD.mul_f64(share(self.client.address()));
+        loop {
+            let began = Instant::now();
+            let request = lock(&self.seen).request(began);
+            // `call` records the outcome.
+            tokio::select! {
+                biased;
+                _ = self.call(&request) => {}
+                _ = self.mind_silence(began) => {}
+            }
+            if lock(&self.seen).has_combined_keys() {
+                self.combines.notify_one();
+            }
+            let period = lock(&self.seen).period();
+            let next = together(began + period.saturating_sub(std::mem::take(&mut early)));
+            tokio::select! {
+                () = sleep_until(next) => {}
+                () = self.hurry.notified() => {}
+                // A closed connection usually means that the process has exited. The next request confirms the
+                // exit.
+                () = self.client.hung_up() => sleep_until(next.min(began + SOON)).await,
+            }
+        }
+    }
+}
+
+/// Hashes an address to a number between 0 and 1.
+fn share(address: &NodeAddress) -> f64 {
+    let text = format!("{}:{}", address.ip, address.port);
+    let sum = text.bytes().fold(0_u32, |sum, byte| sum.wrapping_mul(31).wrapping_add(byte.into()));
+    f64::from(sum % 100) / 100.0
+}
+
+/// Rounds down to a multiple of [`GRID`], so that the probes of many nodes share one timer wakeup.
+fn together(at: Instant) -> Instant {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let since = at.saturating_duration_since(*FIRST);
+    at - Duration::from_nanos((since.as_nanos() % GRID.as_nanos()) as u64)
+}
+
+struct Tracked {
+    incarnation: String,
+    handle: Option<NodeHandle>,
+    seen: Arc<Mutex<Seen>>,
+    task: Option<JoinHandle<()>>,
+}
+
+impl Tracked {
+    fn stop(&mut self) {
+        if let Some(task) = self.task.take() {
+            task.abort();
+        }
+        self.handle = None;
+    }
+}
+
+impl Drop for Tracked {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Probes the nodes of one cluster.
+#[derive(Default)]
+pub struct Prober {
+    uid: ClusterUid,
+    /// The current and previous passwords.
+    passwords: Vec<String>,
+    /// TLS configuration for connections to the nodes.
+    pub dialer: Dialer,
+    wake: Arc<Notify>,
+    tenure: Option<Arc<Tenure>>,
+    /// The nodes of each shard, by name.
+    shards: BTreeMap<u16, BTreeMap<String, Tracked>>,
+    /// The last known shard and name of each node.
+    places: Mutex<BTreeMap<NodeId, (u16, String)>>,
+    /// Last lease grant to each node that has since disappeared, by shard. These nodes may still be running.
+    former: BTreeMap<u16, BTreeMap<NodeId, Instant>>,
+    /// When each node's previous incarnation was last seen accepting writes.
+    served: BTreeMap<String, Instant>,
+}
+
+impl Prober {
+    /// Creates a prober with no nodes. It notifies `wake` on significant changes. `tenure` is the operator's
+    /// leadership term, if leader election is used.
+    #[must_use]
+    pub fn new(uid: ClusterUid, password: String, wake: Arc<Notify>, tenure: Option<Arc<Tenure>>) -> Self {
+        let passwords = vec![password];
+        Self { uid, passwords, wake, tenure, ..Self::default() }
+    }
+
+    /// Sets the nodes to probe. A restarted node is treated as new, but a node that only changed its address
+    /// keeps its reports.
+    pub fn follow(&mut self, sighted: &[SightedNode]) {
+        let lives: BTreeSet<(&str, &str)> =
+            sighted.iter().map(|node| (node.name.as_str(), node.incarnation.as_str())).collect();
+        self.former.values_mut().for_each(|former| former.retain(|_, at| at.elapsed() < LONGEST));
+        for (shard, nodes) in &mut self.shards {
+            for (name, gone) in nodes.extract_if(.., |name, node| !lives.contains(&(name, &node.incarnation)))
+            {
+                let seen = lock(&gone.seen);
+                self.former.entry(*shard).or_default().extend(seen.granted);
+                self.served.extend(seen.served.map(|served| (name, served)));
+            }
+        }
+        for node in sighted {
+            let nodes = self.shards.entry(node.shard).or_default();
+            let tracked = nodes.entry(node.name.clone()).or_insert_with(|| Tracked {
+                incarnation: node.incarnation.clone(),
+                handle: None,
+                seen: Arc::new(Mutex::new(Seen::new(Instant::now(), self.tenure.clone()))),
+                task: None,
+            });
+            let wanted = node.address.as_ref().filter(|_| node.presence != Presence::Exited);
+            if tracked.handle.as_ref().map(|handle| handle.client.address()) == wanted {
+                continue;
+            }
+            tracked.stop();
+            if let Some(address) = wanted {
+                let client = || {
+                    NodeClient::new(
+                        self.uid.clone(),
+                        node.name.clone(),
+                        address.clone(),
+                        self.passwords.clone(),
+                    )
+                    .dialing(self.dialer.clone())
+                };
+                let handle = NodeHandle {
+                    client: Arc::new(client()),
+                    seen: Arc::clone(&tracked.seen),
+                    wake: Arc::clone(&self.wake),
+                    hurry: Arc::default(),
+                    late: Arc::default(),
+                    combines: Arc::default(),
+                };
+                tracked.task = Some(tokio::spawn(handle.clone().watch(client())));
+                tracked.handle = Some(handle);
+            }
+        }
+    }
+
+    /// Tries this password first after the next [`Prober::follow`]. Nodes that are already running still use
+    /// the previous one.
+    pub fn log_in_with(&mut self, password: &str) {
+        self.passwords.insert(0, password.to_owned());
+        self.passwords.truncate(2);
+        self.shards.values_mut().flat_map(BTreeMap::values_mut).for_each(Tracked::stop);
+    }
+
+    /// Combines what the provider sees of a node with what the node reported.
+    #[must_use]
+    pub fn observe(&self, node: &SightedNode) -> NodeObserved {
+        let mut observed = NodeObserved {
+            name: node.name.clone(),
+            ordinal: node.ordinal,
+            presence: node.presence,
+            report: None,
+            silent_ms: 0,
+            address: node.address.clone(),
+            template: node.template,
+            site: Site {
+                machine: node.machine.clone(),
+                renewed: node.renewed,
+                zone: node.zone.clone(),
+                draining: node.draining,
+                machine_silent: node.machine_silent,
+                sidecar_down: node.sidecar_down,
+                ..Site::default()
+            },
+        };
+        let nodes = self.shards.get(&node.shard);
+        if let Some((nodes, tracked)) = nodes.and_then(|nodes| Some((nodes, nodes.get(&node.name)?))) {
+            observed.presence = presence(nodes, tracked, node.presence);
+            lock(&tracked.seen).tell(&mut observed);
+        }
+        observed
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Tracked> {
+        self.shards.values().flat_map(BTreeMap::values)
+    }
+
+    /// Returns a handle for the node with this ID, if it has ever replied and is still being probed.
+    #[must_use]
+    pub fn node(&self, id: NodeId) -> Option<NodeHandle> {
+        let mut places = lock(&self.places);
+        let at = |(shard, name): &(u16, String)| self.shards.get(shard)?.get(name);
+        let is_there = |node: &&Tracked| lock(&node.seen).id() == Some(id);
+        if let Some(node) = places.get(&id).and_then(at).filter(is_there) {
+            return node.handle.clone();
+        }
+        let named = self.shards.iter().flat_map(|(shard, nodes)| nodes.iter().map(move |node| (shard, node)));
+        let place = |(shard, (name, node)): (&u16, (&String, &Tracked))| {
+            Some((lock(&node.seen).id()?, (*shard, name.clone())))
+        };
+        *places = named.filter_map(place).collect();
+        places.get(&id).and_then(at)?.handle.clone()
+    }
+
+    /// Grants leases to exactly these masters, each for its epoch, until [`STANDS_FOR`] passes without
+    /// another call. Earlier grants remain binding; see [`Prober::bound`]. A master with a new epoch is
+    /// probed immediately, because it is waiting for its lease.
+    pub fn grant(&self, masters: &BTreeMap<NodeId, Epoch>) {
+        let until = Instant::now() + STANDS_FOR;
+        for tracked in self.all() {
+            let mut seen = lock(&tracked.seen);
+            let epoch = seen.id().and_then(|id| masters.get(&id)).copied();
+            if seen.grant(epoch, until) {
+                tracked.handle.iter().for_each(|handle| handle.hurry.notify_one());
+            }
+        }
+    }
+
+    /// The shard's nodes whose leases may still be valid, with the remaining time.
+    #[must_use]
+    pub fn bound(&self, shard: u16, lease: Duration) -> BTreeMap<NodeId, Duration> {
+        let of_shard = self.shards.get(&shard).into_iter().flat_map(BTreeMap::values);
+        let granted = of_shard.filter_map(|tracked| lock(&tracked.seen).granted);
+        let former = self.former.get(&shard).into_iter().flatten().map(|(id, at)| (*id, *at));
+        let mut bound = BTreeMap::new();
+        for (id, at) in former.chain(granted) {
+            let left = lease.saturating_sub(at.elapsed());
+            if left > Duration::ZERO {
+                let longest: &mut Duration = bound.entry(id).or_default();
+                *longest = left.max(*longest);
+            }
+        }
+        bound
+    }
+
+    /// The term history of a shard, merged from the last reports of its voters.
+    pub(super) fn terms(&self, config: &ShardConfig) -> TermHistory {
+        let mut history = TermHistory::default();
+        for node in self.shards.get(&config.shard).into_iter().flat_map(BTreeMap::values) {
+            let seen = lock(&node.seen);
+            if config.voters().any(|voter| Some(voter.id) == seen.id()) {
+                history.merge(&seen.terms);
+            }
+        }
+        history
+    }
+
+    /// What the responsive nodes have reported about their memory.
+    pub(super) fn memory_reports(&self) -> MemoryReports {
+        let mut reports = MemoryReports::default();
+        for (&shard, nodes) in &self.shards {
+            let responsive =
+                || nodes.values().map(|node| lock(&node.seen)).filter(|seen| seen.error.is_none());
+            reports.pinned.extend(responsive().find_map(|seen| Some((shard, seen.pinned.clone()?))));
+            reports
+                .estimated
+                .extend(responsive().filter_map(|seen| Some((shard, seen.estimated_capacity?))).min());
+        }
+        reports
+    }
+
+    /// Whether a responsive master has reported that this standby site has not completed its initial sync.
+    pub(super) fn awaits_initial_sync(&self) -> bool {
+        let mut all = self.shards.values().flat_map(|nodes| nodes.values()).map(|node| lock(&node.seen));
+        all.any(|seen| seen.error.is_none() && seen.awaits_initial_sync)
+    }
+
+    /// When the named node was last seen accepting writes.
+    #[must_use]
+    pub fn served(&self, name: &str) -> Option<Instant> {
+        let mut nodes = self.shards.values().filter_map(|nodes| nodes.get(name));
+        let present = nodes.next().and_then(|tracked| lock(&tracked.seen).served);
+        present.or_else(|| self.served.get(name).copied())
+    }
+
+    /// Maps the name of each busy node to a phrase describing what it is busy with.
+    pub(super) fn busy(&self) -> BTreeMap<String, String> {
+        let nodes = self.shards.values().flatten();
+        nodes.filter_map(|(name, node)| lock(&node.seen).busy().map(|text| (name.clone(), text))).collect()
+    }
+
+    /// The key prefixes that clients use together on a master that owns all slots.
+    pub(super) fn combinations(&self) -> Vec<Observation> {
+        let seen = self.all().map(|node| lock(&node.seen));
+        seen.filter(|seen| seen.has_combined_keys()).flat_map(|seen| seen.combinations.clone()).collect()
+    }
+
+    /// Handles for all nodes that are being probed.
+    #[must_use]
+    pub fn handles(&self) -> Vec<NodeHandle> {
+        self.all().filter_map(|tracked| tracked.handle.clone()).collect()
+    }
+
+    /// Asks all nodes for their reports now.
+    pub(super) fn hurry(&self) {
+        self.all().filter_map(|tracked| tracked.handle.as_ref()).for_each(|handle| handle.hurry.notify_one());
+    }
+}
+
+/// Returns the provider's view of a node, except that a running process is considered exited if it refuses
+/// connections and no other responsive node in the shard disagrees.
+fn presence(shard: &BTreeMap<String, Tracked>, node: &Tracked, told: Presence) -> Presence {
+    let refuses = lock(&node.seen).refuses().filter(|_| told == Presence::Running);
+    let Some(id) = refuses else { return told };
+    match shard.values().any(|other| lock(&other.seen).contradicts(id)) {
+        true => told,
+        false => Presence::Exited,
+    }
+}
+
+/// Locks a mutex, ignoring poisoning.
+pub fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::seen::tests::report;
+    use crate::testing::sighted;
+    use kv_core::control::NodeReport;
+    use kv_core::opinion::{Opinion, Trouble};
+    use kv_core::pulse::Answer;
+
+    fn refused() -> Result<Answer, ClientError> {
+        Err(ClientError::Refused { node: "a-0-0".into(), address: "x".into() })
+    }
+
+    /// A prober that tracks two nodes of a shard without probing them.
+    fn prober() -> Prober {
+        let mut prober = Prober::new(ClusterUid("u".into()), String::new(), Arc::new(Notify::new()), None);
+        prober.follow(&[sighted("a-0-0"), sighted("a-0-1")]);
+        prober
+    }
+
+    impl Prober {
+        fn told(&self, name: &str, outcome: Result<Answer, ClientError>) {
+            lock(&self.shards[&0][name].seen).record(outcome);
+        }
+
+        fn seen_as(&self, told: Presence) -> Presence {
+            self.observe(&SightedNode { presence: told, ..sighted("a-0-0") }).presence
+        }
+    }
+
+    #[tokio::test]
+    async fn who_refuses_connections_after_having_answered_has_exited() {
+        let prober = prober();
+        for _ in 0..3 {
+            prober.told("a-0-0", refused());
+        }
+        assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
+        prober.told("a-0-0", Ok(report(1).into()));
+        prober.told("a-0-0", refused());
+        assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
+        prober.told("a-0-0", refused());
+        assert_eq!(prober.seen_as(Presence::Running), Presence::Exited);
+        assert_eq!(prober.seen_as(Presence::Leaving), Presence::Leaving);
+        prober.told("a-0-0", Ok(report(2).into()));
+        assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
+    }
+
+    #[tokio::test]
+    async fn who_refuses_the_operator_alone_is_behind_a_firewall() {
+        let prober = prober();
+        prober.told("a-0-0", Ok(report(1).into()));
+        (0..2).for_each(|_| prober.told("a-0-0", refused()));
+        for (trouble, presence) in [
+            (None, Presence::Running),
+            (Some(Trouble::Rejected), Presence::Running),
+            (Some(Trouble::Ended), Presence::Exited),
+        ] {
+            let peers = vec![Opinion { id: report(1).id, down: false, trouble }];
+            let id = NodeId::from_bytes([1; 20]);
+            prober.told("a-0-1", Ok(NodeReport { id, peers, ..report(2) }.into()));
+            assert_eq!(prober.seen_as(Presence::Running), presence, "{trouble:?}");
+        }
+        // Peer health reported by an unresponsive node is ignored.
+        let peers = vec![Opinion { id: report(1).id, down: false, trouble: None }];
+        prober.told("a-0-1", Ok(NodeReport { id: NodeId::from_bytes([1; 20]), peers, ..report(3) }.into()));
+        assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
+        prober.told("a-0-1", refused());
+        assert_eq!(prober.seen_as(Presence::Running), Presence::Exited);
+    }
+}

@@ -1,0 +1,96 @@
+//! Handles user requests to rebuild a node from an empty volume, provided that current reports show its shard
+//! can spare the node.
+
+use std::sync::Arc;
+
+use kv_api::annotations::of_shards;
+use kv_api::annotations::rebuild::{self, REFUSED, Refusal};
+use kv_core::plan::{Diagnostics, Memory, NodeHealth, Observed, Plan, ShardPlan, ShardStatus, Step, assess};
+use kv_core::spec::PlannerSpec;
+
+use super::ClusterEngine;
+use super::jobs::{Done, Job, JobError};
+use crate::provider::Platform;
+
+/// Whether a node's volume may be wiped now. Returns `None` while the shard's master or membership is
+/// changing.
+fn verdict(
+    spec: &PlannerSpec,
+    plan: &ShardPlan,
+    shard: &ShardStatus,
+    name: &str,
+) -> Option<Result<(), Refusal>> {
+    let switches =
+        matches!(&plan.step, Step::Do(_, reason) | Step::Wait(reason) if reason.departure().is_some());
+    let is_ready = shard.nodes.iter().any(|node| node.name == name && node.state == NodeHealth::Ready);
+    let overlaps = plan.config.as_ref().is_some_and(|config| !config.overlap.is_empty());
+    match rebuild::check(shard, spec.acknowledge, name) {
+        _ if switches => None,
+        // A master without a lease may have been replaced.
+        Ok(()) if !(plan.takes_writes() || plan.follows) => Some(Err(Refusal::NoMaster)),
+        Ok(()) if shard.master.as_deref() == Some(name) => Some(Err(Refusal::Master)),
+        Ok(()) if overlaps && is_ready => None,
+        outcome => Some(outcome),
+    }
+}
+
+impl<P: Platform + 'static> ClusterEngine<P> {
+    pub(super) fn start_rebuilds(&mut self, spec: &PlannerSpec, observed: &Observed, plan: &Plan) {
+        let annotations = self.provider.annotations().unwrap_or_default();
+        let mut requests = of_shards(&annotations, rebuild::PREFIX);
+        requests.retain(|_, value| !value.starts_with(REFUSED));
+        self.reporter
+            .failures
+            .retain(|job, _| !matches!(job, Job::Rebuild(index) if !requests.contains_key(index)));
+        if requests.is_empty() {
+            return;
+        }
+        let shards =
+            assess(spec, observed, plan, &Memory::default(), &Diagnostics::default()).overview.shards;
+        for (index, node) in requests {
+            let shard = plan.shards.iter().find(|shard| shard.index == index);
+            let verdict = match shard.zip(shards.iter().find(|shard| shard.index == index)) {
+                Some((plan, shard)) => verdict(spec, plan, shard, node),
+                None => Some(Err(Refusal::NoNode)),
+            };
+            if let Some(verdict) = verdict {
+                self.jobs.start(
+                    Job::Rebuild(index),
+                    carry_out(Arc::clone(&self.provider), index, node.clone(), verdict),
+                );
+            }
+        }
+    }
+}
+
+/// Consumes the request before acting, so that one request can never delete two volumes.
+async fn carry_out<P: Platform>(
+    provider: Arc<P>,
+    index: u16,
+    node: String,
+    verdict: Result<(), Refusal>,
+) -> Result<Done, JobError<P::Error>> {
+    let name = rebuild::annotation(index);
+    let refusal = verdict.err().map(|refusal| refusal.to_string());
+    let answer = refusal.as_ref().map(|why| format!("{REFUSED}{why}"));
+    if !provider.swap_annotation(&name, Some(&node), answer.as_deref()).await.map_err(JobError::Provider)? {
+        return Ok(Done::Granted);
+    }
+    if let Some(why) = refusal {
+        return Ok(Done::Told {
+            warning: true,
+            reason: "RebuildRefused",
+            message: format!("cannot rebuild {node}: {why}"),
+        });
+    }
+    if let Err(error) = provider.wipe(&node).await {
+        provider
+            .swap_annotation(&name, None, Some(&format!("{REFUSED}{error}")))
+            .await
+            .map_err(JobError::Provider)?;
+        return Err(JobError::Provider(error));
+    }
+    let message =
+        format!("rebuilding {node} as requested: it will get an empty volume and resync from its master");
+    Ok(Done::Told { warning: false, reason: "Rebuilding", message })
+}

@@ -1,0 +1,83 @@
+//! Creates records for failovers that no reconciliation pass has observed.
+//!
+//! While no operator runs, the master can change several times, and even return to the same node. Only the
+//! term history shows the earlier failovers.
+
+use kv_api::object::MicroTime;
+use kv_api::{Proposer, Receipt, ReceiptKind};
+use kv_core::id::Epoch;
+use kv_core::quorum::Acknowledge;
+use kv_core::shard::ShardConfig;
+use kv_core::terms::{DataLoss, Term, TermHistory};
+
+use super::Receipts;
+use super::draft::{self, ELECTED_BY_OTHERS};
+use super::restarts::receipt_fields;
+
+impl Receipts {
+    /// Adds records for the failovers in epochs that no existing record covers. Returns the new records, oldest
+    /// first.
+    pub(super) fn report_missed(
+        &mut self,
+        config: &ShardConfig,
+        history: &TermHistory,
+        now: &MicroTime,
+    ) -> Vec<Receipt> {
+        let (shard, is_quorum) = (config.shard, matches!(config.acknowledge, Acknowledge::Quorum { .. }));
+        let unexplained = std::mem::take(&mut self.shards.entry(shard).or_default().unexplained);
+        let terms = unexplained.into_iter().flat_map(|(after, until)| history.between(after, until));
+        let mut missed = Vec::new();
+        for term in terms.filter(|term| !term.is_restart) {
+            let Some(before) = term.predecessor.as_ref().filter(|before| before.master != term.master) else {
+                continue;
+            };
+            let loss = history
+                .bytes_lost_between(before.epoch, term.epoch)
+                // With Quorum acknowledgement, the term history does not show whether discarded writes had been
+                // acknowledged.
+                .filter(|bytes| *bytes == 0 || !is_quorum)
+                .map_or(DataLoss::Unknown, DataLoss::exactly);
+            let receipt = receipt_of_term(shard, term, loss, now);
+            self.keep_in_order(receipt.clone(), history);
+            missed.push(receipt);
+        }
+        missed
+    }
+
+    /// Inserts a failover record into the newest-first list, after any leading records for later terms of the
+    /// same shard.
+    pub(super) fn keep_in_order(&mut self, receipt: Receipt, history: &TermHistory) {
+        let is_later = |other: &&Receipt| {
+            other.shard == receipt.shard
+                && history.between(Epoch(receipt.epoch), Epoch(other.epoch)).next().is_some()
+        };
+        self.keep(self.kept.iter().take_while(is_later).count(), receipt);
+    }
+}
+
+/// Builds the failover record for a term whose election is known only from the term history.
+pub(super) fn receipt_of_term(shard: u16, term: &Term, loss: DataLoss, now: &MicroTime) -> Receipt {
+    let ((lost, discarded_bytes), (reason, message)) = (receipt_fields(loss), ELECTED_BY_OTHERS);
+    let started = draft::time(term.started_ms);
+    Receipt {
+        shard,
+        from: term.predecessor.as_ref().map_or(&term.master, |before| &before.master).clone(),
+        to: term.master.clone(),
+        kind: ReceiptKind::Unknown,
+        reason: reason.to_owned(),
+        message: message.to_owned(),
+        by: Proposer::Others,
+        node: None,
+        epoch_before: term.predecessor.as_ref().map_or(0, |before| before.epoch.0),
+        epoch: term.epoch.0,
+        last_served: None,
+        detected: started.clone().unwrap_or_else(|| now.clone()),
+        promised: None,
+        accepted: started,
+        served: None,
+        interruption: None,
+        candidates: Vec::new(),
+        lost,
+        discarded_bytes,
+    }
+}

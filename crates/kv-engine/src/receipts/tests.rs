@@ -1,0 +1,370 @@
+//! Tests that build receipts from simulated reconciliation passes.
+
+use kv_api::{Candidate, ReceiptKind};
+use kv_core::control::{DataState, Discarded, NodeState};
+use kv_core::id::{ClusterUid, Epoch, NodeId};
+use kv_core::plan::{NodeObserved, Presence, Site, Template, Vote, plan_cluster};
+use kv_core::quorum::Acknowledge;
+use kv_core::shard::Member;
+use kv_core::slot::SlotSet;
+use serde_json::json;
+
+use super::*;
+use crate::testing::spec;
+
+fn id(ordinal: u8) -> NodeId {
+    NodeId::from_bytes([ordinal; 20])
+}
+
+fn config(epoch: u64, master: u8) -> ShardConfig {
+    let member = |n: u8| {
+        let parent = (n != master).then(|| id(master));
+        Member { id: id(n), name: format!("a-0-{n}"), parent }
+    };
+    ShardConfig::new(
+        ClusterUid("u".into()),
+        0,
+        Epoch(epoch),
+        id(master),
+        (0..3).map(member).collect(),
+        SlotSet::all(),
+    )
+}
+
+/// A healthy node in the role that the config assigns to it.
+fn node(ordinal: u8, config: &ShardConfig, offset: u64) -> NodeObserved {
+    let master = config.master == id(ordinal);
+    let link = json!({"parent": config.master, "state": "Streaming", "silentMs": 0});
+    let report = json!({
+        "id": id(ordinal), "name": format!("a-0-{ordinal}"), "runId": "r", "version": "1", "uid": "u", "shard": 0,
+        "promised": config.epoch, "config": config, "state": if master { "Master" } else { "Replica" },
+        "link": if master { None } else { Some(link) }, "replid": "history", "offset": offset, "data": "Live",
+        "writeEpoch": 1, "keys": 1, "replicas": [], "paused": false, "leaving": false, "mapDigest": "",
+        "configDigest": "", "fullSyncs": 0, "partialSyncs": 0, "uptimeMs": 1, "bound": master,
+    });
+    NodeObserved {
+        name: format!("a-0-{ordinal}"),
+        ordinal: ordinal.into(),
+        presence: Presence::Running,
+        report: serde_json::from_value(report).unwrap(),
+        silent_ms: 0,
+        address: None,
+        template: Template::Current,
+        site: Site::default(),
+    }
+}
+
+fn shard(config: &ShardConfig) -> Vec<NodeObserved> {
+    (0..3).map(|ordinal| node(ordinal, config, 100)).collect()
+}
+
+fn at(ms: i64) -> Timestamp {
+    Timestamp::from_millisecond(1_700_000_000_000 + ms).unwrap()
+}
+
+fn look(receipts: &mut Receipts, nodes: &[NodeObserved], ms: i64) -> Vec<ReceiptUpdate> {
+    look_with(receipts, nodes, ms, 10, None)
+}
+
+/// `served` is when node a-0-0 was last seen accepting writes.
+fn look_with(
+    receipts: &mut Receipts,
+    nodes: &[NodeObserved],
+    ms: i64,
+    served: i64,
+    witness: Option<Vote>,
+) -> Vec<ReceiptUpdate> {
+    let nodes = nodes.to_vec();
+    let one = ShardObserved {
+        workload_nodes: Some(3),
+        nodes,
+        witness,
+        bound_ms: Some(0),
+        ..ShardObserved::default()
+    };
+    let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: vec![one] };
+    let plan = plan_cluster(&spec(), &observed);
+    receipts.look(
+        &observed,
+        &plan,
+        |name| (name == "a-0-0").then(|| at(served)),
+        |_| TermHistory::default(),
+        at(ms),
+    )
+}
+
+fn report(node: &mut NodeObserved) -> &mut NodeReport {
+    node.report.as_mut().unwrap()
+}
+
+#[test]
+fn a_lost_master_leaves_a_receipt_of_each_step_and_of_what_it_discards() {
+    let mut receipts = Receipts::default();
+    let mut nodes = shard(&config(1, 0));
+    report(&mut nodes[0]).offset = 137;
+    assert_eq!(look(&mut receipts, &nodes, 0), []);
+    nodes[0].presence = Presence::Exited;
+    look(&mut receipts, &nodes, 210);
+    let promise = |node: &mut NodeObserved| {
+        report(node).promised = Epoch(2);
+        report(node).state = NodeState::Fenced;
+    };
+    nodes[1..].iter_mut().for_each(promise);
+    look(&mut receipts, &nodes, 230);
+    assert_eq!(receipts.list(), []);
+    nodes[1] = node(1, &config(2, 1), 120);
+    report(&mut nodes[1]).bound = false;
+    assert_eq!(look(&mut receipts, &nodes, 250), [], "its lease is not there yet");
+    report(&mut nodes[1]).bound = true;
+    let told = look(&mut receipts, &nodes, 412);
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    assert_eq!(receipts.list(), std::slice::from_ref(receipt));
+    let candidate = |name: &str| Candidate {
+        name: name.into(),
+        offset: 100,
+        write_epoch: 1,
+        data: DataState::Live,
+        promised: true,
+    };
+    let old = Candidate { offset: 137, promised: false, ..candidate("a-0-0") };
+    let expected = Receipt {
+        shard: 0,
+        from: "a-0-0".into(),
+        to: "a-0-1".into(),
+        kind: ReceiptKind::Unplanned,
+        reason: "MasterExited".into(),
+        message: "the master a-0-0 has exited".into(),
+        by: Proposer::Operator,
+        node: None,
+        epoch_before: 1,
+        epoch: 2,
+        last_served: Some(MicroTime(at(10))),
+        detected: MicroTime(at(210)),
+        promised: Some(MicroTime(at(230))),
+        accepted: Some(MicroTime(at(250))),
+        served: Some(MicroTime(at(412))),
+        interruption: Some("402ms".into()),
+        candidates: vec![old, candidate("a-0-1"), candidate("a-0-2")],
+        lost: Lost::AtLeast,
+        discarded_bytes: Some(37),
+    };
+    assert_eq!(*receipt, expected);
+
+    nodes[0] = node(0, &config(2, 1), 120);
+    assert_eq!(look(&mut receipts, &nodes, 900), [], "it has not told yet");
+    let discarded = Discarded { master: id(1), epoch: Epoch(2), bytes: Some(41) };
+    report(&mut nodes[0]).discarded = Some(discarded);
+    let told = look(&mut receipts, &nodes, 1000);
+    let returned = Receipt { lost: Lost::Discarded, discarded_bytes: Some(41), ..expected };
+    assert_eq!(told, [ReceiptUpdate::Returned(returned.clone())]);
+    assert_eq!(receipts.list(), [returned]);
+    assert_eq!(look(&mut receipts, &nodes, 1100), [], "it is told once");
+}
+
+#[test]
+fn an_old_master_that_returns_before_the_new_one_takes_writes_is_told_once_and_afterwards() {
+    let mut receipts = Receipts::default();
+    look(&mut receipts, &shard(&config(1, 0)), 0);
+    let mut nodes = shard(&config(2, 1));
+    report(&mut nodes[1]).bound = false;
+    let discarded = Discarded { master: id(1), epoch: Epoch(2), bytes: Some(0) };
+    report(&mut nodes[0]).discarded = Some(discarded);
+    assert_eq!(look(&mut receipts, &nodes, 100), []);
+    report(&mut nodes[1]).bound = true;
+    let told = look(&mut receipts, &nodes, 200);
+    assert!(matches!(&told[..], [ReceiptUpdate::Changed(_), ReceiptUpdate::Returned(_)]), "{told:?}");
+    assert_eq!(look(&mut receipts, &nodes, 300), []);
+    assert_eq!(receipts.list()[0].discarded_bytes, Some(0));
+}
+
+#[test]
+fn what_a_quorum_had_is_not_said_to_be_kept_where_all_of_it_was_restored_from_files() {
+    let of = |data: [DataState; 3]| {
+        let mut receipts = Receipts::default();
+        let quorum = |epoch: u64, master: u8| ShardConfig {
+            acknowledge: Acknowledge::Quorum { copies: 2, timeout_ms: 1000 },
+            ..config(epoch, master)
+        };
+        let mut nodes = shard(&quorum(1, 0));
+        look(&mut receipts, &nodes, 0);
+        for (node, data) in nodes.iter_mut().zip(data) {
+            (report(node).state, report(node).data) = (NodeState::Joining, data);
+        }
+        report(&mut nodes[1]).offset = 200;
+        look(&mut receipts, &nodes, 100);
+        nodes.iter_mut().for_each(|node| report(node).promised = Epoch(2));
+        look(&mut receipts, &nodes, 200);
+        look(&mut receipts, &shard(&quorum(2, 1)), 300);
+        let [receipt] = receipts.list() else { panic!("{:?}", receipts.list()) };
+        (receipt.by, receipt.lost)
+    };
+    assert_eq!(of([DataState::Live; 3]), (Proposer::Operator, Lost::NoneByQuorum));
+    assert_eq!(of([DataState::Restored; 3]), (Proposer::Operator, Lost::Unknown));
+    // The two nodes that restarted may have had the only copies of a write.
+    assert_eq!(
+        of([DataState::Empty, DataState::Live, DataState::Empty]),
+        (Proposer::Operator, Lost::Unknown)
+    );
+}
+
+#[test]
+fn a_planned_change_loses_nothing_and_one_that_lapses_leaves_no_receipt() {
+    let mut receipts = Receipts::default();
+    let mut nodes = shard(&config(1, 0));
+    nodes[0].presence = Presence::Leaving;
+    look(&mut receipts, &nodes, 0);
+    nodes[0].presence = Presence::Running;
+    look(&mut receipts, &nodes, 50);
+    nodes[0].presence = Presence::Leaving;
+    look(&mut receipts, &nodes, 100);
+    report(&mut nodes[0]).paused = true;
+    look(&mut receipts, &nodes, 110);
+    for node in &mut nodes {
+        report(node).promised = Epoch(2);
+        report(node).state = NodeState::Fenced;
+    }
+    look(&mut receipts, &nodes, 120);
+    // The operator observes one node's vote before the other's.
+    let mut between = nodes.clone();
+    between[0] = node(0, &config(1, 0), 100);
+    report(&mut between[0]).paused = true;
+    look(&mut receipts, &between, 121);
+    let vote = Vote { epoch: Epoch(2), master: id(1) };
+    look_with(&mut receipts, &nodes, 125, 10, Some(vote));
+    let told = look(&mut receipts, &shard(&config(2, 1)), 130);
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    assert_eq!((receipt.kind, receipt.lost), (ReceiptKind::Planned, Lost::None));
+    assert_eq!((receipt.reason.as_str(), &receipt.detected), ("MasterStopping", &MicroTime(at(100))));
+}
+
+#[test]
+fn what_others_decided_is_told_also_by_the_next_operator_and_few_are_kept() {
+    let status = json!({"shards": [{"index": 0, "epoch": 1, "master": "a-0-0", "nodes": []}]});
+    let mut receipts = Receipts::of(Some(&serde_json::from_value(status).unwrap()), Record::default());
+    let told = look(&mut receipts, &shard(&config(2, 1)), 500);
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    assert_eq!((receipt.by, receipt.kind), (Proposer::Others, ReceiptKind::Unknown));
+    assert_eq!((receipt.lost, receipt.promised.is_none()), (Lost::Unknown, true));
+    // A stale config from a lagging node is ignored.
+    assert_eq!(look(&mut receipts, &shard(&config(1, 0)), 600), []);
+    for round in 1..=6 {
+        let master = u8::try_from(round % 3).unwrap();
+        look(&mut receipts, &shard(&config(16 * round + u64::from(master) + 1, master)), 700);
+    }
+    let status = KvClusterStatus { failovers: receipts.list().to_vec(), ..KvClusterStatus::default() };
+    let epochs: Vec<_> =
+        Receipts::of(Some(&status), Record::default()).list().iter().map(|receipt| receipt.epoch).collect();
+    assert_eq!(epochs.len(), KEPT);
+    assert!(epochs.is_sorted_by(|later, earlier| later > earlier), "{epochs:?}");
+}
+
+#[test]
+fn an_election_among_the_nodes_is_told_as_the_one_that_proposed_it_saw_it() {
+    let mut receipts = Receipts::default();
+    look(&mut receipts, &shard(&config(1, 0)), 0);
+    let mut nodes = shard(&config(18, 1));
+    let ms = |after: i64| at(after).as_millisecond();
+    let candidate = json!({"name": "a-0-1", "offset": 90, "writeEpoch": 1, "data": "Live", "promised": true});
+    let election = json!({
+        "epoch": 18, "epochBefore": 1, "from": "a-0-0", "by": "a-0-2", "anew": false, "cause": {"planned": false, "code": "MasterSilent", "message": "it is silent"},
+        "servedMs": ms(1000), "detectedMs": ms(3000), "promisedMs": ms(3020), "acceptedMs": ms(3030),
+        "candidates": [candidate],
+    });
+    report(&mut nodes[2]).election = Some(serde_json::from_value(election).unwrap());
+    report(&mut nodes[1]).serving_since_ms = Some(at(3050).as_millisecond().try_into().unwrap());
+    let told = look(&mut receipts, &nodes, 60_000);
+    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let expected = Receipt {
+        shard: 0,
+        from: "a-0-0".into(),
+        to: "a-0-1".into(),
+        kind: ReceiptKind::Unplanned,
+        reason: "MasterSilent".into(),
+        message: "it is silent".into(),
+        by: Proposer::Nodes,
+        node: Some("a-0-2".into()),
+        epoch_before: 1,
+        epoch: 18,
+        last_served: Some(MicroTime(at(1000))),
+        detected: MicroTime(at(3000)),
+        promised: Some(MicroTime(at(3020))),
+        accepted: Some(MicroTime(at(3030))),
+        served: Some(MicroTime(at(3050))),
+        interruption: Some("2050ms".into()),
+        candidates: vec![serde_json::from_value(candidate).unwrap()],
+        lost: Lost::Unknown,
+        discarded_bytes: None,
+    };
+    assert_eq!(*receipt, expected);
+}
+
+#[test]
+fn a_shard_without_a_key_that_is_founded_again_has_lost_nothing() {
+    let mut receipts = Receipts::default();
+    let empty = |epoch: u64| {
+        let mut nodes = shard(&config(epoch, 0));
+        nodes.iter_mut().for_each(|node| report(node).keys = 0);
+        nodes
+    };
+    look(&mut receipts, &empty(1), 0);
+    let mut stopped = empty(1);
+    for node in &mut stopped {
+        (report(node).state, report(node).data) = (NodeState::Joining, DataState::Empty);
+    }
+    look(&mut receipts, &stopped, 100);
+    assert_eq!(look(&mut receipts, &empty(Epoch(1).next_for(0).0), 200), []);
+    assert_eq!(receipts.list(), []);
+}
+
+#[test]
+fn a_shard_whose_only_data_are_gone_tells_it_though_its_master_has_the_same_name() {
+    let alone = |epoch: u64| {
+        let mut config = config(epoch, 0);
+        config.members.truncate(1);
+        node(0, &config, 100)
+    };
+    let mut receipts = Receipts::default();
+    look(&mut receipts, &[alone(1)], 0);
+    let mut blank = shard(&config(1, 0));
+    for node in &mut blank {
+        let report = report(node);
+        (report.config, report.state, report.data) = (None, NodeState::Blank, DataState::Empty);
+        (report.promised, report.write_epoch, report.link) = (Epoch(0), Epoch(0), None);
+    }
+    // The operator had voted for the master that is gone.
+    look_with(&mut receipts, &blank, 100, 10, Some(Vote { epoch: Epoch(1), master: id(9) }));
+    let epoch = Epoch(1).next_for(0).0;
+    let told = look_with(&mut receipts, &shard(&config(epoch, 0)), 200, 200, None);
+    let [ReceiptUpdate::Restarted { .. }, ReceiptUpdate::Changed(receipt)] = &told[..] else {
+        panic!("{told:?}")
+    };
+    assert_eq!(receipt.interruption.as_deref(), Some("190ms"), "the new process has the same name");
+    assert_eq!((&*receipt.from, &*receipt.to, receipt.lost), ("a-0-0", "a-0-0", Lost::All));
+    assert_eq!((receipt.kind, receipt.by), (ReceiptKind::Unplanned, Proposer::Operator));
+    assert!(receipt.to_string().starts_with("a-0-0 is the master without its data in epoch "), "{receipt}");
+    assert_eq!(look(&mut receipts, &shard(&config(epoch + 1, 0)), 300), [], "it is told once");
+}
+
+#[test]
+fn a_restarted_old_master_cannot_prove_that_nothing_was_lost() {
+    for (bytes, expected) in [(0, Lost::Unknown), (41, Lost::AtLeast)] {
+        let mut receipts = Receipts::default();
+        look(&mut receipts, &shard(&config(1, 0)), 0);
+        let mut nodes = shard(&config(2, 1));
+        report(&mut nodes[0]).run_id = "restarted".into();
+        report(&mut nodes[0]).discarded =
+            Some(Discarded { master: id(1), epoch: Epoch(2), bytes: Some(bytes) });
+        look(&mut receipts, &nodes, 100);
+        assert_eq!(receipts.list()[0].lost, expected);
+        assert_eq!(look(&mut receipts, &nodes, 200), []);
+    }
+}
+
+#[test]
+fn an_election_without_a_record_proves_nothing_under_quorum() {
+    let acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 1000 };
+    let mut receipts = Receipts::default();
+    look(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(1, 0) }), 0);
+    look(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(2, 1) }), 100);
+    assert_eq!(receipts.list()[0].lost, Lost::Unknown);
+}

@@ -1,0 +1,50 @@
+//! Shared fixtures for unit tests.
+
+use std::collections::BTreeMap;
+
+use kv_core::lease::Failover;
+use kv_core::plan::{Presence, Template};
+use kv_core::quorum::Acknowledge;
+use kv_core::rebalance::Rebalance;
+use kv_core::spec::PlannerSpec;
+use kv_core::topology::Topology;
+
+use crate::provider::SightedNode;
+
+/// A planner spec for one shard of three nodes with volumes.
+pub(crate) fn spec() -> PlannerSpec {
+    PlannerSpec {
+        shards: 1,
+        replicas_per_shard: 2,
+        topology: Topology::Star,
+        acknowledge: Acknowledge::Async,
+        failover: Failover::default(),
+        preferred: None,
+        source: None,
+        rebalance: Rebalance::default(),
+        durable: true,
+        volumes: Default::default(),
+        stops: Default::default(),
+        key_groups: Default::default(),
+        config: BTreeMap::new(),
+    }
+}
+
+/// A running node that has no address.
+pub(crate) fn sighted(name: &str) -> SightedNode {
+    SightedNode {
+        name: name.into(),
+        shard: 0,
+        ordinal: 0,
+        presence: Presence::Running,
+        incarnation: "1".into(),
+        address: None,
+        template: Template::Current,
+        machine: None,
+        renewed: false,
+        zone: None,
+        draining: false,
+        machine_silent: false,
+        sidecar_down: false,
+    }
+}

@@ -1,0 +1,71 @@
+//! Tests of the controller's restrictions and defaults for a cluster's Services.
+
+use super::*;
+
+fn with_fields(fields: &str) -> KvCluster {
+    let object: KvCluster = serde_json::from_value(object(&json!({ "generation": 2 }))).unwrap();
+    KvCluster { spec: kv_api::testing::cluster(fields).spec, ..object }
+}
+
+#[tokio::test]
+async fn external_ips_are_refused_in_every_service_unless_the_operator_allows_them() {
+    let server = Server::start(|_, _| None).await;
+    let closed = operator(&server);
+    let open = Arc::into_inner(operator(&server)).unwrap().allowing_external_ips(true);
+    for (fields, path) in [
+        ("service: {cluster: IPS}", "service.cluster"),
+        ("service: {master: IPS}", "service.master"),
+        ("service: {readonly: IPS}", "service.readonly"),
+        ("service: {external: {type: NodePort, bootstrap: IPS}}", "service.external.bootstrap"),
+        ("proxy: {service: IPS}", "proxy.service"),
+    ] {
+        let with =
+            |ips: &str| with_fields(&fields.replace("IPS", &format!("{{spec: {{externalIPs: [{ips}]}}}}")));
+        let told = kv_api::describe(&closed.check(&with("192.0.2.1")).unwrap_err());
+        assert!(told.starts_with(&format!("spec.{path}.spec.externalIPs: ")), "{told}");
+        assert!(open.check(&with("192.0.2.1")).is_ok() && closed.check(&with("")).is_ok());
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_that_has_external_ips_from_before_is_still_taken_care_of_and_a_new_one_is_not_made() {
+    let object = with_fields("service: {master: {spec: {externalIPs: [192.0.2.1]}}}");
+    let config = json!({ "metadata": {
+        "annotations": { names::VALID_SPEC: json!(object.spec).to_string() },
+        "ownerReferences": [{ "apiVersion": "v1", "kind": "KvCluster", "name": "shop", "uid": UID }],
+    } });
+    for has_run in [true, false] {
+        let config = config.clone();
+        let server = Server::start(move |method, path| match path {
+            "configmaps/shop-config" if has_run && *method == Method::GET => Some((200, config.clone())),
+            "kvclusters/shop/status" => Some((200, super::object(&json!({})))),
+            _ => None,
+        })
+        .await;
+        let operator = operator(&server);
+        reconcile(Arc::new(object.clone()), Arc::clone(&operator)).await.unwrap();
+        assert_eq!(operator.engines(), usize::from(has_run));
+        let told = timeout(Duration::from_secs(60), async {
+            while stalled(&server).is_none() {
+                sleep(Duration::from_millis(20)).await;
+            }
+        });
+        told.await.unwrap();
+        let status = server.body(&Method::PATCH, "kvclusters/shop/status").to_string();
+        assert!(status.contains("allowExternalIPs=true"), "{status}");
+    }
+}
+
+#[test]
+fn idle_clients_behind_a_load_balancer_get_keep_alives_in_time() {
+    for (fields, expected) in [
+        ("", None),
+        ("service: {external: {type: NodePort}}", Some("60")),
+        ("service: {master: {spec: {type: LoadBalancer}}}", Some("60")),
+        ("service: {external: {type: LoadBalancer}}, config: {tcp-keepalive: 0}", Some("0")),
+    ] {
+        let object = with_fields(fields);
+        let config = wanted(&object, object.validate().unwrap()).spec.config;
+        assert_eq!(config.get("tcp-keepalive").map(String::as_str), expected, "{fields}");
+    }
+}

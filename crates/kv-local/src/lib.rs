@@ -1,0 +1,682 @@
+//! The local provider, which runs a cluster's nodes as processes on this host.
+//!
+//! This crate must not know Kubernetes or the command line, and leaves decisions about shards to the engine.
+//! It has no stable API: `kv-operator` re-exports the released items.
+
+#![cfg(target_os = "linux")]
+#![doc(hidden)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use kv_archive::Report;
+use kv_core::id::Epoch;
+use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
+use kv_core::shard::NodeAddress;
+use kv_core::sites::SiteReport;
+use kv_core::sizing::volume::DataSize;
+use kv_core::source::Source;
+use rustix::process::Signal;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
+
+pub mod admit;
+mod backoff;
+pub mod backup;
+#[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
+#[allow(deprecated)]
+pub mod compat;
+mod error;
+pub mod files;
+mod keeper;
+pub mod launch;
+pub mod layout;
+pub mod lifecycle;
+mod object;
+pub mod ports;
+pub mod process;
+pub mod proxy;
+pub mod secrets;
+mod supervisor;
+pub mod tls;
+mod unsupervised;
+
+use kv_api::KvCluster;
+use kv_api::annotations::switchover_request::{annotation, wishes};
+use kv_api::annotations::{Annotations, force};
+use kv_engine::provider::tenure::Tenure;
+use kv_engine::provider::{
+    AnnotationStore, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl, Login,
+    MemoryLimits, SecretStore, SecretValues, SightedBackup, SightedNode, VoteStore, Workloads,
+};
+use kv_engine::quote::quoted_path;
+
+use backup::BackupProgram;
+pub use error::LocalError;
+use files::read_json;
+use keeper::ProgramSupervisor;
+use launch::LaunchConfig;
+use layout::{Layout, LayoutError, Seat, Settings};
+use object::Object;
+use ports::{Ports, ProxyPorts};
+use process::{Process, Record};
+use proxy::ProxyProgram;
+pub use supervisor::{Incident, stop_at_once};
+use supervisor::{Order, State, Supervisor};
+pub use unsupervised::{
+    check_original, control_password, observe_processes, running, stop_processes, stop_proxy,
+};
+
+/// Delay before retrying a failed write.
+const RETRY: Duration = Duration::from_secs(1);
+
+struct Node {
+    seat: Seat,
+    ports: Ports,
+    state: Arc<Mutex<State>>,
+    order: watch::Sender<Order>,
+    wipe: Arc<Notify>,
+    task: JoinHandle<()>,
+}
+
+impl Node {
+    fn state(&self) -> State {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn removed(&self) -> bool {
+        *self.order.borrow() != Order::Run
+    }
+}
+
+struct Inner {
+    settings: Settings,
+    nodes: BTreeMap<String, Node>,
+    votes: BTreeMap<u16, Vote>,
+    object: Object,
+    /// Supervises the proxy. `None` until the first nodes have started.
+    proxy: Option<ProgramSupervisor>,
+    /// Supervises `kv-backup`. `None` until the first nodes have started.
+    backup: Option<ProgramSupervisor>,
+    /// Whether the engine lets the nodes of a hibernating cluster stop.
+    stops_nodes: bool,
+    /// The shards whose nodes are being given volumes, or losing them.
+    replacing: BTreeSet<u16>,
+}
+
+impl Inner {
+    /// Whether a node exists only for the replacement of its shard's storage.
+    fn is_temporary(&self, seat: Seat) -> bool {
+        self.replacing.contains(&seat.shard) && seat.ordinal == self.object.replicas_per_shard + 1
+    }
+}
+
+/// Manages one cluster's processes. The provider writes to the cluster directory, so the caller must hold its
+/// lock.
+pub struct LocalProvider {
+    name: String,
+    layout: Layout,
+    launch: watch::Sender<LaunchConfig>,
+    /// Whether the directory of a removed node is retained.
+    retain: watch::Sender<bool>,
+    wake: Arc<Notify>,
+    incidents: UnboundedSender<Incident>,
+    inner: Mutex<Inner>,
+}
+
+impl LocalProvider {
+    /// Adopts the running nodes and starts the missing ones.
+    ///
+    /// # Errors
+    /// Fails if the directory cannot be used, or another process is using a node's port.
+    #[doc(hidden)]
+    pub fn new(
+        name: String,
+        layout: Layout,
+        settings: Settings,
+        launch: LaunchConfig,
+        retain: bool,
+        wake: Arc<Notify>,
+        incidents: UnboundedSender<Incident>,
+    ) -> Result<Self, LocalError> {
+        let votes = read_json(&layout.votes())?.unwrap_or_default();
+        let object = Object::load(&layout, &settings.workloads, &votes)?;
+        let provider = Self {
+            name,
+            layout,
+            launch: watch::Sender::new(launch),
+            retain: watch::Sender::new(retain),
+            wake,
+            incidents,
+            inner: Mutex::new(Inner {
+                settings: settings.clone(),
+                nodes: BTreeMap::new(),
+                votes,
+                object,
+                proxy: None,
+                backup: None,
+                stops_nodes: false,
+                replacing: BTreeSet::new(),
+            }),
+        };
+        provider.check_ports(&settings.workloads)?;
+        let mut inner = provider.inner();
+        for seat in &settings.leaving {
+            provider.look_after(&mut inner, *seat, Order::Remove)?;
+        }
+        if provider.layout.hibernated().exists() {
+            // The last `up` may have been killed before all nodes had stopped.
+            for seat in settings.workloads.iter().flat_map(|workload| Self::seats(*workload)) {
+                provider.look_after(&mut inner, seat, Order::Stop)?;
+            }
+        } else {
+            for workload in &settings.workloads {
+                provider.start_missing(&mut inner, *workload)?;
+            }
+            provider.keep_programs(&mut inner);
+        }
+        drop(inner);
+        Ok(provider)
+    }
+
+    /// Checks that each port of these workloads is free or used by its own node.
+    ///
+    /// # Errors
+    /// Reports the first port that another process is using.
+    pub fn check_ports(&self, workloads: &[Workload]) -> Result<(), LocalError> {
+        let base = self.inner().settings.base_port;
+        let uid = self.launch_config().uid;
+        for node in workloads.iter().flat_map(|workload| Self::seats(*workload)).map(|seat| self.name(seat)) {
+            let index = self.layout.claim_index(&node)?;
+            let runs = running(&self.layout, &uid, &node).is_some();
+            let free =
+                Ports::of(base, index).and_then(|ports| if runs { Ok(()) } else { ports.check_free() });
+            free.map_err(|source| LocalError::Port { node, source })?;
+        }
+        Ok(())
+    }
+
+    /// Updates the node startup settings, and whether the directories of removed nodes are retained.
+    #[doc(hidden)]
+    pub fn reconfigure(&self, launch: LaunchConfig, retain: bool) {
+        self.launch.send_replace(launch);
+        self.retain.send_replace(retain);
+        self.wake.notify_one();
+    }
+
+    /// Records the KvCluster's annotations and memory limit.
+    #[doc(hidden)]
+    pub fn see(&self, cluster: &KvCluster) {
+        self.inner().object.take(cluster);
+        self.wake.notify_one();
+    }
+
+    /// The settings that nodes are started with.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn launch_config(&self) -> LaunchConfig {
+        self.launch.borrow().clone()
+    }
+
+    /// Stops the proxy and `kv-backup`, then all nodes concurrently, and waits for them to exit.
+    pub async fn stop(&self) {
+        self.stop_programs().await;
+        let nodes = std::mem::take(&mut self.inner().nodes);
+        for node in nodes.values() {
+            node.order.send_replace(Order::Stop);
+        }
+        for node in nodes.into_values() {
+            // If the supervisor has panicked, there is nothing to wait for.
+            let _ = node.task.await;
+        }
+    }
+
+    fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn seats(workload: Workload) -> impl Iterator<Item = Seat> {
+        (0..workload.nodes).map(move |ordinal| Seat { shard: workload.shard, ordinal })
+    }
+
+    fn name(&self, seat: Seat) -> String {
+        node_name(&self.name, seat.shard, seat.ordinal)
+    }
+
+    /// Starts a supervisor for each node of a workload that lacks one.
+    fn start_missing(&self, inner: &mut Inner, workload: Workload) -> Result<Vec<String>, LocalError> {
+        let mut started = Vec::new();
+        for seat in Self::seats(workload) {
+            let name = self.name(seat);
+            if !inner.nodes.contains_key(&name) {
+                let ports = self.look_after(inner, seat, Order::Run)?;
+                started.push(format!("node {name} on port {}", ports.data));
+            }
+        }
+        Ok(started)
+    }
+
+    /// Starts supervising the proxy and `kv-backup` once there are nodes. By then the nodes' ports are known
+    /// and their certificates exist.
+    fn keep_programs(&self, inner: &mut Inner) {
+        if inner.proxy.is_none() && !inner.nodes.is_empty() {
+            let (cluster, layout, base_port) =
+                (self.name.clone(), self.layout.clone(), inner.settings.base_port);
+            let proxy = ProxyProgram {
+                cluster: cluster.clone(),
+                layout: layout.clone(),
+                ports: ProxyPorts::of(base_port),
+            };
+            inner.proxy =
+                Some(ProgramSupervisor::start(proxy, self.launch.subscribe(), &self.wake, &self.incidents));
+            let backup = BackupProgram { cluster, layout, base_port };
+            inner.backup =
+                Some(ProgramSupervisor::start(backup, self.launch.subscribe(), &self.wake, &self.incidents));
+        }
+    }
+
+    async fn stop_programs(&self) {
+        let keepers = {
+            let mut inner = self.inner();
+            [inner.proxy.take(), inner.backup.take()]
+        };
+        futures::future::join_all(keepers.into_iter().flatten().map(ProgramSupervisor::stop)).await;
+    }
+
+    /// Starts the supervisor of a node.
+    fn look_after(&self, inner: &mut Inner, seat: Seat, order: Order) -> Result<Ports, LocalError> {
+        let name = self.name(seat);
+        let index = self.layout.claim_index(&name)?;
+        let ports = Ports::of(inner.settings.base_port, index)
+            .map_err(|source| LocalError::Port { node: name.clone(), source })?;
+        // Report an already running node as running right away, so that adopting it causes no state change.
+        let record = running(&self.layout, &self.launch.borrow().uid, &name);
+        let presence = match (&record, order) {
+            (Some(_), _) => Presence::Running,
+            (None, Order::Run) => Presence::Starting,
+            (None, _) => Presence::Exited,
+        };
+        let state = Arc::new(Mutex::new(State {
+            presence,
+            record,
+            problem: None,
+            renewed: false,
+            discards_files: false,
+        }));
+        let order = watch::Sender::new(order);
+        let wipe = Arc::new(Notify::new());
+        let supervisor = Supervisor {
+            name: name.clone(),
+            shard: seat.shard,
+            ports,
+            layout: self.layout.clone(),
+            launch: self.launch.subscribe(),
+            order: order.subscribe(),
+            wipe: Arc::clone(&wipe),
+            state: Arc::clone(&state),
+            wake: Arc::clone(&self.wake),
+            incidents: self.incidents.clone(),
+        };
+        let task = tokio::spawn(supervisor.run());
+        inner.nodes.insert(name, Node { seat, ports, state, order, wipe, task });
+        Ok(ports)
+    }
+
+    /// Tells surplus nodes to shut down, and forgets those that have exited.
+    fn remove_surplus(&self, inner: &mut Inner) -> Result<Vec<String>, LocalError> {
+        let mut changes = Vec::new();
+        let leaving = |node: &Node| inner.settings.leaving.contains(&node.seat);
+        for (name, node) in inner.nodes.iter().filter(|(_, node)| leaving(node) && !node.removed()) {
+            node.order.send_replace(Order::Remove);
+            changes.push(format!("node {name} is being removed"));
+        }
+        let has_left = |node: &Node| node.removed() && node.state().presence == Presence::Exited;
+        let gone = inner.nodes.iter().filter(|(_, node)| has_left(node));
+        let gone: Vec<_> = gone.map(|(name, node)| (name.clone(), node.seat)).collect();
+        for (name, seat) in gone {
+            if !*self.retain.borrow() || inner.is_temporary(seat) {
+                let path = self.layout.node(&name);
+                fs::remove_dir_all(&path).map_err(|source| LayoutError::Write { path, source })?;
+            }
+            let leaving = inner.settings.leaving.iter().filter(|other| **other != seat).copied().collect();
+            self.remember(inner, Settings { leaving, ..inner.settings.clone() })?;
+            inner.nodes.remove(&name);
+            changes.push(format!("node {name} was removed"));
+        }
+        Ok(changes)
+    }
+
+    fn remember(&self, inner: &mut Inner, settings: Settings) -> Result<(), LocalError> {
+        if inner.settings != settings {
+            self.layout.save_settings(&settings)?;
+            inner.settings = settings;
+        }
+        Ok(())
+    }
+}
+
+impl ErrorType for LocalProvider {
+    type Error = LocalError;
+}
+
+impl Workloads for LocalProvider {
+    async fn observe(&self) -> Result<Inventory, LocalError> {
+        let mut inner = self.inner();
+        let votes = inner.votes.clone();
+        let workloads = inner.settings.workloads.clone();
+        let mut inventory = Inventory { workloads, votes, ..Inventory::default() };
+        let launch = self.launch_config();
+        let keeper = inner.proxy.as_ref().filter(|_| launch.proxy.is_some());
+        inventory.proxies =
+            keeper.map(|keeper| proxy::sighted(&self.name, inner.settings.base_port, keeper.state()));
+        for (name, node) in &inner.nodes {
+            let state = node.state();
+            let mut seen = sighted(name, node.seat, node.ports, &state);
+            seen.template = self.template(name, &state, &launch);
+            let has_volume = || state.record.as_ref()?.has_volume();
+            if seen.template != Template::Current && has_volume() == Some(!launch.durable) {
+                inventory.replacements.outdated.insert(name.clone());
+            }
+            inventory.nodes.push(seen);
+            if let Some(message) = state.problem {
+                inventory.problems.push(Problem { reason: "NodeNotStarted".into(), message });
+            }
+        }
+        let outdated = &inventory.replacements.outdated;
+        let involved = inner
+            .nodes
+            .iter()
+            .filter(|(name, node)| outdated.contains(*name) || inner.is_temporary(node.seat));
+        inner.replacing = involved.map(|(_, node)| node.seat.shard).collect();
+        inventory.lacks_volumes = launch.durable && !outdated.is_empty();
+        let temporary = inner.nodes.values().filter(|node| inner.is_temporary(node.seat));
+        inventory.replacements.in_progress = temporary.map(|node| node.seat.shard).collect();
+        Ok(inventory)
+    }
+
+    async fn apply(&self, wanted: &[Workload]) -> Applied<LocalError> {
+        let runs = self.follow_state().await;
+        match runs.and_then(|runs| if runs { self.make(wanted) } else { Ok(Vec::new()) }) {
+            Ok(changes) => Applied { changes, ..Applied::default() },
+            Err(error) => {
+                Applied { failures: vec![error], retry: Some(Instant::now() + RETRY), ..Applied::default() }
+            }
+        }
+    }
+
+    async fn replace(&self, name: &str, seen: Template) -> Result<bool, LocalError> {
+        self.restart(name, seen, false);
+        Ok(true)
+    }
+
+    async fn replace_storage(&self, name: &str, seen: Template) -> Result<bool, LocalError> {
+        self.restart(name, seen, true);
+        Ok(true)
+    }
+
+    async fn wipe(&self, node: &str) -> Result<(), LocalError> {
+        self.inner().nodes.get(node).iter().for_each(|node| node.wipe.notify_one());
+        Ok(())
+    }
+
+    /// Local nodes have no external addresses.
+    fn settling_nodes(&self) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
+
+    /// The local proxy is optional, so it does not affect the cluster's conditions.
+    fn needs_proxies(&self) -> bool {
+        false
+    }
+}
+
+impl Capacity for LocalProvider {
+    fn limit_memory(&self, used: u64) -> MemoryLimits {
+        let Inner { object, nodes, .. } = &mut *self.inner();
+        object.limit_memory(nodes.keys(), used)
+    }
+
+    /// Local processes have no enforced memory limit.
+    fn allow_shrinking(&self, _: BTreeSet<String>) {}
+
+    fn limit_volumes(&self, data: DataSize) -> Option<Problem> {
+        self.inner().object.limit_volumes(&self.layout, data.bytes)
+    }
+
+    fn volume_sizes(&self) -> BTreeMap<String, u64> {
+        let inner = self.inner();
+        inner.nodes.keys().filter_map(|node| Some((node.clone(), inner.object.volume_size?))).collect()
+    }
+}
+
+impl VoteStore for LocalProvider {
+    async fn vote(&self, shard: u16, vote: Vote) -> Result<(), LocalError> {
+        let mut inner = self.inner();
+        let mut votes = inner.votes.clone();
+        votes.insert(shard, vote);
+        files::write_json(&self.layout.votes(), &votes)?;
+        inner.votes = votes;
+        Ok(())
+    }
+
+    /// The directory lock takes the place of leader election.
+    fn leadership_term(&self) -> Option<Arc<Tenure>> {
+        None
+    }
+}
+
+impl AnnotationStore for LocalProvider {
+    fn annotations(&self) -> Option<Annotations> {
+        Some(self.inner().object.annotations.clone())
+    }
+
+    async fn swap_annotation(
+        &self,
+        name: &str,
+        before: Option<&str>,
+        value: Option<&str>,
+    ) -> Result<bool, LocalError> {
+        let mut stood = false;
+        admit::annotate(&self.layout, name, |meta| {
+            stood = meta.annotations.as_ref().and_then(|all| all.get(name)).map(String::as_str) == before;
+            stood.then(|| value.map(str::to_owned))
+        })?;
+        if stood {
+            // Update the cached copy now, so that the next change does not have to wait for the file to be
+            // re-read.
+            self.inner().object.annotate(name, value);
+            self.wake.notify_one();
+        }
+        Ok(stood)
+    }
+
+    async fn remove_switchover_request(&self, shard: u16, node: &str) -> Result<(), LocalError> {
+        Ok(admit::annotate(&self.layout, &annotation(shard), |meta| {
+            wishes(meta).get(&shard).is_some_and(|wish| wish == node).then_some(None)
+        })?)
+    }
+
+    async fn record_forced_failover(
+        &self,
+        text: Option<&str>,
+        before: Option<&BTreeMap<u16, Epoch>>,
+    ) -> Result<(), LocalError> {
+        Ok(admit::annotate(&self.layout, force::ANNOTATION, |meta| {
+            force::is_due(meta, text, before).then(|| text.map(str::to_owned))
+        })?)
+    }
+
+    fn restore_command(&self, shard: u16) -> String {
+        format!("kv-operator local restore --shard {shard} --dir {}", quoted_path(self.layout.dir()))
+    }
+
+    fn start_cluster_empty_command(&self) -> String {
+        format!("kv-operator local start-empty --dir {}", quoted_path(self.layout.dir()))
+    }
+
+    fn start_empty_command(&self, shard: u16, _: &str) -> String {
+        format!("kv-operator local start-empty --shard {shard} --dir {}", quoted_path(self.layout.dir()))
+    }
+}
+
+impl SecretStore for LocalProvider {
+    async fn secret(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
+        Ok(secrets::values(&self.layout, name)?)
+    }
+
+    async fn issued_certificate(&self, name: &str) -> Result<Option<SecretValues>, LocalError> {
+        self.secret(name).await
+    }
+
+    async fn source_credentials(&self, source: &Source) -> Result<Login, LocalError> {
+        let mut login = Login::default();
+        if let Some(name) = &source.secret {
+            let path = self.layout.secret(name, "password");
+            let trimmed = |text: String| text.trim().to_owned();
+            login.password = Some(files::password(&path)?.map(trimmed).ok_or(LocalError::NoSecret(path))?);
+            login.username = files::password(&self.layout.secret(name, "username"))?.map(trimmed);
+        }
+        if let Some(name) = source.tls.as_ref().and_then(|tls| tls.secret.as_ref()) {
+            let with = login.with_secret(&secrets::values(&self.layout, name)?.unwrap_or_default());
+            login = with.ok_or_else(|| LocalError::NoCertificates(self.layout.secret(name, "ca.crt")))?;
+        }
+        Ok(login)
+    }
+
+    /// The control password of a local cluster never changes.
+    fn control_password(&self) -> Option<String> {
+        None
+    }
+
+    fn proxy_password(&self) -> Option<String> {
+        // The proxy's supervisor reports an unreadable password.
+        proxy::password(&self.layout).ok().flatten()
+    }
+
+    /// A local cluster has no connection Secret to update.
+    fn note_password(&self, _hash: &str) {}
+}
+
+impl LifecycleControl for LocalProvider {
+    fn stop_nodes(&self, may: bool) {
+        self.inner().stops_nodes = may;
+    }
+
+    fn has_stopped_nodes(&self) -> bool {
+        self.layout.hibernated().exists()
+    }
+
+    fn is_restart_due(&self, node: &str) -> bool {
+        lifecycle::is_restart_due(&self.layout, &self.launch.borrow(), node)
+    }
+
+    fn has_outdated_proxies(&self) -> bool {
+        let base_port = self.inner().settings.base_port;
+        proxy::is_outdated(&self.layout, &self.launch.borrow(), base_port)
+    }
+}
+
+impl BackupHost for LocalProvider {
+    fn observe_backup(&self) -> SightedBackup {
+        let inner = self.inner();
+        backup::sighted(inner.settings.base_port, inner.backup.as_ref().map(ProgramSupervisor::state))
+    }
+
+    fn requested_backups(&self) -> Vec<String> {
+        backup::requested(&self.layout)
+    }
+
+    fn note_backups(&self, report: Result<&Report, &str>) {
+        report.iter().for_each(|report| backup::end_requests(&self.layout, report));
+    }
+
+    fn note_sites(&self, _: Option<&SiteReport>) {}
+}
+
+impl LocalProvider {
+    /// Determines whether a node was started from the current spec and after its last restart request.
+    fn template(&self, name: &str, state: &State, launch: &LaunchConfig) -> Template {
+        match lifecycle::is_restart_due(&self.layout, launch, name) {
+            true => Template::Outdated,
+            false => launched_as(state.record.as_ref(), launch),
+        }
+    }
+
+    /// Signals the process once. A second signal would make a master stop without waiting for its successor.
+    fn restart(&self, name: &str, seen: Template, discards_files: bool) {
+        let (inner, launch) = (self.inner(), self.launch_config());
+        let Some(node) = inner.nodes.get(name) else { return };
+        let mut state = node.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = seen != Template::Current && self.template(name, &state, &launch) == seen;
+        if is_due && !state.renewed && state.presence == Presence::Running {
+            let process = state.record.clone().and_then(Process::adopt);
+            state.renewed = process.is_some();
+            state.discards_files = discards_files && state.renewed;
+            process.iter().for_each(|process| process.signal(Signal::TERM));
+        }
+    }
+
+    fn make(&self, wanted: &[Workload]) -> Result<Vec<String>, LocalError> {
+        let mut inner = self.inner();
+        let is_wanted = |seat: &Seat| wanted.iter().any(|w| w.shard == seat.shard && seat.ordinal < w.nodes);
+        let leaving = inner.nodes.values().filter(|node| node.removed() || !is_wanted(&node.seat));
+        let leaving = leaving.map(|node| node.seat).collect();
+        // Persist this before signalling the nodes, so that the next `up` knows about them if this process
+        // exits.
+        let settings = Settings { workloads: wanted.to_vec(), leaving, ..inner.settings };
+        self.remember(&mut inner, settings)?;
+        let mut changes = self.remove_surplus(&mut inner)?;
+        for workload in wanted {
+            changes.extend(self.start_missing(&mut inner, *workload)?);
+        }
+        self.keep_programs(&mut inner);
+        Ok(changes)
+    }
+}
+
+/// The name of a node.
+#[must_use]
+pub fn node_name(cluster: &str, shard: u16, ordinal: u16) -> String {
+    format!("{cluster}-{shard}-{ordinal}")
+}
+
+/// Determines whether a process was started from the current spec. Records from older releases have no
+/// template.
+fn launched_as(record: Option<&Record>, launch: &LaunchConfig) -> Template {
+    let Some(record) = record else { return Template::Current };
+    let is_current = match &record.template {
+        Some(template) => *template == launch.template(),
+        None => launch.restarted.is_none(),
+    };
+    if is_current { Template::Current } else { Template::Outdated }
+}
+
+fn sighted(name: &str, seat: Seat, ports: Ports, state: &State) -> SightedNode {
+    SightedNode {
+        name: name.to_owned(),
+        shard: seat.shard,
+        ordinal: seat.ordinal,
+        presence: if state.renewed && state.presence == Presence::Running {
+            Presence::Leaving
+        } else {
+            state.presence
+        },
+        incarnation: state.record.as_ref().map_or_else(String::new, |r| format!("{}@{}", r.pid, r.started)),
+        address: Some(NodeAddress {
+            ip: "127.0.0.1".into(),
+            port: ports.data,
+            bus_port: ports.bus,
+            ..NodeAddress::default()
+        }),
+        template: Template::Current,
+        machine: None,
+        renewed: false,
+        zone: None,
+        draining: false,
+        machine_silent: false,
+        sidecar_down: false,
+    }
+}
