@@ -14,16 +14,7 @@ use super::jobs::{Done, Job};
 use super::{ClusterEngine, DesiredState};
 use crate::provider::{Inventory, Platform};
 
-/// Returns the desired state with the observed storage, or `None` if that matches the spec. Until every node has a
-/// volume, the cluster is planned as one without volumes.
-pub(super) fn with_storage(wanted: &DesiredState, inventory: &Inventory) -> Option<DesiredState> {
-    (inventory.lacks_volumes || inventory.replacements != Default::default()).then(|| {
-        let mut wanted = wanted.clone();
-        apply_storage(&mut wanted.spec, inventory);
-        wanted
-    })
-}
-
+/// Adds the observed storage to the spec. Until every node has a volume, the cluster is planned as one without volumes.
 pub(super) fn apply_storage(spec: &mut PlannerSpec, inventory: &Inventory) {
     spec.volumes.clone_from(&inventory.replacements);
     if inventory.lacks_volumes {

@@ -62,28 +62,26 @@ impl Groups {
         self.answers.retain(|id, _| self.sent.contains_key(id));
     }
 
-    /// Completes the spec's list of groups with the rule for hash tags. Returns `None` if nothing changes.
+    /// Completes the spec's list of groups with the rule for hash tags.
     pub fn resolve(
         &mut self,
-        wanted: &DesiredState,
+        wanted: &mut DesiredState,
         observed: &Observed,
         annotations: impl FnOnce() -> BTreeMap<String, String>,
-    ) -> Option<DesiredState> {
+    ) {
         if self.edited.is_none_or(|(generation, _)| generation != wanted.generation) {
             self.edited = Some((wanted.generation, Instant::now()));
         }
         if !may_match_tags(&wanted.spec) {
-            return None;
+            return;
         }
         self.forget_restarted(observed);
         let preferred = match self.answers.is_empty() {
             true => recorded(&annotations(), &wanted.archiving.uid),
             false => self.of_peer.clone().filter(|_| wanted.archiving.sites.is_some()),
         };
-        let mut resolved = wanted.clone();
-        resolved.spec.key_groups =
+        wanted.spec.key_groups =
             resolve_key_groups(&wanted.spec.key_groups, preferred.as_ref(), observed, &self.answers);
-        Some(resolved)
     }
 
     /// Computes the plan for a reconciliation pass.

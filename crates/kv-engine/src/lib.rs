@@ -32,7 +32,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::certificates::DesiredTls;
-use crate::provider::{Login, MemoryLimits, Platform};
+use crate::provider::{Inventory, Login, MemoryLimits, Platform};
 
 mod act;
 mod advice;
@@ -100,7 +100,7 @@ pub use prober::{Prober, lock};
 use proxies::Proxies;
 pub use proxies::look_at_proxies;
 pub use publish::{Event, StatusReport, StatusSink};
-use report::Reporter;
+use report::{PassOutcome, Reporter};
 pub use resource::{FIELDS_LOST, INVALID_SPEC, STALLED, UNKNOWN_FIELDS, build_status};
 pub use seen::millis;
 pub use shardable::{REQUESTS_REFUSED, SHARDABLE};
@@ -290,11 +290,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             now.access
                 .secrets
                 .extend(self.provider.proxy_password().map(|password| digest(password.as_bytes())));
-            let asked = now.spec.shards;
+            let requested_shards = now.spec.shards;
             let window = Duration::from_millis(now.spec.rebalance.stabilization_ms);
-            now.spec.shards = self.steady.look(asked, window, Instant::now());
+            now.spec.shards = self.steady.look(requested_shards, window, Instant::now());
             lifecycle::hold_moves(&mut now.spec, now.lifecycle.state);
-            let next = Box::pin(self.pass(&now, asked)).await;
+            let next = Box::pin(self.pass(now, requested_shards)).await;
             let mut look = false;
             while !look {
                 look = tokio::select! {
@@ -315,9 +315,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
     }
 
-    /// Runs one reconciliation pass and returns the deadline for the next. `asked` is `spec.shards`; `wanted`
-    /// may temporarily have more shards.
-    async fn pass(&mut self, wanted: &DesiredState, asked: u16) -> Instant {
+    /// Runs one reconciliation pass and returns the deadline for the next. `requested_shards` is `spec.shards`;
+    /// `wanted` has more shards while a scale-in is delayed.
+    async fn pass(&mut self, mut wanted: DesiredState, requested_shards: u16) -> Instant {
         if let Err(error) = self.load_tls().await {
             tracing::warn!(cluster = %self.identity.name, %error, "cannot load the cluster's TLS state; retrying");
             return Instant::now() + BLIND;
@@ -336,20 +336,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.provider.proxy_password(),
             &self.sight.prober.dialer,
         );
-        let mut observed = self.sight.observe(&self.identity, &inventory, wanted).await;
+        let mut observed = self.sight.observe(&self.identity, &inventory, &wanted).await;
         self.hosts.mark_draining(&mut observed, Instant::now());
-        let stopped = self.track_stops(wanted, &observed);
-        let wanted = stopped.as_ref().unwrap_or(wanted);
-        let stored = capacity::with_storage(wanted, &inventory);
-        let wanted = stored.as_ref().unwrap_or(wanted);
-        let grouped =
-            self.groups.resolve(wanted, &observed, || self.provider.annotations().unwrap_or_default());
-        let wanted = grouped.as_ref().unwrap_or(wanted);
-        let shaped = self.look_at_restore(wanted, &observed);
-        let wanted = shaped.as_ref().unwrap_or(wanted);
-        let migrating = self.look_at_migration(wanted, &observed);
-        let wanted = migrating.as_ref().unwrap_or(wanted);
-        let asked = if self.is_restoring() || self.is_routing() { wanted.spec.shards } else { asked };
+        self.derive_effective_spec(&mut wanted, &inventory, &observed);
+        let wanted = &wanted;
+        let requested_shards =
+            if self.is_restoring() || self.is_routing() { wanted.spec.shards } else { requested_shards };
         settling::hold_back(&mut observed, &self.provider.settling_nodes(), &wanted.spec);
         let refusals = self.fit_data(wanted, &observed);
         let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &inventory, &mut observed);
@@ -365,6 +357,42 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.proxies.note(&observed, &plan, &self.sight.prober.busy(), Instant::now());
         self.reporter.keep_receipts(&observed, &plan, &self.sight.prober);
         self.store_checked_restarts();
+        let refusals = refusals.into_iter().chain(refused_volumes).collect();
+        self.report(wanted, requested_shards, inventory, &observed, &plan, refusals);
+        self.next_pass(&wanted.spec, &observed, &plan)
+    }
+
+    /// Turns the user's spec into the one that the planner must follow in this pass.
+    ///
+    /// Stop records and storage set fields that no other step writes. The order of the other steps matters:
+    ///
+    /// 1. Key groups are resolved first, because a restore or migration records the groups that it starts with.
+    /// 2. A restore overrides the shard count, the key groups and the source with those of its record.
+    /// 3. A migration overrides the same fields. It is last, so it starts from the layout that a restore has set.
+    fn derive_effective_spec(
+        &mut self,
+        wanted: &mut DesiredState,
+        inventory: &Inventory,
+        observed: &Observed,
+    ) {
+        self.track_stops(observed);
+        wanted.spec.stops.clone_from(&self.stops);
+        capacity::apply_storage(&mut wanted.spec, inventory);
+        self.groups.resolve(wanted, observed, || self.provider.annotations().unwrap_or_default());
+        self.apply_restore(wanted, observed);
+        self.apply_migration(wanted, observed);
+    }
+
+    /// Publishes the warnings and the status of a pass. `refusals` are the parts of the spec that were not applied.
+    fn report(
+        &mut self,
+        wanted: &DesiredState,
+        requested_shards: u16,
+        inventory: Inventory,
+        observed: &Observed,
+        plan: &Plan,
+        refusals: Vec<Problem>,
+    ) {
         let restore = |shard| self.can_restore_in_place().then(|| self.provider.restore_command(shard));
         let mut faults =
             self.losses.problems(restore, |shard, value| self.provider.start_empty_command(shard, value));
@@ -376,23 +404,24 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             faults.iter().cloned().chain(inventory.advice).chain(warnings).collect(),
         );
         let generation = wanted.generation.min(self.applied).min(self.notified);
-        self.reporter.secure = self.secure(wanted, &observed);
+        self.reporter.secure = self.secure(wanted, observed);
         self.reporter.groups.clone_from(&self.groups.plan);
-        self.reporter.shardable = self.shardable(&wanted.spec.key_groups, &plan);
+        self.reporter.shardable = self.shardable(&wanted.spec.key_groups, plan);
         self.reporter.note_busy(self.sight.prober.busy());
-        let problems = faults.into_iter().chain(refusals).chain(refused_volumes).chain(inventory.problems);
-        let problems =
-            problems.chain(hosts::problem(&observed, wanted.spec.failover.down_after_ms)).collect();
-        let problems = (problems, inventory.waits.as_slice(), inventory.conditions);
-        self.reporter.status(
+        let problems = faults.into_iter().chain(refusals).chain(inventory.problems);
+        let problems = problems.chain(hosts::problem(observed, wanted.spec.failover.down_after_ms)).collect();
+        self.reporter.status(PassOutcome {
             wanted,
-            (generation, asked),
-            &observed,
-            &plan,
-            (&self.proxies, &self.losses),
+            generation,
+            requested_shards,
+            observed,
+            plan,
+            proxies: &self.proxies,
+            losses: &self.losses,
             problems,
-        );
-        self.next_pass(&wanted.spec, &observed, &plan)
+            delays: &inventory.waits,
+            provider_conditions: &inventory.conditions,
+        });
     }
 
     /// Computes the plan for a pass, ensuring that no shard that had data starts empty without confirmation.

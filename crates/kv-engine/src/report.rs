@@ -70,6 +70,25 @@ pub(super) struct Reporter {
     advice: Advice,
 }
 
+/// What one pass observed and decided.
+pub(super) struct PassOutcome<'a> {
+    /// The desired state, with the effective spec.
+    pub wanted: &'a DesiredState,
+    /// The newest generation of the spec that has been rolled out.
+    pub generation: i64,
+    /// Less than the effective spec's shard count while a scale-in is delayed.
+    pub requested_shards: u16,
+    pub observed: &'a Observed,
+    pub plan: &'a Plan,
+    pub proxies: &'a Proxies,
+    pub losses: &'a Losses,
+    /// Problems that the nodes cannot report themselves.
+    pub problems: Vec<Problem>,
+    /// Why starting nodes are delayed.
+    pub delays: &'a [Problem],
+    pub provider_conditions: &'a [Condition],
+}
+
 impl Reporter {
     /// `before` and `restarts` are the state stored by this cluster's previous engine, if any.
     pub fn new(
@@ -244,18 +263,9 @@ impl Reporter {
         !self.outbox.has_published(self.receipts.list())
     }
 
-    /// Publishes the status, and an event for each condition that changed since the last pass. `generation`
-    /// identifies the newest spec that was rolled out, `asked` is the shard count in the spec, and `waits`
-    /// lists the causes of delays.
-    pub fn status(
-        &mut self,
-        wanted: &DesiredState,
-        (generation, asked): (i64, u16),
-        observed: &Observed,
-        plan: &Plan,
-        (proxies, losses): (&Proxies, &Losses),
-        (problems, waits, conditions): (Vec<Problem>, &[Problem], Vec<Condition>),
-    ) {
+    /// Publishes the status, and an event for each condition that changed since the last pass.
+    pub fn status(&mut self, outcome: PassOutcome<'_>) {
+        let PassOutcome { wanted, requested_shards, observed, plan, proxies, losses, problems, .. } = outcome;
         let diagnostics = self.diagnostics([wanted.problems.clone(), problems].concat(), plan, losses);
         let strict = self.health.strict(plan);
         let memory = self.health.note(&wanted.spec, &strict, Instant::now());
@@ -269,15 +279,16 @@ impl Reporter {
             nodes: &nodes,
             has_shards: !observed.shards.is_empty(),
             problems: &diagnostics.problems,
-            delays: waits,
-            provided: &conditions,
+            delays: outcome.delays,
+            provided: outcome.provider_conditions,
             update: self.update.as_ref(),
             key_groups: self.groups.delay.as_ref(),
             restore: self.backups.unfinished_restore(),
             migration_warnings: &self.backups.migration.warnings,
             site_wait: self.backups.site_wait.as_ref(),
             secure: self.secure.as_ref(),
-            delayed_scale_in: (asked < wanted.spec.shards).then(|| steady::waiting(asked, &wanted.spec)),
+            delayed_scale_in: (requested_shards < wanted.spec.shards)
+                .then(|| steady::waiting(requested_shards, &wanted.spec)),
             proxies: proxies.health(),
         };
         let events = self.lifecycle.advance(inputs.is_healthy(), Instant::now());
@@ -301,7 +312,7 @@ impl Reporter {
         }
         let moved = self.moves.look(&wanted.spec, observed, plan);
         self.outbox.status(StatusReport {
-            generation,
+            generation: outcome.generation,
             conditions,
             overview,
             shards: wanted.spec.shards,

@@ -8,9 +8,9 @@ use kv_core::control::NodeState;
 use kv_core::plan::{NodeObserved, Observed, ShardObserved};
 use kv_core::stop::StopRecord;
 
+use super::ClusterEngine;
 use super::jobs::{Done, Job};
 use super::sight::SILENT_MS;
-use super::{ClusterEngine, DesiredState};
 use crate::provider::Platform;
 
 /// Stop records by shard.
@@ -31,9 +31,8 @@ fn has_recovered(shard: &ShardObserved) -> bool {
 }
 
 impl<P: Platform + 'static> ClusterEngine<P> {
-    /// Collects, stores and distributes the stop records. Returns the desired state with the records for the
-    /// planner, or `None` if there are none.
-    pub(super) fn track_stops(&mut self, wanted: &DesiredState, observed: &Observed) -> Option<DesiredState> {
+    /// Collects, stores and distributes the stop records. `self.stops` then has the records for the planner.
+    pub(super) fn track_stops(&mut self, observed: &Observed) {
         let annotations = self.provider.annotations();
         let stored = annotations.as_ref().map(stored).unwrap_or_default();
         let remembered = std::mem::take(&mut self.stops);
@@ -53,11 +52,6 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         } else {
             self.reporter.failures.remove(&Job::StoreStops);
         }
-        (!self.stops.is_empty()).then(|| {
-            let mut wanted = wanted.clone();
-            wanted.spec.stops.clone_from(&self.stops);
-            wanted
-        })
     }
 
     /// Sends a stop record to the nodes that lack both the record and the data.

@@ -196,18 +196,13 @@ pub(super) fn preview(
 }
 
 impl<P: Platform + 'static> ClusterEngine<P> {
-    /// Updates the restore state and returns the desired state adjusted for it. Returns `None` if the cluster
-    /// has no restore.
-    pub(super) fn look_at_restore(
-        &mut self,
-        wanted: &DesiredState,
-        observed: &Observed,
-    ) -> Option<DesiredState> {
+    /// Updates the restore state, and adjusts the spec if the cluster has a restore.
+    pub(super) fn apply_restore(&mut self, wanted: &mut DesiredState, observed: &Observed) {
         self.backups.asked.clone_from(&wanted.archiving);
         self.look_at_partial_restore();
         let (asked, before) = (&self.backups.asked, self.backups.restoring.take());
         if asked.uid.is_empty() {
-            return None;
+            return;
         }
         let known = before.as_ref().and_then(|before| before.record.as_ref());
         let annotations = self.provider.annotations().unwrap_or_default();
@@ -215,15 +210,15 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.tell(
             record.iter().filter(|_| before.is_some()).flat_map(|record| restored::events(known, record)),
         );
-        let mut restoring = Restoring::of(asked, &annotations, record, &wanted.spec, observed)?;
+        let Some(mut restoring) = Restoring::of(asked, &annotations, record, &wanted.spec, observed) else {
+            return;
+        };
         if let Some(place) = restoring.under_way().and_then(|_| self.provider.observe_backup().source) {
             restoring.served_at(place, self.sight.prober.dialer.config().is_some());
         }
         restoring.keep_groups(&self.groups.plan);
-        let mut shaped = wanted.clone();
-        restoring.shape(&mut shaped.spec);
+        restoring.shape(&mut wanted.spec);
         self.backups.restoring = Some(restoring);
-        Some(shaped)
     }
 
     /// Whether a restore is in progress. The number of shards is fixed until it finishes.

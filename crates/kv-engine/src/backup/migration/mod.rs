@@ -40,13 +40,9 @@ pub(super) fn gist(report: &MigrationReport) -> MigrationReport {
 }
 
 impl<P: Platform + 'static> ClusterEngine<P> {
-    /// Updates the migration state and returns the desired state adjusted for it, or `None` if there is no migration.
-    pub(crate) fn look_at_migration(
-        &mut self,
-        wanted: &DesiredState,
-        observed: &Observed,
-    ) -> Option<DesiredState> {
-        let annotations = self.provider.annotations()?;
+    /// Updates the migration state, and adjusts the spec if there is a migration.
+    pub(crate) fn apply_migration(&mut self, wanted: &mut DesiredState, observed: &Observed) {
+        let Some(annotations) = self.provider.annotations() else { return };
         let known = self.backups.migration.record.take();
         let record = record(&wanted.archiving, &annotations, known.as_ref());
         self.tell(
@@ -59,14 +55,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.backups.migration.record.clone_from(&record);
         self.backups.migration.current =
             Migrating::of(&wanted.archiving, &annotations, record, &wanted.spec, observed);
-        let migrating = self.backups.migration.current.as_mut()?;
+        let Some(migrating) = self.backups.migration.current.as_mut() else { return };
         migrating.is_running = wanted.lifecycle.state == WantedState::Running;
         if let Some(place) = self.provider.observe_backup().source {
             migrating.served_at(place, self.sight.prober.dialer.config().is_some());
         }
-        let mut shaped = wanted.clone();
-        migrating.shape(&mut shaped.spec);
-        Some(shaped)
+        migrating.shape(&mut wanted.spec);
     }
 
     /// Whether the masters replicate from `kv-backup`. The number of shards is fixed until the cutover.
