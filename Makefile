@@ -319,7 +319,7 @@ directives: ## Generate docs/reference/directives.md from the table of directive
 	mv docs/reference/directives.md.new docs/reference/directives.md
 
 .PHONY: commands
-commands: ## Generate docs/reference/commands.md and the proxy's list of server commands from the command table
+commands: ## Generate docs/reference/commands.md and the routes of the proxy and the CLI from the command table
 	UPDATE_COMMANDS=1 cargo test --locked --quiet -p kv-node --lib command::reference
 
 .PHONY: toolchain

@@ -49,6 +49,9 @@ pub(super) trait Reach {
     /// Returns the running nodes, with the last known masters first.
     async fn nodes(&self) -> Result<Vec<Node>, Failure>;
 
+    /// Returns a proxy that accepts clients, if there is one.
+    async fn proxy(&self) -> Result<Option<Node>, Failure>;
+
     /// Connects to a node's client port. `PermissionDenied` means that retrying is pointless.
     async fn open(&self, node: &Node) -> io::Result<Stream>;
 

@@ -77,6 +77,19 @@ fn start(spec: &str, files: &[(&str, &str)]) -> Cluster {
     cluster
 }
 
+#[test]
+fn commands_across_slots_get_the_same_replies_as_from_the_proxy() {
+    let cluster = start("{shards: 2, replicasPerShard: 0, failover: {downAfter: 30s}}", &[]);
+    cluster.wait_for("a proxy", |status| status["cluster"]["status"]["proxy"]["ready"] == "1/1");
+    let well = |input| well(&cluster, &[], input);
+    well("SADD {a}s x y\nSADD {b}s y z\nPFADD {a}h x y\nPFADD {b}h y z\nXADD {a}x 1 f v\nXADD {b}x 2 g w");
+    assert_eq!(well("SINTER {a}s {b}s\nPFCOUNT {a}h {b}h\nSELECT 1\nPFCOUNT {a}h {b}h"), "y\n3\nOK\n0\n");
+    assert_eq!(well("JSON.MSET a $ 1 b $ 2\nJSON.MGET b none a $"), "OK\n[2]\n\n[1]\n");
+    assert_eq!(well("XREAD STREAMS {a}x none {b}x 0 0 0"), "{a}x\n1-0\nf\nv\n{b}x\n2-0\ng\nw\n");
+    assert_eq!(well("XREAD COUNT 1 STREAMS {a}x {b}x 1 2"), "\n");
+    assert!(failed(&cluster, &[], "XREAD BLOCK 1 STREAMS {a}x {b}x 0 0").starts_with("CROSSSLOT"));
+}
+
 /// With two shards, key `b` is in the first and key `a` is in the second.
 #[test]
 fn several_shards_with_tls_answer_as_one_server() {
@@ -95,6 +108,7 @@ fn several_shards_with_tls_answer_as_one_server() {
         well("SET a 1\nset b \"x y\\n\"\r\n\nMGET b a none\nDBSIZE\nEXISTS a b"),
         "OK\nOK\nx y\n\n1\n\n2\n2\n"
     );
+    assert!(failed("SINTER a b").contains("only a proxy can combine keys"));
     assert_eq!(well("KEYS *").lines().collect::<BTreeSet<_>>(), ["a", "b"].into());
     assert_eq!(well("CLUSTER COUNTKEYSINSLOT 15495\nCLUSTER COUNTKEYSINSLOT 3300"), "1\n1\n");
     let info = well("INFO keyspace");

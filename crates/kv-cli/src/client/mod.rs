@@ -23,10 +23,12 @@ mod link;
 mod login;
 mod pool;
 mod reply;
+mod routes;
 mod routing;
 mod scope;
 mod session;
 mod slot_sizes;
+mod split;
 
 pub(super) use conflicts::Conflicts;
 pub(super) use group_counts::count_groups;

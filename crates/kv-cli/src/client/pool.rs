@@ -147,6 +147,14 @@ impl<'a, R: Reach> Pool<'a, R> {
         self.call_all(&names, request).await.pop().unwrap_or(Ok(Reply::Nil))
     }
 
+    /// Sends a request to a proxy, on a new connection. Returns `None` if no proxy is running.
+    pub async fn call_proxy(&self, request: Request<'_>) -> Result<Option<Reply>, Error> {
+        let unknown = |why| Error::Unknown(format!("the proxies cannot be listed: {why}"));
+        let Some(proxy) = self.reach.proxy().await.map_err(unknown)? else { return Ok(None) };
+        let mut link = Link::open(self.reach, &proxy, &self.login, &self.settings).await?;
+        link.run(request).await.map(Some).map_err(|why| Error::Lost { node: proxy.name, why })
+    }
+
     /// Sends a request concurrently to [prepared](Self::prepare) nodes.
     pub async fn call_all(&mut self, names: &[String], request: Request<'_>) -> Vec<Result<Reply, Error>> {
         let links: Vec<_> = names.iter().map(|name| (name.clone(), self.links.remove(name))).collect();

@@ -6,7 +6,7 @@ use kv_core::slot::key_slot;
 use super::link::{Error, Request};
 use super::pool::{Deadline, Master, Pool};
 use super::reply::{Reply, number};
-use super::scope::{Join, Split, Words};
+use super::scope::{Join, Words};
 use crate::reach::Reach;
 
 /// Replies from several nodes, each paired with the node's name.
@@ -86,39 +86,6 @@ impl<R: Reach> Pool<'_, R> {
             }
             node = next;
         }
-    }
-
-    /// Runs a command whose keys may span several slots: as one command if the nodes allow it, otherwise key
-    /// by key.
-    pub async fn split(&mut self, words: &Words, split: Split) -> Result<Reply, Error> {
-        let (_, whole) = self.follow(Request::One(words), Retry::Always).await?;
-        let is_across = whole.error().is_some_and(|error| error.starts_with("CROSSSLOT"));
-        let Some((name, arguments)) = words.split_first().filter(|_| is_across) else { return Ok(whole) };
-        let writes =
-            ![b"mget".as_slice(), b"exists", b"touch"].iter().any(|read| name.eq_ignore_ascii_case(read));
-        let mut replies = Vec::new();
-        for part in arguments.chunks(if split == Split::Pairs { 2 } else { 1 }) {
-            let words = [std::slice::from_ref(name), part].concat();
-            let why = match self.follow(Request::One(&words), Retry::Always).await {
-                Ok((_, Reply::Error(why))) => why,
-                Ok((_, reply)) => {
-                    replies.push(reply);
-                    continue;
-                }
-                Err(error) => format!("ERR {error}"),
-            };
-            return Ok(Reply::Error(match replies.len() {
-                done @ 1.. if writes => {
-                    format!("UNCERTAIN the command ran for only its first {done} keys: {why}")
-                }
-                _ => why,
-            }));
-        }
-        Ok(match split {
-            Split::Values => Reply::Array(replies.iter().map(|reply| reply.at(0).clone()).collect()),
-            Split::Count => Reply::Integer(replies.iter().filter_map(Reply::integer).sum()),
-            Split::Pairs => Reply::status("OK"),
-        })
     }
 
     /// Runs a command on all masters. Nothing is sent until all of them are connected.

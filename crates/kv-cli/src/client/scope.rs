@@ -1,6 +1,11 @@
 //! Decides which nodes a command must be sent to so that its reply covers the whole cluster.
+//!
+//! `routes` has the proxy's routing, generated from the command table. This file lists only the exceptions for a
+//! client that connects to the nodes directly.
 
 use super::reply::number;
+use super::routes::ROUTES;
+use super::split::Split;
 
 /// A command with its arguments.
 pub(super) type Words = [Vec<u8>];
@@ -11,7 +16,11 @@ pub(super) enum Scope {
     /// Runs on the master that owns the keys, or on any node if there are no keys.
     Keys,
     /// Like `Keys`, but split by key if the keys span several slots.
-    Split(Split),
+    SplitRead(Split),
+    /// Like `SplitRead`, but a failure can leave some of the keys changed.
+    SplitWrite(Split),
+    /// Like `Keys`, but sent to a proxy if the keys span several slots, because the result needs all of the values.
+    Computed,
     /// A script or function with keys. Errors may come from the script itself, so they do not trigger a
     /// retry.
     Script,
@@ -41,17 +50,6 @@ pub(super) enum Scope {
     Reset,
     /// Rejected, because replies could no longer be matched to requests.
     Unsupported,
-}
-
-/// How a multi-key command is split.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Split {
-    /// Takes keys and returns one value per key.
-    Values,
-    /// Takes keys and returns a count.
-    Count,
-    /// Takes alternating keys and values.
-    Pairs,
 }
 
 /// How replies from several nodes are combined.
@@ -96,13 +94,10 @@ pub(super) fn word(words: &Words, index: usize) -> String {
 
 /// Determines where a command runs.
 pub(super) fn scope(words: &Words) -> Scope {
-    use Join::{Any, Concat, Each, Flush, Least, Random, Same, Sum};
+    use Join::{Each, Flush, Least, Same};
     let arguments = words.get(1..).unwrap_or_default();
     let third = words.get(2).and_then(|word| number::<u16>(word));
     match (word(words, 0).as_str(), word(words, 1).as_str()) {
-        ("mget", _) => Scope::Split(Split::Values),
-        ("del" | "unlink" | "exists" | "touch", _) => Scope::Split(Split::Count),
-        ("mset", _) if arguments.len().is_multiple_of(2) => Scope::Split(Split::Pairs),
         ("eval" | "eval_ro" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro", _) => {
             if third == Some(0) {
                 Scope::KeylessScript
@@ -110,39 +105,24 @@ pub(super) fn scope(words: &Words) -> Scope {
                 Scope::Script
             }
         }
-        ("dbsize", _) => Scope::Masters(Sum),
-        ("keys", _) | ("pubsub", "shardchannels") => Scope::Masters(Concat),
-        ("randomkey", _) => Scope::Masters(Random),
         ("flushall" | "flushdb", _) => Scope::Masters(Flush),
         ("wait", _) => Scope::Masters(Least),
-        ("scan", _) => Scope::Scan,
-        ("script" | "function", "kill") => Scope::Nodes(Any),
-        ("config", "set" | "resetstat" | "rewrite") => Scope::Nodes(Same),
-        ("save" | "bgsave" | "bgrewriteaof", _)
-        | ("script", "load" | "flush" | "exists")
-        | ("function", "load" | "delete" | "flush" | "restore")
-        | ("client", "pause" | "unpause")
-        | ("slowlog" | "commandlog", "reset")
-        | ("memory", "purge")
-        | ("config", "get") => Scope::Masters(Same),
-        ("memory", "usage") | ("slowlog" | "commandlog" | "latency" | "memory" | "pubsub", "help") => {
-            Scope::Keys
-        }
-        (
-            "info" | "role" | "lastsave" | "waitaof" | "slowlog" | "commandlog" | "latency" | "memory"
-            | "pubsub",
-            _,
-        )
+        ("config", "get") => Scope::Masters(Same),
+        // The operator copies a change of users from one node to the others.
+        ("acl", "setuser" | "deluser" | "load" | "save") => Scope::Keys,
+        ("waitaof", _)
+        | ("slowlog" | "commandlog", "len")
+        | ("latency", "reset")
+        | ("pubsub", "channels" | "numpat" | "numsub")
         | ("client", "list")
-        | ("acl", "log")
-        | ("function", "stats")
         | ("cluster", "slot-stats" | "myid" | "myshardid" | "links") => Scope::Masters(Each),
         ("cluster", "countkeysinslot" | "getkeysinslot" | "flushslot") => {
             third.map_or(Scope::Keys, Scope::Slot)
         }
         ("swapdb" | "debug" | "waitoffset", _) | ("client", "kill" | "unblock") => Scope::OneShard,
-        ("shutdown" | "replicaof" | "slaveof" | "failover" | "kvfault", _)
-        | ("cluster", "failover" | "reset" | "forget" | "meet" | "replicate") => Scope::OneNode,
+        ("kvfault", _) | ("cluster", "failover" | "reset" | "forget" | "meet" | "replicate") => {
+            Scope::OneNode
+        }
         ("auth" | "select" | "readonly" | "readwrite", _)
         | ("client", "setname" | "setinfo" | "no-touch" | "no-evict") => Scope::Setting,
         ("hello", _) if !arguments.is_empty() => Scope::Setting,
@@ -162,7 +142,10 @@ pub(super) fn scope(words: &Words) -> Scope {
         ("unsubscribe" | "punsubscribe" | "sunsubscribe" | "sync" | "psync" | "replconf" | "asking", _)
         | ("client", "reply" | "tracking" | "caching")
         | ("script", "debug") => Scope::Unsupported,
-        _ => Scope::Keys,
+        (name, subcommand) => {
+            let route = |name: &str| ROUTES.iter().find(|(known, _)| *known == name).map(|(_, scope)| *scope);
+            route(&format!("{name}|{subcommand}")).or_else(|| route(name)).unwrap_or(Scope::Keys)
+        }
     }
 }
 
@@ -214,7 +197,9 @@ mod tests {
             ("shutdown", Scope::OneNode),
             ("eval x 0", Scope::KeylessScript),
             ("eval x 1 k", Scope::Script),
-            ("mset a 1 b", Scope::Keys),
+            ("mset a 1 b 2", Scope::SplitWrite(Split::Pairs)),
+            ("sinter a b", Scope::Computed),
+            ("script kill", Scope::Nodes(Join::Any)),
             ("subscribe news _", Scope::Listen(Listen::One)),
             ("psubscribe news:*", Scope::Listen(Listen::One)),
             ("psubscribe *", Scope::Listen(Listen::Keyspace)),

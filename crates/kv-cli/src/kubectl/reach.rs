@@ -247,6 +247,14 @@ impl Reach for InNamespace {
         Ok(pods.iter().filter_map(node).collect())
     }
 
+    async fn proxy(&self) -> Result<Option<Node>, Failure> {
+        let pods = self.pods(names::PROXY_OF).await?;
+        let ready = pods
+            .iter()
+            .find(|pod| pod.metadata.deletion_timestamp.is_none() && crate::caveats::is_ready(pod));
+        Ok(ready.map(|pod| Node { name: pod.name_any(), ips: Vec::new(), port: names::CLIENT_PORT }))
+    }
+
     async fn open(&self, node: &Node) -> io::Result<Stream> {
         let forwarded = self.pods_in(&self.namespace).portforward(&node.name, &[node.port]).await;
         let mut forwarded = forwarded.map_err(|error| {

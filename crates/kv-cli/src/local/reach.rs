@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use super::backup::LocalArchive;
-use super::processes::{ProcessRow, processes};
+use super::processes::{ProcessRow, processes, proxy_process};
 use super::status::look_at;
 use crate::Failure;
 use crate::backup::Archive;
@@ -51,10 +51,13 @@ impl Folder {
         Ok(Self { layout, name: name.unwrap_or_default(), uid: uid.unwrap_or_default() })
     }
 
+    fn base_port(&self) -> Result<u16, Failure> {
+        let stored = self.layout.load_settings()?.map(|settings| settings.base_port);
+        Ok(stored.filter(|port| *port != 0).unwrap_or(DEFAULT_BASE))
+    }
+
     fn processes(&self) -> Result<Vec<ProcessRow>, Failure> {
-        let base_port =
-            self.layout.load_settings()?.map(|settings| settings.base_port).filter(|port| *port != 0);
-        Ok(processes(&self.layout, &self.uid, base_port.unwrap_or(DEFAULT_BASE), self.layout.node_names()?))
+        Ok(processes(&self.layout, &self.uid, self.base_port()?, self.layout.node_names()?))
     }
 
     fn path(&self, log: &Log) -> PathBuf {
@@ -140,6 +143,11 @@ impl Reach for Folder {
             running.map(|row| Node { name: row.node, ips: Vec::new(), port: row.port }).collect();
         nodes.sort_by_key(|node| !shards.iter().any(|shard| shard.master.as_ref() == Some(&node.name)));
         Ok(nodes)
+    }
+
+    async fn proxy(&self) -> Result<Option<Node>, Failure> {
+        let process = proxy_process(&self.layout, self.base_port()?);
+        Ok(process.map(|row| Node { name: proxy::name(&self.name), ips: Vec::new(), port: row.port }))
     }
 
     async fn open(&self, node: &Node) -> io::Result<Stream> {
