@@ -79,8 +79,6 @@ impl Store {
 
     /// The schema of the field with this path.
     pub(super) fn schema(field: &str, description: &str) -> Value {
-        let rule =
-            |rule: &str, message: &str| json!({ "rule": rule, "message": format!("{field}{message}") });
         let identity = json!({
             "description": "Set to `{}` to authenticate with the pod's workload identity: IRSA or EKS Pod Identity \
                  for S3, Microsoft Entra Workload ID for Azure, or the metadata server's identity for GCS. \
@@ -152,47 +150,57 @@ impl Store {
                     "type": "object",
                     "properties": { "secretRef": secret, "workloadIdentity": identity },
                     "x-kubernetes-validations": [
-                        rule("has(self.secretRef) != has(self.workloadIdentity)", &format!(".credentials {ONE_LOGIN}")),
+                        { "rule": "has(self.secretRef) != has(self.workloadIdentity)", "message": format!("{field}.credentials {ONE_LOGIN}") },
                     ],
                 },
             },
-            "x-kubernetes-validations": [
-                // The API server quotes the value of a field that fails its pattern, including any password.
-                rule(
-                    "self.url.matches('^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$')",
-                    &format!(".url {URL_FORMS}"),
-                ),
-                rule(
-                    "!has(self.endpoint) || self.endpoint.matches('^https?://[^/?#@ ]+(/[^?# ]*)?$')",
-                    &format!(".endpoint {ENDPOINT_FORM}"),
-                ),
-                rule("self.url.startsWith('file:') || has(self.credentials)", &format!(".credentials {NO_LOGIN}")),
-                rule(
-                    "self.url.startsWith('file:') == has(self.claimName)",
-                    ".claimName is required for a file:// URL, and not allowed for other URLs",
-                ),
-                rule(
-                    "!self.url.startsWith('file:') \
-                     || !(has(self.credentials) || has(self.endpoint) || has(self.region) || has(self.caSecretRef))",
-                    &format!(" {ONLY_A_FOLDER}"),
-                ),
-                rule("!self.url.contains('/../') && !self.url.endsWith('/..')", &format!(".url {NO_PARENT}")),
-                rule(
-                    "self.url.startsWith('s3:') \
-                     || !(has(self.serverSideEncryption) || (has(self.virtualHostedStyle) && self.virtualHostedStyle))",
-                    &format!(" {ONLY_S3}"),
-                ),
-                rule(
-                    "!has(self.kmsKeyId) || (has(self.serverSideEncryption) && self.serverSideEncryption != 'AES256')",
-                    &format!(".kmsKeyId {NO_KMS}"),
-                ),
-                rule(
-                    "!self.url.startsWith('az:') || has(self.endpoint) \
-                     || !has(self.credentials) || !has(self.credentials.workloadIdentity)",
-                    &format!(".endpoint {NO_ACCOUNT}"),
-                ),
-            ],
+            "x-kubernetes-validations": Self::rules(field),
         })
+    }
+
+    /// The CEL rules of the field with this path.
+    fn rules(field: &str) -> Vec<Value> {
+        let rule =
+            |rule: &str, message: &str| json!({ "rule": rule, "message": format!("{field}{message}") });
+        vec![
+            // The API server quotes the value of a field that fails its pattern, including any password.
+            rule(
+                "self.url.matches('^((s3|gs|az)://[A-Za-z0-9][-A-Za-z0-9._]*(/[^?#]*)?|file:///[^?#]*)$')",
+                &format!(".url {URL_FORMS}"),
+            ),
+            rule(
+                "!has(self.endpoint) || self.endpoint.matches('^https?://[^/?#@ ]+(/[^?# ]*)?$')",
+                &format!(".endpoint {ENDPOINT_FORM}"),
+            ),
+            rule(
+                "self.url.startsWith('file:') || has(self.credentials)",
+                &format!(".credentials {NO_LOGIN}"),
+            ),
+            rule(
+                "self.url.startsWith('file:') == has(self.claimName)",
+                ".claimName is required for a file:// URL, and not allowed for other URLs",
+            ),
+            rule(
+                "!self.url.startsWith('file:') \
+                     || !(has(self.credentials) || has(self.endpoint) || has(self.region) || has(self.caSecretRef))",
+                &format!(" {ONLY_A_FOLDER}"),
+            ),
+            rule("!self.url.contains('/../') && !self.url.endsWith('/..')", &format!(".url {NO_PARENT}")),
+            rule(
+                "self.url.startsWith('s3:') \
+                     || !(has(self.serverSideEncryption) || (has(self.virtualHostedStyle) && self.virtualHostedStyle))",
+                &format!(" {ONLY_S3}"),
+            ),
+            rule(
+                "!has(self.kmsKeyId) || (has(self.serverSideEncryption) && self.serverSideEncryption != 'AES256')",
+                &format!(".kmsKeyId {NO_KMS}"),
+            ),
+            rule(
+                "!self.url.startsWith('az:') || has(self.endpoint) \
+                     || !has(self.credentials) || !has(self.credentials.workloadIdentity)",
+                &format!(".endpoint {NO_ACCOUNT}"),
+            ),
+        ]
     }
 }
 

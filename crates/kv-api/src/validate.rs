@@ -18,7 +18,7 @@ use super::duration::{FORMAT, duration};
 use super::quantity::{quantity, suggestion};
 use super::redact::without_credentials;
 use super::schema::MAX_NAME;
-use super::{GameDays, KvCluster, TIERING, memory};
+use super::{GameDays, KvCluster, TIERING, Volume, memory};
 
 /// A field with an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,31 +61,12 @@ impl KvCluster {
         let failover = found.failover(spec);
         let preferred = found.preferred(spec);
         if let Some(volume) = self.volume() {
-            found.require(
-                quantity(&volume.size).is_some_and(|size| size > 0.0),
-                "spec.storage.volume.size",
-                || {
-                    format!(
-                        "must be a quantity above 0, such as 10Gi, not {:?}{}",
-                        volume.size,
-                        suggestion(&volume.size)
-                    )
-                },
-            );
-            found.metadata("spec.storage.volume.metadata", &volume.metadata);
+            found.volume(volume);
         }
         if let Some(resources) = &spec.resources {
             found.resources("spec.resources", &resources.limits, &resources.requests);
         }
-        if let Some(service) = &spec.service {
-            found.service(service);
-        }
-        if let Some((external, name)) = spec.external().zip(self.metadata.name.as_deref()) {
-            found.external(external, name, self.metadata.namespace.as_deref().unwrap_or("default"));
-        }
-        if let Some(time) = spec.external().and_then(|external| external.settle_time.as_ref()) {
-            found.settle_time(time);
-        }
+        found.services(self);
         #[cfg(feature = "kubernetes")]
         found.templates(spec);
         found.proxy(spec);
@@ -170,6 +151,25 @@ fn wrong_directives(config: &BTreeMap<String, String>) -> Vec<InvalidField> {
 pub(super) struct Findings(Vec<InvalidField>);
 
 impl Findings {
+    fn volume(&mut self, Volume { size, metadata, .. }: &Volume) {
+        self.require(quantity(size).is_some_and(|size| size > 0.0), "spec.storage.volume.size", || {
+            format!("must be a quantity above 0, such as 10Gi, not {size:?}{}", suggestion(size))
+        });
+        self.metadata("spec.storage.volume.metadata", metadata);
+    }
+
+    fn services(&mut self, KvCluster { metadata, spec, .. }: &KvCluster) {
+        if let Some(service) = &spec.service {
+            self.service(service);
+        }
+        if let Some((external, name)) = spec.external().zip(metadata.name.as_deref()) {
+            self.external(external, name, metadata.namespace.as_deref().unwrap_or("default"));
+        }
+        if let Some(time) = spec.external().and_then(|external| external.settle_time.as_ref()) {
+            self.settle_time(time);
+        }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -84,47 +84,7 @@ impl KubernetesProvider {
                 {
                     continue;
                 }
-                // Record the deletion before re-reading the spec, so that every pass with a newer spec sees
-                // it.
-                let retires = match change {
-                    Change::Delete { kind: Kind::StatefulSet, uid, .. } => {
-                        self.retired.add(uid).then_some(uid)
-                    }
-                    _ => None,
-                };
-                let stays = || retires.into_iter().for_each(|uid| self.retired.keep(uid));
-                // The user may have scaled out again by now, in which case slots will be migrated to this
-                // shard.
-                if let Change::Delete { name, .. } = change
-                    && names::shard_of_set(&cluster.name, name)
-                        .is_some_and(|shard| shard < self.desired().spec.shards)
-                {
-                    stays();
-                    continue;
-                }
-                let write = async || {
-                    if let Change::Apply { built, field: Some(_) } = change
-                        && let Some(set) = self.stores.set(&cluster.namespace, &built.name)
-                        && built.kind == Kind::StatefulSet
-                    {
-                        witness::hold(&self.client, &set).await?;
-                    }
-                    let change = self.witness.with_vote(&cluster, change).await;
-                    Ok(apply::write_change(&self.client, &cluster, &change, &self.admitted).await?)
-                };
-                let what = change.digest();
-                let Some(done) = self.attempt(change.object(), what.clone(), write).await else {
-                    stays();
-                    continue;
-                };
-                if done || change.is_courtesy() {
-                    let contest = change.contest().map(Error::from);
-                    lock(&self.memory).retries.wrote(change.object(), what, contest, Instant::now());
-                }
-                if done {
-                    self.metrics.wrote(change.object().0);
-                    applied.changes.push(change.to_string());
-                }
+                self.write_object(&cluster, change, &mut applied).await;
             }
             let mut memory = lock(&self.memory);
             let needed = |object: &Object| {
@@ -159,6 +119,48 @@ impl KubernetesProvider {
         applied.retry = memory.retries.next();
         applied.pending |= self.is_pending(&cluster);
         applied
+    }
+
+    async fn write_object(&self, cluster: &DesiredCluster, change: &Change, applied: &mut Applied<Error>) {
+        // Record the deletion before re-reading the spec, so that every pass with a newer spec sees
+        // it.
+        let retires = match change {
+            Change::Delete { kind: Kind::StatefulSet, uid, .. } => self.retired.add(uid).then_some(uid),
+            _ => None,
+        };
+        let stays = || retires.into_iter().for_each(|uid| self.retired.keep(uid));
+        // The user may have scaled out again by now, in which case slots will be migrated to this
+        // shard.
+        if let Change::Delete { name, .. } = change
+            && names::shard_of_set(&cluster.name, name)
+                .is_some_and(|shard| shard < self.desired().spec.shards)
+        {
+            stays();
+            return;
+        }
+        let write = async || {
+            if let Change::Apply { built, field: Some(_) } = change
+                && let Some(set) = self.stores.set(&cluster.namespace, &built.name)
+                && built.kind == Kind::StatefulSet
+            {
+                witness::hold(&self.client, &set).await?;
+            }
+            let change = self.witness.with_vote(cluster, change).await;
+            Ok(apply::write_change(&self.client, cluster, &change, &self.admitted).await?)
+        };
+        let what = change.digest();
+        let Some(done) = self.attempt(change.object(), what.clone(), write).await else {
+            stays();
+            return;
+        };
+        if done || change.is_courtesy() {
+            let contest = change.contest().map(Error::from);
+            lock(&self.memory).retries.wrote(change.object(), what, contest, Instant::now());
+        }
+        if done {
+            self.metrics.wrote(change.object().0);
+            applied.changes.push(change.to_string());
+        }
     }
 
     async fn write_storage(
