@@ -9,7 +9,7 @@ use clap_complete::Shell;
 use kv_cli::{Cli, kubectl::Kubectl};
 
 fn main() -> io::Result<()> {
-    kv_core::commit::set(option_env!("KV_COMMIT"));
+    kv_types::commit::set(option_env!("KV_COMMIT"));
     let folder = std::env::args().nth(1).map(PathBuf::from).ok_or(io::ErrorKind::InvalidInput)?;
     for (mut command, program) in [(Cli::command(), "kv-operator"), (Kubectl::command(), "kubectl-kv")] {
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {

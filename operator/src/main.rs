@@ -8,7 +8,7 @@ use kv_cli::Cli;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    kv_core::commit::set(option_env!("KV_COMMIT"));
+    kv_types::commit::set(option_env!("KV_COMMIT"));
     kv_cli::run(Cli::try_parse().unwrap_or_else(|error| suggest_local(error).exit())).await
 }
 

@@ -1,8 +1,8 @@
 //! Fields that are forbidden or immutable in an active-active cluster. Each rule is defined twice: in CEL for
 //! the API server, and in Rust.
 
-use kv_core::key_groups;
-use kv_core::sites::Mode;
+use kv_protocol::sites::Mode;
+use kv_types::key_groups;
 #[cfg(feature = "kubernetes")]
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! Compares the memory limit of a node's container with `maxmemory`.
 
-use kv_core::directive::parse_memory;
+use kv_types::directive::parse_memory;
 
 use super::{KvClusterSpec, quantity};
 

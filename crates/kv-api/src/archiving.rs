@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use kv_archive::{BackupSettings, Owner, RestoreSettings, Settings, StoreSettings};
-use kv_core::id::ClusterUid;
-use kv_core::sites::{LinkSettings, Mode, PeerSettings};
+use kv_protocol::sites::{LinkSettings, Mode, PeerSettings};
+use kv_types::id::ClusterUid;
 use serde::{Deserialize, Serialize};
 
 use crate::annotations::migration;

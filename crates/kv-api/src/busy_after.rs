@@ -26,7 +26,7 @@ impl BusyAfter {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::heartbeat::BUSY_AFTER;
+    use kv_protocol::heartbeat::BUSY_AFTER;
 
     use crate::{KvCluster, read};
 

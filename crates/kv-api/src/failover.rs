@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use kv_core::lease;
-use kv_core::spec::{self, Home};
+use kv_plan::spec;
+use kv_protocol::lease;
+use kv_types::policy::Home;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

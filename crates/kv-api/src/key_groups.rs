@@ -1,6 +1,6 @@
 //! `spec.keyGroups`.
 
-use kv_core::key_groups::{self, FIELD, KeyGroups, LONGEST, MOST_GROUPS};
+use kv_types::key_groups::{self, FIELD, KeyGroups, LONGEST, MOST_GROUPS};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -65,7 +65,7 @@ impl Findings {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::slot::key_slot;
+    use kv_types::slot::key_slot;
 
     use super::*;
     use crate::{KvCluster, read};

@@ -84,7 +84,7 @@ mod updates;
 mod users;
 mod validate;
 
-pub use kv_core::plan::{MoveState, NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
+pub use kv_plan::{MoveState, NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
 
 pub use active_active::active_active_refusals;
 use autoscaling::Autoscaling;

@@ -1,9 +1,9 @@
 //! Derives the default `maxmemory` from the container's memory limit, and checks whether the data fits within
 //! a lower limit.
 
-use kv_core::directive::parse_memory;
-use kv_core::plan::Problem;
-use kv_core::sizing::MAXMEMORY_PERCENT as SHARE;
+use kv_plan::Problem;
+use kv_types::capacity::MAXMEMORY_PERCENT as SHARE;
+use kv_types::directive::parse_memory;
 
 use super::{KvClusterSpec, Resources, bytes};
 

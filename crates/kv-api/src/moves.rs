@@ -1,6 +1,6 @@
 //! `status.moves`: slot migrations between shards.
 
-use kv_core::plan::{self, MoveState};
+use kv_plan::{self as plan, MoveState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

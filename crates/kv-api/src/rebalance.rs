@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_core::rebalance::{self, Strategy, Weights};
-use kv_core::slot::SLOT_COUNT;
+use kv_types::rebalance::{self, Strategy, Weights};
+use kv_types::slot::SLOT_COUNT;
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! `status.failovers`: records of failovers and switchovers, called receipts.
 
-use kv_core::control::DataState;
+use kv_protocol::control::DataState;
 
 use crate::object::MicroTime;
 use schemars::JsonSchema;
@@ -162,9 +162,9 @@ pub struct Candidate {
     pub promised: bool,
 }
 
-impl From<kv_core::election::Candidate> for Candidate {
-    fn from(of: kv_core::election::Candidate) -> Self {
-        let kv_core::election::Candidate { name, offset, write_epoch, data, promised } = of;
+impl From<kv_protocol::election::Candidate> for Candidate {
+    fn from(of: kv_protocol::election::Candidate) -> Self {
+        let kv_protocol::election::Candidate { name, offset, write_epoch, data, promised } = of;
         Self { name, offset, write_epoch: write_epoch.0, data, promised }
     }
 }

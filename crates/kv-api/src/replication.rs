@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use kv_core::{quorum, topology};
+use kv_protocol::quorum;
+use kv_types::topology;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

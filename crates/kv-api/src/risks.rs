@@ -1,7 +1,7 @@
 //! Finds settings that are valid, but risk data loss or an outage. The chart's `risky-specs.yaml` has the same
 //! rules as admission warnings.
 
-use kv_core::plan::Problem;
+use kv_plan::Problem;
 
 use super::{AcknowledgeMode, KvCluster, active_active, memory};
 

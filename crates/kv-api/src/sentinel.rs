@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::directive::SENTINEL_MASTER_NAMES;
+use kv_types::directive::SENTINEL_MASTER_NAMES;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, Mode, PEERS_DIRECTIVE};
+use kv_protocol::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, Mode, PEERS_DIRECTIVE};
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn the_nodes_get_the_wish_as_directives() {
         let config = testing::cluster(VALID).validate().unwrap().config;
-        assert_eq!(kv_core::sites::DIRECTIVES.map(|name| config[name].as_str()), ["eu", "us", "0"]);
+        assert_eq!(kv_protocol::sites::DIRECTIVES.map(|name| config[name].as_str()), ["eu", "us", "0"]);
         assert!(!config.contains_key("kv-site-mode"));
         let three =
             VALID.replace("}}]", "}}, {name: ap, address: 'x:1', secretRef: {name: s}}], mode: ActiveActive");

@@ -3,8 +3,8 @@
 //! The choices are stored in an annotation, so the spec stays as it is in git. Everything else in the operator works
 //! with the [`KvCluster::sized`] copy, and does not know where a size came from.
 
-use kv_core::sizing::record::Record;
-use kv_core::sizing::{Dimension, Policy, Size, quantity};
+use kv_sizing::record::Record;
+use kv_sizing::{Dimension, Policy, Size, quantity};
 
 use crate::object::{ObjectMeta, Quantity};
 use crate::{KvCluster, KvClusterSpec, bytes, memory};

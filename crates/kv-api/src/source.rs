@@ -1,8 +1,8 @@
 //! `spec.source`: the server that a new cluster migrates its data from.
 
 use kv_archive::{Address, Location};
-use kv_core::slot::{SlotSet, even_share};
-use kv_core::source;
+use kv_types::slot::{SlotSet, even_share};
+use kv_types::source;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -267,7 +267,7 @@ impl Findings {
             });
         }
         self.backup_resources("spec.source", wanted.resources.as_ref());
-        Some(wanted.sources(spec.shards.min(kv_core::slot::SLOT_COUNT)))
+        Some(wanted.sources(spec.shards.min(kv_types::slot::SLOT_COUNT)))
     }
 
     pub(super) fn exclude(&mut self, field: &str, exclude: &Exclude) {

@@ -4,7 +4,7 @@ use crate::object::Condition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use kv_core::plan::ShardStatus;
+use kv_plan::ShardStatus;
 
 use super::{ExternalStatus, MoveStatus, ProxyStatus, Receipt, schema};
 

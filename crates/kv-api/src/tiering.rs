@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::directive::parse_memory;
+use kv_types::directive::parse_memory;
 use schemars::{Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_core::control::{REPLICATION_USER, USER};
-use kv_core::users::DEFAULT;
+use kv_protocol::control::{REPLICATION_USER, USER};
+use kv_protocol::users::DEFAULT;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

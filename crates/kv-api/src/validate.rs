@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use kv_core::directive;
-use kv_core::heartbeat::BUSY_AFTER;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_protocol::heartbeat::BUSY_AFTER;
+use kv_types::directive;
 
 use crate::object::Quantity;
 

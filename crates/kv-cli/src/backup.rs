@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kv_archive::{Contents, Drill, RETENTION, Report, Request, is_name};
-use kv_core::backup::catalog::Manifest;
 use kv_engine::{moment, percent};
+use kv_protocol::backup::catalog::Manifest;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

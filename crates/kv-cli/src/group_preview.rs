@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use kv_api::KvCluster;
-use kv_core::capacity::SlotBytes;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::{Count, GroupSize};
+use kv_types::capacity::SlotBytes;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::protocol::{Count, GroupSize};
 
 use super::Failure;
 use super::client::{SlotSizes, Who, count_groups};

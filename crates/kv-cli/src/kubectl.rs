@@ -45,7 +45,7 @@ use reach::InNamespace;
 
 /// Inspect and manage KvClusters.
 #[derive(Debug, Parser)]
-#[command(name = "kubectl-kv", bin_name = "kubectl kv", version = kv_core::commit::version())]
+#[command(name = "kubectl-kv", bin_name = "kubectl kv", version = kv_types::commit::version())]
 pub struct Kubectl {
     /// Namespace of the KvCluster. Default: the context's namespace.
     #[arg(short, long, global = true)]

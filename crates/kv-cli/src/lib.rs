@@ -66,7 +66,7 @@ pub use kv_kubernetes::hook;
 
 /// Runs replicated, sharded key-value clusters, on Kubernetes or as local processes.
 #[derive(Debug, Parser)]
-#[command(name = "kv-operator", version = kv_core::commit::version())]
+#[command(name = "kv-operator", version = kv_types::commit::version())]
 pub struct Cli {
     /// The subcommand to run.
     #[command(subcommand)]

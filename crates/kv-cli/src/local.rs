@@ -6,12 +6,12 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use kv_api::KvCluster;
-use kv_core::spec::PlannerSpec;
 use kv_engine::certificates::DesiredTls;
 use kv_engine::quote::quoted_path;
 use kv_local::admit;
 use kv_local::layout::{Layout, LayoutError};
 use kv_local::process::DEFAULT_FOLDER;
+use kv_plan::spec::PlannerSpec;
 
 use super::backup::{Backup, Backups};
 use super::client::{Client, Conflicts};

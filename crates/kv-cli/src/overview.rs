@@ -9,9 +9,9 @@ use kv_api::{
     HIBERNATED, KvCluster, KvClusterStatus, MoveState, NodeHealth, NodeStatus, PAUSED, ProxyStatus,
     RESTORABLE, RESTORED, Receipt, SITES_IN_SYNC, ShardStatus, State, UNUSED_VOLUMES,
 };
-use kv_core::shard::Role;
 use kv_engine::traffic::CLIENT_ERRORS;
 use kv_engine::{SHARDABLE, STALLED};
+use kv_protocol::shard::Role;
 
 use super::show::{age, columns, size, words};
 
@@ -183,7 +183,7 @@ pub(super) fn shardable(cluster: &KvCluster) -> Option<&Condition> {
 
 /// Warns about a key group that earlier releases suggested.
 fn redisson_warning(cluster: &KvCluster) -> Option<String> {
-    kv_core::key_groups::advice::hides_cluster(&cluster.validate().ok()?.key_groups).then(|| {
+    kv_types::key_groups::advice::hides_cluster(&cluster.validate().ok()?.key_groups).then(|| {
         "a key group includes the keys test1 and test2, so Redisson 4 cannot detect the cluster and its locks expire \
          while they are held. If you use Redisson, remove the group and restart the clients"
             .to_owned()

@@ -14,8 +14,6 @@ use kube::{Client, Resource, ResourceExt};
 use kv_api::archiving::BackupWork;
 use kv_api::lifecycle::Restarts;
 use kv_api::{KvCluster, WantedState};
-use kv_core::id::ClusterUid;
-use kv_core::plan::{GroupsPlan, Plan, Step};
 use kv_engine::dialer::Dialer;
 use kv_engine::{Identity, Provided};
 use kv_kubernetes::apply::{Admitted, changes_for};
@@ -27,6 +25,8 @@ use kv_kubernetes::orphans::Inheritance;
 use kv_kubernetes::storage::Storage;
 use kv_kubernetes::stores::{Stores, Wakers};
 use kv_kubernetes::{explain, is_limited, names, secrets, tls, view};
+use kv_plan::{GroupsPlan, Plan, Step};
+use kv_types::id::ClusterUid;
 use serde::Serialize;
 use tokio::task::JoinSet;
 

@@ -82,8 +82,8 @@ pub struct Args {
 /// Returns a user-facing description of the failure.
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     init_log();
-    let commit = kv_core::commit::get();
-    tracing::info!(version = kv_core::VERSION, %commit, namespace = %args.namespace, "kv-operator is starting");
+    let commit = kv_types::commit::get();
+    tracing::info!(version = kv_types::VERSION, %commit, namespace = %args.namespace, "kv-operator is starting");
     allow_files();
     let stop = stopped()?.map(drop).shared();
     let metrics = Arc::new(Metrics::default());

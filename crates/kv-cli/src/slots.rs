@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use kv_api::{
     HIBERNATED, KvCluster, KvClusterStatus, NodeHealth, ShardStatus, ShardUsage, WantedState, quantity,
 };
-use kv_core::capacity::{Capacity, Resource, Shortfall, SlotBytes};
-use kv_core::key_groups::KeyGroups;
-use kv_core::load::{self, Measure, Piece, SlotLoads};
-use kv_core::plan::Reason;
-use kv_core::rebalance::{self, Move};
-use kv_core::slot::SlotSet;
+use kv_plan::Reason;
+use kv_types::capacity::{Capacity, Resource, Shortfall, SlotBytes};
+use kv_types::key_groups::KeyGroups;
+use kv_types::load::{self, Measure, Piece, SlotLoads};
+use kv_types::rebalance::{self, Move};
+use kv_types::slot::SlotSet;
 use serde::Serialize;
 
 use super::client::{SlotSizes, Who};

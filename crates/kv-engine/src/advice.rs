@@ -1,6 +1,6 @@
 //! Deduplicates warnings about a valid spec, so that each is emitted once while it applies.
 
-use kv_core::plan::Problem;
+use kv_plan::Problem;
 
 /// The most recently reported advice.
 #[derive(Debug, Default)]

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use kv_api::TIERING;
-use kv_core::directive::parse_memory;
-use kv_core::plan::{Observed, Problem};
-use kv_core::sizing::Dimension;
-use kv_core::sizing::volume::DataSize;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Observed, Problem};
+use kv_sizing::Dimension;
+use kv_sizing::volume::DataSize;
+use kv_types::directive::parse_memory;
 
 use super::act::MAXMEMORY;
 use super::jobs::{Done, Job};

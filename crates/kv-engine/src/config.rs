@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::digest;
-use kv_core::directive::{Change, lookup, without_effect};
+use kv_types::digest::digest;
+use kv_types::directive::{Change, lookup, without_effect};
 
 use crate::provider::Login;
 

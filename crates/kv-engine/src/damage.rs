@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::{DataState, NodeReport};
-use kv_core::id::NodeId;
-use kv_core::plan::Observed;
+use kv_plan::Observed;
+use kv_protocol::control::{DataState, NodeReport};
+use kv_types::id::NodeId;
 
 use super::ClusterEngine;
 use super::jobs::{Done, Job};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use kv_core::id::NodeId;
-use kv_core::plan::{Action, Vote};
+use kv_plan::{Action, Vote};
+use kv_types::id::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::client::{ClientError, Request};

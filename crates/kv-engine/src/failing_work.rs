@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::plan::{Observed, Plan, Problem};
-use kv_core::slot::SlotSet;
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{Observed, Plan, Problem};
+use kv_types::slot::SlotSet;
 use tokio::time::Instant;
 
 /// An error is forgotten after this long.

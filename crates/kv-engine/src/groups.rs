@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kv_api::annotations::{migration, restore};
-use kv_core::capacity::MemoryReports;
-use kv_core::id::NodeId;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::{Order, Report, Stage, State};
-use kv_core::plan::{
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{
     GroupsAnswers, GroupsDelay, GroupsPlan, Observed, Plan, plan_with_key_groups, resolve_key_groups,
 };
-use kv_core::sites::MODE_DIRECTIVE;
-use kv_core::spec::PlannerSpec;
+use kv_protocol::sites::MODE_DIRECTIVE;
+use kv_types::capacity::MemoryReports;
+use kv_types::id::NodeId;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::protocol::{Order, Report, Stage, State};
 use tokio::time::Instant;
 
 use super::jobs::{Done, Job};

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_api::KvClusterStatus;
-use kv_core::plan::{Departure, Memory, NodeHealth, Plan, Reason, ShardPlan, ShardStatus, Step};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Departure, Memory, NodeHealth, Plan, Reason, ShardPlan, ShardStatus, Step};
 use tokio::time::Instant;
 
 /// How long a shard may be unhealthy before it is considered degraded. Serious problems count immediately.
@@ -110,12 +110,12 @@ fn starts(spec: &PlannerSpec, shard: &ShardPlan) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kv_core::id::{ClusterUid, Epoch, NodeId};
-    use kv_core::plan::plan_cluster;
-    use kv_core::plan::{Action, Loss, Observed, Template};
-    use kv_core::plan::{Diagnostics, assess};
-    use kv_core::shard::ShardConfig;
-    use kv_core::slot::SlotSet;
+    use kv_plan::plan_cluster;
+    use kv_plan::{Action, Loss, Observed, Template};
+    use kv_plan::{Diagnostics, assess};
+    use kv_protocol::shard::ShardConfig;
+    use kv_types::id::{ClusterUid, Epoch, NodeId};
+    use kv_types::slot::SlotSet;
     use serde_json::json;
 
     fn shard_plan(serving: bool, step: Step) -> (PlannerSpec, Plan) {

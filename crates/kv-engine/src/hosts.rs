@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_core::plan::{NodeObserved, Observed, Problem};
+use kv_plan::{NodeObserved, Observed, Problem};
 use tokio::time::Instant;
 
 /// Hosts that lose contact together are marked within this time: kubelets renew their leases every 10 seconds,
@@ -73,7 +73,7 @@ pub(super) fn problem(observed: &Observed, down_after_ms: u64) -> Option<Problem
 
 #[cfg(test)]
 mod tests {
-    use kv_core::plan::{Action, Step, plan_cluster};
+    use kv_plan::{Action, Step, plan_cluster};
 
     use super::*;
     use crate::next_pass::tests::shard;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::time::Duration;
 
-use kv_core::directive::SharedDirectives;
-use kv_core::id::NodeId;
-use kv_core::key_groups::protocol::Report;
-use kv_core::plan::{Action, Reason};
-use kv_core::source::Source;
+use kv_plan::{Action, Reason};
+use kv_types::directive::SharedDirectives;
+use kv_types::id::NodeId;
+use kv_types::key_groups::protocol::Report;
+use kv_types::source::Source;
 use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 use tracing::Instrument;

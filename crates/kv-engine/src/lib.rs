@@ -23,11 +23,11 @@ use kv_api::archiving::Archiving;
 use kv_api::lifecycle::Lifecycle;
 use kv_api::sizing::Sizing;
 use kv_api::{Access, KvClusterStatus};
-use kv_core::control::digest;
-use kv_core::id::{ClusterUid, NodeId};
-use kv_core::plan::{Action, Observed, Plan, Problem};
-use kv_core::source::Source;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Action, Observed, Plan, Problem};
+use kv_types::digest::digest;
+use kv_types::id::{ClusterUid, NodeId};
+use kv_types::source::Source;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kv_api::annotations::force::Force;
-use kv_core::id::Epoch;
-use kv_core::plan::{Plan, Reason, Step};
+use kv_plan::{Plan, Reason, Step};
+use kv_types::id::Epoch;
 use tokio::time::Instant;
 
 /// How long a shard must lack a quorum, with forced failover permitted, before a failover is forced.
@@ -68,10 +68,10 @@ pub(crate) fn still_lost(used: &BTreeMap<u16, Epoch>, plan: &Plan) -> Option<BTr
 
 #[cfg(test)]
 mod tests {
-    use kv_core::id::{ClusterUid, NodeId};
-    use kv_core::plan::{Loss, ShardPlan};
-    use kv_core::shard::{ClusterMap, ShardConfig};
-    use kv_core::slot::SlotSet;
+    use kv_plan::{Loss, ShardPlan};
+    use kv_protocol::shard::{ClusterMap, ShardConfig};
+    use kv_types::id::{ClusterUid, NodeId};
+    use kv_types::slot::SlotSet;
 
     use super::*;
 

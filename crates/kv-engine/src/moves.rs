@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 
 use kv_api::{KvClusterStatus, MoveStatus};
-use kv_core::id::NodeId;
-use kv_core::plan::{self, MoveState, Observed, Plan};
-use kv_core::progress::Moved;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{self as plan, MoveState, Observed, Plan};
+use kv_types::id::NodeId;
+use kv_types::progress::Moved;
 
 /// Number of finished migrations to keep.
 const KEPT: usize = 5;

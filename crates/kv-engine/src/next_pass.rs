@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_core::id::NodeId;
-use kv_core::plan::{Observed, Plan, ShardPlan};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Observed, Plan, ShardPlan};
+use kv_types::id::NodeId;
 use tokio::time::Instant;
 
 use super::sight::SILENT_MS;
@@ -62,11 +62,11 @@ fn needs_grants(shard: &ShardPlan, observed: &Observed) -> bool {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use kv_core::id::{ClusterUid, Epoch};
-    use kv_core::plan::plan_cluster;
-    use kv_core::plan::{NodeObserved, Presence, ShardObserved, Site, Template};
-    use kv_core::shard::{Member, ShardConfig};
-    use kv_core::slot::SlotSet;
+    use kv_plan::plan_cluster;
+    use kv_plan::{NodeObserved, Presence, ShardObserved, Site, Template};
+    use kv_protocol::shard::{Member, ShardConfig};
+    use kv_types::id::{ClusterUid, Epoch};
+    use kv_types::slot::SlotSet;
     use serde_json::json;
 
     use super::*;

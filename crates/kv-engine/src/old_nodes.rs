@@ -2,7 +2,7 @@
 //! indefinitely.
 
 use kv_api::Access;
-use kv_core::plan::Observed;
+use kv_plan::Observed;
 
 use super::prober::NodeHandle;
 use crate::provider::Platform;
@@ -54,8 +54,8 @@ pub(super) async fn refused_password<P: Platform>(
 
 #[cfg(test)]
 mod tests {
-    use kv_core::control::NodeReport;
-    use kv_core::plan::{NodeObserved, Presence, ShardObserved, Site, Template};
+    use kv_plan::{NodeObserved, Presence, ShardObserved, Site, Template};
+    use kv_protocol::control::NodeReport;
 
     use super::*;
     use crate::seen::tests::report;

@@ -9,18 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kv_core::capacity::MemoryReports;
-use kv_core::directive::SharedDirectives;
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, Observation, ScriptReport};
-use kv_core::key_groups::protocol::{Count, Order, Report};
-use kv_core::plan::{NodeObserved, Presence, Site};
-use kv_core::shard::NodeAddress;
-use kv_core::shard::ShardConfig;
-use kv_core::sizing::load::Sample;
-use kv_core::stop::StopRecord;
-use kv_core::terms::TermHistory;
+use kv_plan::{NodeObserved, Presence, Site};
+use kv_protocol::sample::Sample;
+use kv_protocol::shard::{NodeAddress, ShardConfig};
+use kv_protocol::stop::StopRecord;
+use kv_protocol::terms::TermHistory;
+use kv_types::capacity::MemoryReports;
+use kv_types::directive::SharedDirectives;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::advice::{Constraints, Observation, ScriptReport};
+use kv_types::key_groups::protocol::{Count, Order, Report};
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -533,9 +532,9 @@ mod tests {
     use super::*;
     use crate::seen::tests::report;
     use crate::testing::sighted;
-    use kv_core::control::NodeReport;
-    use kv_core::opinion::{Opinion, Trouble};
-    use kv_core::pulse::Answer;
+    use kv_protocol::control::NodeReport;
+    use kv_protocol::opinion::{Opinion, Trouble};
+    use kv_protocol::pulse::Answer;
 
     fn refused() -> Result<Answer, ClientError> {
         Err(ClientError::Refused { node: "a-0-0".into(), address: "x".into() })

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_api::{MoveStatus, ProxyStatus, Receipt};
-use kv_core::condition::Condition;
-use kv_core::plan::Overview;
+use kv_plan::Overview;
+use kv_plan::condition::Condition;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};

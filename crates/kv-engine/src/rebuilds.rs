@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use kv_api::annotations::of_shards;
 use kv_api::annotations::rebuild::{self, REFUSED, Refusal};
-use kv_core::plan::{Diagnostics, Memory, NodeHealth, Observed, Plan, ShardPlan, ShardStatus, Step, assess};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Diagnostics, Memory, NodeHealth, Observed, Plan, ShardPlan, ShardStatus, Step, assess};
 
 use super::ClusterEngine;
 use super::jobs::{Done, Job, JobError};

@@ -6,13 +6,13 @@ use jiff::Timestamp;
 use kv_api::annotations::restarts::Record;
 use kv_api::archiving::PROGRAM;
 use kv_api::{KvClusterStatus, Lost, Receipt, ReceiptKind};
-use kv_core::capacity::MemoryReports;
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::plan::{
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{
     Diagnostics, GroupsPlan, Observed, Overview, Plan, Problem, Reason, SourceStatus, Step, assess,
 };
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
+use kv_protocol::shard::ShardConfig;
+use kv_types::capacity::MemoryReports;
+use kv_types::policy::Acknowledge;
 use tokio::time::Instant;
 
 use super::advice::Advice;

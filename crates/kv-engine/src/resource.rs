@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use kv_api::object::{Condition, Time};
 use kv_api::{HIBERNATED, KvCluster, KvClusterStatus, State, TopologyType};
-use kv_core::plan::{ShardStatus, ShardUsage};
+use kv_plan::{ShardStatus, ShardUsage};
 
 use super::StatusReport;
 use crate::traffic::CLIENT_ERRORS;
@@ -138,7 +138,7 @@ fn topology(cluster: &KvCluster) -> String {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::condition::ConditionType;
+    use kv_plan::condition::ConditionType;
 
     use super::*;
 
@@ -147,7 +147,7 @@ mod tests {
         let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop, generation: 7}, spec: {shards: 1}}";
         let cluster = kv_api::read(text).unwrap();
         let told = |reason: &str| {
-            let condition = |kind, status| kv_core::condition::Condition {
+            let condition = |kind, status| kv_plan::condition::Condition {
                 kind,
                 status,
                 reason: reason.into(),

@@ -6,19 +6,19 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kv_core::capacity::PinnedMemory;
-use kv_core::control::{DataState, LinkState, NodeReport, NodeState};
-use kv_core::heartbeat::Heartbeat;
-use kv_core::id::{Epoch, NodeId};
-use kv_core::key_groups::advice::Observation;
-use kv_core::load::SlotLoads;
-use kv_core::opinion::{self, Trouble};
-use kv_core::plan::NodeObserved;
-use kv_core::progress::Progress;
-use kv_core::pulse::{Answer, Pulse, ReportExtension};
-use kv_core::slot::SlotSet;
-use kv_core::stop::StopRecord;
-use kv_core::terms::TermHistory;
+use kv_plan::NodeObserved;
+use kv_protocol::control::{DataState, LinkState, NodeReport, NodeState};
+use kv_protocol::heartbeat::Heartbeat;
+use kv_protocol::opinion::{self, Trouble};
+use kv_protocol::pulse::{Answer, Pulse, ReportExtension};
+use kv_protocol::stop::StopRecord;
+use kv_protocol::terms::TermHistory;
+use kv_types::capacity::PinnedMemory;
+use kv_types::id::{Epoch, NodeId};
+use kv_types::key_groups::advice::Observation;
+use kv_types::load::SlotLoads;
+use kv_types::progress::Progress;
+use kv_types::slot::SlotSet;
 use tokio::time::Instant;
 
 use super::client::{ClientError, Grant, Request};
@@ -450,10 +450,10 @@ pub fn millis(time: Duration) -> u64 {
 pub(super) mod tests {
     use super::*;
     use crate::prober::STANDS_FOR;
-    use kv_core::control::Link;
-    use kv_core::id::ClusterUid;
-    use kv_core::shard::ShardConfig;
-    use kv_core::slot::SlotSet;
+    use kv_protocol::control::Link;
+    use kv_protocol::shard::ShardConfig;
+    use kv_types::id::ClusterUid;
+    use kv_types::slot::SlotSet;
 
     /// A report from an in-sync replica. `uptime_ms` also sets the counters, so successive reports differ.
     pub fn report(uptime_ms: u64) -> NodeReport {

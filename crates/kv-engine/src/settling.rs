@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::control::{LinkState, NodeState};
-use kv_core::plan::{NodeObserved, Observed};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{NodeObserved, Observed};
+use kv_protocol::control::{LinkState, NodeState};
 
 /// Makes the planner treat these nodes as newly started, so that they receive no slots and are promoted only
 /// if the master must be replaced immediately. Unhealthy nodes are skipped, because the status would hide
@@ -25,15 +25,15 @@ fn works(node: &NodeObserved, spec: &PlannerSpec) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::plan::plan_cluster;
-    use kv_core::plan::{Presence, Reason, Step, Template};
-    use kv_core::shard::{ExternalAddress, NodeAddress};
+    use kv_plan::plan_cluster;
+    use kv_plan::{Presence, Reason, Step, Template};
+    use kv_protocol::shard::{ExternalAddress, NodeAddress};
 
     use super::*;
     use crate::next_pass::tests::shard;
 
     /// A shard of two nodes with external addresses, whose replica is settling.
-    fn planned(change: impl Fn(&mut [NodeObserved])) -> kv_core::plan::ShardPlan {
+    fn planned(change: impl Fn(&mut [NodeObserved])) -> kv_plan::ShardPlan {
         let (spec, mut observed) = shard(2, 0);
         for node in &mut observed.shards[0].nodes {
             let host = format!("192.0.2.{}", node.ordinal + 1);

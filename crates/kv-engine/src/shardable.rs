@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, Observation, ProxyReport, ScriptReport, Suggestion, Way};
-use kv_core::plan::Plan;
+use kv_plan::Plan;
+use kv_plan::condition::{Condition, ConditionType};
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::advice::{Constraints, Observation, ProxyReport, ScriptReport, Suggestion, Way};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 

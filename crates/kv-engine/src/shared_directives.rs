@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::directive::SharedDirectives;
-use kv_core::id::NodeId;
+use kv_types::directive::SharedDirectives;
+use kv_types::id::NodeId;
 
 use super::client::{ClientError, Request};
 use super::prober::NodeHandle;

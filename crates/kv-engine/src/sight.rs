@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::plan::{Observed, ShardObserved};
+use kv_plan::{Observed, ShardObserved};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::id::NodeId;
-use kv_core::plan::{Action, Observed};
+use kv_plan::{Action, Observed};
+use kv_types::id::NodeId;
 
 /// Whether an action must wait because it would bootstrap a shard with, or elect, a master that has received
 /// no directives since it started. `awaited` are the nodes that have neither applied nor rejected their

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::spec::PlannerSpec;
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::spec::PlannerSpec;
 use tokio::time::Instant;
 
 /// Computes the target shard count, taking the stabilization window into account.

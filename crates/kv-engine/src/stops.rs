@@ -1,12 +1,12 @@
-//! Keeps the [stop records](kv_core::stop) of masters that could not hand over their data. The records are
+//! Keeps the [stop records](kv_protocol::stop) of masters that could not hand over their data. The records are
 //! stored in an annotation for the next operator, and sent to the replicas, which can hold elections too.
 
 use std::collections::BTreeMap;
 
 use kv_api::annotations::{Annotations, STOPPED_MASTERS};
-use kv_core::control::NodeState;
-use kv_core::plan::{NodeObserved, Observed, ShardObserved};
-use kv_core::stop::StopRecord;
+use kv_plan::{NodeObserved, Observed, ShardObserved};
+use kv_protocol::control::NodeState;
+use kv_protocol::stop::StopRecord;
 
 use super::ClusterEngine;
 use super::jobs::{Done, Job};

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::lease::Failover;
-use kv_core::plan::{Presence, Template};
-use kv_core::quorum::Acknowledge;
-use kv_core::rebalance::Rebalance;
-use kv_core::spec::PlannerSpec;
-use kv_core::topology::Topology;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Presence, Template};
+use kv_types::policy::{Acknowledge, Failover};
+use kv_types::rebalance::Rebalance;
+use kv_types::topology::Topology;
 
 use crate::provider::SightedNode;
 

@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_api::TIERING;
-use kv_core::control::{NodeReport, NodeState};
-use kv_core::directive::parse_memory;
-use kv_core::id::NodeId;
-use kv_core::plan::{Action, Observed, Problem};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Action, Observed, Problem};
+use kv_protocol::control::{NodeReport, NodeState};
+use kv_types::directive::parse_memory;
+use kv_types::id::NodeId;
 
 use super::act::MAXMEMORY;
 use crate::provider::MemoryLimits;
@@ -143,7 +143,7 @@ pub(super) fn directives(volume: u64) -> [(String, String); 2] {
 #[cfg(test)]
 mod tests {
     use kv_api::testing::cluster;
-    use kv_core::plan::Template;
+    use kv_plan::Template;
 
     use super::*;
     use crate::next_pass::tests::shard;

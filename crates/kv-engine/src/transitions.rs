@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_api::RESTARTING;
-use kv_core::condition::{Condition, ConditionType};
+use kv_plan::condition::{Condition, ConditionType};
 
 use crate::provider::RESIZE_NEEDS_RESTART;
 

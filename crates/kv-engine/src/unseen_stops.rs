@@ -1,15 +1,15 @@
 //! Delays a failover if the master went down before this operator started.
 //!
 //! The master may have been shut down with writes that no replica has, while no operator was there to read its
-//! [stop record](kv_core::stop). Its pod usually returns within seconds, and the election then sees its data.
+//! [stop record](kv_protocol::stop). Its pod usually returns within seconds, and the election then sees its data.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use kv_core::opinion::Trouble;
-use kv_core::plan::{Observed, Plan, Presence, Reason, Step};
-use kv_core::quorum::Acknowledge;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Observed, Plan, Presence, Reason, Step};
+use kv_protocol::opinion::Trouble;
+use kv_types::policy::Acknowledge;
 use tokio::time::Instant;
 
 /// How long after its start an operator waits for such a master.
@@ -68,7 +68,7 @@ impl UnseenStops {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::plan::plan_cluster;
+    use kv_plan::plan_cluster;
 
     use super::*;
     use crate::next_pass::tests::shard;

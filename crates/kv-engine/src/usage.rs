@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use kv_api::KvClusterStatus;
-use kv_core::control::NodeState;
-use kv_core::plan::Observed;
+use kv_plan::Observed;
+use kv_protocol::control::NodeState;
 
 /// Used bytes and key count, by shard.
 #[derive(Debug, Default)]

@@ -10,8 +10,8 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use jiff::Timestamp;
 use kv_api::{Access, PROXY_USER, PasswordPlace};
-use kv_core::plan::{NodeObserved, Observed};
-use kv_core::users::{self, Table};
+use kv_plan::{NodeObserved, Observed};
+use kv_protocol::users::{self, Table};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 

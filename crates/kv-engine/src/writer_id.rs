@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kv_core::plan::{Action, Observed};
+use kv_plan::{Action, Observed};
 use tokio::time::timeout;
 
 use super::prober::{NodeHandle, Prober};

@@ -11,9 +11,9 @@ use kube::core::{ApiResource, GroupVersionKind};
 use kube::{Client, ResourceExt};
 use kv_api::ExternalType;
 use kv_api::archiving::BackupWork;
-use kv_core::control::digest;
-use kv_core::plan::Workload;
 use kv_engine::lock;
+use kv_plan::Workload;
+use kv_types::digest::digest;
 use serde_json::{Value, json};
 
 use super::build::{Built, ClaimTemplate, DesiredCluster, Kind};

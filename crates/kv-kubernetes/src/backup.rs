@@ -11,10 +11,10 @@ use kube::ResourceExt;
 use kv_api::archiving::BackupWork;
 use kv_api::{Backup, KvCluster, WantedState};
 use kv_archive::Report;
-use kv_core::plan::Presence;
-use kv_core::sites::SiteReport;
 use kv_engine::lock;
 use kv_engine::provider::SightedBackup;
+use kv_plan::Presence;
+use kv_protocol::sites::SiteReport;
 
 use super::deployed::{self, Program};
 use super::stores::Objects;

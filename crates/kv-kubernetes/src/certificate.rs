@@ -13,9 +13,9 @@ use kube::api::{
 };
 use kube::{Client, ResourceExt};
 use kv_api::{IssuerRef, KeyAlgorithm, PrivateKey};
-use kv_core::control::digest;
 use kv_engine::certificates::{Order, issued_secret};
 use kv_engine::provider::SecretValues;
+use kv_types::digest::digest;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -7,8 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::{KvClusterStatus, UNUSED_VOLUMES};
-use kv_core::plan::Problem;
 use kv_engine::provider::VOLUME_BEING_DELETED;
+use kv_plan::Problem;
 
 use super::build::DesiredCluster;
 use super::stores::{Stores, is_in_memory};

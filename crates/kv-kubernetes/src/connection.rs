@@ -4,10 +4,10 @@
 //! Applications may read the Secret at any time, so a new password, address or scheme is only published once
 //! it works.
 
-use kv_core::users::DEFAULT;
 use kv_engine::certificates::{CA, State};
 use kv_engine::password_hash;
 use kv_engine::provider::SecretValues;
+use kv_protocol::users::DEFAULT;
 use kv_tls::Mode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 

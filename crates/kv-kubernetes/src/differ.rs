@@ -1,7 +1,7 @@
 //! Pure functions that compare live objects with desired ones.
 
 use kv_api::quantity;
-use kv_core::control::digest;
+use kv_types::digest::digest;
 use serde_json::{Value, json};
 
 use super::names;

@@ -12,8 +12,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{DeleteOptions, ObjectMeta, 
 use kube::api::{Api, PostParams};
 use kube::core::Status;
 use kube::{Client, ResourceExt};
-use kv_core::plan::Problem;
 use kv_engine::lock;
+use kv_plan::Problem;
 
 /// Delay before retrying a rejected eviction, unless the disruption budget changes first. It is shorter than
 /// the maximum interval between reconciliation passes.

@@ -8,11 +8,11 @@ use k8s_openapi::api::core::v1::{ContainerPort, Pod, Service};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::{External, ExternalStatus, ExternalType, MachineAddress};
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::host::{is_host, with_port};
-use kv_core::plan::Problem;
-use kv_core::shard::ExternalAddress;
 use kv_engine::provider::Inventory;
+use kv_plan::Problem;
+use kv_plan::condition::{Condition, ConditionType};
+use kv_protocol::shard::ExternalAddress;
+use kv_types::host::{is_host, with_port};
 
 use super::build::DesiredCluster;
 use super::names::{self, CLIENT_PORT, EXTERNAL_PORTS, SENTINEL_PORT};

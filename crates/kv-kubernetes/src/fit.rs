@@ -11,7 +11,7 @@ use kube::ResourceExt;
 use kv_api::annotations::HOSTS_ON_DEMAND;
 use kv_api::template::NODE;
 use kv_api::{Resources, quantity};
-use kv_core::plan::Problem;
+use kv_plan::Problem;
 
 use super::build::DesiredCluster;
 use super::machines::Machines;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use kv_api::annotations::restarts::{self, Extent};
 use kv_api::{KvCluster, KvClusterStatus, ReceiptKind, Stream};
-use kv_core::sites::SiteRole;
+use kv_protocol::sites::SiteRole;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge;
@@ -212,7 +212,7 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use kv_api::testing;
-    use kv_core::backup::catalog::Manifest;
+    use kv_protocol::backup::catalog::Manifest;
     use serde_json::json;
 
     use super::*;

@@ -133,7 +133,7 @@ impl Metrics {
         registry.register(
             "kv_operator",
             "Version of the running operator",
-            Info::new([("version", kv_core::VERSION)]),
+            Info::new([("version", kv_types::VERSION)]),
         );
         registry.register("kv_operator_leader", "Whether this operator is the leader", self.leads.clone());
         registry.register(

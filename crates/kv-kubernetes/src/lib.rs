@@ -47,17 +47,17 @@ use kv_api::annotations::{Annotations, own_annotations};
 use kv_api::annotations::{consent, force};
 use kv_api::archiving::BackupWork;
 use kv_archive::Report;
-use kv_core::id::{ClusterUid, Epoch};
-use kv_core::plan::{Problem, Template, Vote, Workload};
-use kv_core::sites::SiteReport;
-use kv_core::sizing::volume::DataSize;
-use kv_core::source::Source;
 use kv_engine::provider::tenure::Tenure;
 use kv_engine::provider::{
     AnnotationStore, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl, Login,
     MemoryLimits, SecretStore, SecretValues, SightedBackup, VoteStore, Workloads,
 };
 use kv_engine::{Identity, lock};
+use kv_plan::{Problem, Template, Vote, Workload};
+use kv_protocol::sites::SiteReport;
+use kv_sizing::volume::DataSize;
+use kv_types::id::{ClusterUid, Epoch};
+use kv_types::source::Source;
 use tokio::sync::Semaphore;
 
 pub mod apply;

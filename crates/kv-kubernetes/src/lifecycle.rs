@@ -15,9 +15,9 @@ use kube::api::{Api, Patch, PatchParams};
 use kube::{Resource, ResourceExt};
 use kv_api::lifecycle::{RESTARTED, Restarts};
 use kv_api::{KvClusterSpec, WantedState};
-use kv_core::plan::{Presence, Template};
 use kv_engine::lock;
 use kv_engine::provider::{Applied, Inventory, SightedNode, SightedProxy};
+use kv_plan::{Presence, Template};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use kube::ResourceExt;
 use kv_api::template::NODE;
 use kv_api::{Resources, memory};
-use kv_core::plan::Problem;
 use kv_engine::provider::MemoryLimits;
+use kv_plan::Problem;
 
 use super::build::DesiredCluster;
 use super::names;

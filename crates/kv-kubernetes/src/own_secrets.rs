@@ -14,11 +14,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::ResourceExt;
 use kube::api::{Api, PostParams};
 use kv_api::PROXY_PASSWORD_KEY;
-use kv_core::control::digest;
-use kv_core::plan::{Presence, Problem};
 use kv_engine::certificates::{State, ca_secret, state_secret};
 use kv_engine::lock;
 use kv_engine::provider::SecretValues;
+use kv_plan::{Presence, Problem};
+use kv_types::digest::digest;
 
 use super::apply::{ApplyError, failed, foreign};
 use super::build::DesiredCluster;

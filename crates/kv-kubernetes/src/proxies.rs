@@ -7,9 +7,9 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::plan::{Presence, Problem};
 use kv_engine::provider::{Inventory, SightedProxies, SightedProxy};
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{Presence, Problem};
 
 use super::build::DesiredCluster;
 use super::deployed::{self, Program, no_machine, refusal};

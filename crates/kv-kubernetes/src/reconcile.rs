@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::annotations::HOSTS_ON_DEMAND;
-use kv_core::control::digest;
-use kv_core::plan::Workload;
 use kv_engine::lock;
 use kv_engine::provider::Applied;
+use kv_plan::Workload;
+use kv_types::digest::digest;
 
 use super::apply::{self, Change};
 use super::build::{DesiredCluster, Kind};

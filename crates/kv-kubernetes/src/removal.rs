@@ -3,8 +3,8 @@
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{Api, DeleteParams, Preconditions};
 use kube::{Resource, ResourceExt};
-use kv_core::plan::Template;
 use kv_engine::provider::SightedNode;
+use kv_plan::Template;
 
 use super::build::DesiredCluster;
 use super::evict::Outcome;

@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 
 use kube::ResourceExt;
-use kv_core::plan::Presence;
 use kv_engine::lock;
 use kv_engine::provider::SightedNode;
+use kv_plan::Presence;
 
 use super::build::DesiredCluster;
 use super::stores::Stores;

@@ -12,9 +12,9 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use kube::api::{Api, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use kv_api::template::NODE;
-use kv_core::plan::Template;
 use kv_engine::lock;
 use kv_engine::provider::SightedNode;
+use kv_plan::Template;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 

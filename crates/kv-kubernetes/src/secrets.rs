@@ -6,8 +6,8 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::{Api, PostParams};
 use kube::{Client, ResourceExt};
-use kv_core::source::Source;
 use kv_engine::provider::{Login, SecretValues};
+use kv_types::source::Source;
 use serde_json::{Value, json};
 
 use super::apply::{ApplyError, foreign};
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn a_secret_is_in_use_once_a_stateful_set_mounts_it() {
         let cluster = cluster();
-        let workload = kv_core::plan::Workload { shard: 0, nodes: 3 };
+        let workload = kv_plan::Workload { shard: 0, nodes: 3 };
         let built = cluster.objects(&[workload], |_| None);
         let set = built.into_iter().find(|built| built.kind.name() == "StatefulSet").unwrap();
         let set: StatefulSet = serde_json::from_value(set.object).unwrap();

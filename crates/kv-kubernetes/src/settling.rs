@@ -11,8 +11,8 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::ExternalType;
-use kv_core::plan::Workload;
 use kv_engine::lock;
+use kv_plan::Workload;
 
 use super::build::DesiredCluster;
 use super::external::{balancers, is_balanced};

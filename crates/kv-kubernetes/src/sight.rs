@@ -3,9 +3,9 @@
 use std::time::Instant;
 
 use k8s_openapi::jiff::Timestamp;
-use kv_core::plan::Problem;
 use kv_engine::lock;
 use kv_engine::provider::Inventory;
+use kv_plan::Problem;
 
 use super::build::DesiredCluster;
 use super::external::ExternalAccess;

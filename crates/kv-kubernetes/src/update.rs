@@ -1,8 +1,8 @@
 //! Determines how each pod reaches the spec: in place, by a restart, or with new storage.
 
 use k8s_openapi::jiff::Timestamp;
-use kv_core::plan::{Problem, Template};
 use kv_engine::provider::{Inventory, RESIZE_NEEDS_RESTART, SightedNode, list_nodes};
+use kv_plan::{Problem, Template};
 
 use super::KubernetesProvider;
 use super::build::DesiredCluster;

@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolumeClaim, Pod, Po
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::ResourceExt;
-use kv_core::plan::{Presence, Template, Workload};
-use kv_core::shard::NodeAddress;
 use kv_engine::provider::{Inventory, SightedNode};
+use kv_plan::{Presence, Template, Workload};
+use kv_protocol::shard::NodeAddress;
 
 use super::machines::{Machines, ZONE};
 use super::names;

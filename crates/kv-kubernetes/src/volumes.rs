@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCon
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::{Metadata, Volume, bytes, quantity};
-use kv_core::control::digest;
-use kv_core::plan::{Problem, Workload};
+use kv_plan::{Problem, Workload};
+use kv_types::digest::digest;
 use serde_json::json;
 
 use super::apply::Change;

@@ -13,7 +13,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
-use kv_core::plan::Vote;
+use kv_plan::Vote;
 use serde_json::json;
 use tokio::sync::Mutex;
 

@@ -8,9 +8,9 @@ use kv_api::annotations::restore::{Record, Stage, under_way};
 use kv_api::annotations::switchover_request::annotation;
 use kv_api::object::{ObjectMeta, Time};
 use kv_api::{InvalidField, KvCluster, ReadError, Restore, WantedState};
-use kv_core::sizing::Bounds;
-use kv_core::spec::PlannerSpec;
 use kv_engine::quote::quoted_path;
+use kv_plan::spec::PlannerSpec;
+use kv_sizing::Bounds;
 
 use super::files::{create_dir, random_hex, read, write};
 use super::layout::{Layout, LayoutError};
@@ -400,7 +400,7 @@ mod tests {
             restore,
             origin: None,
             shards: 1,
-            groups: kv_core::key_groups::KeyGroups::default(),
+            groups: kv_types::key_groups::KeyGroups::default(),
             awaits_backup: false,
             counts: None,
             warnings: Vec::new(),

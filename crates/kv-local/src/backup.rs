@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use kv_api::EnvVar;
 use kv_api::archiving::{BackupPlace, BackupWork, PROGRAM};
 use kv_archive::{Report, Settings, is_name};
-use kv_core::control::digest;
-use kv_core::id::ClusterUid;
-use kv_core::plan::Presence;
 use kv_engine::provider::SightedBackup;
+use kv_plan::Presence;
+use kv_types::digest::digest;
+use kv_types::id::ClusterUid;
 
 use super::files::{create_dir, remove};
 use super::keeper::{Files, Program, StartError, State, seeds};

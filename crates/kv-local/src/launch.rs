@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 
 use kv_api::archiving::Archiving;
 use kv_api::lifecycle::Lifecycle;
-use kv_core::control::digest;
-use kv_core::directive::{SENTINEL_MASTER_NAMES, is_fixed};
 use kv_engine::provider::proxy::ProxySettings;
+use kv_types::digest::digest;
+use kv_types::directive::{SENTINEL_MASTER_NAMES, is_fixed};
 
 use super::layout::Layout;
 use super::ports::Ports;

@@ -28,8 +28,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use kv_api::{KvClusterStatus, Receipt};
-use kv_core::plan::Workload;
 use kv_engine::quote::quoted_path;
+use kv_plan::Workload;
 use serde::{Deserialize, Serialize};
 
 use super::files::{

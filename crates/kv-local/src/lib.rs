@@ -12,12 +12,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use kv_archive::Report;
-use kv_core::id::Epoch;
-use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
-use kv_core::shard::NodeAddress;
-use kv_core::sites::SiteReport;
-use kv_core::sizing::volume::DataSize;
-use kv_core::source::Source;
+use kv_plan::{Presence, Problem, Template, Vote, Workload};
+use kv_protocol::shard::NodeAddress;
+use kv_protocol::sites::SiteReport;
+use kv_sizing::volume::DataSize;
+use kv_types::id::Epoch;
+use kv_types::source::Source;
 use rustix::process::Signal;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, watch};

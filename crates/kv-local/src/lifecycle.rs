@@ -5,7 +5,7 @@ use std::path::Path;
 use jiff::Timestamp;
 use kv_api::lifecycle::Lifecycle;
 use kv_api::{KvCluster, KvClusterSpec, WantedState};
-use kv_core::plan::Presence;
+use kv_plan::Presence;
 
 use super::files::{read_json, remove, write, write_json};
 use super::launch::LaunchConfig;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use kv_api::annotations::{Annotations, founded, own_annotations};
 use kv_api::sizing::KEPT_VOLUME_SIZE;
 use kv_api::{KvCluster, Resources, bytes, memory};
-use kv_core::plan::{Problem, Vote, Workload};
-use kv_core::sizing::volume;
 use kv_engine::provider::{MemoryLimits, VOLUME_SIZE_REFUSED};
+use kv_plan::{Problem, Vote, Workload};
+use kv_sizing::volume;
 
 use super::admit::{self, AdmitError};
 use super::layout::Layout;

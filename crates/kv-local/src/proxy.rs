@@ -6,10 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use kv_api::PROXY_PASSWORD_KEY;
-use kv_core::control::digest;
-use kv_core::plan::Presence;
 use kv_engine::provider::proxy::{ProxyPlace, ProxySettings};
 use kv_engine::provider::{SightedProxies, SightedProxy};
+use kv_plan::Presence;
+use kv_types::digest::digest;
 
 use super::files::{self, random_hex};
 use super::keeper::{Files, Program, StartError, State, seeds};

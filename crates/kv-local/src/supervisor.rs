@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use kv_core::plan::Presence;
+use kv_plan::Presence;
 use rustix::process::Signal;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, interval, sleep};
@@ -291,7 +291,7 @@ pub async fn stop_at_once(mut process: Process) {
 
 /// Stops a process. Repeats the signal if the whole cluster stops, and kills the process if it takes too long.
 pub(super) async fn stop(process: &mut Process, order: &mut watch::Receiver<Order>) -> String {
-    let deadline = sleep(kv_core::control::STOP_GRACE);
+    let deadline = sleep(kv_protocol::control::STOP_GRACE);
     tokio::pin!(deadline);
     process.signal(Signal::TERM);
     let mut insist = interval(INSIST);

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use kv_core::plan::Presence;
 use kv_engine::provider::Inventory;
+use kv_plan::Presence;
 
 use super::files::read_json;
 use super::layout::{Layout, LayoutError, Settings};

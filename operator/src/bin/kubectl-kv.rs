@@ -9,7 +9,7 @@ use kv_cli::{Failure, kubectl, outcome};
 const STACK_SIZE: usize = 8 << 20;
 
 fn main() -> ExitCode {
-    kv_core::commit::set(option_env!("KV_COMMIT"));
+    kv_types::commit::set(option_env!("KV_COMMIT"));
     outcome(match std::thread::Builder::new().stack_size(STACK_SIZE).spawn(run) {
         Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
         Err(error) => Err(format!("cannot start a thread: {error}").into()),

@@ -7,15 +7,15 @@ use kv_api::IssuerRef;
 use kv_api::annotations::Annotations;
 use kv_api::compat::convert::same_json;
 use kv_archive::Report;
-use kv_core::id::Epoch;
-use kv_core::plan::{Problem, Template, Vote, Workload};
-use kv_core::source::Source;
 use kv_engine::certificates::Order;
 use kv_engine::provider::tenure::Tenure;
 use kv_engine::provider::{
     AnnotationStore, Applied, BackupHost, Capacity, ErrorType, Inventory, LifecycleControl, Login,
     MemoryLimits, SecretStore, SecretValues, SightedBackup, TlsProvider, VoteStore, Workloads,
 };
+use kv_plan::{Problem, Template, Vote, Workload};
+use kv_types::id::Epoch;
+use kv_types::source::Source;
 
 use super::provider::Provider;
 
@@ -62,7 +62,7 @@ impl<P: Provider> Capacity for Adapter<P> {
 
     fn allow_shrinking(&self, _: BTreeSet<String>) {}
 
-    fn limit_volumes(&self, _: kv_core::sizing::volume::DataSize) -> Option<Problem> {
+    fn limit_volumes(&self, _: kv_sizing::volume::DataSize) -> Option<Problem> {
         None
     }
 
@@ -180,7 +180,7 @@ impl<P: Provider> BackupHost for Adapter<P> {
         }
     }
 
-    fn note_sites(&self, _: Option<&kv_core::sites::SiteReport>) {}
+    fn note_sites(&self, _: Option<&kv_protocol::sites::SiteReport>) {}
 }
 
 impl<P: Provider> TlsProvider for Adapter<P> {

@@ -1,9 +1,9 @@
 //! Functions of `provider::local::admit` that are kept for backward compatibility.
 
 use kv_api::compat::resource::KvCluster;
-use kv_core::spec::ClusterSpec;
 use kv_local::admit::{AdmitError, admit_manifest, load_cluster, parse_manifest, restore_manifest};
 use kv_local::layout::Layout;
+use kv_plan::spec::ClusterSpec;
 
 /// Stores a KvCluster and any Secrets in the same manifest. Like an API server, it adds a UID, a creation
 /// timestamp, and a generation that increases with each spec change.
@@ -38,7 +38,7 @@ pub fn restore(layout: &Layout, cluster: &KvCluster) -> Result<bool, AdmitError>
     restore_manifest(layout, &cluster.clone().into())
 }
 
-fn released((cluster, spec): (kv_api::KvCluster, kv_core::spec::PlannerSpec)) -> (KvCluster, ClusterSpec) {
+fn released((cluster, spec): (kv_api::KvCluster, kv_plan::spec::PlannerSpec)) -> (KvCluster, ClusterSpec) {
     let spec = kv_api::compat::entries::released_spec(&cluster, spec);
     (cluster.into(), spec)
 }

@@ -7,9 +7,9 @@ use kv_api::annotations::force::Force;
 use kv_api::compat::convert::boxed;
 use kv_api::compat::entries;
 use kv_api::{Access, InvalidField, KvClusterStatus};
-use kv_core::plan::Problem;
-use kv_core::spec::{ClusterSpec, PlannerSpec};
 use kv_engine::{ClusterEngine, DesiredState, Identity};
+use kv_plan::Problem;
+use kv_plan::spec::{ClusterSpec, PlannerSpec};
 use tokio::sync::{Notify, watch};
 
 use super::adapter::Adapter;
@@ -41,7 +41,7 @@ impl Wanted {
         let Self { mut spec, access, tls, generation, problems, wishes, force } = self;
         let lifecycle = entries::take(&mut spec.config, entries::LIFECYCLE)?;
         let archiving = entries::take(&mut spec.config, entries::ARCHIVING)?;
-        let key_groups = entries::take(&mut spec.config, kv_core::key_groups::FIELD)?;
+        let key_groups = entries::take(&mut spec.config, kv_types::key_groups::FIELD)?;
         let spec = PlannerSpec { key_groups, ..spec.into() };
         Ok(DesiredState {
             spec,

@@ -1,8 +1,8 @@
 //! Backward-compatible functions that observe nodes without an engine.
 
-use kv_core::plan::Observed;
 use kv_engine::dialer::Dialer;
 use kv_engine::{Identity, Prober, combine_reports, observe_once};
+use kv_plan::Observed;
 
 use crate::compat::sighting::Sighting;
 

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use kv_api::annotations::{Annotations, consent};
 use kv_api::compat::convert::same_json;
-use kv_core::backup::orders::Report;
-use kv_core::id::Epoch;
-use kv_core::plan::{Template, Vote, Workload};
-use kv_core::source::Source;
 use kv_engine::provider::tenure::Tenure;
 use kv_engine::provider::{
     AnnotationStore, Applied, BackupHost, Capacity, LifecycleControl, Login, MemoryLimits, SecretStore,
     SecretValues, SightedBackup, TlsProvider, VoteStore, Workloads,
 };
+use kv_plan::{Template, Vote, Workload};
+use kv_protocol::backup::orders::Report;
+use kv_types::id::Epoch;
+use kv_types::source::Source;
 
 use crate::compat::sighting::Sighting;
 

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_api::released_struct;
-use kv_core::plan::{Condition, Problem, Vote, Workload};
 use kv_engine::provider::{Inventory, SightedNode, SightedProxies};
+use kv_plan::{Condition, Problem, Vote, Workload};
 
 released_struct! {
     /// A cluster's state, as observed by its provider.

@@ -3,8 +3,8 @@
 use jiff::Timestamp;
 use kv_api::compat::resource::KvCluster;
 use kv_api::{KvClusterStatus, MoveStatus, ProxyStatus, Receipt};
-use kv_core::plan::{ClusterStatus, Overview};
 use kv_engine::{Event, StatusReport, StatusSink, build_status};
+use kv_plan::{ClusterStatus, Overview};
 use tokio::time::Instant;
 
 /// The planner's status, plus the additional data shown in a KvCluster's status.

@@ -4,7 +4,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 use redis::{Connection, RedisResult, cmd, pipe};
 
 use crate::harness::{Cluster, connect, eventually, master, node_program, signal};

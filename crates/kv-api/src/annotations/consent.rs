@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::control::digest;
-use kv_core::id::{Epoch, NodeId};
+use kv_types::digest::digest;
+use kv_types::id::{Epoch, NodeId};
 
 use crate::ShardStatus;
 

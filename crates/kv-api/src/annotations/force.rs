@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::id::Epoch;
+use kv_types::id::Epoch;
 
 use crate::object::ObjectMeta;
 

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::id::Epoch;
-use kv_core::slot::SlotSet;
+use kv_types::id::Epoch;
+use kv_types::slot::SlotSet;
 use serde::{Deserialize, Serialize};
 
 /// The name of the annotation.

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use kv_archive::{Address, WriteCounters};
-use kv_core::continuity::CopyOrigin;
-use kv_core::key_groups::KeyGroups;
+use kv_protocol::continuity::CopyOrigin;
+use kv_types::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 
 use crate::{KvCluster, Source};
@@ -16,7 +16,7 @@ pub const ANNOTATION: &str = "kvcluster.io/migration";
 /// The annotation with which the user releases the source. Its value is the KvCluster's UID.
 pub const RELEASE: &str = "kvcluster.io/migration-release";
 
-/// The annotation with the user's [`Decision`](kv_core::continuity::Decision) about an [`Outage::id`].
+/// The annotation with the user's [`Decision`](kv_protocol::continuity::Decision) about an [`Outage::id`].
 pub const DECISION: &str = "kvcluster.io/migration-decision";
 
 /// A period in which the cluster has a copy of the data, but some shards cannot follow the source.
@@ -25,7 +25,7 @@ pub const DECISION: &str = "kvcluster.io/migration-decision";
 pub struct Outage {
     /// Unique to this outage, so that a decision cannot be made in advance or reused.
     pub id: String,
-    /// The [IDs](kv_core::continuity::copy_id) of the copies in those shards.
+    /// The [IDs](kv_protocol::continuity::copy_id) of the copies in those shards.
     pub copies: BTreeSet<String>,
     /// The copies whose source has returned with other data.
     pub replaced: BTreeSet<String>,

@@ -2,7 +2,7 @@
 //! that names the node. The operator removes it when it acts, or replaces the value with the reason if it
 //! rejects the request.
 
-use kv_core::quorum::Acknowledge;
+use kv_types::policy::Acknowledge;
 
 use crate::{NodeHealth, NodeStatus, ShardStatus};
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::terms::Checkpoint;
+use kv_plan::restarts::Checkpoint;
 use serde::{Deserialize, Serialize};
 
 use crate::Lost;

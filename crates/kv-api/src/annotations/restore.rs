@@ -2,7 +2,7 @@
 //! restarts, so that all shards use the same recovery point and a finished restore never runs again.
 
 use kv_archive::{KeyCounts, Origin};
-use kv_core::key_groups::KeyGroups;
+use kv_types::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 
 use crate::{KvCluster, Restore};

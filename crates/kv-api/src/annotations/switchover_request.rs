@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::object::ObjectMeta;
 
-use kv_core::shard::Role;
+use kv_protocol::shard::Role;
 
 use crate::{KvClusterStatus, NodeHealth, ShardStatus};
 

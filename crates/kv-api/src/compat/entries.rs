@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::spec::{ClusterSpec, PlannerSpec};
+use kv_plan::spec::{ClusterSpec, PlannerSpec};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 

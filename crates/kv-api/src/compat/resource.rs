@@ -1,6 +1,6 @@
 //! The backward-compatible KvCluster type.
 
-use kv_core::spec::ClusterSpec;
+use kv_plan::spec::ClusterSpec;
 
 use super::convert::delegate;
 use super::entries;

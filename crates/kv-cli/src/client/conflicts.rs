@@ -3,9 +3,9 @@
 
 use std::process::ExitCode;
 
-use kv_core::sites::Mode;
 use kv_crdt::protocol::Conflict;
 use kv_engine::moment;
+use kv_protocol::sites::Mode;
 use serde_json::{Value, json};
 
 use super::Who;

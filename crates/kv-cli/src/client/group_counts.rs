@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use kv_api::KvCluster;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::Count;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::protocol::Count;
 
 use super::Who;
 use super::pool::Pool;

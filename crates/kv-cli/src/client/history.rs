@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use kv_core::directive::{Kind, lookup};
+use kv_types::directive::{Kind, lookup};
 
 use super::scope::{Words, word};
 
@@ -34,7 +34,7 @@ pub(super) fn is_secret(words: &Words) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::directive::split_args;
+    use kv_types::directive::split_args;
 
     use super::*;
 

@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kv_api::{KvCluster, PROXY_USER};
-use kv_core::users::DEFAULT;
 use kv_engine::certificates::{CA, State, ca_secret, state_secret};
 use kv_engine::dialer::Dialer;
+use kv_protocol::users::DEFAULT;
 use kv_tls::{Authorities, Purpose, Servers};
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
@@ -59,7 +59,7 @@ impl Login {
     /// Returns a login for the operator's user, with the cluster's own certificate.
     pub(crate) async fn of_operator(reach: &impl Reach, password: String) -> Result<Self, Failure> {
         let state = State::of_secret(reach.secret(&state_secret(reach.name())).await?.as_ref())?;
-        let user = Some((kv_core::control::USER.to_owned(), password));
+        let user = Some((kv_protocol::control::USER.to_owned(), password));
         Ok(Self { tls: Dialer::of(state.as_ref()).config(), user })
     }
 }

@@ -9,7 +9,7 @@ use std::io::{self, BufRead, IsTerminal, Read, Write};
 use std::process::ExitCode;
 
 use futures::StreamExt;
-use kv_core::directive::split_args;
+use kv_types::directive::split_args;
 use rustyline::error::ReadlineError;
 use rustyline::{Config, DefaultEditor};
 

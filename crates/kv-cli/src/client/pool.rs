@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use kv_api::KvClusterStatus;
-use kv_core::slot::SLOT_COUNT;
+use kv_types::slot::SLOT_COUNT;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::link::{ANSWER_WITHIN, Error, Link, Request};

@@ -193,7 +193,7 @@ fn quote(out: &mut Vec<u8>, bytes: &[u8]) {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::directive::split_args;
+    use kv_types::directive::split_args;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! Routes a request to the right node or to all masters, and retries during failovers and slot migrations.
 
 use kv_api::{KvClusterStatus, NodeHealth};
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 
 use super::link::{Error, Request};
 use super::pool::{Deadline, Master, Pool};

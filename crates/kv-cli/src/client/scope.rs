@@ -179,7 +179,7 @@ pub(super) fn is_report(words: &Words) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::directive::split_args;
+    use kv_types::directive::split_args;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kv_api::KvCluster;
-use kv_core::capacity::SlotBytes;
+use kv_types::capacity::SlotBytes;
 
 use super::pool::Pool;
 use super::scope::Join;

@@ -107,7 +107,7 @@ impl<R: Reach> Pool<'_, R> {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::directive::split_args;
+    use kv_types::directive::split_args;
 
     use super::*;
 

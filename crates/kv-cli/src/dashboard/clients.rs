@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_api::PROXY_USER;
-use kv_core::control::{REPLICATION_USER, USER};
+use kv_protocol::control::{REPLICATION_USER, USER};
 use serde_json::{Value, json};
 
 use super::questions::{MOST_ROWS, NAME, field, number, shown};

@@ -2,7 +2,7 @@
 
 use futures::future::select_ok;
 use kv_api::ShardStatus;
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::slot::{Slot, SlotSet};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;

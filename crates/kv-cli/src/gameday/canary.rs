@@ -4,8 +4,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kv_core::slot::{SlotSet, key_slot};
 use kv_engine::lock;
+use kv_types::slot::{SlotSet, key_slot};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisResult};
 use tokio::task::JoinHandle;

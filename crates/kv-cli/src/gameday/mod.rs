@@ -11,9 +11,9 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use kv_api::{AcknowledgeMode, GameDays, KvCluster, KvClusterStatus, ShardStatus};
-use kv_core::slot::SlotSet;
 use kv_engine::dialer::{Dialer, handshake};
 use kv_engine::millis;
+use kv_types::slot::SlotSet;
 use redis::aio::MultiplexedConnection;
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -7,8 +7,8 @@ use kube::api::{Api, DeleteParams, PostParams};
 use kv_api::RESTORABLE;
 use kv_api::kv_backup::{KvBackup, KvBackupSpec};
 use kv_archive::{Report, Request};
-use kv_core::plan::Presence;
 use kv_kubernetes::{deployed, names, secrets, view};
+use kv_plan::Presence;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 

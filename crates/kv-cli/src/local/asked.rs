@@ -6,9 +6,9 @@ use std::path::Path;
 
 use clap::Parser;
 use kv_api::{KvCluster, PasswordRef};
-use kv_core::spec::PlannerSpec;
 use kv_local::admit;
 use kv_local::layout::{LOGIN, Layout};
+use kv_plan::spec::PlannerSpec;
 use serde_json::{Value, json};
 
 use super::Failure;

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use kv_core::control::digest;
 use kv_engine::quote::quoted_path;
 use kv_local::layout::{Layout, LayoutError};
 use kv_local::{admit, proxy};
+use kv_types::digest::digest;
 use rustix::fs::{Access, access};
 use serde_json::json;
 use tokio::sync::watch;

@@ -10,14 +10,14 @@ use kv_api::annotations::switchover_request::wishes;
 use kv_api::archiving::Archiving;
 use kv_api::lifecycle::Lifecycle;
 use kv_api::{Access, KvCluster, KvClusterSpec, Retention};
-use kv_core::plan::Problem;
-use kv_core::spec::PlannerSpec;
 use kv_engine::certificates::DesiredTls;
 use kv_engine::provider::proxy::ProxySettings;
 use kv_engine::{DesiredState, Event, PASSWORD, StatusSink};
 use kv_local::launch::{LaunchConfig, RESTARTED};
 use kv_local::layout::Layout;
 use kv_local::{LocalProvider, admit, lifecycle, proxy};
+use kv_plan::Problem;
+use kv_plan::spec::PlannerSpec;
 use tokio::sync::watch;
 use tokio::time::interval;
 

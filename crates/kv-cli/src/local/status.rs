@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use kv_api::{KvCluster, RESTORED};
-use kv_core::id::ClusterUid;
-use kv_core::opinion::Trouble;
-use kv_core::plan::{Diagnostics, Memory, Observed, Plan, Presence, Problem, Step, assess};
 use kv_engine::dialer::Dialer;
 use kv_engine::provider::Inventory;
 use kv_engine::quote::quoted_path;
@@ -14,6 +11,9 @@ use kv_engine::{Identity, StatusReport, build_status, look_at_proxies, observe_o
 use kv_local::layout::{Layout, LayoutError};
 use kv_local::ports::DEFAULT_BASE;
 use kv_local::{admit, observe_processes, proxy, tls};
+use kv_plan::{Diagnostics, Memory, Observed, Plan, Presence, Problem, Step, assess};
+use kv_protocol::opinion::Trouble;
+use kv_types::id::ClusterUid;
 
 use super::Failure;
 use super::output::all_processes;
@@ -92,7 +92,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             written.iter().flat_map(|file| &file.status.shards).filter(|shard| shard.master.is_some());
         let founded = known.map(|shard| shard.index).filter(|_| holder.is_none()).collect();
         let memory = Memory { founded, ..Memory::default() };
-        let plan = kv_core::plan::plan_cluster(&spec, &observed);
+        let plan = kv_plan::plan_cluster(&spec, &observed);
         let problem = not_running(layout, &inventory);
         let mut diagnostics = Diagnostics { problems: problem.as_slice().to_vec(), ..Diagnostics::default() };
         if holder.is_some() && is_full(layout) {

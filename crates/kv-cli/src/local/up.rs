@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use kv_api::{KvCluster, KvClusterStatus};
-use kv_core::id::ClusterUid;
 use kv_engine::{ClusterEngine, DesiredState, Event, Identity, StatusSink};
 use kv_local::launch::find_program;
 use kv_local::layout::{Layout, Settings};
 use kv_local::ports::{DEFAULT_BASE, Ports};
 use kv_local::{Incident, LocalProvider, admit, check_original, control_password, node_name, tls};
+use kv_types::id::ClusterUid;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::{Notify, watch};

@@ -298,7 +298,7 @@ fn readme(cluster: &str, time: Timestamp, missing: &[String]) -> String {
          passwords, keys, values, and text that may contain them. Secrets, data and sidecar logs are not \
          included.\nNames, labels, addresses, images and the prefixes in spec.keyGroups are not \
          hidden.\n\n{}\n{}",
-        kv_core::VERSION,
+        kv_types::VERSION,
         if missing.is_empty() { "Nothing is missing." } else { "What could not be read:" },
         missing.concat()
     )

@@ -7,8 +7,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kv_api::NODE_CONTAINER;
-use kv_core::directive::{Kind, lookup};
 use kv_engine::SHARDABLE;
+use kv_types::directive::{Kind, lookup};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Parser;
 use kv_api::annotations::migration::{DECISION, Outage, Record, Stage};
 use kv_api::{KvCluster, WantedState};
-use kv_core::continuity::Decision;
+use kv_protocol::continuity::Decision;
 use tokio::time::{Instant, sleep};
 
 use crate::annotated::{Annotated, value, why};

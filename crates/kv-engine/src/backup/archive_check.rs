@@ -8,7 +8,7 @@ use std::time::Duration;
 use kv_api::KvClusterStatus;
 use kv_api::annotations::consent::ARCHIVE_HAS_DATA;
 use kv_archive::ArchiveLookup;
-use kv_core::plan::{Observed, Plan, Problem, Reason, Step};
+use kv_plan::{Observed, Plan, Problem, Reason, Step};
 use tokio::time::Instant;
 
 use super::attendant::PollResult;

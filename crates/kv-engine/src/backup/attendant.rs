@@ -9,9 +9,9 @@ use kv_archive::{
     Contents, Goal, Identity, MigrationOrder, Orders, Owner, PartialOrder, Problem, Progress, Report,
     RestoreOrder, RestoreReport,
 };
-use kv_core::id::ClusterUid;
-use kv_core::shard::NodeAddress;
-use kv_core::sites::SiteReport;
+use kv_protocol::shard::NodeAddress;
+use kv_protocol::sites::SiteReport;
+use kv_types::id::ClusterUid;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};

@@ -32,9 +32,9 @@ use kv_api::annotations::restore::{ANNOTATION, Record, Stage};
 use kv_api::archiving::{Archiving, PROGRAM};
 use kv_api::{KvClusterStatus, WantedState};
 use kv_archive::{Identity, Progress};
-use kv_core::condition::Condition;
-use kv_core::plan::{Observed, Plan, Problem};
-use kv_core::sites::Mode;
+use kv_plan::condition::Condition;
+use kv_plan::{Observed, Plan, Problem};
+use kv_protocol::sites::Mode;
 use tokio::time::Instant;
 
 use self::archive_check::ArchiveCheck;
@@ -177,7 +177,7 @@ fn record(asked: &Archiving, annotations: &Annotations, known: Option<&Record>) 
 /// Adjusts `spec` as an engine would before planning. Returns a function that applies the engine's
 /// adjustments to the plan.
 pub(super) fn preview(
-    spec: &mut kv_core::spec::PlannerSpec,
+    spec: &mut kv_plan::spec::PlannerSpec,
     asked: &Archiving,
     annotations: &Annotations,
     observed: &Observed,

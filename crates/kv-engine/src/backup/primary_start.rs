@@ -4,8 +4,8 @@
 //! is unreachable, the primary starts, because the standby may not exist yet.
 
 use kv_api::{KvClusterStatus, Sites};
-use kv_core::plan::{Action, Observed, Plan, Problem, Reason, ShardPlan, Step};
-use kv_core::sites::{Mode, PeerData};
+use kv_plan::{Action, Observed, Plan, Problem, Reason, ShardPlan, Step};
+use kv_protocol::sites::{Mode, PeerData};
 
 use super::attendant::PollResult;
 use super::restore::reports;
@@ -90,7 +90,7 @@ pub(super) fn starts_empty(shard: &ShardPlan) -> bool {
 #[cfg(test)]
 mod tests {
     use kv_archive::Report;
-    use kv_core::sites::{PeerObservations, SiteReport};
+    use kv_protocol::sites::{PeerObservations, SiteReport};
 
     use super::*;
     use crate::next_pass::tests::shard;
@@ -112,7 +112,7 @@ mod tests {
         let sites = testing::cluster(spec).spec.sites.unwrap();
         let (spec, mut observed) = shard(1, 0);
         observed.shards[0].nodes[0].report = None;
-        let mut plan = kv_core::plan::plan_cluster(&spec, &observed);
+        let mut plan = kv_plan::plan_cluster(&spec, &observed);
         let heard = heard(Some(PeerData::Present));
         assert_eq!(PrimaryStart::default().steer(&sites, &heard, &observed, &mut plan), None);
     }

@@ -2,7 +2,7 @@
 
 use kv_api::{KvClusterStatus, RESTORABLE, Stream};
 use kv_archive::{COMPACTION, Problem, RESOURCES, RETENTION, Report, VERIFICATION, blocks_archiving};
-use kv_core::condition::{Condition, ConditionType};
+use kv_plan::condition::{Condition, ConditionType};
 
 use super::attendant::PollResult;
 use super::{moment, percent};

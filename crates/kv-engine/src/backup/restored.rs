@@ -2,9 +2,9 @@
 
 use kv_api::HAS_DATA;
 use kv_api::annotations::restore::{Record, Stage};
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::control::LinkState;
-use kv_core::plan::{Observed, Plan, Problem};
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{Observed, Plan, Problem};
+use kv_protocol::control::LinkState;
 
 use super::attendant::PollResult;
 use super::restorable::BACKUP_NOT_RUNNING;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use kv_api::{KvClusterStatus, SITES_IN_SYNC, Sites};
 use kv_archive::Problem;
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::sites::{
+use kv_plan::condition::{Condition, ConditionType};
+use kv_protocol::sites::{
     Discarded, FORCE_AFTER_MS, Forced, MOST_LAG_MS, Mode, PeerObservations, PeerReport, SiteReport, SiteRole,
     Stage, Wish,
 };

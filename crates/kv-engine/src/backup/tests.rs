@@ -3,13 +3,13 @@
 use kv_api::testing::cluster;
 use kv_api::{Restore, Stream};
 use kv_archive::{Contents, Drill, KeyCounts, Origin, Report, RestoreReport};
-use kv_core::backup::catalog::Manifest;
-use kv_core::control::{DataState, Link, NodeReport};
-use kv_core::id::Epoch;
-use kv_core::key_groups::{KeyGroups, protocol};
-use kv_core::plan::{Action, Diagnostics, GroupsPlan, Memory, Step, assess, plan_cluster};
-use kv_core::source::Following;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Action, Diagnostics, GroupsPlan, Memory, Step, assess, plan_cluster};
+use kv_protocol::backup::catalog::Manifest;
+use kv_protocol::control::{DataState, Link, NodeReport};
+use kv_types::id::Epoch;
+use kv_types::key_groups::{KeyGroups, protocol};
+use kv_types::source::Following;
 use serde_json::json;
 
 use super::attendant::{gist, in_context, orders};

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::control::digest;
 use kv_tls::{Bundle, ClientCertificates, Mode};
+use kv_types::digest::digest;
 use serde::{Deserialize, Serialize};
 
 use super::authority::OwnCa;

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use kv_archive::Orders;
-use kv_core::directive::SharedDirectives;
-use kv_core::heartbeat::Heartbeat;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::Constraints;
-use kv_core::key_groups::protocol::{Count, Order, Report};
-use kv_core::pulse::{Answer, ReportExtension};
-use kv_core::stop::StopRecord;
-use kv_core::users::DEFAULT;
+use kv_protocol::heartbeat::Heartbeat;
+use kv_protocol::pulse::{Answer, ReportExtension};
+use kv_protocol::stop::StopRecord;
+use kv_protocol::users::DEFAULT;
+use kv_types::directive::SharedDirectives;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::advice::Constraints;
+use kv_types::key_groups::protocol::{Count, Order, Report};
 use kv_wire::client::Error;
 use kv_wire::{Command, Value};
 use serde::de::DeserializeOwned;

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::control::{STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
-use kv_core::id::{ClusterUid, Epoch};
-use kv_core::shard::NodeAddress;
+use kv_protocol::control::{STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
+use kv_protocol::shard::NodeAddress;
+use kv_types::id::{ClusterUid, Epoch};
 use kv_wire::client::{Client, Error, Options};
 use kv_wire::{Command, Value};
 use tokio::sync::Mutex;
@@ -192,7 +192,7 @@ fn newest_epoch(text: &str) -> Option<Epoch> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kv_core::control::Consent;
+    use kv_protocol::control::Consent;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 

@@ -1,7 +1,7 @@
 //! The errors of a control request.
 
-use kv_core::id::Epoch;
-use kv_core::opinion::Trouble;
+use kv_protocol::opinion::Trouble;
+use kv_types::id::Epoch;
 
 /// Why a request to a node failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,4 @@
-//! Client for a node's control protocol ([`kv_core::control`]). It sends `KV` commands and parses the reports
+//! Client for a node's control protocol ([`kv_protocol::control`]). It sends `KV` commands and parses the reports
 //! in their replies. It also sends `PROXY` commands to proxies.
 
 mod commands;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::control::Consent;
-use kv_core::id::{ClusterUid, Epoch};
-use kv_core::shard::ShardConfig;
-use kv_core::slot::SlotSet;
+use kv_protocol::control::Consent;
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::{ClusterUid, Epoch};
+use kv_types::slot::SlotSet;
 use kv_wire::Command;
 
 /// Timeout for a report.
@@ -88,7 +88,7 @@ pub enum Request {
         /// The pause expires automatically after this time.
         milliseconds: u64,
     },
-    /// Install this JSON-encoded [`ClusterMap`](kv_core::shard::ClusterMap). All requests share one copy.
+    /// Install this JSON-encoded [`ClusterMap`](kv_protocol::shard::ClusterMap). All requests share one copy.
     Map(Arc<[u8]>),
     /// Apply the directives in this JSON object. The node then includes their digest in its reports.
     Config(String),
@@ -97,7 +97,7 @@ pub enum Request {
     /// List the users in this table whose rules the node cannot apply, with reasons. The reply is not a
     /// report.
     CheckUsers(Arc<str>),
-    /// Merge the newer entries of this JSON-encoded user [`Table`](kv_core::users::Table).
+    /// Merge the newer entries of this JSON-encoded user [`Table`](kv_protocol::users::Table).
     MergeUsers(Arc<str>),
     /// Install this cluster map on a proxy.
     ProxyMap {

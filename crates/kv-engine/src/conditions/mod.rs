@@ -8,9 +8,9 @@ pub(super) mod tests;
 
 use kv_api::annotations::consent::VOLUMES_LOST;
 use kv_api::{HAS_DATA, PAUSED};
-use kv_core::condition::ConditionType::{Degraded, Progressing, Ready, Rebalancing, Spread, UpToDate};
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::plan::{Assessment, GroupsDelay, Problem};
+use kv_plan::condition::ConditionType::{Degraded, Progressing, Ready, Rebalancing, Spread, UpToDate};
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{Assessment, GroupsDelay, Problem};
 
 use super::backup::Restored;
 use super::lifecycle::{LifecycleStatus, NODES_START, Progress, WAKING};

@@ -1,6 +1,6 @@
 //! Tests of the precedence among causes.
 
-use kv_core::plan::{Action, Diagnostics, Loss, Memory, Reason, Step, Template, assess, plan_cluster};
+use kv_plan::{Action, Diagnostics, Loss, Memory, Reason, Step, Template, assess, plan_cluster};
 use tokio::time::Instant;
 
 use super::*;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kv_api::{HIBERNATED, KvClusterStatus, PAUSED, RESTARTING, Windows};
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::plan::{Overview, Reason};
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{Overview, Reason};
 use tokio::time::Instant;
 
 use super::hibernation::Progress;

@@ -1,8 +1,8 @@
 //! Makes a shard's only node persist its data before the operator restarts it. The node may be running without an AOF,
 //! whatever the spec says now, and saving at shutdown could take longer than the grace period.
 
-use kv_core::plan::{Action, Observed, Template};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Action, Observed, Template};
 
 use super::{HOLD_MS, Save, hibernation, hold};
 use crate::client::{ClientError, Request};

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_core::control::{NodeReport, NodeState};
-use kv_core::id::ClusterUid;
-use kv_core::plan::{NodeObserved, Observed, Plan, Presence, ShardObserved, Step};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{NodeObserved, Observed, Plan, Presence, ShardObserved, Step};
+use kv_protocol::control::{NodeReport, NodeState};
+use kv_types::id::ClusterUid;
 use tokio::time::Instant;
 
 /// How long to wait for steps in progress, and then again for replicas. The timeout allows an unhealthy

@@ -17,9 +17,9 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use kv_api::WantedState;
 use kv_api::lifecycle::Lifecycle;
-use kv_core::control::{NodeReport, NodeState};
-use kv_core::plan::{Observed, Plan, Step, Template};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Observed, Plan, Step, Template};
+use kv_protocol::control::{NodeReport, NodeState};
 use tokio::time::Instant;
 
 use self::conditions::{Facts, Pause};

@@ -6,8 +6,8 @@ use kv_api::annotations::own_annotations;
 use kv_api::archiving::Archiving;
 use kv_api::lifecycle::Lifecycle;
 use kv_api::{KvCluster, WantedState};
-use kv_core::plan::{GroupsPlan, Observed, Plan, Step, Template, Workload};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{GroupsPlan, Observed, Plan, Step, Template, Workload};
 
 use super::hibernation::Progress;
 use super::{PROXIES, defer, hold_moves, pause};

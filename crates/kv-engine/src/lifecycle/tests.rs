@@ -1,14 +1,14 @@
 //! Tests of deferred work, hibernation and the resulting conditions.
 
 use kv_api::testing::cluster;
-use kv_core::condition::ConditionType;
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::plan::{
+use kv_plan::condition::ConditionType;
+use kv_plan::{
     Action, Diagnostics, Memory, NodeObserved, Presence, Problem, Reason, ShardObserved, Site, assess,
     plan_cluster,
 };
-use kv_core::shard::{Member, ShardConfig};
-use kv_core::slot::SlotSet;
+use kv_protocol::shard::{Member, ShardConfig};
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::slot::SlotSet;
 use serde_json::json;
 
 use super::conditions::WAKING_TIME;
@@ -42,7 +42,7 @@ fn shard() -> Observed {
             state: if n == 0 { NodeState::Master } else { NodeState::Replica },
             link: serde_json::from_value(json!(link)).unwrap(),
             offset: 100,
-            data: kv_core::control::DataState::Live,
+            data: kv_protocol::control::DataState::Live,
             ..NodeReport::blank(id(n), format!("shop-0-{n}"), uid.clone(), 0)
         };
         NodeObserved {
@@ -289,7 +289,7 @@ fn slots_that_wait_for_the_end_of_a_hibernation_are_said_to() {
         let mut lifecycle = LifecycleStatus::of(None, now);
         lifecycle.facts.hibernation = Some(progress);
         let mut plan = plan_cluster(&spec, &observed);
-        plan.moves = vec![kv_core::rebalance::Move { from: 0, to: 1, slots: SlotSet::all() }];
+        plan.moves = vec![kv_types::rebalance::Move { from: 0, to: 1, slots: SlotSet::all() }];
         plan.hindrance = Some(Reason::RebalancingPaused);
         let diagnostics =
             Diagnostics { migration_pause: lifecycle.facts.migration_pause(), ..Diagnostics::default() };

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use kv_api::annotations::{Annotations, consent, founded, of_shards, restarts};
-use kv_core::plan::Plan;
+use kv_plan::Plan;
 
 use super::Started;
 use crate::ClusterEngine;

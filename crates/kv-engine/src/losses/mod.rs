@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_api::annotations::consent::{self, EmptyNodes};
 use kv_api::annotations::{Annotations, founded};
 use kv_api::{HIBERNATED, KvClusterStatus};
-use kv_core::backup::orders::is_shard_restore;
-use kv_core::control::{DataState, NodeReport};
-use kv_core::id::{Epoch, NodeId};
-use kv_core::plan::{Action, Loss, Observed, Plan, Presence, Reason, ShardObserved, ShardPlan, Step, Vote};
-use kv_core::shard::ShardConfig;
-use kv_core::slot::SlotSet;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Action, Loss, Observed, Plan, Presence, Reason, ShardObserved, ShardPlan, Step, Vote};
+use kv_protocol::backup::orders::is_shard_restore;
+use kv_protocol::control::{DataState, NodeReport};
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::{Epoch, NodeId};
+use kv_types::slot::SlotSet;
 
 use self::reattachment::Reattachment;
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::control::{Consent, DataState, NodeReport};
-use kv_core::id::{Epoch, NodeId};
-use kv_core::plan::{Action, Loss, Observed, Plan, Reason, Step};
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Action, Loss, Observed, Plan, Reason, Step};
+use kv_protocol::control::{Consent, DataState, NodeReport};
+use kv_types::id::{Epoch, NodeId};
 
 use super::answering;
 

@@ -1,9 +1,9 @@
 //! Tests of reconciliation passes for shards that lose their volumes.
 
-use kv_core::control::NodeState;
-use kv_core::id::ClusterUid;
-use kv_core::plan::{Diagnostics, Memory, NodeObserved, Site, Template, assess, plan_cluster};
-use kv_core::shard::Member;
+use kv_plan::{Diagnostics, Memory, NodeObserved, Site, Template, assess, plan_cluster};
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::Member;
+use kv_types::id::ClusterUid;
 
 use super::*;
 use crate::StatusReport;

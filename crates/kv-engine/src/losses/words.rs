@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use kv_api::annotations::consent::{NO_DATA, VOLUMES_LOST};
-use kv_core::plan::{Overview, Problem};
-use kv_core::shard::ShardConfig;
-use kv_core::slot::SlotSet;
+use kv_plan::{Overview, Problem};
+use kv_protocol::shard::ShardConfig;
+use kv_types::slot::SlotSet;
 
 use super::{Losses, Lost, State};
 

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use kv_core::condition::Condition;
-use kv_core::plan::{Presence, Problem, Template, Vote, Workload};
-use kv_core::shard::NodeAddress;
-use kv_core::sizing::volume::Replacements;
+use kv_plan::condition::Condition;
+use kv_plan::spec::Replacements;
+use kv_plan::{Presence, Problem, Template, Vote, Workload};
+use kv_protocol::shard::NodeAddress;
 
 pub mod proxy;
 pub mod tenure;

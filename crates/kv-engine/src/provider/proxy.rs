@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use kv_api::{KvClusterSpec, PROXY_USER, Proxy, Reads, duration};
-use kv_core::plan::Presence;
+use kv_plan::Presence;
 use serde_json::{Value, json};
 
 /// How long a request waits for a master beyond `spec.failover.downAfter`, to allow for an election on loaded

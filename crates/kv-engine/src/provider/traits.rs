@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use kv_api::annotations::Annotations;
 use kv_archive::Report;
-use kv_core::id::Epoch;
-use kv_core::plan::{Problem, Template, Vote, Workload};
-use kv_core::sites::SiteReport;
-use kv_core::sizing::volume::DataSize;
-use kv_core::source::Source;
+use kv_plan::{Problem, Template, Vote, Workload};
+use kv_protocol::sites::SiteReport;
+use kv_sizing::volume::DataSize;
+use kv_types::id::Epoch;
+use kv_types::source::Source;
 
 use super::tenure::Tenure;
 use super::{Applied, Inventory, Login, MemoryLimits, SecretValues, SightedBackup, TlsProvider};

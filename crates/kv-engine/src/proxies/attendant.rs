@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_api::PROXY_USER;
-use kv_core::id::ClusterUid;
-use kv_core::shard::NodeAddress;
+use kv_protocol::shard::NodeAddress;
+use kv_types::id::ClusterUid;
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;

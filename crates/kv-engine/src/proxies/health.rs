@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kv_api::KvClusterStatus;
-use kv_core::plan::Presence;
+use kv_plan::Presence;
 use tokio::time::Instant;
 
 use super::attendant::ProbeResult;

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kv_api::{KvClusterStatus, ProxyInstance, ProxyStatus};
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::State;
-use kv_core::plan::{Observed, Plan, Presence, ShardPlan};
-use kv_core::shard::ClusterMap;
+use kv_plan::{Observed, Plan, Presence, ShardPlan};
+use kv_protocol::shard::ClusterMap;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::protocol::State;
 use serde::Serialize;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

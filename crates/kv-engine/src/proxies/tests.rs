@@ -101,7 +101,7 @@ fn no_proxy_is_blamed_for_a_master_that_is_silent_or_busy() {
     {
         let (spec, mut observed) = crate::next_pass::tests::shard(3, 0);
         observed.shards[0].nodes[0].silent_ms = silent_ms;
-        let plan = kv_core::plan::plan_cluster(&spec, &observed);
+        let plan = kv_plan::plan_cluster(&spec, &observed);
         let found = masters(&observed, &plan, &[(busy.to_owned(), String::new())].into());
         assert_eq!((found.any_serves, found.all_answer), (true, all_answer), "{silent_ms} {busy}");
     }

@@ -4,12 +4,12 @@
 use jiff::Timestamp;
 use kv_api::object::MicroTime;
 use kv_api::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
-use kv_core::control::DataState;
-use kv_core::election::{self, Cause, Election};
-use kv_core::id::Epoch;
-use kv_core::plan::{Action, Reason, ShardObserved};
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
+use kv_plan::{Action, Reason, ShardObserved};
+use kv_protocol::control::DataState;
+use kv_protocol::election::{self, Cause, Election};
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::Epoch;
+use kv_types::policy::Acknowledge;
 
 /// The reason and message for an election that left no record.
 pub(super) const ELECTED_BY_OTHERS: (&str, &str) =

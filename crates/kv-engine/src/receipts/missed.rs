@@ -5,10 +5,10 @@
 
 use kv_api::object::MicroTime;
 use kv_api::{Proposer, Receipt, ReceiptKind};
-use kv_core::id::Epoch;
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
-use kv_core::terms::{DataLoss, Term, TermHistory};
+use kv_protocol::shard::ShardConfig;
+use kv_protocol::terms::{DataLoss, Term, TermHistory};
+use kv_types::id::Epoch;
+use kv_types::policy::Acknowledge;
 
 use super::Receipts;
 use super::draft::{self, ELECTED_BY_OTHERS};

@@ -10,11 +10,12 @@ use jiff::Timestamp;
 use kv_api::annotations::restarts::{Extent, LossCount, Record};
 use kv_api::object::MicroTime;
 use kv_api::{KvClusterStatus, Lost, Proposer, Receipt};
-use kv_core::control::NodeReport;
-use kv_core::id::Epoch;
-use kv_core::plan::{Action, Observed, Plan, Reason, ShardObserved, ShardPlan, Step};
-use kv_core::shard::ShardConfig;
-use kv_core::terms::{RestartMonitor, TermHistory};
+use kv_plan::restarts::RestartMonitor;
+use kv_plan::{Action, Observed, Plan, Reason, ShardObserved, ShardPlan, Step};
+use kv_protocol::control::NodeReport;
+use kv_protocol::shard::ShardConfig;
+use kv_protocol::terms::TermHistory;
+use kv_types::id::Epoch;
 
 use draft::Draft;
 

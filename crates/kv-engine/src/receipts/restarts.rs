@@ -3,8 +3,9 @@
 use kv_api::annotations::restarts::{Extent, Record};
 use kv_api::object::MicroTime;
 use kv_api::{Lost, Proposer, Receipt, ReceiptKind};
-use kv_core::id::Epoch;
-use kv_core::terms::{DataLoss, Restart, TermHistory};
+use kv_plan::restarts::Restart;
+use kv_protocol::terms::{DataLoss, TermHistory};
+use kv_types::id::Epoch;
 
 use super::missed::receipt_of_term;
 use super::{ReceiptUpdate, Receipts};

@@ -1,9 +1,9 @@
 //! Completes a failover record when the old master has rejoined.
 
 use kv_api::{Lost, Receipt};
-use kv_core::id::Epoch;
-use kv_core::plan::ShardObserved;
-use kv_core::terms::{DataLoss, TermHistory};
+use kv_plan::ShardObserved;
+use kv_protocol::terms::{DataLoss, TermHistory};
+use kv_types::id::Epoch;
 
 use super::Receipts;
 use super::restarts::receipt_fields;

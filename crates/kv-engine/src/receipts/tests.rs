@@ -1,12 +1,12 @@
 //! Tests that build receipts from simulated reconciliation passes.
 
 use kv_api::{Candidate, ReceiptKind};
-use kv_core::control::{DataState, Discarded, NodeState};
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::plan::{NodeObserved, Presence, Site, Template, Vote, plan_cluster};
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::Member;
-use kv_core::slot::SlotSet;
+use kv_plan::{NodeObserved, Presence, Site, Template, Vote, plan_cluster};
+use kv_protocol::control::{DataState, Discarded, NodeState};
+use kv_protocol::shard::Member;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::policy::Acknowledge;
+use kv_types::slot::SlotSet;
 use serde_json::json;
 
 use super::*;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::{Count, GroupSize};
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::protocol::{Count, GroupSize};
 use tokio::time::Instant;
 
 use crate::byte_size::size;

@@ -9,12 +9,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 use kv_api::WantedState;
 use kv_api::sizing::{ANNOTATION, Sizing, serialize};
-use kv_core::plan::{Observed, Plan, Step as PlanStep};
-use kv_core::sizing::Dimension;
-use kv_core::sizing::autoscaler::{Autoscaler, Situation, Verdict};
-use kv_core::sizing::load::{Contents, Load};
-use kv_core::sizing::volume::VolumeGrowth;
-use kv_core::spec::PlannerSpec;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Observed, Plan, Step as PlanStep};
+use kv_sizing::Dimension;
+use kv_sizing::autoscaler::{Autoscaler, Situation, Verdict};
+use kv_sizing::load::{Contents, Load};
+use kv_sizing::volume::VolumeGrowth;
 
 use self::report::Report;
 use self::samples::Sampler;
@@ -163,12 +163,12 @@ fn now_ms() -> u64 {
 }
 
 fn protects_clients(spec: &PlannerSpec) -> bool {
-    spec.rebalance.single_server_clients == kv_core::rebalance::SingleServerClients::Protect
+    spec.rebalance.single_server_clients == kv_types::rebalance::SingleServerClients::Protect
 }
 
 /// Whether the cluster has reached its size, and all of its nodes are ready.
 fn is_settled(sizing: &Sizing, spec: &PlannerSpec, inventory: &Inventory, plan: &Plan) -> bool {
-    let is_done = |shard: &kv_core::plan::ShardPlan| {
+    let is_done = |shard: &kv_plan::ShardPlan| {
         shard.step == PlanStep::Nothing && shard.ready_nodes == spec.nodes_per_shard()
     };
     plan.moves.is_empty()

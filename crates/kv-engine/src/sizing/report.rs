@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use kv_api::sizing::Sizing;
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::sizing::autoscaler::Verdict;
-use kv_core::sizing::{Dimension, Size};
+use kv_plan::condition::{Condition, ConditionType};
+use kv_sizing::autoscaler::Verdict;
+use kv_sizing::{Dimension, Size};
 use tokio::time::Instant;
 
 use crate::transitions::Transition;

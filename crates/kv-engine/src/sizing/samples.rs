@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, stream};
-use kv_core::capacity::PinnedByShard;
-use kv_core::control::NodeReport;
-use kv_core::id::NodeId;
-use kv_core::plan::{Observed, Plan, ShardObserved};
-use kv_core::sizing::load::{Activity, Sample, ShardLoad};
-use kv_core::sizing::volume::DiskUsage;
+use kv_plan::{Observed, Plan, ShardObserved};
+use kv_protocol::control::NodeReport;
+use kv_protocol::sample::Sample;
+use kv_sizing::load::{Activity, ShardLoad};
+use kv_sizing::volume::DiskUsage;
+use kv_types::capacity::PinnedByShard;
+use kv_types::id::NodeId;
 
 use crate::prober::Prober;
 use crate::sight::SILENT_MS;

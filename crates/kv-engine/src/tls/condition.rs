@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::condition::{Condition, ConditionType};
+use kv_plan::condition::{Condition, ConditionType};
 use kv_tls::Mode;
 
 use super::nodes::{Handshakes, Node, Shown};

@@ -10,9 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::condition::Condition;
-use kv_core::control::NodeReport;
-use kv_core::plan::{Observed, Presence, Problem};
+use kv_plan::condition::Condition;
+use kv_plan::{Observed, Presence, Problem};
+use kv_protocol::control::NodeReport;
 use tokio::time::Instant;
 
 use self::nodes::{Handshakes, Node};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use kv_core::control::TlsReport;
-use kv_core::plan::{NodeObserved, Observed, Presence};
+use kv_plan::{NodeObserved, Observed, Presence};
+use kv_protocol::control::TlsReport;
 use kv_tls::Certificate;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -1,10 +1,10 @@
 use std::sync::{Mutex, PoisonError};
 
 use kv_api::AccessUser;
-use kv_core::control::NodeReport;
-use kv_core::id::{ClusterUid, NodeId};
-use kv_core::shard::NodeAddress;
-use kv_core::source::Source;
+use kv_protocol::control::NodeReport;
+use kv_protocol::shard::NodeAddress;
+use kv_types::id::{ClusterUid, NodeId};
+use kv_types::source::Source;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};

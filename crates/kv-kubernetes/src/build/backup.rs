@@ -9,7 +9,7 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::PodSpec;
 use kv_api::archiving::{BackupPlace, BackupWork};
 use kv_api::{BackupResources, EnvVar, Stream};
-use kv_core::id::ClusterUid;
+use kv_types::id::ClusterUid;
 use serde_json::{Value, json};
 
 use super::pod::{MAY_GO, TLS_FILE, container_security, pod_security};

@@ -1,7 +1,7 @@
 //! Builds the Services and ports that expose nodes to clients outside the pod network.
 
 use kv_api::{ExternalType, Placeholders};
-use kv_core::plan::Workload;
+use kv_plan::Workload;
 use serde_json::{Value, json};
 
 use super::{Built, DesiredCluster, service_ports};

@@ -6,7 +6,7 @@
 use k8s_openapi::api::core::v1::ServiceSpec;
 use kv_api::archiving::BackupWork;
 use kv_api::{KvClusterSpec, ServiceTemplate, Volume};
-use kv_core::plan::Workload;
+use kv_plan::Workload;
 use serde_json::{Value, json};
 
 use super::names;
@@ -217,7 +217,7 @@ impl DesiredCluster {
 
     /// Returns the spec's directives that only take effect at startup, one per line.
     fn fixed_directives(&self) -> impl Iterator<Item = String> {
-        use kv_core::directive::is_fixed;
+        use kv_types::directive::is_fixed;
         let fixed = self.spec.config.iter().filter(|(name, _)| is_fixed(name));
         let fixed = fixed.map(|(name, value)| (name.clone(), value.to_string()));
         fixed.map(|(name, value)| {

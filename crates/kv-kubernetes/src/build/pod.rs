@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::PodSpec;
 use kv_api::template::{GRACE, NODE};
-use kv_core::control::{STOP_GRACE, digest};
 use kv_engine::certificates;
+use kv_protocol::control::STOP_GRACE;
+use kv_types::digest::digest;
 use serde_json::{Value, json};
 
 use super::{DesiredCluster, merge};

@@ -259,7 +259,7 @@ fn every_field_is_one_that_the_api_knows() {
 
 #[test]
 fn nodes_start_with_every_empty_value_that_the_spec_takes() {
-    use kv_core::directive::{DIRECTIVES, is_fixed, parse_file, validate_spec_config};
+    use kv_types::directive::{DIRECTIVES, is_fixed, parse_file, validate_spec_config};
     let is_taken = |name: &&str| validate_spec_config(&[((*name).to_owned(), String::new())].into()).is_ok();
     let names = DIRECTIVES.iter().map(|directive| directive.name);
     let names: Vec<_> = names.filter(|name| is_fixed(name)).filter(is_taken).collect();

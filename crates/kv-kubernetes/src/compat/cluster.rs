@@ -4,7 +4,7 @@ use kv_api::Placeholders;
 use kv_api::compat::resource::KvCluster;
 use kv_api::compat::spec::{KvClusterSpec, Volume};
 use kv_api::released_struct;
-use kv_core::plan::Workload;
+use kv_plan::Workload;
 use serde_json::Value;
 
 use crate::build::{Built, ClaimTemplate, DesiredCluster};

@@ -8,9 +8,9 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
 use kube::runtime::reflector::Store;
 use kv_api::compat::resource::KvCluster;
-use kv_core::plan::Vote;
 use kv_engine::lock;
 use kv_engine::provider::SightedNode;
+use kv_plan::Vote;
 
 use crate::KubernetesProvider;
 use crate::apply::Change;

@@ -9,8 +9,8 @@ use std::sync::LazyLock;
 
 use kube::ResourceExt;
 use kv_api::{KvCluster, KvClusterSpec, NEWER_FIELDS, WantedState};
-use kv_core::plan::Problem;
 use kv_engine::FIELDS_LOST;
+use kv_plan::Problem;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -11,9 +11,9 @@ use kube::api::{Api, Patch, PatchParams};
 use kube::runtime::events::{Event as KubeEvent, EventType, Recorder, Reporter};
 use kube::{Client, Resource, ResourceExt};
 use kv_api::{KvCluster, KvClusterStatus, NodeStatus, UNUSED_VOLUMES};
-use kv_core::shard::Role;
 use kv_engine::traffic::CLIENT_ERRORS;
 use kv_engine::{Event, FAILED_OVER, HANDED_OVER, StatusReport, StatusSink, build_status, lock};
+use kv_protocol::shard::Role;
 use serde_json::json;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 //! `managedFields` takes as much space as the status itself.
 
 use kv_api::{KvClusterStatus, NodeHealth, NodeStatus};
-use kv_core::shard::Role;
+use kv_protocol::shard::Role;
 
 /// Up to this number of nodes, the status shows all of them.
 const MANY: usize = 1000;

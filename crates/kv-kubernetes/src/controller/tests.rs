@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use axum::http::Method;
 use kube::runtime::controller::Action;
-use kv_core::plan::Overview;
-use kv_core::shard::Role;
 use kv_engine::{StatusReport, StatusSink};
+use kv_plan::Overview;
+use kv_protocol::shard::Role;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 

@@ -8,10 +8,10 @@ use kube::ResourceExt;
 use kube::api::DynamicObject;
 use kube::runtime::watcher::Event;
 use kv_api::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, fields};
-use kv_core::VERSION;
-use kv_core::plan::Problem;
-use kv_core::spec::PlannerSpec;
 use kv_engine::UNKNOWN_FIELDS;
+use kv_plan::Problem;
+use kv_plan::spec::PlannerSpec;
+use kv_types::VERSION;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

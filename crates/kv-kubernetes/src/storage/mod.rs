@@ -14,11 +14,11 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use kv_api::template::NODE;
 use kv_api::{WantedState, bytes, memory, sizing};
-use kv_core::plan::{Problem, Template, Workload};
-use kv_core::sizing::quantity;
-use kv_core::sizing::record::Record;
-use kv_core::sizing::volume::{self, DataSize, Request, Volume};
 use kv_engine::provider::{Inventory, SightedNode, VOLUME_SIZE_REFUSED};
+use kv_plan::{Problem, Template, Workload};
+use kv_sizing::quantity;
+use kv_sizing::record::Record;
+use kv_sizing::volume::{self, DataSize, Request, Volume};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -52,7 +52,7 @@ async fn a_pending_change_gives_no_object_back_to_a_deleted_cluster() {
 /// The watches still show the StatefulSet, and its pod is not terminating yet.
 #[tokio::test]
 async fn the_nodes_of_a_removed_shard_are_leaving_from_the_moment_of_its_deletion() {
-    use kv_core::plan::Presence::{Leaving, Running};
+    use kv_plan::Presence::{Leaving, Running};
     let owner =
         |kind: &str, uid: &str| json!([{ "apiVersion": "v1", "kind": kind, "name": "x", "uid": uid }]);
     let (mut surplus, mut old) = (set(), pod(0, &labels("new"), "True"));

@@ -1,6 +1,6 @@
 //! Tests for access from outside the pod network.
 
-use kv_core::condition::Condition;
+use kv_plan::condition::Condition;
 
 use super::*;
 

@@ -105,7 +105,7 @@ async fn proxies_on_one_machine_or_on_a_lost_one_are_named() {
         });
         provider.stores.proxies = store_by(names::PROXY_OF, &pods.collect::<Vec<_>>());
         let inventory = provider.observe().await.unwrap();
-        let names_machine = |it: &kv_core::condition::Condition| {
+        let names_machine = |it: &kv_plan::condition::Condition| {
             it.message.starts_with("all proxies are on Kubernetes node m:")
         };
         assert_eq!(inventory.conditions.iter().any(names_machine), is_shared, "{places:?}");

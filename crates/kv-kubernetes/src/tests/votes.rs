@@ -1,6 +1,6 @@
 //! The operator's votes, and the Lease that they depend on.
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::lease::{Elector, Held, Lost};
 use super::*;
@@ -75,7 +75,7 @@ async fn keeps_lease(lease: Value) -> (Server, Arc<Mutex<Value>>) {
     let server = Server::start_with(move |method, path, body| match path {
         "statefulsets/shop-0" => Some((200, set())),
         "leases/kv-operator" => {
-            let version = || kv_core::control::digest(lock(&shown).to_string().as_bytes());
+            let version = || kv_types::digest::digest(lock(&shown).to_string().as_bytes());
             if *method == Method::PUT {
                 if body["metadata"]["resourceVersion"] != version() {
                     return Some(refusal(409, "changed"));

@@ -11,7 +11,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use kv_core::plan::Problem;
+use kv_plan::Problem;
 
 use super::build::DesiredCluster;
 use super::names;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::Client;
-use kv_core::plan::Workload;
 use kv_kubernetes::apply::{Admitted, ApplyError, Change, plan_changes, write_change};
 use kv_kubernetes::compat::cluster::Cluster;
 use kv_kubernetes::stores::Stores;
+use kv_plan::Workload;
 
 /// Returns the changes needed to reach the desired state, plus an error for each object that the cluster does
 /// not own. `hidden` lists the cluster's pods that are missing from the watches.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::Client;
 use kv_api::PROXY_PASSWORD_KEY;
-use kv_core::source::Source;
 use kv_engine::provider::{Login, SecretValues};
 use kv_kubernetes::build::DesiredCluster;
 use kv_kubernetes::compat::cluster::Cluster;
@@ -14,6 +13,7 @@ use kv_kubernetes::secrets::{
     CONTROL_KEY, PASSWORD_KEY, Passwords, SecretError, ensure_one, read_control_password, read_credentials,
     read_values,
 };
+use kv_types::source::Source;
 
 /// Returns the control password, if its Secret exists.
 ///

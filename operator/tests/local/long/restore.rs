@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use kv_core::slot::key_slot;
 use kv_testkit::timeout;
+use kv_types::slot::key_slot;
 use redis::cmd;
 use rustix::fs::{CWD, RenameFlags};
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::LazyLock;
 
-use kv_core::slot::{SLOT_COUNT, key_slot};
+use kv_types::slot::{SLOT_COUNT, key_slot};
 
 use super::findings::Findings;
 use super::{BATCH, check};

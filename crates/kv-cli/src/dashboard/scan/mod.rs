@@ -7,7 +7,7 @@ mod findings;
 
 use std::time::Duration;
 
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 use kv_wire::info_field;
 use serde_json::{Value, json};
 use tokio::time::Instant;

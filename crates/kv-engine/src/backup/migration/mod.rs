@@ -11,8 +11,8 @@ mod status;
 use kv_api::WantedState;
 use kv_api::annotations::migration::{ANNOTATION, Record, Stage};
 use kv_archive::{Credentials, Goal, MigrationOrder, MigrationReport};
-use kv_core::plan::{Observed, Plan};
-use kv_core::source::Source;
+use kv_plan::{Observed, Plan};
+use kv_types::source::Source;
 use sha2::{Digest, Sha256};
 
 pub(super) use self::state::{Migrating, record};

@@ -3,9 +3,10 @@
 
 use kv_api::annotations::migration::{Outage, Record};
 use kv_archive::{MigrationPhase, MigrationReport};
-use kv_core::continuity::{COPY_KEPT, copy_id, has_complete_copy, lacks_data};
-use kv_core::control::{LinkState, NodeReport, digest};
-use kv_core::plan::Observed;
+use kv_plan::Observed;
+use kv_protocol::continuity::{COPY_KEPT, copy_id, has_complete_copy, lacks_data};
+use kv_protocol::control::{LinkState, NodeReport};
+use kv_types::digest::digest;
 
 use crate::backup::restore::reports;
 use crate::sight::SILENT_MS;

@@ -3,9 +3,9 @@
 use kv_api::Writers;
 use kv_api::annotations::migration::{Record, Stage};
 use kv_archive::{Address, Goal, MigrationPhase, MigrationReport};
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::continuity::COPY_KEPT;
-use kv_core::plan::{Change, Plan, Reason, SourceStatus, Step};
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{Change, Plan, Reason, SourceStatus, Step};
+use kv_protocol::continuity::COPY_KEPT;
 
 use super::state::{Migrating, migration_report};
 use crate::backup::attendant::PollResult;

@@ -13,11 +13,11 @@ use kv_api::annotations::consent::VOLUMES_LOST;
 use kv_api::annotations::partial_restore::{Action, Phase, REQUEST, Request, STATUS, Status, Subject};
 use kv_api::archiving::Archiving;
 use kv_archive::{PartialActivity, PartialOrder, PartialReport};
-use kv_core::backup::orders::SHARD_RESTORE_SECRET;
-use kv_core::condition::{Condition, ConditionType};
-use kv_core::plan::{Observed, Plan, Problem};
-use kv_core::sites::Mode;
-use kv_core::source::{Source, Tls, Writers};
+use kv_plan::condition::{Condition, ConditionType};
+use kv_plan::{Observed, Plan, Problem};
+use kv_protocol::backup::orders::SHARD_RESTORE_SECRET;
+use kv_protocol::sites::Mode;
+use kv_types::source::{Source, Tls, Writers};
 use sha2::{Digest, Sha256};
 
 use self::progress::{Facts, Progress, ShardState, Worker};

@@ -7,8 +7,8 @@ use kv_api::annotations::partial_restore::{Action, Phase, Request, Status, Subje
 use kv_archive::{
     Counts, PartialActivity, PartialMethod, PartialOrder, PartialScope, PartialStep, PartialTime,
 };
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::SlotSet;
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::SlotSet;
 
 use crate::moment;
 

@@ -4,12 +4,12 @@
 //! data. The planner would cut the shard over as soon as the master has the data. That step is delayed until the
 //! replicas have the data too.
 
-use kv_core::backup::orders::is_shard_restore;
-use kv_core::control::{DataState, LinkState, NodeReport};
-use kv_core::plan::{Action, Observed, Plan, Reason, ShardPlan, Step};
-use kv_core::shard::ShardConfig;
-use kv_core::slot::SlotSet;
-use kv_core::source::Source;
+use kv_plan::{Action, Observed, Plan, Reason, ShardPlan, Step};
+use kv_protocol::backup::orders::is_shard_restore;
+use kv_protocol::control::{DataState, LinkState, NodeReport};
+use kv_protocol::shard::ShardConfig;
+use kv_types::slot::SlotSet;
+use kv_types::source::Source;
 
 use super::super::restore::reword;
 use super::progress::ShardState;

@@ -1,6 +1,6 @@
 use kv_api::annotations::partial_restore::{Action, Phase, Request, Status, Subject};
 use kv_archive::{Counts, PartialActivity, PartialMethod, PartialPreview, PartialStep, PartialTime};
-use kv_core::slot::{SlotSet, even_share};
+use kv_types::slot::{SlotSet, even_share};
 use serde_json::json;
 
 use super::progress::{Facts, Progress, ShardState, Worker};

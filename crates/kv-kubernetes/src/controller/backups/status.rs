@@ -9,8 +9,8 @@ use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::kv_backup::{COMPLETE, FAILED, KvBackup, KvBackupStatus, Phase};
 use kv_archive::Report;
-use kv_core::backup::catalog::Manifest;
 use kv_engine::{hindrance, percent};
+use kv_protocol::backup::catalog::Manifest;
 
 use crate::backup::BackupState;
 
