@@ -7,7 +7,6 @@
 
 pub mod acl;
 pub mod bus;
-mod clock;
 pub mod command;
 #[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
 mod compat;
@@ -16,20 +15,21 @@ pub mod courier;
 pub mod daemon;
 pub mod health;
 mod heartbeat;
-pub mod log;
-pub mod memory;
 pub mod names;
-pub mod outside;
 pub mod peers;
 pub mod persist;
 pub mod propose;
 pub mod replication;
-pub mod script;
+/// Lua scripting for `EVAL` and `FCALL`.
+pub mod script {
+    pub use kv_script::{
+        Call, Called, Digest, Functions, Given, Library, MOST_MEMORY, Policy, Purpose, ScriptFlags, Scripts,
+        Terms, Text, forget_signals, heed_signals, unknown,
+    };
+}
 pub mod sentinel;
 pub mod server;
-mod sockets;
 pub mod source;
-pub mod tls;
 mod unmanaged;
 
 #[cfg(test)]
@@ -39,4 +39,5 @@ mod testing;
 pub use kv_data::{keyspace, resp};
 #[doc(hidden)]
 pub use kv_data::{types, value};
+pub use kv_runtime::{log, memory, notice, outside, tls, verbose, warning};
 pub use unmanaged::{exchange, roster};

@@ -18,8 +18,8 @@ use kv_core::shard::{Member, ShardConfig};
 use kv_core::source::Sources;
 use kv_core::spec::PlannerSpec;
 use kv_core::stop::StopRecord;
+use kv_runtime::Clock;
 
-use crate::clock::Clock;
 use crate::outside::{Address, Connection, OutsideError, connect};
 
 /// Maximum number of observe, plan and act rounds. An election takes two, and a switchover three.

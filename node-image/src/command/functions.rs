@@ -2,12 +2,13 @@
 
 use std::time::Instant;
 
-use super::glob::glob_match;
-use super::scripts::arguments;
-use super::{Args, CommandError, CommandResult, help};
+use kv_script::{Functions, Library, Policy};
+
+use crate::command::glob::glob_match;
+use crate::command::scripts::arguments;
+use crate::command::{Args, CommandError, CommandResult, help};
 use crate::persist::rdb::payload;
 use crate::resp::Reply;
-use crate::script::{Functions, Library, Policy};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Scripting;
@@ -70,7 +71,7 @@ fn function(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     match (args.at(1).to_ascii_lowercase().as_slice(), args.len()) {
         (b"load" | b"delete" | b"flush" | b"restore", _) => {
             if args.is(1, "load") || args.is(1, "restore") {
-                args.from(2).iter().try_for_each(|source| crate::script::check_compilation(source))?;
+                args.from(2).iter().try_for_each(|source| kv_script::check_compilation(source))?;
             }
             match server.change_libraries(key, args)? {
                 Some(name) => server.reply(key).bulk(name.as_bytes()),

@@ -1,8 +1,9 @@
 //! Scripts: EVAL, EVALSHA, EVAL_RO, EVALSHA_RO, SCRIPT.
 
-use super::{Args, CommandError, CommandResult, help};
-pub(super) use crate::script::Given;
-use crate::script::{Digest, unknown};
+pub(super) use kv_script::Given;
+use kv_script::{Digest, unknown};
+
+use crate::command::{Args, CommandError, CommandResult, help};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Scripting;

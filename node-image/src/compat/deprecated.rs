@@ -1,11 +1,9 @@
 //! Deprecated names and functions.
 
 use std::collections::BTreeMap;
-use std::io;
 
 use kv_core::id::NodeId;
 
-use crate::log::{Sink, start};
 use crate::outside::Address;
 use crate::roster::{NodeRecord, Roster};
 use crate::source::Watched;
@@ -29,20 +27,6 @@ pub type PeerPlace = Address;
 /// A username (`None` for the default user) and a password.
 #[deprecated(note = "use `outside::Login`")]
 pub type Login = Option<(Option<Vec<u8>>, Vec<u8>)>;
-
-/// Number of file descriptors per client.
-#[deprecated(note = "a client uses one file descriptor, with or without TLS")]
-pub const FILES_PER_CLIENT: usize = 1;
-
-/// Starts logging to a file, or to standard output if the path is empty. Call this once, instead of
-/// [`start`].
-///
-/// # Errors
-/// Fails if the file cannot be opened.
-#[deprecated(note = "use `start` with `Sink::open`")]
-pub fn open(file: &std::path::Path) -> io::Result<()> {
-    start(Sink::open(file)?)
-}
 
 impl Roster {
     /// The records of all known nodes.

@@ -4,7 +4,6 @@
 pub(crate) mod deprecated;
 pub(crate) mod events;
 pub(crate) mod pauses;
+pub(crate) mod replication;
 pub(crate) mod sentinel;
 mod server;
-pub(crate) mod slack;
-pub(crate) mod snapshots;

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use kv_core::continuity::{CopyOrigin, SourceState};
 use kv_core::id::{ClusterUid, Epoch, NodeId};
+use kv_script::Text;
 use kv_wire::blocking::DialError;
 
-use super::room::{self, Taker};
 use crate::keyspace::{Keyspace, Tracking};
 use crate::outside::{self, Address, Connection, Options, OutsideError, request};
 use crate::persist::{Blank, rdb, warn_of_modules};
-use crate::script::Text;
+use crate::replication::room::{self, Taker};
 
 /// The upstream to attach to, and how this node identifies itself.
 #[derive(Clone, Debug)]

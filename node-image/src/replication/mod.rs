@@ -24,4 +24,4 @@ pub(crate) use sync::keyless_snapshot;
 pub use sync::{Progress, SentFile, SyncJob};
 
 #[allow(deprecated)]
-pub use crate::compat::snapshots::replication::*;
+pub use crate::compat::replication::*;

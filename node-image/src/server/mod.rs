@@ -27,11 +27,30 @@ use std::time::{Duration, Instant};
 use kv_core::election::Election;
 use kv_core::id::{Epoch, NodeId};
 use kv_core::source::Source;
+pub use kv_runtime::Clock;
+use kv_script::Functions;
 use mio::{Events, Poll, Waker};
 
 pub use connections::client::{Account, Blocked, Client, ClientKey, Kind, Replies, User};
 pub use connections::clients::Clients;
 use connections::entrance::Entrance;
+
+use crate::acl::{Refusals, Users};
+use crate::command::Settings;
+#[allow(deprecated)]
+pub use crate::compat::pauses::{ClientPause, Pause};
+pub use crate::config::Timing;
+use crate::config::{Config, Tunables};
+use crate::courier::Receipt;
+use crate::health::Shared;
+use crate::keyspace::Keyspace;
+use crate::peers::Answer;
+use crate::propose::Proposed;
+use crate::replication::Outcome;
+use crate::sentinel::Sentinel;
+use crate::source::News;
+use crate::unmanaged::Unmanaged;
+use crate::unmanaged::exchange::Heard;
 pub use connections::entrance::Side;
 pub use connections::memory::{Peaks, Totals};
 pub use counters::latency::Samples;
@@ -63,25 +82,6 @@ pub use storage::persistence;
 pub(crate) use storage::replica_limit::HOST_LIMIT;
 pub(crate) use storage::tiering::WARM;
 pub(crate) use write_log::Cause;
-
-use crate::acl::{Refusals, Users};
-pub use crate::clock::Clock;
-use crate::command::Settings;
-#[allow(deprecated)]
-pub use crate::compat::pauses::{ClientPause, Pause};
-pub use crate::config::Timing;
-use crate::config::{Config, Tunables};
-use crate::courier::Receipt;
-use crate::health::Shared;
-use crate::keyspace::Keyspace;
-use crate::peers::Answer;
-use crate::propose::Proposed;
-use crate::replication::Outcome;
-use crate::script::Functions;
-use crate::sentinel::Sentinel;
-use crate::source::News;
-use crate::unmanaged::Unmanaged;
-use crate::unmanaged::exchange::Heard;
 
 /// A message from another thread to the data thread.
 pub enum Event {

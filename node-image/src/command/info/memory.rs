@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 use std::sync::LazyLock;
 
+use kv_script::Scripts;
+
 use super::line;
 use crate::memory::budget::{self, Account};
-use crate::script::Scripts;
 use crate::server::{Memory, Server};
 
 /// Total host memory in bytes, or 0 if unknown.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kv_core::directive::Settings;
+use kv_runtime::sockets::{self, GREETED};
 use kv_tls::Mode;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Poll, Registry, Token};
@@ -23,7 +24,6 @@ use super::socket::Stream;
 use crate::acl::Users;
 use crate::config::{Config, Tunables};
 use crate::server::{Client, ClientKey, Clients, Event, Server, User};
-use crate::sockets::{self, GREETED};
 use crate::tls::{Guest, Socket, TlsError};
 use crate::{verbose, warning};
 

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use kv_core::control::TlsReport;
 use kv_core::directive::Settings;
+use kv_runtime::sockets;
 use kv_tls::Mode;
 
 use super::Connections;
 use crate::config::Config;
 use crate::server::{ClientKey, Clients, Kind, Routing, Server};
 use crate::tls::{Context, Greeter, Guest, Identity, Member, Renewal, Setup, TlsError};
-use crate::{notice, sockets, warning};
+use crate::{notice, warning};
 
 /// A node's TLS configuration and certificates.
 #[derive(Debug, Default)]

@@ -1,9 +1,9 @@
 //! Memory usage figures for INFO, MEMORY and metrics.
 
 use kv_heap::HEAP;
+use kv_script::Scripts;
 
 use crate::memory::resident;
-use crate::script::Scripts;
 use crate::server::Server;
 
 /// Memory usage, in bytes.

@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
+use kv_script::{Functions, Text};
+
 use super::scripting::longest_script;
 use crate::command::{Args, CommandError, change_libraries};
-use crate::script::{Functions, Text};
 use crate::server::{Cause, ClientKey, Server, Stats};
 use crate::{notice, warning};
 
@@ -20,23 +21,21 @@ impl Stats {
     }
 }
 
-impl Functions {
-    /// Runs a FUNCTION command from the replication stream or the AOF.
-    pub(in crate::server) fn apply_replicated(&mut self, stats: &mut Stats, args: Args<'_>) {
-        if let Err(error) = change_libraries(self, args, None) {
-            stats.note_left_out(&format!("FUNCTION {}", args.at(1).escape_ascii()), &error.to_string());
-        }
+/// Runs a FUNCTION command from the replication stream or the AOF.
+pub(in crate::server) fn apply_replicated(functions: &mut Functions, stats: &mut Stats, args: Args<'_>) {
+    if let Err(error) = change_libraries(functions, args, None) {
+        stats.note_left_out(&format!("FUNCTION {}", args.at(1).escape_ascii()), &error.to_string());
     }
+}
 
-    /// Runs a FUNCTION command from a slot migration source. A library is skipped if its name or one of its
-    /// functions already exists. Returns whether the command succeeded.
-    pub(in crate::server) fn import(&mut self, args: Args<'_>) -> bool {
-        let taken = change_libraries(self, args, None);
-        if let Err(error) = &taken {
-            notice!("Skipped a function library from the slot migration source: {error}");
-        }
-        taken.is_ok()
+/// Runs a FUNCTION command from a slot migration source. A library is skipped if its name or one of its
+/// functions already exists. Returns whether the command succeeded.
+pub(in crate::server) fn import(functions: &mut Functions, args: Args<'_>) -> bool {
+    let taken = change_libraries(functions, args, None);
+    if let Err(error) = &taken {
+        notice!("Skipped a function library from the slot migration source: {error}");
     }
+    taken.is_ok()
 }
 
 impl Server {

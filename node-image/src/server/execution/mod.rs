@@ -8,7 +8,7 @@ mod dispatch;
 pub(super) mod handler;
 mod incoming;
 pub(super) mod key_restore;
-mod libraries;
+pub(super) mod libraries;
 mod notifications;
 pub(super) mod propagate;
 pub(super) mod pubsub;
@@ -18,11 +18,11 @@ mod shortfall;
 pub(super) mod subscriptions;
 pub(super) mod transactions;
 
-use handler::ServerHandler;
+use kv_script::Scripts;
 
 use crate::bus::Bus;
 use crate::command::Effects;
-use crate::script::Scripts;
+use handler::ServerHandler;
 
 /// The handlers, buffers and Lua VM used to execute commands.
 #[derive(Default)]

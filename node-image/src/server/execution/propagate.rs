@@ -4,6 +4,7 @@ use kv_data::command::replicated::{Beside, beside_data};
 use smallvec::SmallVec;
 
 use super::cost::{check_arguments, command_bytes, write_copies};
+use super::libraries;
 use super::run::Origin;
 use super::shortfall::is_refusal;
 use crate::command::events::Events;
@@ -228,7 +229,7 @@ impl Server {
                 Some(source) if requires_all_libraries(source) => {
                     apply_function(source, &mut self.functions, args)?
                 }
-                _ => self.functions.apply_replicated(&mut self.stats, args),
+                _ => libraries::apply_replicated(&mut self.functions, &mut self.stats, args),
             },
             Beside::LeftOut => {
                 self.stats.note_left_out(&name_of(args), "the upstream's script cache is not replicated")

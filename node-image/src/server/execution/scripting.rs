@@ -6,9 +6,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kv_core::key_groups::advice::{Occasion, Way, example_keys, prefix};
 use kv_core::slot::Slot;
+use kv_script::{
+    Digest, Functions, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end,
+    heed_signals,
+};
 
 use super::Execution;
 use super::busy::{Busy, overdue_script};
+use super::confinement::wildcard_prefix;
 use super::cost::{Growth, argument_cost, check_key_names, command_bytes};
 use super::shortfall::after_writes;
 use super::transactions::Session;
@@ -18,12 +23,7 @@ use crate::heartbeat::Heartbeats;
 use crate::memory::budget;
 use crate::names;
 use crate::resp::Protocol;
-use crate::script::{
-    Digest, Functions, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end,
-    heed_signals,
-};
 use crate::server::connections::combined::keys_of;
-use crate::server::execution::confinement::wildcard_prefix;
 use crate::server::gate::rights::{Moment, objection};
 use crate::server::gate::verdict::Verdict;
 use crate::server::shard::groups::slot_of;

@@ -125,7 +125,7 @@ impl Server {
         let save = says("save").then_some(true).or(says("nosave").then_some(false));
         let (now, force, safe, fails_over) = (says("now"), says("force"), says("safe"), says("failover"));
         if safe && !force && !self.routing.is_managed() && self.is_unsafe_to_end() {
-            return crate::script::forget_signals();
+            return kv_script::forget_signals();
         }
         if (!now && self.go_on(save, self.tunables.patience))
             || (fails_over && self.await_successor(save, force))
@@ -322,7 +322,7 @@ impl Server {
         let waits = self.ending.is_pending();
         if waits {
             notice!("Shutdown manually aborted.");
-            crate::script::forget_signals();
+            kv_script::forget_signals();
             self.set_ending(Ending::No);
             for key in self.clients.keys_where(|client| client.blocked == Some(Blocked::Shutdown)) {
                 self.clients.unblock(key);

@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use kv_core::control::{DataState, NodeState};
-use kv_core::directive::SENTINEL_MASTER_NAMES;
-use kv_core::directive::Value;
+use kv_core::directive::{SENTINEL_MASTER_NAMES, Value};
 use kv_core::heartbeat::BUSY_AFTER;
 use kv_core::id::ClusterUid;
 use kv_core::shard::Role;
+use kv_script::Functions;
 use mio::{Poll, Waker};
 
 use super::service;
@@ -24,7 +23,6 @@ use crate::log::{self, Level, Sink};
 use crate::names::{self, RenameError};
 use crate::persist::{NodeStateFile, StateError, pace, settings, tiering};
 use crate::replication::{History, random_hex};
-use crate::script::Functions;
 use crate::sentinel::Sentinel;
 use crate::server::connections::Connections;
 use crate::server::connections::accept::{ListenError, allow_clients, listen_everywhere};
@@ -42,9 +40,8 @@ use crate::server::write_log::Log;
 use crate::server::{
     Clients, Clock, Ending, Event, LoadError, Mailbox, Pauses, Refusal, Routing, Server, Stats,
 };
-use crate::tls;
 use crate::unmanaged::Unmanaged;
-use crate::{memory, notice, warning};
+use crate::{memory, notice, tls, warning};
 
 /// Why the node cannot start.
 #[derive(Debug, thiserror::Error)]

@@ -12,6 +12,7 @@ use kv_crdt::note::Note;
 use kv_crdt::protocol::COMMAND;
 use kv_data::active::{self, Site, Updates};
 use kv_data::command::row::{Details, Merge};
+use kv_script::Ready;
 
 use super::Replication;
 use super::conversion::Conversion;
@@ -23,7 +24,6 @@ use crate::keyspace::{ExpirySearch, Keyspace};
 use crate::memory::budget;
 use crate::notice;
 use crate::resp::{Protocol, Reply};
-use crate::script::Ready;
 use crate::server::storage::Storage;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Routing, Server};
@@ -159,9 +159,11 @@ impl ActiveActive {
     /// The error for the first write of a script that names a command that only the primary site may run.
     #[cold]
     pub(in crate::server) fn refusal_of_script(&self, script: &Ready) -> Option<String> {
-        let commands = (!self.writer.is_primary()).then(|| script.named_commands())?;
+        let canonical = |word: &[u8]| table::lookup(word).map(|spec| spec.name);
+        let names = (!self.writer.is_primary()).then(|| script.named_commands(canonical))?;
+        let mut commands = names.iter().filter_map(|name| table::lookup(name.as_bytes()));
         let is_for_primary = |spec| matches!(table::details(spec).merge, Some(Merge::Primary));
-        let spec = commands.iter().find(|spec| spec.has_keys() && is_for_primary(spec))?;
+        let spec = commands.find(|spec| spec.has_keys() && is_for_primary(spec))?;
         let error = self.check_merge(spec, Args::new(&[])).err()?;
         Some(format!("{error} (the script uses {})", spec.name.to_ascii_uppercase()))
     }

@@ -3,10 +3,10 @@
 use kv_core::backup::orders::{is_migration, is_rdb_import, is_restore};
 use kv_core::source::Source;
 use kv_data::rdb::payload::library_name;
+use kv_script::{Functions, Text};
 
 use crate::command::{Args, CommandError, change_libraries};
 use crate::replication::{Attach, Outcome};
-use crate::script::{Functions, Text};
 
 /// Whether all of a source's function libraries must load. The migrator of a routed copy checks them itself. A backup
 /// must be restorable even if the libraries of its shards conflict.

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use kv_core::directive::Value;
 use kv_data::command::replicated::{Beside, beside_data};
+use kv_script::Policy;
 use mio::Events;
 
-use super::Storage;
-use super::data_files;
 use super::missed_tiering::MissedTiering;
 use super::persistence::Persistence;
+use super::{Storage, data_files};
 use crate::command::Args;
 use crate::config::{Config, Tunables};
 use crate::keyspace::{At, ExpiryMode, Keyspace};
@@ -20,7 +20,7 @@ use crate::persist::aof::{self, Aof, AofError, LoadOptions, LoadStep};
 use crate::persist::rdb::{self, RdbError};
 use crate::persist::watched::Watched;
 use crate::persist::{Blank, warn_of_modules};
-use crate::script::Policy;
+use crate::server::execution::libraries;
 use crate::server::execution::propagate::select;
 use crate::server::write_log::Log;
 use crate::server::{Clock, Ending, Event, Routing, Server};
@@ -317,7 +317,7 @@ impl Server {
             None => self.execute_silently(*db, args),
             Some(Beside::Select) => select(args, self.keyspace.databases()).map(|chosen| *db = chosen),
             Some(Beside::Function) => {
-                self.functions.apply_replicated(&mut self.stats, args);
+                libraries::apply_replicated(&mut self.functions, &mut self.stats, args);
                 Ok(())
             }
             Some(_) => {

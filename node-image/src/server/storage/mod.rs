@@ -1,5 +1,5 @@
 //! Data maintenance: saving and loading snapshots, eviction, expiration, defragmentation and tiering. This
-//! module schedules the work; the file handling is in `persist/`.
+//! module schedules the work; the file handling is in kv-persist.
 
 mod compaction;
 pub(super) mod damage;

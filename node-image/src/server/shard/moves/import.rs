@@ -15,6 +15,7 @@ use crate::keyspace::{At, Keyspace, Usage};
 use crate::outside::{Address, OutsideError, connect};
 use crate::replication::random_hex;
 use crate::server::counters::Counters;
+use crate::server::execution::libraries;
 use crate::server::execution::propagate::select;
 use crate::server::write_log::Log;
 use crate::server::{Blocked, Cause, ClientKey, Clients, Clock, Event, Kind, Refusal, Routing, Server, User};
@@ -490,7 +491,7 @@ impl Server {
             return true;
         }
         if words.is(0, "function") {
-            if self.functions.import(words) {
+            if libraries::import(&mut self.functions, words) {
                 self.replicate_as_it_came(Cause::SlotsArriving, 0, args, bytes);
             }
             return true;
