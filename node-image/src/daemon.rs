@@ -10,7 +10,7 @@ use fork::Fork;
 use kv_core::directive::Settings;
 use rustix::process::{Pid, WaitOptions, waitpid};
 
-use crate::server::is_supervised;
+use crate::service::is_supervised;
 
 /// Maximum time that the parent process waits. Loading a large dataset takes longer, but service managers do
 /// not wait forever.

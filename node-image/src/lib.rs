@@ -29,6 +29,7 @@ pub mod script {
 }
 pub mod sentinel;
 pub mod server;
+mod service;
 pub mod source;
 mod unmanaged;
 

@@ -4,24 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_core::control::{Consent, NodeReport, NodeState, digest};
-use kv_core::directive;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::key_groups::advice::Observation;
-use kv_core::pulse;
 use kv_core::shard::{ClusterMap, ShardConfig};
 use kv_core::slot::SlotSet;
 use kv_core::terms::Predecessor;
 use kv_core::users::Table;
+use kv_core::{directive, pulse};
 
-use super::admin::shared;
-use super::{Args, CommandError, CommandResult};
+use crate::command::admin::shared;
+use crate::command::{Args, CommandError, CommandResult};
 use crate::resp::Reply;
-use crate::server::connections::combined::Combined;
 use crate::server::counters::load::sample;
-use crate::server::execution::Execution;
+use crate::server::execution::{Execution, key_restore};
+use crate::server::shard::combined::Combined;
 use crate::server::storage::Storage;
 use crate::server::{
-    Accounts, ClientKey, Clock, Ending, KeyRestore, PauseReason, PauseScope, Refusal, Server, ServerHandler,
+    Accounts, ClientKey, Clock, Ending, PauseReason, PauseScope, Refusal, Server, ServerHandler,
 };
 
 kv_data::commands! { ServerHandler, Cluster;
@@ -56,7 +55,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"export" if matches!(args.len(), 6 | 7) => return export(server, key, args),
         b"stream" => return super::stream::stream(server, key, args),
         b"site" if args.len() >= 5 => return super::sites::site(server, key, args),
-        b"restore" if args.len() >= 6 => return KeyRestore::new(server, args)?.run(key, args),
+        b"restore" if args.len() >= 6 => return key_restore::run(server, key, args),
         b"map" if args.len() == 3 => map(server, args),
         b"learn" if args.len() == 3 => learn(server, args),
         b"config" if args.len() == 3 => config(server, args),
@@ -71,16 +70,12 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         b"combined" if args.len() == 2 => {
             return tell_combined(
                 &mut server.clients.reply(&server.tunables, key),
-                &server.connections.combined.combinations(&server.routing, server.clock.instant),
+                &server.shard.combined.combinations(&server.routing, server.clock.instant),
             );
         }
         b"combined" if args.len() == 3 => {
-            let report = exchange_advice(
-                &mut server.execution,
-                &server.connections.combined,
-                args.at(2),
-                server.clock,
-            );
+            let report =
+                exchange_advice(&mut server.execution, &server.shard.combined, args.at(2), server.clock);
             return report.map(|report| server.reply(key).bulk(&report));
         }
         b"damage" if args.len() == 2 => {

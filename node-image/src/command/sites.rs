@@ -9,14 +9,13 @@ use kv_core::slot::SlotSet;
 use kv_data::active::conflicts;
 use zstd::bulk::Compressor;
 
-use super::control::{json as parse, shard_index, unsigned};
-use super::stream::json;
-use super::{Args, CommandError, CommandResult};
+use crate::command::control::{json as parse, shard_index, unsigned};
+use crate::command::stream::json;
+use crate::command::{Args, CommandError, CommandResult};
 use crate::keyspace::Keyspace;
 use crate::persist::rdb::payload::dump_libraries;
 use crate::resp::Reply;
-use crate::server::replication::conversion::Conversion;
-use crate::server::replication::peers::{MergeTarget, context_page, copy_slots};
+use crate::server::replication::peers::{context_page, copy_slots};
 use crate::server::replication::site_batches::deletions;
 use crate::server::replication::writer_id;
 use crate::server::{ClientKey, Server, ServerHandler};
@@ -209,12 +208,12 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
             let released: Option<_> = parse(args.at(5), "writer ID")?;
             json(&released.is_some_and(|it| writer_id::adopt(&mut server.keyspace, &server.log, &it)))?
         }
-        (b"convert", 6) => json(&Conversion(server).start(parse(args.at(5), "flag")?)?)?,
+        (b"convert", 6) => json(&server.convert_site(parse(args.at(5), "flag")?)?)?,
         (b"heard", 7) => json(&server.note_heard(args.text(5)?, parse(args.at(6), "heard")?)?)?,
         (b"wanted", 7) => server.wanted(args.text(5)?, &parse(args.at(6), "slots")?)?,
-        (b"large", 7) => json(&MergeTarget(server).large(args.text(5)?, &parse(args.at(6), "slots")?)?)?,
-        (b"request", 7) => MergeTarget(server).request(args.text(5)?, unsigned(args, 6)?)?,
-        (b"chunk", 8) => json(&MergeTarget(server).merge(args.text(5)?, unsigned(args, 6)?, args.at(7))?)?,
+        (b"large", 7) => json(&server.large_slots(args.text(5)?, &parse(args.at(6), "slots")?)?)?,
+        (b"request", 7) => server.request_chunk(args.text(5)?, unsigned(args, 6)?)?,
+        (b"chunk", 8) => json(&server.merge_chunk(args.text(5)?, unsigned(args, 6)?, args.at(7))?)?,
         _ => return order(server, &name, args).map(|()| server.reply(key).ok()),
     };
     server.reply(key).bulk(&text);
@@ -225,9 +224,7 @@ pub(super) fn site(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comma
 fn order(server: &mut Server, name: &[u8], args: Args<'_>) -> CommandResult {
     match (name, args.len()) {
         (b"merge", 7) => server.merge_copies(args.text(5)?, args.at(6))?,
-        (b"begin", 8) => {
-            MergeTarget(server).begin(args.text(5)?, unsigned(args, 6)?, parse(args.at(7), "slot")?)?
-        }
+        (b"begin", 8) => server.begin_merge(args.text(5)?, unsigned(args, 6)?, parse(args.at(7), "slot")?)?,
         (b"functions", 7) => server.take_functions(args.text(5)?, args.at(6))?,
         (b"enter", 6) => server.enter_stage(parse(args.at(5), "order")?)?,
         (b"apply", 7) => {

@@ -3,14 +3,47 @@
 //! In each iteration ("tick") it reads from all ready sockets, runs the requests, flushes the AOF, and writes
 //! once to each connection. With `io-threads`, other threads do the reading and writing. Everything else,
 //! such as signals and the results of handshakes and snapshots, arrives as an [`Event`].
+//!
+//! # Layers
+//!
+//! A module may import only the modules that come before it in this table. `scripts/lint/layers` reads the table, and
+//! enforces the order. The modules before `write_log` cannot access [`Server`].
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `pauses` | Write pauses |
+//! | `slowdown` | Write throttling |
+//! | `leaving` | The conditions for a shutdown |
+//! | `clients` | Each client's state, buffers and session |
+//! | `routing` | The node's identity, promises and cluster map |
+//! | `write_log` | The replication stream and the AOF |
+//! | `counters` | Statistics and command logs |
+//! | `replicated` | `SELECT` and `FUNCTION` in a stream |
+//! | `tracking` | Client-side caching |
+//! | `storage` | Saving, loading, eviction, expiration and tiering |
+//! | `replication` | The upstream, replicas, stream readers and other sites |
+//! | `shard` | Role changes, the lease and slot migration |
+//! | `gate` | Admission of commands and release of replies |
+//! | `execution` | Running commands, transactions and scripts |
+//! | `waiting` | Blocking commands |
+//! | `connections` | Sockets and I/O threads |
+//! | `metrics` | The health endpoint's status and metrics |
+//! | `process` | Startup and shutdown |
+//! | `cron` | Periodic work |
 
+pub(crate) mod clients;
 pub(crate) mod connections;
 pub(crate) mod counters;
 mod cron;
 pub(crate) mod execution;
 pub(crate) mod gate;
+mod leaving;
+mod metrics;
+mod pauses;
 mod process;
+mod replicated;
 pub(crate) mod replication;
+pub(crate) mod routing;
 pub(crate) mod shard;
 mod slowdown;
 pub(crate) mod storage;
@@ -31,9 +64,38 @@ pub use kv_runtime::Clock;
 use kv_script::Functions;
 use mio::{Events, Poll, Waker};
 
-pub use connections::client::{Account, Blocked, Client, ClientKey, Kind, Replies, User};
-pub use connections::clients::Clients;
-use connections::entrance::Entrance;
+pub use clients::Clients;
+pub use clients::client::{Account, Blocked, Client, ClientKey, Kind, Replies, User};
+use clients::entrance::Entrance;
+pub use clients::entrance::Side;
+pub use clients::session::{Session, Transaction};
+pub use clients::subscriptions::Scope;
+pub use clients::totals::{Peaks, Totals};
+pub use counters::latency::Samples;
+pub(crate) use counters::memory::Memory;
+pub use counters::stats::Stats;
+pub use counters::tally::Tally;
+pub use counters::watching::Excess;
+pub use execution::handler::{ServerCommand, ServerHandler};
+pub use execution::pubsub::PubSub;
+pub(crate) use gate::accounts::Accounts;
+pub(crate) use leaving::NO_SHUTDOWN;
+pub use leaving::{Ending, Leave, Patience};
+pub(crate) use pauses::{PauseReason, PauseScope, Pauses};
+pub use process::start::StartError;
+pub use replication::failover;
+pub(crate) use replication::reader::Purpose;
+pub(crate) use routing::Route;
+pub use routing::{EndpointType, Refusal, Routing};
+pub(crate) use shard::migrate::Migrate;
+pub(crate) use shard::moves::{
+    Direction as MoveDirection, Import, Partner, Record as MoveRecord, State as MoveState,
+};
+pub use storage::loading::{LoadError, Loading};
+pub use storage::persistence;
+pub(crate) use storage::replica_limit::HOST_LIMIT;
+pub(crate) use storage::tiering::WARM;
+pub(crate) use write_log::Cause;
 
 use crate::acl::{Refusals, Users};
 use crate::command::Settings;
@@ -48,40 +110,10 @@ use crate::peers::Answer;
 use crate::propose::Proposed;
 use crate::replication::Outcome;
 use crate::sentinel::Sentinel;
+pub use crate::service::is_supervised;
 use crate::source::News;
 use crate::unmanaged::Unmanaged;
 use crate::unmanaged::exchange::Heard;
-pub use connections::entrance::Side;
-pub use connections::memory::{Peaks, Totals};
-pub use counters::latency::Samples;
-pub(crate) use counters::memory::Memory;
-pub use counters::stats::Stats;
-pub use counters::tally::Tally;
-pub use counters::watching::Excess;
-pub use execution::handler::{ServerCommand, ServerHandler};
-pub(crate) use execution::key_restore::KeyRestore;
-pub use execution::pubsub::PubSub;
-pub use execution::subscriptions::Scope;
-pub use execution::transactions::{Session, Transaction};
-pub(crate) use gate::accounts::Accounts;
-pub(crate) use gate::pauses::{PauseReason, PauseScope, Pauses};
-pub(crate) use process::leaving::NO_SHUTDOWN;
-pub use process::leaving::{Leave, Patience};
-pub use process::service::is_supervised;
-pub use process::start::StartError;
-pub use replication::failover;
-pub(crate) use replication::reader::Purpose;
-pub(crate) use shard::migrate::Migrate;
-pub(crate) use shard::moves::{
-    Direction as MoveDirection, Import, Partner, Record as MoveRecord, State as MoveState,
-};
-pub(crate) use shard::routing::Route;
-pub use shard::routing::{EndpointType, Refusal, Routing};
-pub use storage::loading::{LoadError, Loading};
-pub use storage::persistence;
-pub(crate) use storage::replica_limit::HOST_LIMIT;
-pub(crate) use storage::tiering::WARM;
-pub(crate) use write_log::Cause;
 
 /// A message from another thread to the data thread.
 pub enum Event {
@@ -109,7 +141,7 @@ pub enum Event {
     /// A new connection that was not forwarded to the new master, such as one from the operator.
     Arrived(TcpStream, SocketAddr),
     /// A new client whose TLS handshake is complete, or which turned out to speak plaintext.
-    Greeted(Box<connections::entrance::Newcomer>),
+    Greeted(Box<clients::entrance::Newcomer>),
 }
 
 /// Sends events to the data thread.
@@ -136,27 +168,6 @@ impl Mailbox {
 
 /// How long a new client has to authenticate as the operator or a node.
 const HANDSHAKE: Duration = Duration::from_secs(1);
-
-/// The shutdown state of the process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
-    /// Not shutting down.
-    No,
-    /// The node keeps running until other nodes no longer depend on it.
-    Leaving {
-        /// The node's remaining obligations and their timeouts.
-        leave: Leave,
-        /// See `Ending::Now`.
-        save: Option<bool>,
-    },
-    /// The data is saved. The process waits for its replicas to catch up, until this deadline.
-    Draining(Instant),
-    /// The process exits after this tick.
-    Now {
-        /// Whether to save a snapshot. `None` means to save one if there are save points.
-        save: Option<bool>,
-    },
-}
 
 /// The state of the data thread. Each component owns its state and the logic on it, and receives the other
 /// components that it needs as arguments. Methods of `Server` sequence work that spans many components.
@@ -321,6 +332,30 @@ impl Server {
                 return Ok(());
             }
         }
+    }
+
+    /// Serves the clients once from within work that blocks the event loop, such as loading or a busy script. Events
+    /// other than new connections are passed to `on_event`.
+    fn serve_nested(&mut self, mut on_event: impl FnMut(&mut Self, Event)) {
+        let mut ready = Events::with_capacity(64);
+        if self.poll.poll(&mut ready, Some(Duration::ZERO)).is_ok() {
+            ready.iter().for_each(|event| self.on_ready(event));
+        }
+        while let Ok(event) = self.events.try_recv() {
+            match event {
+                Event::Arrived(stream, peer) => {
+                    self.greet(mio::net::TcpStream::from_std(stream), peer, Entrance::MAIN, false);
+                }
+                Event::Greeted(newcomer) => self.welcome(*newcomer),
+                other => on_event(self, other),
+            }
+        }
+        if self.connections.accepting() {
+            self.accept();
+        }
+        self.execute_hauls();
+        self.read_clients();
+        self.write_clients();
     }
 
     /// Makes this tick's results durable and visible: writes the AOF, then sends the stream to replicas, then

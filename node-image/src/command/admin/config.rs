@@ -174,7 +174,9 @@ pub(crate) fn set_directives<'a>(
         server.config.settings.set(directive, value);
     }
     server.apply_settings();
-    if named.contains(&"appendonly") && !server.log.settle_appendonly(&mut server.config, &server.storage) {
+    if named.contains(&"appendonly")
+        && !server.log.settle_appendonly(&mut server.config, server.storage.loading().is_some())
+    {
         return Err(failed("appendonly", "Unable to turn on AOF. Check server logs."));
     }
     Ok(())

@@ -18,11 +18,11 @@ use socket2::{Domain, Protocol, SockRef, Type};
 
 use self::socket::UnixSocket;
 use super::Connections;
-use super::entrance::{Entrance, Newcomer};
-use super::io_threads::{IoThreads, Lent};
-use super::socket::Stream;
+use super::io_threads::IoThreads;
 use crate::acl::Users;
 use crate::config::{Config, Tunables};
+use crate::server::clients::entrance::{Entrance, Newcomer};
+use crate::server::clients::socket::{Lent, Stream};
 use crate::server::{Client, ClientKey, Clients, Event, Server, User};
 use crate::tls::{Guest, Socket, TlsError};
 use crate::{verbose, warning};

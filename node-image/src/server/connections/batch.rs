@@ -5,12 +5,12 @@
 
 use super::input::LONG_ARGUMENTS;
 use super::lookahead::{self, Parsing};
-use super::upload::Resumed;
 use crate::command::{Args, CommandSpec, Flags};
 use crate::heartbeat::Running;
 use crate::memory::budget::LARGE_REQUEST;
 use crate::names;
 use crate::resp::{ParseError, Parsed};
+use crate::server::clients::upload::Resumed;
 use crate::server::{ClientKey, Excess, Server, User};
 
 /// How many requests are parsed before the first of them runs.

@@ -1,7 +1,7 @@
 //! Hands connections that sent `KV HEARTBEAT` over to dedicated threads.
 
 use super::Connections;
-use super::socket::Stream;
+use crate::server::clients::socket::Stream;
 use crate::server::{ClientKey, Clients, Server};
 use crate::warning;
 

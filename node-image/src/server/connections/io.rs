@@ -6,9 +6,9 @@ use std::time::Instant;
 use mio::event::Event as Readiness;
 use mio::{Interest, Poll, Token};
 
-use super::io_threads::{WAKER, WRITE_BUDGET};
+use super::io_threads::WAKER;
 use super::read::hung_up;
-use super::socket::Stream;
+use crate::server::clients::socket::{Stream, WRITE_BUDGET};
 use crate::server::{ClientKey, Clients, Kind, Server, Stats};
 
 /// Maximum bytes written per tick to a replica or slot migration target, so that bulk transfers do not starve

@@ -1,12 +1,8 @@
 //! Connections: listening, accepting, reading requests, writing replies and closing. This module handles
-//! sockets and client buffers, but not command semantics.
+//! sockets, but not command semantics.
 
 pub(super) mod accept;
 mod batch;
-pub(super) mod client;
-pub(super) mod clients;
-pub(crate) mod combined;
-pub(super) mod entrance;
 mod heartbeats;
 mod input;
 mod io;
@@ -17,15 +13,12 @@ mod passage;
 mod plain;
 mod read;
 pub(super) mod secure;
-mod socket;
-mod spares;
 pub(super) mod streaming;
-mod upload;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use client::ClientKey;
+use crate::server::clients::client::ClientKey;
 
 /// The listeners, and the state that all connections share.
 #[derive(Default)]
@@ -41,7 +34,6 @@ pub(crate) struct Connections {
     pub(super) streaming: streaming::Streaming,
     /// Clients that were sent a redirect but may not understand it.
     misdirected: Vec<ClientKey>,
-    pub(crate) combined: combined::Combined,
     /// New clients that are being forwarded to the new master.
     pub(crate) passages: passage::Passages,
     /// Clients that sent a heartbeat and are about to move off the data thread, keyed by ID.

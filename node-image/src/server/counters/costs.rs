@@ -7,7 +7,7 @@ use kv_core::slot::{SLOT_COUNT, Slot};
 use super::Counters;
 use crate::command::{Args, CommandSpec};
 use crate::config::{Config, Tunables};
-use crate::server::shard::groups::slot_of;
+use crate::server::routing::slot_of;
 use crate::server::write_log::Log;
 use crate::server::{Blocked, ClientKey, Clients, Routing, Server};
 

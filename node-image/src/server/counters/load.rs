@@ -13,10 +13,10 @@ const FILE_SYSTEM_TTL: Duration = Duration::from_secs(5);
 
 /// The space of the file system that holds the data directory.
 #[derive(Debug, Default)]
-pub(super) struct FileSystem {
+pub(in crate::server) struct FileSystem {
     measured_at: Option<Instant>,
     /// Total and available bytes. `None` if the node keeps no AOF.
-    pub(super) space: Option<(u64, u64)>,
+    pub(in crate::server) space: Option<(u64, u64)>,
 }
 
 impl FileSystem {

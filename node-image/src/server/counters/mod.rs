@@ -7,7 +7,6 @@ pub(crate) mod hit_rates;
 pub(super) mod latency;
 pub(crate) mod load;
 pub(super) mod memory;
-mod metrics;
 pub(super) mod stats;
 pub(super) mod tally;
 mod turns;
@@ -18,7 +17,7 @@ use std::time::Instant;
 
 use kv_core::slot::Slot;
 
-use super::{ClientKey, Clock};
+use crate::server::{ClientKey, Clock};
 
 /// Rates, latency samples, command logs and MONITOR clients.
 pub(crate) struct Counters {
@@ -40,7 +39,7 @@ pub(crate) struct Counters {
     demand: demand::Demand,
     /// Per-slot command costs. Empty unless per-slot statistics are enabled.
     costs: Vec<costs::Costs>,
-    file_system: load::FileSystem,
+    pub(super) file_system: load::FileSystem,
 }
 
 impl Counters {

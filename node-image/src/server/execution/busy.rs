@@ -10,17 +10,14 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use mio::Events;
-
 use crate::command::{Args, CommandError, CommandResult, as_asked};
 use crate::config::Tunables;
 use crate::heartbeat::Heartbeats;
 use crate::resp::Reply;
 use crate::server::gate::verdict::Verdict;
-use crate::server::process::service;
 use crate::server::write_log::Log;
-use crate::server::{Blocked, Client, ClientKey, Clients, Entrance, Event, Kind, Routing, Server};
-use crate::{names, notice, warning};
+use crate::server::{Blocked, Client, ClientKey, Clients, Event, Kind, Routing, Server};
+use crate::{names, notice, service, warning};
 
 /// How often a busy script yields to other clients.
 const TURN: Duration = Duration::from_millis(1);
@@ -294,25 +291,7 @@ impl Server {
         if self.routing.config().is_none() {
             self.shared.beat();
         }
-        let mut ready = Events::with_capacity(64);
-        if self.poll.poll(&mut ready, Some(Duration::ZERO)).is_ok() {
-            ready.iter().for_each(|event| self.on_ready(event));
-        }
-        while let Ok(event) = self.events.try_recv() {
-            match event {
-                Event::Arrived(stream, peer) => {
-                    self.greet(mio::net::TcpStream::from_std(stream), peer, Entrance::MAIN, false);
-                }
-                Event::Greeted(newcomer) => self.welcome(*newcomer),
-                other => self.execution.interlude.events.push_back(other),
-            }
-        }
-        if self.connections.accepting() {
-            self.accept();
-        }
-        self.execute_hauls();
-        self.read_clients();
-        self.write_clients();
+        self.serve_nested(|server, event| server.execution.interlude.events.push_back(event));
         self.io_threads.deliver();
         let busy = self.execution.interlude.busy.as_mut()?;
         busy.errors += self.tally.total_errors().saturating_sub(errors);

@@ -13,8 +13,7 @@ use kv_core::slot::{SLOT_COUNT, Slot};
 
 use crate::command::{Args, CommandError, CommandResult, CommandSpec};
 use crate::keyspace::Keyspace;
-use crate::server::shard::groups::slot_of;
-use crate::server::shard::routing::Route;
+use crate::server::routing::{Route, slot_of};
 use crate::server::{ClientKey, Clients, Routing, Server};
 
 /// Confinement state of the running script.

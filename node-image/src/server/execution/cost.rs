@@ -10,15 +10,8 @@ use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, Grou
 use crate::keyspace::{At, Keyspace};
 use crate::memory::budget;
 use crate::server::Client;
+use crate::server::clients::session::command_bytes;
 use crate::server::write_log::Log;
-
-/// Memory overhead per copy of an argument.
-pub(super) const ARGUMENT_OVERHEAD: usize = 32;
-
-/// The memory that one copy of a command takes.
-pub(super) fn command_bytes(args: Args<'_>) -> usize {
-    args.all().iter().map(|arg| arg.len() + ARGUMENT_OVERHEAD).sum()
-}
 
 /// How many copies of a write can exist besides the request: the value, the command as it is rewritten for
 /// replication, and the replication backlog.

@@ -7,15 +7,14 @@ mod cost;
 mod dispatch;
 pub(super) mod handler;
 mod incoming;
-pub(super) mod key_restore;
-pub(super) mod libraries;
+pub(crate) mod key_restore;
+mod libraries;
 mod notifications;
 pub(super) mod propagate;
 pub(super) mod pubsub;
 pub(super) mod run;
 mod scripting;
 mod shortfall;
-pub(super) mod subscriptions;
 pub(super) mod transactions;
 
 use kv_script::Scripts;

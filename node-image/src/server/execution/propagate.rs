@@ -3,8 +3,7 @@
 use kv_data::command::replicated::{Beside, beside_data};
 use smallvec::SmallVec;
 
-use super::cost::{check_arguments, command_bytes, write_copies};
-use super::libraries;
+use super::cost::{check_arguments, write_copies};
 use super::run::Origin;
 use super::shortfall::is_refusal;
 use crate::command::events::Events;
@@ -13,9 +12,10 @@ use crate::keyspace::{ExpiryMode, Lapse};
 use crate::memory::budget::{self, LARGE_REQUEST};
 use crate::names;
 use crate::resp::{Protocol, Reply, encode};
+use crate::server::clients::session::command_bytes;
 use crate::server::replication::unsupported::{apply_function, requires_all_libraries};
 use crate::server::write_log::Log;
-use crate::server::{Cause, ClientKey, Routing, Scope, Server, WARM};
+use crate::server::{Cause, ClientKey, Routing, Scope, Server, WARM, replicated};
 
 /// Longer commands are appended to the log in pieces, which saves a copy.
 const LONGEST_ENCODED: usize = 512 << 10;
@@ -219,7 +219,7 @@ impl Server {
         match beside {
             Beside::Nothing => self.replication.site.apply_command(&self.routing, args),
             Beside::Select => {
-                let db = select(args, databases)?;
+                let db = replicated::select(args, databases)?;
                 client.db = db;
                 self.log.set_stream_db(Some(db));
             }
@@ -229,7 +229,7 @@ impl Server {
                 Some(source) if requires_all_libraries(source) => {
                     apply_function(source, &mut self.functions, args)?
                 }
-                _ => libraries::apply_replicated(&mut self.functions, &mut self.stats, args),
+                _ => replicated::apply_function(&mut self.functions, &mut self.stats, args),
             },
             Beside::LeftOut => {
                 self.stats.note_left_out(&name_of(args), "the upstream's script cache is not replicated")
@@ -316,13 +316,4 @@ fn data_command(args: Args<'_>) -> Result<(&'static CommandSpec, DataHandler), S
 /// Validates a replicated command as far as possible without running it.
 pub(super) fn is_known(args: Args<'_>) -> Result<(), String> {
     if beside_data(args).is_some() { Ok(()) } else { data_command(args).map(drop) }
-}
-
-/// Parses a replicated SELECT. Fails if the database does not exist, because subsequent writes would be lost.
-pub(in crate::server) fn select(args: Args<'_>, databases: usize) -> Result<usize, String> {
-    let db = args.integer(1).map_err(|_| "SELECT with an invalid database number".to_owned())?;
-    usize::try_from(db)
-        .ok()
-        .filter(|chosen| *chosen < databases)
-        .ok_or_else(|| format!("database {db} does not exist here: raise the databases directive"))
 }

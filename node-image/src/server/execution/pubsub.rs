@@ -6,19 +6,17 @@ use std::sync::Arc;
 use kv_core::id::NodeId;
 use kv_core::slot::key_slot;
 
-use super::subscriptions::Scope;
 use crate::command::glob::glob_match;
 use crate::command::{Args, CommandError, CommandResult};
 use crate::config::Tunables;
 use crate::memory::budget;
 use crate::outside::Address;
-use crate::resp::{Protocol, Reply};
+use crate::resp::Reply;
 use crate::sentinel::Sentinel;
-use crate::server::connections::streaming::StreamedReply;
-use crate::server::shard::routing::Route;
+use crate::server::clients::streamed::StreamedReply;
+use crate::server::clients::subscriptions::{OVERHEAD, Scope, send};
+use crate::server::routing::Route;
 use crate::server::{ClientKey, Clients, Routing, Server, Side};
-
-use super::subscriptions::OVERHEAD;
 
 /// Size in bytes above which the per-subscriber copies of a message are checked against the memory budget.
 const LARGE_MESSAGE: usize = 4096;
@@ -378,45 +376,6 @@ fn frame(words: &[&[u8]]) -> Vec<u8> {
     let mut frame = Vec::new();
     crate::resp::encode(&mut frame, words);
     frame
-}
-
-/// Adds a message to the output of a subscriber. If too much output is waiting, the subscriber is closed.
-pub(in crate::server) fn send(
-    clients: &mut Clients,
-    key: ClientKey,
-    frame: &[u8],
-    own: bool,
-    tunables: &Tunables,
-) {
-    let Some(client) = clients.get_mut(key).filter(|client| !client.doomed && !client.closing) else {
-        return;
-    };
-    let speaks = client.session.as_ref().filter(|_| own).and_then(|session| session.speaks);
-    let kind = if speaks.unwrap_or(client.protocol) == Protocol::Resp3 { b'>' } else { b'*' };
-    let body = frame.get(1..).unwrap_or_default();
-    let waiting = client.pending() + client.session.as_ref().map_or(0, |session| session.own_messages.len());
-    let most = client.most_output(tunables);
-    if most > 0 && waiting as u64 > most {
-        return;
-    }
-    // A message from another node cannot be rejected, so disconnect the subscriber rather than drop the message
-    // silently.
-    if budget::check_message(&client.output, waiting, frame.len()).is_err() {
-        crate::warning!(
-            "Closing client {}: its pending messages would exceed the node's memory limit",
-            client.peer
-        );
-        return clients.doom(key);
-    }
-    let start = client.output.len();
-    let out = match client.session.as_mut() {
-        Some(session) if own => &mut session.own_messages,
-        _ => StreamedReply::message_buffer(&mut client.rest, &mut client.output),
-    };
-    out.push(kind);
-    out.extend_from_slice(body);
-    client.note_plain(start);
-    clients.queue_write(key);
 }
 
 fn confirm(reply: &mut Reply<'_>, kind: &[u8], name: Option<&[u8]>, count: usize) {

@@ -14,19 +14,19 @@ use kv_script::{
 use super::Execution;
 use super::busy::{Busy, overdue_script};
 use super::confinement::wildcard_prefix;
-use super::cost::{Growth, argument_cost, check_key_names, command_bytes};
+use super::cost::{Growth, argument_cost, check_key_names};
 use super::shortfall::after_writes;
-use super::transactions::Session;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, as_asked, may_run_in_scripts};
 use crate::config::Tunables;
 use crate::heartbeat::Heartbeats;
 use crate::memory::budget;
 use crate::names;
 use crate::resp::Protocol;
-use crate::server::connections::combined::keys_of;
+use crate::server::clients::session::{Session, command_bytes};
 use crate::server::gate::rights::{Moment, objection};
 use crate::server::gate::verdict::Verdict;
-use crate::server::shard::groups::slot_of;
+use crate::server::routing::slot_of;
+use crate::server::shard::combined::keys_of;
 use crate::server::{Client, ClientKey, Clients, Replies, Routing, Server};
 
 /// Maximum buffer capacity retained between scripts.
@@ -403,7 +403,7 @@ fn note_failed_scan(server: &Server, first_key: Option<&[u8]>, spec: &CommandSpe
     let Some(literal) = wildcard_prefix(spec, args) else { return };
     let examples = example_keys(&literal, server.keyspace.groups());
     let keys = first_key.into_iter().chain(examples.iter().map(Vec::as_slice));
-    server.connections.combined.note_failed_script(keys, &server.keyspace, occasion(server, Some(&literal)));
+    server.shard.combined.note_failed_script(keys, &server.keyspace, occasion(server, Some(&literal)));
 }
 
 impl Run<'_> {
@@ -502,11 +502,7 @@ impl Run<'_> {
                     .as_deref()
                     .into_iter()
                     .chain(keys_of(client, std::iter::once((spec, args))));
-                server.connections.combined.note_failed_script(
-                    keys,
-                    &server.keyspace,
-                    occasion(server, None),
-                );
+                server.shard.combined.note_failed_script(keys, &server.keyspace, occasion(server, None));
             }
             return Err(server.execution.confinement.miss_keys(
                 &server.keyspace,
@@ -518,7 +514,7 @@ impl Run<'_> {
             ));
         }
         if let Some(first) = self.first_key.as_deref().filter(|_| server.routing.is_managed()) {
-            let record = &mut server.connections.combined.working_scripts;
+            let record = &mut server.shard.combined.working_scripts;
             for key in keys_of(client, std::iter::once((spec, args))) {
                 record.note(first, key, server.keyspace.groups(), server.clock.instant);
             }

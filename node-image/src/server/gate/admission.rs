@@ -15,9 +15,9 @@ use crate::config::Tunables;
 use crate::keyspace::At;
 use crate::replication::{Feed, ParentLink};
 use crate::server::replication::Replication;
+use crate::server::routing::Route;
 use crate::server::shard::groups::groups_change;
 use crate::server::shard::moves::other_database;
-use crate::server::shard::routing::Route;
 use crate::server::{
     Client, ClientKey, Clients, Clock, PauseReason, PauseScope, Pauses, Routing, Server, User,
 };
@@ -483,13 +483,6 @@ impl Server {
                  Enlarge the volume, or delete data."
             )),
         }
-    }
-
-    /// Whether this replica's data is too old for reads.
-    pub(crate) fn is_stale(&self) -> bool {
-        self.tunables.max_staleness.is_some_and(|most| {
-            self.replication.data_age_ms(&self.log, &self.routing, self.clock).is_some_and(|age| age > most)
-        })
     }
 }
 

@@ -19,7 +19,7 @@ use kv_core::id::Epoch;
 use kv_core::quorum::{Acknowledge, Electorate};
 use kv_core::shard::{Role, ShardConfig};
 
-use crate::server::connections::client::Held;
+use crate::server::clients::client::Held;
 use crate::server::shard::Shard;
 use crate::server::shard::lease::{Lease, patience_with_busy_nodes};
 use crate::server::write_log::Log;

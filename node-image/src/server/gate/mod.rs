@@ -6,14 +6,15 @@ mod admission;
 pub(super) mod durability;
 pub(crate) mod fault;
 mod missing_data;
-pub(super) mod pauses;
 mod publishers;
 mod resume;
 pub(crate) mod rights;
 pub(super) mod verdict;
-pub(super) mod watchers;
+mod watchers;
 
 use std::time::Instant;
+
+use crate::server::shard::moves::watchers::Watchers;
 
 /// The conditions other than pauses that currently hold back requests and replies.
 #[derive(Default)]
@@ -25,7 +26,7 @@ pub(crate) struct Gate {
     /// Replies waiting for a published message to reach the other masters.
     pub(super) publishers: publishers::Publishers,
     /// The transactions that a requested switchover is waiting for.
-    pub(super) switchover: Option<watchers::Watchers>,
+    pub(super) switchover: Option<Watchers>,
 }
 
 impl Gate {

@@ -11,47 +11,12 @@ use kv_core::slot::SlotSet;
 use super::Gate;
 use crate::command::{Args, requested_pause};
 use crate::keyspace::Keyspace;
+use crate::server::shard::moves::watchers::Watchers;
 use crate::server::{Client, ClientKey, Clients, PauseReason, PauseScope, Pauses, Server, User};
 
 /// How long a switchover waits for transactions. The proposer gets no reply meanwhile, so this must be well below its
 /// request timeout and the shortest `downAfter`.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The clients whose `WATCH` transactions must finish before writes are paused.
-#[derive(Debug)]
-pub(in crate::server) struct Watchers {
-    clients: Vec<ClientKey>,
-    slots: SlotSet,
-    deadline: Instant,
-    /// Duration of the write pause that follows.
-    pub(in crate::server) pause: Duration,
-}
-
-impl Watchers {
-    /// Finds the clients that are watching keys in `slots`.
-    pub(in crate::server) fn new(
-        clients: &Clients,
-        keyspace: &Keyspace,
-        slots: SlotSet,
-        deadline: Instant,
-        pause: Duration,
-    ) -> Self {
-        let clients = clients.keys_where(|client| is_watching(keyspace, client, &slots));
-        Self { clients, slots, deadline, pause }
-    }
-
-    /// Whether all transactions have finished or timed out.
-    pub(in crate::server) fn are_done(&self, clients: &Clients, keyspace: &Keyspace, now: Instant) -> bool {
-        let mut connected = self.clients.iter().filter_map(|key| clients.get(*key));
-        now >= self.deadline || !connected.any(|client| is_watching(keyspace, client, &self.slots))
-    }
-}
-
-/// Whether the client is watching a key in `slots`.
-pub(in crate::server) fn is_watching(keyspace: &Keyspace, client: &Client, slots: &SlotSet) -> bool {
-    let mut keys = client.session.iter().flat_map(|session| session.watched_keys());
-    keys.any(|key| slots.contains(keyspace.groups().slot(key)))
-}
 
 /// If this `KV` command is a valid `KV PAUSE` that would start a pause, returns the duration.
 pub(super) fn new_pause(server: &Server, key: ClientKey, args: Args<'_>) -> Option<Duration> {

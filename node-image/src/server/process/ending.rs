@@ -1,21 +1,20 @@
 //! Graceful shutdown. Depending on its role, a node first hands over the master role, waits for client
 //! traffic to move elsewhere, or waits for its replicas to catch up.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_core::control::NodeState;
 use kv_core::id::NodeId;
 use kv_core::shard::Role;
 use kv_core::stop::StopRecord;
 
-use super::leaving::{Duty, Handover, Leave, NO_SHUTDOWN, Patience};
-use super::service;
 use crate::persist::save::SaveError;
 use crate::replication::Feed;
+use crate::server::leaving::{Duty, Handover, Leave, NO_SHUTDOWN, Patience};
 use crate::server::shard::lease::Lease;
 use crate::server::write_log::{Log, Unfinished};
 use crate::server::{Blocked, Client, ClientKey, Clients, Ending, PauseReason, PauseScope, Routing, Server};
-use crate::{notice, warning};
+use crate::{notice, service, warning};
 
 /// How long clients that are connected through this node may take to finish their requests.
 const CLOSING: Duration = Duration::from_millis(500);
@@ -45,30 +44,6 @@ impl Clients {
         if let Some(client) = self.get_mut(key) {
             client.blocked = Some(Blocked::Shutdown);
         }
-    }
-}
-
-impl Ending {
-    /// Whether a shutdown is pending.
-    pub(crate) fn is_pending(&self) -> bool {
-        matches!(*self, Ending::Draining(_) | Ending::Leaving { .. })
-    }
-
-    /// Milliseconds left to wait for replicas, if the shutdown is waiting for them.
-    pub(crate) fn ends_in(&self, now: Instant) -> Option<u128> {
-        let Ending::Draining(until) = *self else { return None };
-        Some(until.saturating_duration_since(now).as_millis())
-    }
-
-    /// Whether this node is a master that is shutting down and accepts no more writes.
-    pub(crate) fn has_stopped_writes(&self) -> bool {
-        matches!(self, Ending::Leaving { leave, .. } if leave.has_stopped_writes())
-    }
-
-    /// Whether this node is shutting down and clients should connect elsewhere. False while it is still the
-    /// master, since clients have no alternative.
-    pub(in crate::server) fn rejects_connections(&self) -> bool {
-        matches!(self, Ending::Leaving { leave, .. } if leave.duty() == Duty::None)
     }
 }
 

@@ -1,9 +1,7 @@
 //! Process lifecycle: startup, service manager integration, OS settings and shutdown.
 
 mod ending;
-pub(super) mod leaving;
 mod oom;
-pub(super) mod service;
 pub(super) mod start;
 
 use std::fs::File;

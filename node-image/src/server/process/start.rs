@@ -13,7 +13,6 @@ use kv_core::shard::Role;
 use kv_script::Functions;
 use mio::{Poll, Waker};
 
-use super::service;
 use crate::acl::{AclError, Users};
 use crate::command::{Settings, registry};
 use crate::config::{Config, Tunables};
@@ -32,16 +31,17 @@ use crate::server::counters::Counters;
 use crate::server::execution::Execution;
 use crate::server::gate::Gate;
 use crate::server::replication::Replication;
+use crate::server::routing::Identity;
 use crate::server::shard::Shard;
-use crate::server::shard::routing::Identity;
 use crate::server::storage::Storage;
+use crate::server::storage::damage::RecoveryError;
 use crate::server::waiting::Waits;
 use crate::server::write_log::Log;
 use crate::server::{
     Clients, Clock, Ending, Event, LoadError, Mailbox, Pauses, Refusal, Routing, Server, Stats,
 };
 use crate::unmanaged::Unmanaged;
-use crate::{memory, notice, tls, warning};
+use crate::{memory, notice, service, tls, warning};
 
 /// Why the node cannot start.
 #[derive(Debug, thiserror::Error)]

@@ -15,7 +15,6 @@ use kv_data::command::row::{Details, Merge};
 use kv_script::Ready;
 
 use super::Replication;
-use super::conversion::Conversion;
 use super::merges::Merges;
 use super::progress::PeersProgress;
 use super::reader::Purpose;
@@ -389,7 +388,7 @@ impl Server {
             _ = self.take_update(Cause::Client, b"", &Note::Leave.to_update());
             return;
         }
-        Conversion(self).step();
+        self.step_conversion();
         self.mark_caught_up();
         self.review_upgrade();
         let (sites, now) = (&mut self.replication.active, self.clock.instant);

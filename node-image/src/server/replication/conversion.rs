@@ -20,20 +20,18 @@ const TIME: Duration = Duration::from_millis(25);
 /// Divisor of `maxmemory` that gives the memory that the conversion leaves to clients, unless any key can be evicted.
 const PART_FOR_CLIENTS: u64 = 16;
 
-pub(crate) struct Conversion<'a>(pub &'a mut Server);
-
-impl Conversion<'_> {
+impl Server {
     /// `KV SITE CONVERT`. Starts the conversion if possible, and returns why the shard cannot replicate yet, if it
     /// cannot.
     ///
     /// Converted keys count as new writes, so they would overwrite newer data at other sites. The caller must
     /// therefore know that those sites are empty.
-    pub(crate) fn start(&mut self, are_peers_empty: bool) -> Result<Option<Problem>, CommandError> {
-        self.0.stream_head(Purpose::Site)?;
+    pub(crate) fn convert_site(&mut self, are_peers_empty: bool) -> Result<Option<Problem>, CommandError> {
+        self.stream_head(Purpose::Site)?;
         let problem = |reason: &str, message: &str| {
             Ok(Some(Problem { reason: reason.to_owned(), message: message.to_owned() }))
         };
-        if !self.0.keyspace.is_active() {
+        if !self.keyspace.is_active() {
             if !are_peers_empty {
                 return problem(
                     "NotEmpty",
@@ -42,16 +40,16 @@ impl Conversion<'_> {
                      discard them, recreate this KvCluster with empty volumes and without spec.restore or spec.source",
                 );
             }
-            if self.0.keyspace.has_expiring_fields() {
+            if self.keyspace.has_expiring_fields() {
                 return problem(
                     "NotEmpty",
                     "this site has hash fields with a TTL, which active-active sites do not support; remove these \
                      TTLs with HPERSIST, or delete the keys",
                 );
             }
-            if !self.is_possible()
-                || self.0.shard.moves.is_exporting()
-                || !self.0.shard.moves.imports().is_empty()
+            if !self.may_convert()
+                || self.shard.moves.is_exporting()
+                || !self.shard.moves.imports().is_empty()
             {
                 return problem(
                     "Copying",
@@ -59,11 +57,11 @@ impl Conversion<'_> {
                      Valkey or an earlier release to disconnect",
                 );
             }
-            self.begin();
+            self.begin_conversion();
         }
-        match active::is_converting(&self.0.keyspace) {
+        match active::is_converting(&self.keyspace) {
             false => Ok(None),
-            true if self.lacks_memory() => problem(
+            true if self.lacks_memory_to_convert() => problem(
                 "NoRoomForData",
                 "there is not enough memory for the active-active metadata of this site's keys; raise maxmemory or the \
                  memory limit, or delete keys",
@@ -72,26 +70,25 @@ impl Conversion<'_> {
         }
     }
 
-    fn lacks_memory(&self) -> bool {
-        let server = &*self.0;
-        let limit = server.storage.memory_limit(&server.tunables);
+    fn lacks_memory_to_convert(&self) -> bool {
+        let limit = self.storage.memory_limit(&self.tunables);
         let is_almost_full =
-            limit.is_some_and(|limit| server.footprint().counted() > limit - limit / PART_FOR_CLIENTS);
-        let is_cache = server.tunables.eviction_policy.is_some_and(|policy| !policy.volatile);
-        server.out_of_memory() || (is_almost_full && !is_cache)
+            limit.is_some_and(|limit| self.footprint().counted() > limit - limit / PART_FOR_CLIENTS);
+        let is_cache = self.tunables.eviction_policy.is_some_and(|policy| !policy.volatile);
+        self.out_of_memory() || (is_almost_full && !is_cache)
     }
 
-    fn is_possible(&self) -> bool {
-        self.0.may_originate() && are_replicas_upgraded(&self.0.clients)
+    fn may_convert(&self) -> bool {
+        self.may_originate() && are_replicas_upgraded(&self.clients)
     }
 
-    fn begin(&mut self) {
-        notice!("Converting {} keys for active-active replication", self.0.keyspace.total());
+    fn begin_conversion(&mut self) {
+        notice!("Converting {} keys for active-active replication", self.keyspace.total());
         let mut updates = Updates::default();
         // The other sites have nothing that this shard would have to wait for.
-        self.0.routing.config().into_iter().for_each(|config| updates.push_caught_up(&config.slots));
-        self.0.replication.active.writer.restart_conversion();
-        self.0.atomically(|server| {
+        self.routing.config().into_iter().for_each(|config| updates.push_caught_up(&config.slots));
+        self.replication.active.writer.restart_conversion();
+        self.atomically(|server| {
             for note in [Note::Converting(true), Note::Upgraded(true)] {
                 _ = server.take_update(Cause::Client, b"", &note.to_update());
             }
@@ -100,18 +97,20 @@ impl Conversion<'_> {
     }
 
     /// Called periodically to convert some keys.
-    pub(super) fn step(&mut self) {
+    pub(super) fn step_conversion(&mut self) {
         let began = Instant::now();
-        while active::is_converting(&self.0.keyspace) && began.elapsed() < TIME {
-            self.0.watch_memory();
-            self.0.make_room(None);
-            let Server { clients, log, clock, .. } = &*self.0;
-            if !self.is_possible() || self.lacks_memory() || has_lagging_replica(clients, log, *clock) {
+        while active::is_converting(&self.keyspace) && began.elapsed() < TIME {
+            self.watch_memory();
+            self.make_room(None);
+            if !self.may_convert()
+                || self.lacks_memory_to_convert()
+                || has_lagging_replica(&self.clients, &self.log, self.clock)
+            {
                 return;
             }
-            if self.0.upkeep(|site, ctx, _| Site::continue_conversion(site, ctx)) == Some(false) {
+            if self.upkeep(|site, ctx, _| Site::continue_conversion(site, ctx)) == Some(false) {
                 notice!("All keys have been converted for active-active replication");
-                _ = self.0.take_update(Cause::Client, b"", &Note::Converting(false).to_update());
+                _ = self.take_update(Cause::Client, b"", &Note::Converting(false).to_update());
             }
         }
     }

@@ -4,7 +4,7 @@
 
 mod active;
 mod adoption;
-pub(crate) mod conversion;
+mod conversion;
 mod crowding;
 pub mod failover;
 mod feeding;

@@ -223,7 +223,7 @@ impl Server {
                 if growing.contains(slot) || (stops && !behind.is_empty()) {
                     return Ok(());
                 }
-                let is_behind = match active::receive(&mut MergeTarget(server), key, update) {
+                let is_behind = match active::receive(server, key, update) {
                     Ok(admission) => admission == Admission::Behind,
                     Err(why) => {
                         // Only a malformed update fails the whole request.
@@ -266,8 +266,7 @@ impl Server {
                     "STALE this shard has lost writes since the copy was requested",
                 ));
             }
-            let mut outcome = Ok(false);
-            self.atomically(|server| outcome = active::receive_copy(&mut MergeTarget(server), &copy));
+            let outcome = self.atomically(|server| active::receive_copy(server, &copy));
             self.replication.active.merged_slots += u64::from(outcome?);
         }
         Ok(())
@@ -311,99 +310,97 @@ fn no_memory(slot: Slot, needed: usize, available: u64) -> CommandError {
     ))
 }
 
-/// Applies other sites' data, and handles the local replicator's requests for chunked merges.
-pub(crate) struct MergeTarget<'a>(pub &'a mut Server);
-
-impl MergeTarget<'_> {
+/// The local replicator's requests for chunked merges.
+impl Server {
     /// `KV SITE LARGE`.
-    pub(crate) fn large(&mut self, term: &str, slots: &SlotSet) -> Result<SlotSet, CommandError> {
-        self.0.check_term(term)?;
-        let needs_chunks = needs_chunks(&self.0.keyspace);
+    pub(crate) fn large_slots(&mut self, term: &str, slots: &SlotSet) -> Result<SlotSet, CommandError> {
+        self.check_term(term)?;
+        let needs_chunks = needs_chunks(&self.keyspace);
         Ok(slots.iter().filter(|slot| needs_chunks(*slot)).collect())
     }
 
     /// `KV SITE BEGIN`.
-    pub(crate) fn begin(&mut self, term: &str, id: u64, slot: Slot) -> CommandResult {
-        self.0.check_term(term)?;
-        self.check_slot(slot)?;
-        let can_stage = super::active::are_replicas_upgraded(&self.0.clients);
-        self.0.replication.active.merges.enter_term(term);
-        self.put(id, slot, Receiver::new(slot, can_stage));
+    pub(crate) fn begin_merge(&mut self, term: &str, id: u64, slot: Slot) -> CommandResult {
+        self.check_term(term)?;
+        self.check_merged_slot(slot)?;
+        let can_stage = super::active::are_replicas_upgraded(&self.clients);
+        self.replication.active.merges.enter_term(term);
+        self.put_receiver(id, slot, Receiver::new(slot, can_stage));
         Ok(())
     }
 
     /// `KV SITE REQUEST`.
-    pub(crate) fn request(&mut self, term: &str, id: u64) -> Result<Vec<u8>, CommandError> {
-        let (slot, mut receiver) = self.take(term, id)?;
-        let request = receiver.request(&self.0.keyspace, budget::buffer_size(MESSAGE_BYTES));
-        self.put(id, slot, receiver);
+    pub(crate) fn request_chunk(&mut self, term: &str, id: u64) -> Result<Vec<u8>, CommandError> {
+        let (slot, mut receiver) = self.take_receiver(term, id)?;
+        let request = receiver.request(&self.keyspace, budget::buffer_size(MESSAGE_BYTES));
+        self.put_receiver(id, slot, receiver);
         Ok(request.encode())
     }
 
     /// `KV SITE CHUNK`. Returns whether the merge is complete.
-    pub(crate) fn merge(&mut self, term: &str, id: u64, chunk: &[u8]) -> Result<bool, CommandError> {
+    pub(crate) fn merge_chunk(&mut self, term: &str, id: u64, chunk: &[u8]) -> Result<bool, CommandError> {
         if chunk.is_empty() {
-            _ = self.0.replication.active.merges.take_receiver(id);
+            _ = self.replication.active.merges.take_receiver(id);
             return Ok(false);
         }
-        let (slot, mut receiver) = self.take(term, id)?;
-        self.check_slot(slot)?;
+        let (slot, mut receiver) = self.take_receiver(term, id)?;
+        self.check_merged_slot(slot)?;
         check_copy_memory(chunk)?;
-        let (chunk, mut outcome) = (Chunk::decode(chunk)?, Ok(false));
-        self.0.atomically(|server| outcome = receiver.merge(&mut MergeTarget(server), &chunk));
+        let chunk = Chunk::decode(chunk)?;
+        let outcome = self.atomically(|server| receiver.merge(server, &chunk));
         match outcome {
-            Ok(true) => self.0.replication.active.merged_slots += u64::from(chunk.sequence > 0),
-            Ok(false) => self.put(id, slot, receiver),
+            Ok(true) => self.replication.active.merged_slots += u64::from(chunk.sequence > 0),
+            Ok(false) => self.put_receiver(id, slot, receiver),
             Err(_) => {}
         }
         outcome
     }
 
-    fn check_slot(&self, slot: Slot) -> CommandResult {
-        check_slot(&self.0.pauses, &self.0.routing, slot)?;
+    fn check_merged_slot(&self, slot: Slot) -> CommandResult {
+        check_slot(&self.pauses, &self.routing, slot)?;
         // The target of a slot migration does not receive staged values.
-        if self.0.shard.moves.is_exporting_slot(slot) { Err(moved()) } else { Ok(()) }
+        if self.shard.moves.is_exporting_slot(slot) { Err(moved()) } else { Ok(()) }
     }
 
-    fn take(&mut self, term: &str, id: u64) -> Result<(Slot, Receiver), CommandError> {
-        self.0.check_term(term)?;
-        self.0.replication.active.merges.enter_term(term);
-        self.0.replication.active.merges.take_receiver(id)
+    fn take_receiver(&mut self, term: &str, id: u64) -> Result<(Slot, Receiver), CommandError> {
+        self.check_term(term)?;
+        self.replication.active.merges.enter_term(term);
+        self.replication.active.merges.take_receiver(id)
     }
 
-    fn put(&mut self, id: u64, slot: Slot, receiver: Receiver) {
-        self.0.replication.active.merges.put_receiver(id, slot, receiver, self.0.clock.instant);
+    fn put_receiver(&mut self, id: u64, slot: Slot, receiver: Receiver) {
+        self.replication.active.merges.put_receiver(id, slot, receiver, self.clock.instant);
     }
 }
 
-impl Target for MergeTarget<'_> {
+/// Applies other sites' data.
+impl Target for Server {
     fn keyspace(&self) -> &Keyspace {
-        &self.0.keyspace
+        &self.keyspace
     }
 
     fn apply(&mut self, key: &[u8], update: &[u8]) -> CommandResult {
         let failed = |why| CommandError::text(format!("ERR the other site's data cannot be applied: {why}"));
-        self.0.take_update(Cause::Client, key, update).map_err(failed)
+        self.take_update(Cause::Client, key, update).map_err(failed)
     }
 
     fn site(&self) -> (&Site, u64) {
-        (&self.0.replication.active.writer, self.0.clock.unix_ms)
+        (&self.replication.active.writer, self.clock.unix_ms)
     }
 
     fn write(&mut self, work: &mut dyn FnMut(&mut Site, &mut Ctx<'_>)) {
-        self.0.upkeep(|site, ctx, _| work(site, ctx));
+        self.upkeep(|site, ctx, _| work(site, ctx));
     }
 
     fn note_eviction(&mut self, db: usize, key: &[u8]) {
-        self.0.note_eviction(db, key);
+        Server::note_eviction(self, db, key);
     }
 
     fn check_memory(&mut self, slot: Slot, bytes: usize) -> CommandResult {
-        let server = &mut *self.0;
-        let available = match server.storage.memory_limit(&server.tunables) {
-            _ if server.is_full_for_sites() => 0,
-            Some(limit) if server.tunables.eviction_policy.is_none() => {
-                server.storage.compaction.limit_for_sites(limit).saturating_sub(server.footprint().counted())
+        let available = match self.storage.memory_limit(&self.tunables) {
+            _ if self.is_full_for_sites() => 0,
+            Some(limit) if self.tunables.eviction_policy.is_none() => {
+                self.storage.compaction.limit_for_sites(limit).saturating_sub(self.footprint().counted())
             }
             _ => u64::MAX,
         };

@@ -13,7 +13,7 @@ use kv_core::shard::Role;
 use super::Replication;
 use crate::peers::clock_ms;
 use crate::server::write_log::Log;
-use crate::server::{Clock, Routing};
+use crate::server::{Clock, Routing, Server};
 
 /// Maximum number of retained reports whose offset has not been reached yet.
 const MOST: usize = 64;
@@ -71,6 +71,15 @@ impl Replication {
             let link = self.link.as_ref()?;
             Some(link.streamed.map_or(u64::MAX, |streamed| clock.millis_since(streamed)))
         }
+    }
+}
+
+impl Server {
+    /// Whether this replica's data is too old for reads.
+    pub(crate) fn is_stale(&self) -> bool {
+        self.tunables.max_staleness.is_some_and(|most| {
+            self.replication.data_age_ms(&self.log, &self.routing, self.clock).is_some_and(|age| age > most)
+        })
     }
 }
 

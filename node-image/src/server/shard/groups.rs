@@ -7,13 +7,14 @@ use kv_core::control::NodeState;
 use kv_core::key_groups::KeyGroups;
 use kv_core::key_groups::protocol::{Count, Order, Report, Stage};
 use kv_core::shard::ShardConfig;
-use kv_core::slot::{Slot, SlotSet, key_slot};
+use kv_core::slot::{Slot, SlotSet};
 
 use super::Shard;
 use super::group_count::{BATCH, Counter};
 use crate::command::{CommandError, CommandResult, CommandSpec};
 use crate::keyspace::Keyspace;
 use crate::notice;
+use crate::server::routing::slot_of;
 use crate::server::write_log::Log;
 use crate::server::{Clock, Refusal, Routing, Server};
 
@@ -148,11 +149,6 @@ impl Shard {
     }
 }
 
-/// The slot of a command's key. Channels and cursors are not keys, so key groups do not apply to them.
-pub(in crate::server) fn slot_of(keyspace: &Keyspace, spec: &CommandSpec, key: &[u8]) -> Slot {
-    if spec.has_keys() { keyspace.groups().slot(key) } else { key_slot(key) }
-}
-
 /// Fails while keys are still being moved from their old slots.
 pub(crate) fn check_regrouped(keyspace: &Keyspace) -> CommandResult {
     if keyspace.is_regrouping() { Err(groups_change()) } else { Ok(()) }
@@ -187,7 +183,7 @@ impl Server {
         if groups != *self.keyspace.groups() {
             notice!("The key groups are now {groups}");
             self.keyspace.set_groups(groups);
-            self.connections.combined.review_across_slots(&self.keyspace);
+            self.shard.combined.review_across_slots(&self.keyspace);
         }
         if !self.routing.has_all_slots() && self.routing.groups().other().is_some() {
             // A key that a client has cached as missing may soon be created on another shard.

@@ -1,6 +1,7 @@
 //! This node's membership in its shard and cluster: promises, shard configuration, cluster map, role, lease,
 //! and slot and key migrations. Code that reacts to a new configuration or map belongs here.
 
+pub(crate) mod combined;
 mod group_count;
 pub(crate) mod groups;
 mod herald;
@@ -9,7 +10,6 @@ pub(super) mod migrate;
 pub(crate) mod moves;
 mod opinion;
 mod role;
-pub(super) mod routing;
 mod terms;
 
 use kv_core::terms::TermHistory;
@@ -27,6 +27,8 @@ pub(crate) struct Shard {
     terms: TermLog,
     /// Counts of the keys that conflict with proposed key groups.
     counts: groups::Counts,
+    /// The keys of different slots that clients have used together.
+    pub(crate) combined: combined::Combined,
     /// Slot migrations to or from other shards.
     pub(crate) moves: moves::Moves,
     /// Keys that are being sent to other servers.

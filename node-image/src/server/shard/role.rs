@@ -102,7 +102,7 @@ impl Server {
                 self.replication.forget_discarded();
                 let is_restart = self.routing.data() != DataState::Live;
                 self.routing.set_data(DataState::Live);
-                self.connections.combined.inherit_across_slots(&self.shard.lease, self.clock.instant);
+                self.shard.combined.inherit_across_slots(&self.shard.lease, self.clock.instant);
                 self.begin_epoch();
                 self.replication.lead_active_site(
                     &mut self.keyspace,
@@ -161,7 +161,7 @@ impl Server {
                 .connections
                 .passages
                 .is_recently_demoted(self.clock.instant, self.tunables.patience.linger);
-            self.connections.combined.close_non_cluster_clients(
+            self.shard.combined.close_non_cluster_clients(
                 &mut self.clients,
                 &self.routing,
                 is_behind_service,
@@ -268,7 +268,7 @@ impl Server {
             source: self.source_report(),
             export: self.shard.moves.export_report(&self.clients, self.clock.instant),
             import: self.shard.moves.import_report(),
-            single_server: self.connections.combined.single_server_use(&self.routing, self.clock),
+            single_server: self.shard.combined.single_server_use(&self.routing, self.clock),
             moved: self.shard.moves.moved_report(),
             usage: self.usage(),
             loads,

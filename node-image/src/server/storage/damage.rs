@@ -19,11 +19,19 @@ use crate::outside::connect;
 use crate::persist::aof::{self, LoadOptions, ReplayError};
 use crate::persist::rdb::{RdbError, RdbErrorKind};
 use crate::persist::{aside, tiering};
-use crate::server::{LoadError, Routing, Server, StartError};
+use crate::server::{LoadError, Routing, Server};
 use crate::{memory, warning};
 
 /// Timeout for requests to other nodes.
 const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Why the node can neither load its files nor start without them.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub(in crate::server) enum RecoveryError {
+    Load(#[from] LoadError),
+    System(#[from] io::Error),
+}
 
 /// What a load error indicates about a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,7 +106,7 @@ pub(super) fn other_voters(routing: &Routing, config: &ShardConfig) -> impl Iter
 
 impl Server {
     /// Loads the data files. A cluster node sets damaged files aside if doing so loses no data.
-    pub(in crate::server) fn load_or_set_aside(&mut self) -> Result<(), StartError> {
+    pub(in crate::server) fn load_or_set_aside(&mut self) -> Result<(), RecoveryError> {
         let Some(config) = self.routing.config().filter(|_| self.routing.is_managed()).cloned() else {
             return Ok(self.load()?);
         };
@@ -137,7 +145,7 @@ impl Server {
         }
         warning!("{error}");
         let Some(master) = master else {
-            return Err(StartError::System(io::Error::other(format!(
+            return Err(RecoveryError::System(io::Error::other(format!(
                 "{what}, and no reachable master has the shard's data: bring the master back, restore the \
                  file, or discard its data by deleting this node's volume"
             ))));

@@ -3,12 +3,10 @@
 use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use kv_core::directive::Value;
 use kv_data::command::replicated::{Beside, beside_data};
-use kv_script::Policy;
-use mio::Events;
+use kv_script::{Functions, Policy, Text};
 
 use super::missed_tiering::MissedTiering;
 use super::persistence::Persistence;
@@ -20,10 +18,8 @@ use crate::persist::aof::{self, Aof, AofError, LoadOptions, LoadStep};
 use crate::persist::rdb::{self, RdbError};
 use crate::persist::watched::Watched;
 use crate::persist::{Blank, warn_of_modules};
-use crate::server::execution::libraries;
-use crate::server::execution::propagate::select;
 use crate::server::write_log::Log;
-use crate::server::{Clock, Ending, Event, Routing, Server};
+use crate::server::{Clock, Ending, Event, Routing, Server, replicated};
 use crate::{notice, verbose, warning};
 
 /// Why the data cannot be loaded.
@@ -315,9 +311,11 @@ impl Server {
     fn replay(&mut self, args: Args<'_>, db: &mut usize) -> Result<(), String> {
         match beside_data(args) {
             None => self.execute_silently(*db, args),
-            Some(Beside::Select) => select(args, self.keyspace.databases()).map(|chosen| *db = chosen),
+            Some(Beside::Select) => {
+                replicated::select(args, self.keyspace.databases()).map(|chosen| *db = chosen)
+            }
             Some(Beside::Function) => {
-                libraries::apply_replicated(&mut self.functions, &mut self.stats, args);
+                replicated::apply_function(&mut self.functions, &mut self.stats, args);
                 Ok(())
             }
             Some(_) => {
@@ -429,6 +427,17 @@ impl Server {
         Ok(())
     }
 
+    /// Replaces the function libraries and the cross-site replication record with those of a snapshot.
+    pub(in crate::server) fn load_aux(&mut self, functions: &[Text], site_record: Option<&[u8]>) {
+        self.functions = Functions::default();
+        self.replication.site.load_record(&self.routing, site_record);
+        for text in functions {
+            if let Err(error) = self.functions.load(Text::clone(text), false, None) {
+                self.stats.note_left_out("A function library in a snapshot", &error.to_string());
+            }
+        }
+    }
+
     /// Called periodically during loading. Serves the requests that need no data. Fails if shutdown is
     /// requested.
     fn serve_while_loading(&mut self, bytes: usize) -> Result<(), String> {
@@ -440,34 +449,12 @@ impl Server {
             return Err("the data must be loaded with tiering".into());
         }
         self.clock = Clock::now();
-        let mut ready = Events::with_capacity(64);
-        if self.poll.poll(&mut ready, Some(Duration::ZERO)).is_ok() {
-            for event in &ready {
-                self.on_ready(event);
+        self.serve_nested(|server, event| {
+            if let Event::Terminate { .. } = event {
+                notice!("Received SIGTERM while loading data: exiting");
+                server.set_ending(Ending::Now { save: Some(false) });
             }
-        }
-        while let Ok(event) = self.events.try_recv() {
-            match event {
-                Event::Terminate { .. } => {
-                    notice!("Received SIGTERM while loading data: exiting");
-                    self.set_ending(Ending::Now { save: Some(false) });
-                }
-                Event::Arrived(stream, peer) => self.greet(
-                    mio::net::TcpStream::from_std(stream),
-                    peer,
-                    crate::server::Entrance::MAIN,
-                    false,
-                ),
-                Event::Greeted(newcomer) => self.welcome(*newcomer),
-                _ => {}
-            }
-        }
-        if self.connections.accepting() {
-            self.accept();
-        }
-        self.execute_hauls();
-        self.read_clients();
-        self.write_clients();
+        });
         self.evict_clients();
         self.io_threads.deliver();
         match self.ending {

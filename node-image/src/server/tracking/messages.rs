@@ -1,7 +1,7 @@
 //! Delivers invalidation messages to a tracking client or its redirect target.
 
 use crate::resp::{Protocol, Reply};
-use crate::server::execution::pubsub::send;
+use crate::server::clients::subscriptions::send;
 use crate::server::{Client, ClientKey, Kind, Server};
 
 /// The RESP2 invalidation channel.

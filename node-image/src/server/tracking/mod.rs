@@ -9,12 +9,11 @@
 mod messages;
 mod prefixes;
 mod readers;
-mod tracker;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use crate::server::clients::tracker::{Mode, Tracker, Wishes};
 use kv_core::slot::{SLOT_COUNT, SlotSet};
-pub use tracker::{Mode, Tracker, Wishes};
 
 use crate::command::{Args, CommandResult, CommandSpec, Flags};
 use crate::config::Tunables;

@@ -1,6 +1,6 @@
 //! Broadcast tracking (`BCAST`): the clients registered for each key prefix, and their pending invalidations.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -71,15 +71,6 @@ impl Prefixes {
         let written = std::mem::take(&mut self.written);
         written.into_iter().map(|(prefix, keys)| (keys, listeners(&prefix))).collect()
     }
-}
-
-/// Finds a member of `prefixes` that starts with `new` or is a prefix of it. The members must not overlap
-/// each other.
-pub(super) fn overlap<'a>(prefixes: &'a BTreeSet<Arc<[u8]>>, new: &[u8]) -> Option<&'a [u8]> {
-    let before = prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(new))).next_back();
-    let after = prefixes.range::<[u8], _>((Bound::Included(new), Bound::Unbounded)).next();
-    let found = before.filter(|it| new.starts_with(it)).or(after.filter(|it| it.starts_with(new)));
-    found.map(AsRef::as_ref)
 }
 
 #[cfg(test)]

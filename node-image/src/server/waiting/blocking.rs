@@ -8,80 +8,18 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use crate::command::{Args, CommandError, CommandSpec, DataHandler, KeySpec, Wait};
+use crate::command::{Args, CommandError, CommandSpec, DataHandler, Wait};
 use crate::config::Tunables;
 use crate::keyspace::{At, Keyspace, Stored};
+use crate::server::clients::waiting::Waiting;
 use crate::server::execution::run::Origin;
 use crate::server::gate::rights::Moment;
 use crate::server::gate::verdict::{Verdict, cluster_down};
 use crate::server::{Blocked, Client, ClientKey, Clients, Clock, Server, Tally};
-use crate::value::ValueRef;
-
-/// Memory overhead of a queue entry, excluding key names and arguments.
-const ENTRY_OVERHEAD: usize = 128;
 
 /// The error sent to blocked clients when this node stops being a master.
 pub(super) const UNBLOCKED: &str =
     "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)";
-
-/// A command that is blocked on keys.
-#[derive(Debug)]
-pub struct Waiting {
-    /// Arrival order among all blocked clients.
-    serial: u64,
-    spec: &'static CommandSpec,
-    handler: DataHandler,
-    args: Vec<Box<[u8]>>,
-    db: usize,
-    /// The keys, and the conditions under which the command runs again.
-    wait: Wait,
-    /// When the wait times out, or `None` to wait indefinitely.
-    deadline: Option<Instant>,
-    /// The timeout or the next retry, whichever comes first.
-    alarm: Option<Instant>,
-}
-
-impl Waiting {
-    fn args(&self) -> Vec<&[u8]> {
-        self.args.iter().map(AsRef::as_ref).collect()
-    }
-
-    /// Returns the arguments with the written key moved ahead of the other keys. The command must pop from
-    /// that key first, even if others have elements by now.
-    fn args_for(&self, arrived: &[u8]) -> Vec<&[u8]> {
-        let mut args = self.args();
-        // Stream commands read every key that has new entries, and each key is paired with its own ID.
-        if self.wait.keys.len() > 1 && self.spec.keys != KeySpec::Streams {
-            let keys = || self.spec.keys.indices(Args::new(&args));
-            let place = keys().find(|&index| args.get(index) == Some(&arrived));
-            if let (Some(first), Some(place)) = (keys().next(), place)
-                && let Some(keys) = args.get_mut(first..=place)
-            {
-                keys.rotate_right(1);
-            }
-        }
-        args
-    }
-
-    /// Whether the key's current value warrants re-executing the command.
-    fn concerns(&self, key: &[u8], value: Option<ValueRef<'_>>) -> bool {
-        match value {
-            Some(ValueRef::Stream(stream)) if !self.wait.past.is_empty() => {
-                let mut places = self.wait.keys.iter().zip(&self.wait.past);
-                places.any(|(own, past)| **own == *key && stream.has_after(past))
-            }
-            value => self.wait.needs_keys() || value.is_some_and(|value| value.type_name() == self.wait.kind),
-        }
-    }
-
-    /// Memory used by the command, including its queue entries.
-    #[must_use]
-    pub fn bytes(&self) -> usize {
-        let args: usize = self.args.iter().map(|arg| arg.len() + size_of::<Box<[u8]>>()).sum();
-        let keys: usize = self.wait.keys.iter().map(|key| 3 * key.len() + ENTRY_OVERHEAD).sum();
-        args + keys + size_of_val(self.wait.past.as_slice())
-    }
-}
 
 /// The clients blocked on one key.
 #[derive(Debug, Default)]

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use kv_core::directive::{self, Value};
 use kv_core::id::Epoch;
 
+use super::runs::{Runs, STEP_BYTES, status, told};
 use super::{Group, Log};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
@@ -15,8 +16,6 @@ use crate::persist::aof::{Aof, AofError, AofLocation, FsyncPolicy};
 use crate::persist::rdb::AuxFields;
 use crate::persist::save::SaveOptions;
 use crate::persist::state::{StateError, hold};
-use crate::server::storage::Storage;
-use crate::server::storage::persistence::{Runs, STEP_BYTES, status, told};
 use crate::server::{Clock, Kind, Server};
 use crate::{notice, warning};
 
@@ -327,8 +326,8 @@ impl Log {
     }
 
     /// Resets `appendonly` to `no` if the AOF could not be enabled. Returns false in that case.
-    pub(crate) fn settle_appendonly(&self, config: &mut Config, storage: &Storage) -> bool {
-        let is_later = self.file.switch_due || storage.loading().is_some();
+    pub(crate) fn settle_appendonly(&self, config: &mut Config, is_loading: bool) -> bool {
+        let is_later = self.file.switch_due || is_loading;
         let has_failed = config.settings.bool("appendonly") && !self.file.is_open() && !is_later;
         if has_failed && let Some(directive) = directive::lookup("appendonly") {
             config.settings.set(directive, Value::Bool(false));
@@ -515,7 +514,7 @@ impl Server {
     pub(in crate::server) fn switch_aof_if_due(&mut self) {
         if self.log.file.switch_due {
             self.apply_aof_settings();
-            self.log.settle_appendonly(&mut self.config, &self.storage);
+            self.log.settle_appendonly(&mut self.config, self.storage.loading().is_some());
         }
     }
 

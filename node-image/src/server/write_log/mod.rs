@@ -2,6 +2,7 @@
 //! to them together, so that no caller can miss one.
 
 mod file;
+pub(super) mod runs;
 
 use kv_core::id::Epoch;
 
@@ -12,6 +13,7 @@ use crate::config::Config;
 use crate::memory::SpareBuffers;
 use crate::persist::aof::Aof;
 use crate::replication::{Absent, History};
+use crate::server::Server;
 
 const MULTI: &[u8] = b"*1\r\n$5\r\nMULTI\r\n";
 const EXEC: &[u8] = b"*1\r\n$4\r\nEXEC\r\n";
@@ -314,6 +316,18 @@ impl Log {
     /// Clears the backlog when no replica is expected to need it.
     pub(super) fn forget_past(&mut self) {
         self.history.backlog.reset(self.history.offset());
+    }
+}
+
+impl Server {
+    /// Groups everything that `work` replicates, so that replicas and AOF replay apply it atomically.
+    pub(in crate::server) fn atomically<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
+        let begins = self.log.begin_group();
+        let result = work(self);
+        if begins {
+            self.log.end_group();
+        }
+        result
     }
 }
 

@@ -26,71 +26,11 @@ use mio::{Poll, Token, Waker};
 use self::post::Post;
 use self::thread::{Haul, IoThread, Order, Orders, Serving};
 use crate::server::ClientKey;
+use crate::server::clients::socket::{Lent, UNTOLD};
 use crate::tls::Socket;
 
 /// The poll token for each thread's waker.
 pub(in crate::server) const WAKER: Token = Token(usize::MAX - 1);
-
-/// Maximum bytes written to a client per tick, so that a fast reader cannot starve other clients.
-pub(in crate::server) const WRITE_BUDGET: usize = 1024 * 1024;
-
-/// Writes above this size are reported as soon as they complete. Smaller writes are reported along with the
-/// next read.
-const UNTOLD: usize = 16 * 1024;
-
-/// The data thread's record of a socket that an I/O thread serves.
-#[derive(Debug)]
-pub struct Lent {
-    thread: usize,
-    fd: RawFd,
-    /// Bytes that were given to the thread, and not reported as written yet.
-    in_flight: usize,
-    /// Whether the I/O thread has been allowed to read from the socket and has not reported the result yet.
-    reads: bool,
-    /// Whether the I/O thread must report when all pending output has been written.
-    awaited: bool,
-    /// Whether the socket is being returned to the data thread.
-    returns: bool,
-}
-
-impl Lent {
-    /// Bytes that may still be waiting to be written.
-    #[must_use]
-    pub fn in_flight(&self) -> usize {
-        if self.awaited { self.in_flight } else { 0 }
-    }
-
-    /// The file descriptor of the socket.
-    #[must_use]
-    pub fn fd(&self) -> RawFd {
-        self.fd
-    }
-
-    /// Whether the I/O thread has reported all output as written.
-    #[must_use]
-    pub fn is_written(&self) -> bool {
-        self.in_flight == 0
-    }
-
-    /// How many of `bytes` can be handed to the thread now. The data is copied, so the window shrinks under
-    /// memory pressure.
-    fn accepts(&self, bytes: usize, now: std::time::Instant) -> usize {
-        let headroom = if bytes > UNTOLD { crate::memory::budget::headroom(now) } else { None };
-        let window = headroom.map_or(WRITE_BUDGET, |free| (free / 128).clamp(UNTOLD, WRITE_BUDGET));
-        if self.returns { 0 } else { bytes.min(window.saturating_sub(self.in_flight)) }
-    }
-
-    /// Handles a report that `count` bytes were written. `awaited` says whether this report was requested.
-    fn wrote(&mut self, count: usize, awaited: bool) {
-        self.in_flight = self.in_flight.saturating_sub(count);
-        self.awaited &= !awaited;
-    }
-
-    /// Records that the I/O thread has read from the socket. The thread does not read again until instructed to.
-    fn has_read(&mut self) {
-        self.reads = false;
-    }
-}
 
 /// The data thread's record of an I/O thread.
 struct Worker {

@@ -11,9 +11,9 @@ use mio::{Interest, Poll, Token};
 use super::IoThreads;
 use super::thread::{ClientReport, News};
 use crate::config::Config;
+use crate::server::clients::socket::Stream;
 use crate::server::connections::input::{SLICE, SLICE_CLIENTS};
 use crate::server::connections::io::Sent;
-use crate::server::connections::socket::Stream;
 use crate::server::{ClientKey, Clients, Kind, Server};
 use crate::tls::Socket;
 

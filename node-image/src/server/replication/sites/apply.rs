@@ -7,7 +7,7 @@ use crate::command::{Args, CommandError, CommandResult, Flags, table};
 use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::resp::{Limits, Parsed, Request, RequestParser};
-use crate::server::execution::propagate::select;
+use crate::server::replicated::select;
 use crate::server::storage::Storage;
 use crate::server::write_log::Log;
 use crate::server::{Cause, Clients, Clock, PauseReason, Server};

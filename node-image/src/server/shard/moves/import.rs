@@ -15,10 +15,10 @@ use crate::keyspace::{At, Keyspace, Usage};
 use crate::outside::{Address, OutsideError, connect};
 use crate::replication::random_hex;
 use crate::server::counters::Counters;
-use crate::server::execution::libraries;
-use crate::server::execution::propagate::select;
 use crate::server::write_log::Log;
-use crate::server::{Blocked, Cause, ClientKey, Clients, Clock, Event, Kind, Refusal, Routing, Server, User};
+use crate::server::{
+    Blocked, Cause, ClientKey, Clients, Clock, Event, Kind, Refusal, Routing, Server, User, replicated,
+};
 use crate::tls::Socket;
 use crate::unmanaged::roster::FAILOVER;
 use crate::{notice, warning};
@@ -491,7 +491,7 @@ impl Server {
             return true;
         }
         if words.is(0, "function") {
-            if libraries::import(&mut self.functions, words) {
+            if replicated::import_function(&mut self.functions, words) {
                 self.replicate_as_it_came(Cause::SlotsArriving, 0, args, bytes);
             }
             return true;
@@ -516,7 +516,7 @@ impl Server {
 
     /// `SELECT db`: sets the database for the following commands.
     fn take_selection(&mut self, id: u64, words: Args<'_>) {
-        match select(words, self.settings.databases) {
+        match replicated::select(words, self.settings.databases) {
             Ok(db) => {
                 self.shard.moves.import_mut(id).into_iter().for_each(|import| import.selected = Some(db))
             }

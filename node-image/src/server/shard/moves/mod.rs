@@ -20,7 +20,7 @@ mod pace;
 mod purge;
 mod slot;
 mod throttle;
-mod watchers;
+pub(in crate::server) mod watchers;
 
 use std::fmt;
 use std::time::{Duration, Instant};

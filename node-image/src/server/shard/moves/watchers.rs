@@ -1,6 +1,6 @@
 //! Lets [`Watchers`] finish their transactions between `KV HOLD` and the write pause of a slot migration.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_core::slot::SlotSet;
 
@@ -8,8 +8,7 @@ use super::Moves;
 use super::export::{Export, Handover, LONGEST};
 use crate::command::Args;
 use crate::keyspace::Keyspace;
-use crate::server::gate::watchers::{Watchers, is_watching};
-use crate::server::{Client, Routing};
+use crate::server::{Client, ClientKey, Clients, Routing};
 
 /// Divisor of the write pause duration that gives the timeout for `WATCH` transactions. Without a timeout, a client
 /// could delay the migration forever.
@@ -58,4 +57,40 @@ impl Handover<'_> {
             self.pause_export(&name, watchers.pause);
         }
     }
+}
+
+/// The clients whose `WATCH` transactions must finish before writes are paused.
+#[derive(Debug)]
+pub(in crate::server) struct Watchers {
+    clients: Vec<ClientKey>,
+    slots: SlotSet,
+    deadline: Instant,
+    /// Duration of the write pause that follows.
+    pub(in crate::server) pause: Duration,
+}
+
+impl Watchers {
+    /// Finds the clients that are watching keys in `slots`.
+    pub(in crate::server) fn new(
+        clients: &Clients,
+        keyspace: &Keyspace,
+        slots: SlotSet,
+        deadline: Instant,
+        pause: Duration,
+    ) -> Self {
+        let clients = clients.keys_where(|client| is_watching(keyspace, client, &slots));
+        Self { clients, slots, deadline, pause }
+    }
+
+    /// Whether all transactions have finished or timed out.
+    pub(in crate::server) fn are_done(&self, clients: &Clients, keyspace: &Keyspace, now: Instant) -> bool {
+        let mut connected = self.clients.iter().filter_map(|key| clients.get(*key));
+        now >= self.deadline || !connected.any(|client| is_watching(keyspace, client, &self.slots))
+    }
+}
+
+/// Whether the client is watching a key in `slots`.
+pub(in crate::server) fn is_watching(keyspace: &Keyspace, client: &Client, slots: &SlotSet) -> bool {
+    let mut keys = client.session.iter().flat_map(|session| session.watched_keys());
+    keys.any(|key| slots.contains(keyspace.groups().slot(key)))
 }

@@ -20,7 +20,7 @@ use kv_core::directive::Settings;
 use kv_disk::{OpenError, Store};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-pub(crate) use fetching::{Fetching, Loading};
+pub(crate) use fetching::Loading;
 pub(crate) use warming::WARM;
 
 pub(super) use self::ownership::Ownership;

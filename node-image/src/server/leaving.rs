@@ -42,7 +42,7 @@ pub struct Patience {
 
 /// The state of replication at a stopping master whose shard has other nodes.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Handover {
+pub(in crate::server) struct Handover {
     /// The end of the replication stream.
     pub offset: u64,
     /// The offset just after the last write.
@@ -70,7 +70,7 @@ pub struct Leave {
     catching_up: Instant,
     has_stopped_writes: bool,
     /// Whether an unmanaged node exits even if saving fails.
-    pub(super) is_forced: bool,
+    pub(in crate::server) is_forced: bool,
 }
 
 impl Leave {
@@ -88,17 +88,17 @@ impl Leave {
     }
 
     /// The node's last known responsibility in its shard.
-    pub(super) fn duty(&self) -> Duty {
+    pub(in crate::server) fn duty(&self) -> Duty {
         self.duty.0
     }
 
     /// Whether this node is a master that accepts no more writes, so that its replicas can catch up.
-    pub(super) fn has_stopped_writes(&self) -> bool {
+    pub(in crate::server) fn has_stopped_writes(&self) -> bool {
         self.has_stopped_writes && self.duty() != Duty::None
     }
 
     /// Records the node's current responsibility in its shard.
-    pub(super) fn set_duty(&mut self, now: Instant, duty: Duty) {
+    pub(in crate::server) fn set_duty(&mut self, now: Instant, duty: Duty) {
         if self.duty.0 != duty {
             self.duty = (duty, now);
         }
@@ -108,7 +108,7 @@ impl Leave {
     ///
     /// Writes continue while a replica keeps up, so that clients notice only the switchover itself. They stop
     /// halfway to the deadline at the latest, which leaves time to replicate the rest.
-    pub(super) fn observe(&mut self, now: Instant, handover: Handover) -> bool {
+    pub(in crate::server) fn observe(&mut self, now: Instant, handover: Handover) -> bool {
         let Handover { offset, data_offset, acknowledged, is_switching_over, destroys_data } = handover;
         let has_advanced = acknowledged > self.acknowledged;
         self.acknowledged = self.acknowledged.max(acknowledged);
@@ -126,7 +126,7 @@ impl Leave {
     }
 
     /// Whether the node may exit now.
-    pub(super) fn is_over(&self, now: Instant) -> bool {
+    pub(in crate::server) fn is_over(&self, now: Instant) -> bool {
         now >= self.deadline()
     }
 
@@ -139,6 +139,51 @@ impl Leave {
             Duty::Alone => (since + ALONE).max(self.asked + linger).min(latest),
             Duty::None => since + linger.max(LEAST),
         }
+    }
+}
+
+/// The shutdown state of the process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// Not shutting down.
+    No,
+    /// The node keeps running until other nodes no longer depend on it.
+    Leaving {
+        /// The node's remaining obligations and their timeouts.
+        leave: Leave,
+        /// See `Ending::Now`.
+        save: Option<bool>,
+    },
+    /// The data is saved. The process waits for its replicas to catch up, until this deadline.
+    Draining(Instant),
+    /// The process exits after this tick.
+    Now {
+        /// Whether to save a snapshot. `None` means to save one if there are save points.
+        save: Option<bool>,
+    },
+}
+
+impl Ending {
+    /// Whether a shutdown is pending.
+    pub(crate) fn is_pending(&self) -> bool {
+        matches!(*self, Ending::Draining(_) | Ending::Leaving { .. })
+    }
+
+    /// Milliseconds left to wait for replicas, if the shutdown is waiting for them.
+    pub(crate) fn ends_in(&self, now: Instant) -> Option<u128> {
+        let Ending::Draining(until) = *self else { return None };
+        Some(until.saturating_duration_since(now).as_millis())
+    }
+
+    /// Whether this node is a master that is shutting down and accepts no more writes.
+    pub(crate) fn has_stopped_writes(&self) -> bool {
+        matches!(self, Ending::Leaving { leave, .. } if leave.has_stopped_writes())
+    }
+
+    /// Whether this node is shutting down and clients should connect elsewhere. False while it is still the
+    /// master, since clients have no alternative.
+    pub(in crate::server) fn rejects_connections(&self) -> bool {
+        matches!(self, Ending::Leaving { leave, .. } if leave.duty() == Duty::None)
     }
 }
 

@@ -15,14 +15,14 @@ const HEADER: usize = 32;
 
 /// The state of a client's incomplete request.
 #[derive(Debug)]
-pub(super) enum Upload {
+pub(in crate::server) enum Upload {
     Receiving { _reservation: Reservation },
     Skipping(Skipper, Shortfall),
 }
 
 /// Finds the end of a request without storing the request.
 #[derive(Debug, Default)]
-pub(super) struct Skipper {
+pub(in crate::server) struct Skipper {
     /// The arguments that have not begun, or `None` before the request's first line.
     arguments: Option<usize>,
     /// The remaining bytes of the current argument.
@@ -61,7 +61,7 @@ impl Skipper {
 }
 
 /// The result of [`Client::resume_upload`].
-pub(super) enum Resumed {
+pub(in crate::server) enum Resumed {
     /// No request is being skipped.
     Parse,
     /// This many bytes were skipped, and the request continues.
@@ -74,7 +74,7 @@ pub(super) enum Resumed {
 impl Client {
     /// Reserves memory for the incomplete request at the start of the input, or begins to skip that request. The
     /// reservation is proportional to the bytes received, so announcing a length reserves nothing.
-    pub(super) fn reserve_upload(&mut self) {
+    pub(in crate::server) fn reserve_upload(&mut self) {
         let received = self.input.len();
         if received <= SMALL || !self.parser.has_begun() || !self.is_budgeted() {
             return;
@@ -91,7 +91,7 @@ impl Client {
     }
 
     /// Frees the large request that is arriving, which is then refused. Returns false if there is none.
-    pub(super) fn cancel_upload(&mut self) -> bool {
+    pub(in crate::server) fn cancel_upload(&mut self) -> bool {
         let is_receiving = matches!(self.upload.as_deref(), Some(Upload::Receiving { .. }));
         if is_receiving {
             self.skip_upload(Shortfall {
@@ -114,7 +114,7 @@ impl Client {
 
     /// Prepares to parse `input`: releases the reservation, or skips more of a refused request.
     #[cold]
-    pub(super) fn resume_upload(&mut self, input: &[u8]) -> Resumed {
+    pub(in crate::server) fn resume_upload(&mut self, input: &[u8]) -> Resumed {
         let Some(mut upload) = self.upload.take() else { return Resumed::Parse };
         let Upload::Skipping(skipper, shortfall) = &mut *upload else { return Resumed::Parse };
         match skipper.skip(input) {

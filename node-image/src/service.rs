@@ -14,7 +14,7 @@ use crate::warning;
 
 /// Writes the PID file. Called as soon as the node has bound its ports and locked its directory, because
 /// loading the data can take a long time and service managers look for the file early.
-pub(super) fn write_pid(settings: &Settings) {
+pub(crate) fn write_pid(settings: &Settings) {
     let file = settings.text("pidfile");
     if !file.is_empty()
         && let Err(error) = std::fs::write(file, format!("{}\n", std::process::id()))
@@ -24,7 +24,7 @@ pub(super) fn write_pid(settings: &Settings) {
 }
 
 /// Tells systemd that the node is ready for clients.
-pub(in crate::server) fn begin(settings: &Settings) {
+pub(crate) fn begin(settings: &Settings) {
     if let Some(socket) = supervisor(settings)
         && let Err(error) = tell(socket.as_bytes())
     {
@@ -46,7 +46,7 @@ fn supervisor(settings: &Settings) -> Option<OsString> {
 }
 
 /// Removes the PID file at shutdown.
-pub(in crate::server) fn end(settings: &Settings) {
+pub(crate) fn end(settings: &Settings) {
     let file = settings.text("pidfile");
     if !file.is_empty() {
         let _ = std::fs::remove_file(file); // like Redis, ignore a file that is already gone

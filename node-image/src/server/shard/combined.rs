@@ -4,13 +4,16 @@
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+use kv_core::control::SingleServerUse;
 use kv_core::key_groups::advice::{Observation, Occasion, Record, ScriptRecord, SplitScope, Way};
 use kv_data::command::row::Handling;
 
+use super::lease::Lease;
+use super::moves::Moves;
 use crate::command::table::details;
 use crate::command::{Args, CommandSpec, Flags};
 use crate::keyspace::Keyspace;
-use crate::server::{Client, Routing, Server};
+use crate::server::{Client, Clients, Clock, Kind, Routing, Server};
 
 /// How long a combination is reported after its last use on a single shard.
 const LISTED: Duration = Duration::from_secs(24 * 3600);
@@ -102,11 +105,7 @@ impl Server {
     ) -> bool {
         // Replicas record nothing, because their readers are unaffected by a failover or switchover.
         self.replication.link().is_none()
-            && self.connections.combined.single_shard.borrow_mut().note(
-                keys,
-                self.keyspace.groups(),
-                occasion,
-            )
+            && self.shard.combined.single_shard.borrow_mut().note(keys, self.keyspace.groups(), occasion)
     }
 
     /// Records the keys of a command, or of the commands of a transaction.
@@ -139,7 +138,7 @@ impl Server {
         let occasion = Occasion { splittable_for, ..Occasion::new(way, self.clock.instant) };
         // Shard channels also map to slots, but key groups do not apply to them.
         if !self.note_combination(keys_of(client, commands), occasion) && self.replication.link().is_none() {
-            self.connections.combined.note_unlisted(Some(self.clock.instant));
+            self.shard.combined.note_unlisted(Some(self.clock.instant));
         }
     }
 }
@@ -158,4 +157,68 @@ pub(in crate::server) fn keys_of<'a>(
         let keys = spec.keys.indices(args).map(move |index| args.at(index));
         keys.filter(move |key| !(key.is_empty() && is_proxy && spec.runs_script()))
     })
+}
+
+impl Routing {
+    /// Whether a client gets standalone semantics. Cluster-aware clients never do, so they see the same
+    /// behaviour with any number of shards. No client does during an outgoing slot migration, because changes
+    /// are forwarded per slot and each command must stay within one slot.
+    pub(crate) fn is_one_server_for(&self, moves: &Moves, client: &Client) -> bool {
+        !client.knows_cluster && self.has_all_slots() && !moves.is_exporting()
+    }
+}
+
+impl Combined {
+    /// Called on promotion. Inherits the previous master's record of cross-slot use.
+    pub(in crate::server) fn inherit_across_slots(&self, lease: &Lease, now: Instant) {
+        let told = lease.reported_across_slots_ms().map(Duration::from_millis);
+        let last = told.and_then(|ago| now.checked_sub(ago));
+        self.note_unlisted(last);
+    }
+
+    /// Reports client usage of this master that would not work with multiple shards.
+    pub(in crate::server) fn single_server_use(
+        &self,
+        routing: &Routing,
+        clock: Clock,
+    ) -> Option<SingleServerUse> {
+        let id = routing.id();
+        // Report this usage during a switchover too, because the next master inherits the information.
+        let leads = routing.config().is_some_and(|config| config.master == id);
+        if !leads || !routing.has_all_slots() {
+            // An empty value only prompts the operator to send `KV COMBINED`.
+            return (leads && self.has_failed_scripts(clock.instant)).then(SingleServerUse::default);
+        }
+        let across_slots_ms = self.last().map(|last| clock.millis_since(last));
+        (across_slots_ms.is_some() || self.has_list())
+            .then_some(SingleServerUse { across_slots_ms, database: None })
+    }
+
+    /// Called when another node becomes the master. If clients used this node as a standalone server, closes
+    /// all non-cluster-aware clients, as Sentinel does. Their libraries reconnect to the new master and retry
+    /// requests, none of which ran here. A redirect would surface as an error and could crash a worker.
+    /// `is_behind_service` means that this node has just been demoted while a Service routes clients to it. Remote
+    /// clients are then closed in any case, and are forwarded if they connect again.
+    pub(in crate::server) fn close_non_cluster_clients(
+        &mut self,
+        clients: &mut Clients,
+        routing: &Routing,
+        is_behind_service: bool,
+    ) {
+        let used = std::mem::take(self).last().is_some();
+        if !(used || is_behind_service) || !routing.has_all_slots() {
+            return;
+        }
+        // Subscribers stay connected, because they still receive all messages on this node.
+        let plain = clients.keys_where(|client| {
+            matches!(client.kind, Kind::Normal)
+                && !client.user.is_peer()
+                && !client.can_be_redirected()
+                && !client.is_subscriber()
+                && (used || client.may_use_service())
+        });
+        for key in plain {
+            clients.close_when_answered(key);
+        }
+    }
 }

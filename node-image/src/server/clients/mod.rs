@@ -1,15 +1,29 @@
-//! All connected clients.
+//! All connected clients, and the state of each. `connections` moves their bytes, and `execution` runs their commands.
 
-use std::time::Instant;
+pub(super) mod client;
+pub(super) mod entrance;
+pub(super) mod fetching;
+pub(super) mod incoming;
+pub(super) mod session;
+pub(super) mod socket;
+mod spares;
+pub(super) mod streamed;
+pub(super) mod subscriptions;
+pub(super) mod totals;
+pub(super) mod tracker;
+pub(super) mod upload;
+pub(super) mod waiting;
+
+use std::time::{Duration, Instant};
 
 use slab::Slab;
 
-use super::client::{Client, ClientKey, IDLE_BUFFER, Kind};
-use super::memory::{Peaks, Totals};
-use super::spares::Spares;
 use crate::config::Tunables;
 use crate::replication::{Feed, FeedState};
 use crate::resp::Reply;
+use client::{Client, ClientKey, IDLE_BUFFER, Kind};
+use spares::Spares;
+use totals::{Peaks, Totals};
 
 /// All connected clients, with the read and write queues.
 #[derive(Debug, Default)]
@@ -32,7 +46,7 @@ pub struct Clients {
     /// The index at which the next periodic scan of the clients begins.
     swept: usize,
     /// When a non-cluster-aware client that has since disconnected was last active.
-    pub(super) last_closed_plain: Option<Instant>,
+    pub(in crate::server) last_closed_plain: Option<Instant>,
 }
 
 impl Clients {
@@ -97,7 +111,7 @@ impl Clients {
     }
 
     /// Gives an output buffer to a client that has none.
-    pub(super) fn lend_output(&mut self, key: ClientKey) {
+    pub(in crate::server) fn lend_output(&mut self, key: ClientKey) {
         if let Some(client) = self.slab.get_mut(key.0)
             && client.output.capacity() == 0
         {
@@ -106,7 +120,7 @@ impl Clients {
     }
 
     /// Reclaims a client's empty output buffer, so that idle clients use little memory.
-    pub(super) fn reclaim_output(&mut self, key: ClientKey) {
+    pub(in crate::server) fn reclaim_output(&mut self, key: ClientKey) {
         let Some(client) = self.slab.get_mut(key.0) else { return };
         if client.output.is_empty() && client.output.capacity() > IDLE_BUFFER {
             self.spares.put(std::mem::take(&mut client.output));
@@ -283,6 +297,25 @@ impl Clients {
     pub fn doom(&mut self, key: ClientKey) {
         if let Some(client) = self.get_mut(key) {
             client.doomed = true;
+        }
+        self.queue_write(key);
+    }
+}
+
+/// How long a plain client that has disconnected still counts, since some connect for each request.
+const RECENT: Duration = Duration::from_secs(600);
+
+impl Clients {
+    /// Whether a plain client is connected, or was active recently.
+    pub(in crate::server) fn has_plain_clients(&self, now: Instant) -> bool {
+        self.last_closed_plain.is_some_and(|at| now.saturating_duration_since(at) < RECENT)
+            || self.iter().any(|(_, client)| client.is_plain())
+    }
+
+    /// Closes a client once its remaining output has been sent.
+    pub(in crate::server) fn close_when_answered(&mut self, key: ClientKey) {
+        if let Some(client) = self.get_mut(key) {
+            client.closing = true;
         }
         self.queue_write(key);
     }

@@ -2,9 +2,9 @@
 
 use kv_core::control::{DataState, LinkState, NodeState};
 
-use super::hit_rates::estimated_hits;
-use super::memory::Memory;
 use crate::health::{Metric, Status};
+use crate::server::counters::hit_rates::estimated_hits;
+use crate::server::counters::memory::Memory;
 use crate::server::storage::eviction::has_evictable_keys;
 use crate::server::{PauseReason, Server};
 

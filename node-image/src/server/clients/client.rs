@@ -17,17 +17,18 @@ pub use held::Held;
 pub use kind::{Account, Blocked, ClientKey, Kind, Replies, User};
 
 use super::entrance::Side;
-use super::io_threads::Lent;
-use super::socket::Stream;
+use super::fetching::Fetching;
+use super::session::Session;
+use super::socket::{Lent, Stream};
+use super::streamed::StreamedReply;
 use crate::acl;
 use crate::command::table::{SENTINEL, Table};
 use crate::config::Tunables;
 use crate::replication::{Feed, FeedState};
 use crate::resp::{Limits, Protocol, Reply, Request, RequestParser};
-use crate::server::execution::transactions::Session;
 
 /// Maximum capacity that an empty buffer retains.
-pub(super) const IDLE_BUFFER: usize = 512;
+pub(in crate::server) const IDLE_BUFFER: usize = 512;
 /// Below this size a buffer is not worth shrinking.
 const SPARE: usize = 64 * 1024;
 
@@ -167,9 +168,9 @@ pub struct Client {
     /// `CLIENT NO-TOUCH`: reads do not update LRU/LFU statistics.
     pub no_touch: bool,
     /// The cold values that the client's next requests are waiting for.
-    pub(crate) fetching: crate::server::storage::tiering::Fetching,
+    pub(crate) fetching: Fetching,
     /// The part of the last reply that has not been written yet.
-    pub(crate) rest: Option<Box<super::streaming::StreamedReply>>,
+    pub(crate) rest: Option<Box<StreamedReply>>,
     /// The client is a replica that asked to be told which keys are read.
     pub(crate) keeps_warm: bool,
     /// The client is a replica whose host has memory for only this many bytes of data.
@@ -181,23 +182,23 @@ pub struct Client {
     /// Replies longer than this are truncated. Set for scripts, whose memory is limited.
     pub most_reply: usize,
     /// The state of a large request that is still arriving.
-    pub(super) upload: Option<Box<super::upload::Upload>>,
+    pub(in crate::server) upload: Option<Box<super::upload::Upload>>,
     /// When the output first exceeded the soft limit.
     pub slowness: Slowness,
     /// The category and amount of memory last added to the totals for this client.
-    pub(super) counted: (Account, usize),
+    pub(in crate::server) counted: (Account, usize),
     /// The client is in the read queue.
     pub woken: bool,
     /// The sequence number assigned when the client joined the read queue.
     pub(in crate::server) turn: u64,
     /// The last read from this client was small.
-    pub(super) is_brief: bool,
+    pub(in crate::server) is_brief: bool,
     /// Whether the client's recent requests had long arguments.
-    pub(super) sends_long: bool,
+    pub(in crate::server) sends_long: bool,
     /// The size of the output when it was last fully flushed.
-    pub(super) last_output: u32,
+    pub(in crate::server) last_output: u32,
     /// No further request runs while more than this many bytes of replies are unsent.
-    pub(super) output_pause: u32,
+    pub(in crate::server) output_pause: u32,
     /// The client is in the write queue.
     pub queued: bool,
     /// When the client connected.
@@ -432,7 +433,7 @@ impl Client {
     /// Overrides [`Client::most_input`] and [`Client::request_limits`] for a client that may send whole
     /// slots.
     #[inline]
-    pub(super) fn copy_limits(&self, is_active_site: bool) -> Option<(usize, Limits)> {
+    pub(in crate::server) fn copy_limits(&self, is_active_site: bool) -> Option<(usize, Limits)> {
         let may_send = is_active_site && self.user == User::Operator && !self.is_applied();
         may_send.then(|| (COPY_BULK + PEER_BULK, Limits::trusted(COPY_BULK)))
     }
@@ -542,4 +543,18 @@ const OUTPUT_PAUSE: usize = 16 * 1024 * 1024;
 fn output_pause() -> u32 {
     let share = crate::memory::budget::container_limit().map_or(OUTPUT_PAUSE, |limit| limit / 128);
     u32::try_from(share.min(OUTPUT_PAUSE)).unwrap_or(u32::MAX)
+}
+
+impl Client {
+    /// Whether the client has accessed keys like a client of a standalone server. The data connections of some
+    /// cluster clients look the same.
+    pub(in crate::server) fn is_plain(&self) -> bool {
+        let is_ordinary = matches!(self.kind, Kind::Normal) && !self.user.is_peer() && !self.is_proxy;
+        is_ordinary && self.has_accessed_keys && !self.knows_cluster
+    }
+
+    /// Whether the client may have connected through the Service for the master.
+    pub(in crate::server) fn may_use_service(&self) -> bool {
+        !self.is_proxy && !self.sentinel && self.side == Side::Internal && self.peer.ip() != self.local.ip()
+    }
 }

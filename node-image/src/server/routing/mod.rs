@@ -14,11 +14,13 @@ use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::key_groups::protocol::State as Groups;
 use kv_core::owners::{Owners, Unmoved, known_shards};
 use kv_core::shard::{ClusterMap, InvalidConfig, Role, ShardConfig};
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_core::slot::{SLOT_COUNT, Slot, SlotSet, key_slot};
 use kv_core::standing::{Promise, Standing, Unaccepted};
 
+use crate::command::CommandSpec;
+use crate::keyspace::Keyspace;
 use crate::persist::{NodeStateFile, StateError};
-use crate::server::connections::entrance::Side;
+use crate::server::clients::entrance::Side;
 use crate::unmanaged::StoredRoster;
 use crate::unmanaged::roster::Roster;
 
@@ -667,4 +669,9 @@ fn had_name(config: Option<&ShardConfig>, id: NodeId, name: &str) -> bool {
         Some(member) => member.name == name,
         None => config.members.iter().any(|member| shard(&member.name) == shard(name)),
     }
+}
+
+/// The slot of a command's key. Channels and cursors are not keys, so key groups do not apply to them.
+pub(in crate::server) fn slot_of(keyspace: &Keyspace, spec: &CommandSpec, key: &[u8]) -> Slot {
+    if spec.has_keys() { keyspace.groups().slot(key) } else { key_slot(key) }
 }

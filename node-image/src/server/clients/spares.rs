@@ -12,7 +12,7 @@ const LARGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// The pool of empty buffers.
 #[derive(Debug)]
-pub(super) struct Spares {
+pub(in crate::server) struct Spares {
     small: Vec<Vec<u8>>,
     large: SpareBuffers,
 }
@@ -26,12 +26,12 @@ impl Default for Spares {
 impl Spares {
     /// Takes a buffer for a client whose last output was `last_bytes` long. Only clients with large replies
     /// get a large buffer, because its capacity counts towards the client's memory.
-    pub(super) fn take(&mut self, last_bytes: usize) -> Vec<u8> {
+    pub(in crate::server) fn take(&mut self, last_bytes: usize) -> Vec<u8> {
         self.large.take_within(last_bytes.saturating_mul(4)).or_else(|| self.small.pop()).unwrap_or_default()
     }
 
     /// Returns an empty buffer to the pool, unless the pool is full.
-    pub(super) fn put(&mut self, buffer: Vec<u8>) {
+    pub(in crate::server) fn put(&mut self, buffer: Vec<u8>) {
         if buffer.capacity() <= SMALL {
             self.small.extend((self.small.len() < MOST_SMALL).then_some(buffer));
         } else {
@@ -42,7 +42,7 @@ impl Spares {
     }
 
     /// Frees the large buffers that have not been used since the last call.
-    pub(super) fn trim(&mut self) {
+    pub(in crate::server) fn trim(&mut self) {
         self.large.trim();
     }
 }

@@ -4,9 +4,9 @@ use std::time::Instant;
 
 use super::{Blocked, Client, Kind, Session};
 use crate::resp::Protocol;
-use crate::server::execution::subscriptions::Scope;
-use crate::server::execution::transactions::Transaction;
-use crate::server::tracking::Mode;
+use crate::server::clients::session::Transaction;
+use crate::server::clients::subscriptions::Scope;
+use crate::server::clients::tracker::Mode;
 
 impl Client {
     /// The ID of the client that invalidations are redirected to: 0 if they are not redirected, -1 if

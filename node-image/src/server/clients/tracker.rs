@@ -1,9 +1,9 @@
 //! Per-client `CLIENT TRACKING` options and state.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::sync::Arc;
 
-use super::prefixes::overlap;
 use crate::command::CommandError;
 use crate::server::ClientKey;
 
@@ -28,7 +28,7 @@ pub enum Mode {
 
 /// The command that `CLIENT CACHING` applies to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Exception {
+pub(in crate::server) enum Exception {
     #[default]
     None,
     Next,
@@ -59,8 +59,8 @@ pub struct Tracker {
     pub is_broken: bool,
     /// Skip invalidations caused by the client's own writes.
     pub no_loop: bool,
-    pub(super) prefixes: BTreeSet<Arc<[u8]>>,
-    pub(super) exception: Exception,
+    pub(in crate::server) prefixes: BTreeSet<Arc<[u8]>>,
+    pub(in crate::server) exception: Exception,
     bytes: usize,
 }
 
@@ -68,7 +68,7 @@ impl Tracker {
     /// Applies the options of `CLIENT TRACKING ON`. The prefixes may use up to `most` bytes. `listen` is
     /// called with each new prefix and returns the copy to store. Fails without changing anything if the
     /// prefixes overlap or are too large.
-    pub(super) fn adopt(
+    pub(in crate::server) fn adopt(
         &mut self,
         wishes: &Wishes<'_>,
         most: usize,
@@ -143,7 +143,7 @@ impl Tracker {
     }
 
     /// Whether the client caches the keys that the current command reads.
-    pub(super) fn caches_reads(&self) -> bool {
+    pub(in crate::server) fn caches_reads(&self) -> bool {
         match self.mode {
             Mode::Reads => true,
             Mode::OptIn => self.has_exception(),
@@ -151,4 +151,13 @@ impl Tracker {
             Mode::Broadcast => false,
         }
     }
+}
+
+/// Finds a member of `prefixes` that starts with `new` or is a prefix of it. The members must not overlap
+/// each other.
+pub(in crate::server) fn overlap<'a>(prefixes: &'a BTreeSet<Arc<[u8]>>, new: &[u8]) -> Option<&'a [u8]> {
+    let before = prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(new))).next_back();
+    let after = prefixes.range::<[u8], _>((Bound::Included(new), Bound::Unbounded)).next();
+    let found = before.filter(|it| new.starts_with(it)).or(after.filter(|it| it.starts_with(new)));
+    found.map(AsRef::as_ref)
 }
