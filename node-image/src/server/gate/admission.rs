@@ -2,31 +2,18 @@
 //! the node's state allows it.
 
 use kv_core::backup::orders::{is_migration, is_restore, is_shard_restore};
-use kv_core::control::DataState;
 
 use super::durability::Prospect;
-use super::missing_data::{INCOMPLETE_COPY, awaited_source, is_incomplete, reads_dataset};
 use super::rights::{Moment, Objection, objection};
+use super::route::{self, Commands, Decision};
 use super::verdict::{Verdict, cluster_down, not_logged_in, out_of_memory};
 use super::watchers::new_pause;
 use crate::acl::{Denial, Reason};
-use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags, KeySpec};
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
 use crate::config::Tunables;
-use crate::keyspace::At;
-use crate::replication::{Feed, ParentLink};
+use crate::replication::Feed;
 use crate::server::replication::Replication;
-use crate::server::routing::Route;
-use crate::server::shard::groups::groups_change;
-use crate::server::shard::moves::other_database;
-use crate::server::{
-    Client, ClientKey, Clients, Clock, PauseReason, PauseScope, Pauses, Routing, Server, User,
-};
-use crate::unmanaged::Found;
-
-/// While a slot is migrating, its keys in other databases may be on either node.
-fn in_other_database(found: Found) -> Found {
-    Found { here: true, missing: true, several: true, ..found }
-}
+use crate::server::{Client, ClientKey, Clients, Clock, PauseReason, PauseScope, Routing, Server, User};
 
 impl Replication {
     /// Whether this node is a replica that accepts writes from clients.
@@ -45,33 +32,6 @@ impl Replication {
         let (wanted, lag) = tunables.min_replicas.filter(|_| self.link().is_none())?;
         let good = |feed: &Feed| feed.online() && clock.millis_since(feed.acked_at) / 1000 <= lag;
         Some((clients.feeds().filter(|(_, feed)| good(feed)).count(), wanted))
-    }
-}
-
-/// Whether a keyless command reads the whole keyspace while this node may be missing its shard's keys. A
-/// proxy with a stale map would treat this node as the master and merge its reply with those of the other
-/// shards.
-#[cold]
-fn would_miss_keys(routing: &Routing, spec: &CommandSpec) -> bool {
-    spec.flags.contains(Flags::READONLY)
-        && !spec.flags.contains(Flags::PLAIN)
-        && !routing.may_write()
-        && routing.data() != DataState::Live
-}
-
-/// In standalone mode, a replica redirects clients that sent `CLIENT CAPA redirect` to its upstream. This
-/// applies to writes, and to reads unless the client sent `READONLY`.
-#[cold]
-fn route_to_parent(pauses: &Pauses, upstream: Option<&ParentLink>, client: &Client, any: Flags) -> Verdict {
-    let concerns_parent = any.contains(Flags::WRITE) || (any.contains(Flags::READONLY) && !client.readonly);
-    match upstream.filter(|_| concerns_parent) {
-        None => Verdict::Run,
-        // The upstream is not the master yet and would redirect the client back.
-        Some(_) if pauses.has(PauseReason::Failover) => Verdict::Hold,
-        Some(link) => {
-            let (host, port) = &link.address;
-            Verdict::Redirect(CommandError::text(format!("REDIRECT {host}:{port}")))
-        }
     }
 }
 
@@ -131,7 +91,7 @@ impl Server {
         &self,
         client: &Client,
         (any, all): (Flags, Flags),
-        mut commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)> + Clone,
+        mut commands: impl Commands<'a>,
     ) -> Verdict {
         let verdict = match self.check_route(client, any, commands.clone()) {
             Verdict::Run => self.check_state(any, all),
@@ -157,138 +117,22 @@ impl Server {
     }
 
     /// Whether this node serves the slot used by a group of commands that run together. `any` is the union of
-    /// their flags.
+    /// their flags. Records the request's slots in the statistics.
     pub(in crate::server) fn check_route<'a>(
         &self,
         client: &Client,
         any: Flags,
-        commands: impl Iterator<Item = (&'a CommandSpec, Args<'a>)> + Clone,
+        commands: impl Commands<'a>,
     ) -> Verdict {
-        if !self.tunables.cluster_enabled {
-            return if client.follows_redirects {
-                route_to_parent(&self.pauses, self.replication.link(), client, any)
-            } else {
-                Verdict::Run
-            };
+        let Decision { verdict, is_cross_slot, served_slot } =
+            route::decide(self, client, any, commands.clone());
+        if is_cross_slot {
+            self.note_across_slots(client, commands);
         }
-        let (mut slot, mut writes, mut readonly) = (None, any.contains(Flags::WRITE), client.readonly);
-        let (mut found, at) = (Found::default(), At { db: client.db, now: self.clock.unix_ms });
-        let (mut first, mut is_across) = (None, false);
-        let opens = self.routing.has_open_slots();
-        let is_plain = self.routing.groups().is_plain();
-        for (spec, args) in commands.clone() {
-            // An unknown subcommand has no keys, so any node can return the error.
-            let is_unknown =
-                || spec.flags.contains(Flags::CONTAINER) && spec.subcommand(args.at(1)).is_none();
-            if spec.keys == KeySpec::None || is_unknown() {
-                if spec.flags.contains(Flags::WRITE) {
-                    if self.routing.would_miss_shards(client, spec) {
-                        return Verdict::Refuse(needs_all_shards(spec));
-                    }
-                    if self.routing.would_miss_slots(client, spec) {
-                        return Verdict::Redirect(between_shards());
-                    }
-                } else if client.is_proxy && would_miss_keys(&self.routing, spec) {
-                    return Verdict::Redirect(cluster_down());
-                }
-                if opens
-                    && spec.name == "select"
-                    && args.integer(1).is_ok_and(|db| usize::try_from(db) != Ok(client.db))
-                {
-                    found = in_other_database(found);
-                }
-                continue;
-            }
-            // Shard channel messages go through the master so that every node in the shard receives them.
-            writes |= spec.flags.contains(Flags::MAY_REPLICATE);
-            readonly |= spec.flags.contains(Flags::PUBSUB);
-            for index in spec.keys.indices(args) {
-                let key = args.at(index);
-                // Some client libraries pass an empty prefix as a script key.
-                if key.is_empty() && client.is_proxy && spec.runs_script() {
-                    continue;
-                }
-                let this = if is_plain {
-                    Some(self.keyspace.key_slot(at.db, key))
-                } else {
-                    self.routing.grouped_slot(&self.keyspace, spec, key)
-                };
-                let Some(this) = this else { return Verdict::Redirect(groups_change()) };
-                if *slot.get_or_insert(this) != this {
-                    if !self.routing.is_one_server_for(&self.shard.moves, client) {
-                        let text = "CROSSSLOT Keys in request don't hash to the same slot";
-                        return Verdict::Redirect(CommandError::text(text));
-                    }
-                    if !std::mem::replace(&mut is_across, true) {
-                        self.note_across_slots(client, commands.clone());
-                    }
-                }
-                if opens && spec.has_keys() {
-                    found.several |= *first.get_or_insert(key) != key;
-                    *(if self.keyspace.peek_entry(at, key).is_some() {
-                        &mut found.here
-                    } else {
-                        &mut found.missing
-                    }) = true;
-                }
-            }
-            found.leave |= spec.name == "migrate";
-            if opens && other_database(client.db, spec, args).is_some() {
-                found = in_other_database(found);
-            }
+        if served_slot.is_some() {
+            self.counters.demand().look(served_slot);
         }
-        let site = &self.replication.site;
-        let refusal_of_standby = || {
-            let is_at_risk = site.may_lack_keys() && !any.contains(Flags::WRITE);
-            if is_at_risk {
-                site.refusal_of_read(&self.keyspace, &self.routing, commands.clone())
-            } else {
-                None
-            }
-        };
-        // The migrator compares an incomplete copy with its source.
-        let needs_all_data = client.user != User::Operator;
-        let Some(slot) = slot else {
-            let is_read = needs_all_data && commands.clone().any(|(spec, args)| reads_dataset(spec, args));
-            let refusal =
-                is_read.then(|| self.replication.missing_data(&self.keyspace, &self.log, &self.routing));
-            return refusal.flatten().map_or(Verdict::Run, Verdict::Redirect);
-        };
-        let is_incomplete =
-            || self.replication.link().is_some() && is_incomplete(&self.log, &self.routing) && needs_all_data;
-        if self.unmanaged.vigil.is_cluster_down()
-            && let Some(error) = self.routing.refusal_while_down(&self.config, slot, any)
-        {
-            return Verdict::Redirect(error);
-        }
-        let asking = client.session.as_ref().is_some_and(|session| session.asking);
-        if opens && let Some(route) = self.route_open(slot, found, asking, any, readonly && !writes) {
-            return route.map_or_else(Verdict::Redirect, |()| Verdict::Run);
-        }
-        readonly |= self.tunables.replica_reads && self.routing.has_all_slots();
-        let route = match self.routing.route(slot, writes, readonly, client.side) {
-            Route::Here if !any.contains(Flags::PUBSUB) && self.is_stale() => {
-                self.routing.to_master(slot, client.side)
-            }
-            route => route,
-        };
-        match route {
-            Route::Here if self.replication.awaits_source(&self.keyspace, &self.routing) => {
-                Verdict::Redirect(awaited_source(&self.routing))
-            }
-            Route::Here if is_incomplete() => Verdict::Redirect(CommandError::text(INCOMPLETE_COPY)),
-            Route::Here if let Some(error) = refusal_of_standby() => Verdict::Redirect(error),
-            Route::Here if writes && self.pauses.blocks_slot(slot) => Verdict::Hold,
-            Route::Here => {
-                self.counters.demand().look(Some(slot));
-                Verdict::Run
-            }
-            Route::Between if self.shard.moves.awaits_owner(self.clock.instant) => Verdict::Hold,
-            Route::Between => Verdict::Redirect(between_shards()),
-            Route::Hold if self.pauses.is_handing_over() => Verdict::Hold,
-            Route::Hold => Verdict::Redirect(cluster_down()),
-            Route::Elsewhere(text) => Verdict::Redirect(CommandError::text(text)),
-        }
+        verdict
     }
 
     /// Whether the node's state allows these commands. `any` is the union of their flags and `all` the
@@ -484,17 +328,6 @@ impl Server {
             )),
         }
     }
-}
-
-fn between_shards() -> CommandError {
-    CommandError::text("CLUSTERDOWN The slot is being migrated to another shard")
-}
-
-fn needs_all_shards(spec: &CommandSpec) -> CommandError {
-    CommandError::text(format!(
-        "ERR Command '{}' not allowed inside a transaction: it runs on all shards",
-        spec.name
-    ))
 }
 
 fn isolated() -> CommandError {

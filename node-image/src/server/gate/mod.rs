@@ -1,4 +1,4 @@
-//! The gate decides whether a command may run now (`admission.rs`) and whether a reply may be sent
+//! The gate decides whether a command may run now (`admission.rs`, `route.rs`) and whether a reply may be sent
 //! (`durability.rs`). Every rule that rejects, redirects or holds a request belongs here.
 
 pub(super) mod accounts;
@@ -9,7 +9,9 @@ mod missing_data;
 mod publishers;
 mod resume;
 pub(crate) mod rights;
+mod route;
 pub(super) mod verdict;
+mod view;
 mod watchers;
 
 use std::time::Instant;
