@@ -164,6 +164,7 @@ lint-workspace: lint-docs
 	cargo fmt --all --check
 	cargo fmt --manifest-path fuzz/Cargo.toml --check
 	cargo tree --locked --quiet --manifest-path fuzz/Cargo.toml >/dev/null # checks that the lock file is up to date
+	scripts/lint/layers.py
 	scripts/lint/clippy
 	scripts/api-check
 	scripts/lint/deny

@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use kv_core::backup::stream::LONGEST_HOLD_MS;
+use kv_core::control::NodeState;
 use kv_core::id::ClusterUid;
+use kv_core::shard::ClusterMap;
 use serde::Serialize;
 
-use super::control::{shard_index, unsigned};
-use super::{Args, CommandError, CommandResult};
-use crate::server::replication::reader::map_for_reader;
+use crate::command::control::{shard_index, unsigned};
+use crate::command::{Args, CommandError, CommandResult};
 use crate::server::{ClientKey, Purpose, Refusal, Server};
 
 pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -17,7 +18,7 @@ pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
     let shard = if args.len() > 4 { shard_index(args, 4)? } else { own };
     server.routing.check_target(&ClusterUid(args.text(3)?.to_owned()), shard)?;
     let text = match (args.at(2).to_ascii_lowercase().as_slice(), args.len()) {
-        (b"map", 4) => json(&map_for_reader(&server.routing, &server.shard.lease)?)?,
+        (b"map", 4) => json(&map_for_reader(server)?)?,
         (b"read", 8) => {
             let (from, kept) = ((args.text(5)?, unsigned(args, 6)?), unsigned(args, 7)?);
             let head = server.stream_head(Purpose::Backup)?;
@@ -67,4 +68,12 @@ pub(super) fn stream(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
 
 pub(super) fn json(value: &impl Serialize) -> Result<Vec<u8>, CommandError> {
     serde_json::to_vec(value).map_err(|error| CommandError::text(format!("ERR {error}")))
+}
+
+/// The cluster map, updated with the configuration that this master has accepted.
+fn map_for_reader(server: &Server) -> Result<ClusterMap, Refusal> {
+    let routing = &server.routing;
+    let leads = routing.state() == NodeState::Master && server.shard.lease.lapsed_ms().is_none();
+    let map = routing.map().filter(|_| leads).ok_or(Refusal::NotMaster)?;
+    Ok(ClusterMap { shards: routing.shards().cloned().collect(), ..map.clone() })
 }

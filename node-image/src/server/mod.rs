@@ -6,7 +6,7 @@
 //!
 //! # Layers
 //!
-//! A module may import only the modules that come before it in this table. `scripts/lint/layers` reads the table, and
+//! A module may import only the modules that come before it in this table. `scripts/lint/layers.py` reads the table, and
 //! enforces the order. The modules before `write_log` cannot access [`Server`].
 //!
 //! | Module | Responsibility |
@@ -30,6 +30,25 @@
 //! | `metrics` | The health endpoint's status and metrics |
 //! | `process` | Startup and shutdown |
 //! | `cron` | Periodic work |
+//!
+//! # Upward calls
+//!
+//! Calling a method of [`Server`] needs no import, so the lint also checks those calls. Some work is recursive: a write
+//! can evict a key, and the eviction is itself replicated. Lower modules may therefore call the methods in this file and
+//! those in the following list. Before you add a method, try to return a result to the caller instead.
+//!
+//! - `storage`: `footprint`, `is_walking`, `snapshot_aux`, `time_excess`
+//! - `replication`: `expire_with_sites`, `feeder`, `replicate_written`
+//! - `shard`: `address`, `drop_exports`, `flush_slot`, `is_moving`, `watch_lease`
+//! - `gate`: `may_originate`, `may_remove_keys`, `may_signal`, `memory_refusal`, `resume`, `retry_held`
+//! - `execution`: `check_session`, `dispatch`, `execute_silently`, `registrar`, `replicate`,
+//!   `replicate_as_it_came`, `replicate_beat`, `replicate_expired`, `replicate_removal`, `run_command`,
+//!   `set_expiry_mode`, `tell_event`, `tells_events`
+//! - `waiting`: `answer_waits`, `release_waits`, `review_waiting`, `serve_waiting`
+//! - `connections`: `evict_clients`, `execute_input`, `fill_input`, `interrupt_requests`, `reclaim_memory`,
+//!   `reclaim_memory_for`
+//! - `process`: `end_now`, `set_ending`
+//! - `cron`: `cron`
 
 pub(crate) mod clients;
 pub(crate) mod connections;
@@ -109,6 +128,7 @@ use crate::keyspace::Keyspace;
 use crate::peers::Answer;
 use crate::propose::Proposed;
 use crate::replication::Outcome;
+use crate::resp::Reply;
 use crate::sentinel::Sentinel;
 pub use crate::service::is_supervised;
 use crate::source::News;
@@ -403,6 +423,12 @@ impl Server {
             }
             Event::Greeted(newcomer) => self.welcome(*newcomer),
         }
+    }
+
+    /// A writer for the client's output. The output is discarded if the client has disconnected or disabled
+    /// replies.
+    pub fn reply(&mut self, key: ClientKey) -> Reply<'_> {
+        self.clients.reply(&self.tunables, key)
     }
 
     /// A handle for sending events to the data thread.

@@ -8,7 +8,6 @@ use super::run::Origin;
 use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, KeySpec, as_asked};
 use crate::config::Tunables;
 use crate::keyspace::ExpiryMode;
-use crate::resp::Reply;
 use crate::server::gate::verdict::{Verdict, not_logged_in};
 use crate::server::storage::eviction::Write;
 use crate::server::write_log::Log;
@@ -361,12 +360,6 @@ impl Server {
     pub(in crate::server) fn set_expiry_mode(&mut self) {
         let mode = if self.may_remove_keys() { ExpiryMode::Delete } else { ExpiryMode::Hide };
         self.keyspace.set_expiry_mode(mode);
-    }
-
-    /// A writer for the client's output. The output is discarded if the client has disconnected or disabled
-    /// replies.
-    pub fn reply(&mut self, key: ClientKey) -> Reply<'_> {
-        self.clients.reply(&self.tunables, key)
     }
 }
 

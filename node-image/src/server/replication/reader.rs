@@ -10,7 +10,7 @@ use kv_core::backup::orders::{is_restore, is_shard_restore};
 use kv_core::backup::stream::{ABSENT_MS, Head, Mark, confirmed};
 use kv_core::control::{DataState, NodeState};
 use kv_core::quorum::Acknowledge;
-use kv_core::shard::{ClusterMap, ShardConfig};
+use kv_core::shard::ShardConfig;
 use kv_core::sites::PIECE;
 use kv_crdt::protocol::Omission;
 
@@ -19,8 +19,6 @@ use crate::command::{CommandError, CommandResult};
 use crate::config::Tunables;
 use crate::keyspace::Keyspace;
 use crate::replication::{Backlog, History};
-use crate::server::gate::durability::Durability;
-use crate::server::shard::lease::Lease;
 use crate::server::storage::shortage::Shortage;
 use crate::server::write_log::Log;
 use crate::server::{Clients, Clock, PauseReason, PauseScope, Refusal, Routing, Server};
@@ -191,14 +189,14 @@ impl Reader {
     fn confirmed_offset(
         &mut self,
         clients: &Clients,
-        durability: &Durability,
+        (durable, barrier): (Option<u64>, u64),
         log: &Log,
         routing: &Routing,
         clock: Clock,
     ) -> u64 {
         let Some(config) = routing.config() else { return 0 };
-        if let (Acknowledge::Quorum { .. }, Some(report)) = (config.acknowledge, durability.report(routing)) {
-            return report.durable;
+        if let (Acknowledge::Quorum { .. }, Some(durable)) = (config.acknowledge, durable) {
+            return durable;
         }
         let feeds = clients.feeds().map(|(_, feed)| feed).filter(|feed| feed.online() && feed.node.is_some());
         let acked: Vec<_> = feeds
@@ -209,7 +207,7 @@ impl Reader {
         *alone_since = acked.is_empty().then(|| alone_since.unwrap_or(clock.instant));
         let alone_ms = self.alone_since.map_or(0, |since| clock.millis_since(since));
         let offset = confirmed(config.members.len(), log.offset(), acked, alone_ms);
-        if offset < durability.barrier() { 0 } else { offset }
+        if offset < barrier { 0 } else { offset }
     }
 
     /// The extra backlog for a connected reader that is fetching a single large write.
@@ -258,13 +256,6 @@ impl Clients {
     }
 }
 
-/// The cluster map, updated with the configuration that this master has accepted.
-pub(crate) fn map_for_reader(routing: &Routing, lease: &Lease) -> Result<ClusterMap, Refusal> {
-    let leads = routing.state() == NodeState::Master && lease.lapsed_ms().is_none();
-    let map = routing.map().filter(|_| leads).ok_or(Refusal::NotMaster)?;
-    Ok(ClusterMap { shards: routing.shards().cloned().collect(), ..map.clone() })
-}
-
 impl Server {
     /// Returns the shard configuration if this node is a master with a valid lease and is not replicating
     /// from an external source. A cluster that has loaded a restore can be backed up before its cutover, so that it
@@ -286,9 +277,10 @@ impl Server {
     pub(crate) fn stream_head(&mut self, purpose: Purpose) -> Result<Head, Refusal> {
         let epoch = self.config_for_reader(purpose)?.epoch;
         self.log.record();
+        let durability = &self.gate.durability;
         let confirmed = self.replication.reader.confirmed_offset(
             &self.clients,
-            &self.gate.durability,
+            (durability.report(&self.routing).map(|report| report.durable), durability.barrier()),
             &self.log,
             &self.routing,
             self.clock,

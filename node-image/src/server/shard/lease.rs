@@ -345,7 +345,7 @@ impl Lease {
     }
 
     /// Milliseconds since this master's lease lapsed, or `None` if it holds the lease.
-    pub(in crate::server) fn lapsed_ms(&self) -> Option<u64> {
+    pub(crate) fn lapsed_ms(&self) -> Option<u64> {
         self.lapsed_since.map(|since| clock_ms().saturating_sub(since))
     }
 
