@@ -8,6 +8,14 @@ use crate::server::counters::memory::Memory;
 use crate::server::storage::eviction::has_evictable_keys;
 use crate::server::{PauseReason, Server};
 
+fn gauge(name: &'static str, help: &'static str, value: f64) -> Metric {
+    Metric { name, kind: "gauge", help, labels: Vec::new(), value }
+}
+
+fn counter(name: &'static str, help: &'static str, value: u64) -> Metric {
+    Metric { kind: "counter", ..gauge(name, help, value as f64) }
+}
+
 impl Server {
     /// Updates the status that the health endpoint shows.
     pub(in crate::server) fn publish(&self) {
@@ -44,24 +52,15 @@ impl Server {
         }
     }
 
-    fn metrics(&self) -> Vec<Metric> {
-        let stats = &self.stats;
+    /// The node's current role, data and replication state.
+    fn state_metrics(&self, memory: &Memory) -> Vec<Metric> {
         let parents = usize::from(self.replication.link().is_some_and(|link| link.client().is_some()));
-        let gauge = |name, help, value: f64| Metric { name, kind: "gauge", help, labels: Vec::new(), value };
-        let counter = |name, help, value: u64| Metric {
-            name,
-            kind: "counter",
-            help,
-            labels: Vec::new(),
-            value: value as f64,
-        };
         let master = self.replication.link().is_none() && self.routing.may_write();
         let durability = self.gate.durability.report(&self.routing);
         let age =
             self.replication.data_age_ms(&self.log, &self.routing, self.clock).filter(|age| *age < u64::MAX);
         let link_up = self.replication.link().is_none_or(|link| link.client().is_some());
-        let memory = Memory::of(self);
-        let mut metrics = vec![
+        vec![
             gauge(
                 "kv_up",
                 "Whether the node is ready to serve in its role.",
@@ -137,6 +136,13 @@ impl Server {
                 "Time since the process started.",
                 self.clock.millis_since(self.started.instant) as f64 / 1000.0,
             ),
+        ]
+    }
+
+    /// What the node has done since it started.
+    fn activity_metrics(&self) -> Vec<Metric> {
+        let stats = &self.stats;
+        vec![
             counter("kv_commands_total", "Commands executed.", stats.commands),
             counter(
                 "kv_commands_rejected_total",
@@ -193,7 +199,13 @@ impl Server {
                 self.shard.moves.moved_report().map_or(0.0, |moved| moved.progress.pause_ms as f64 / 1000.0),
             ),
             counter("kv_full_syncs_served_total", "Full resyncs served to replicas.", stats.sync_full),
-        ];
+        ]
+    }
+
+    fn metrics(&self) -> Vec<Metric> {
+        let memory = Memory::of(self);
+        let mut metrics = self.state_metrics(&memory);
+        metrics.extend(self.activity_metrics());
         if let Some((total, available)) = self.counters.file_system.space {
             metrics.extend([
                 gauge("kv_volume_size_bytes", "Size of the file system that holds the AOF.", total as f64),

@@ -5,71 +5,14 @@ use std::fmt::Write as _;
 use kv_core::control::LinkState;
 
 use super::line;
-use crate::replication::Stage;
+use crate::replication::{ParentLink, Stage};
 use crate::server::Server;
 use crate::server::failover::Failover;
 
 pub(super) fn replication(server: &Server, text: &mut String) {
     match server.replication.link() {
         None => line!(text, "role:master"),
-        Some(link) => {
-            let up = link.client().is_some();
-            line!(text, "role:slave");
-            line!(text, "master_host:{}", link.address.0);
-            line!(text, "master_port:{}", link.address.1);
-            line!(text, "master_link_status:{}", if up { "up" } else { "down" });
-            line!(
-                text,
-                "master_last_io_seconds_ago:{}",
-                if up { (server.clock.millis_since(link.heard) / 1000) as i64 } else { -1 }
-            );
-            line!(text, "master_sync_in_progress:{}", u8::from(link.state() == LinkState::Syncing));
-            if let Stage::Syncing(attach) = &link.stage {
-                let (read, total) = attach.progress();
-                let left = i64::try_from(total).unwrap_or(i64::MAX).saturating_sub_unsigned(read);
-                line!(text, "master_sync_total_bytes:{total}");
-                line!(text, "master_sync_read_bytes:{read}");
-                line!(text, "master_sync_left_bytes:{left}");
-                line!(text, "master_sync_perc:{:.2}", read as f64 * 100.0 / total.max(1) as f64);
-                line!(
-                    text,
-                    "master_sync_last_io_seconds_ago:{}",
-                    server.clock.millis_since(link.heard) / 1000
-                );
-            }
-            line!(text, "slave_read_repl_offset:{}", server.log.offset());
-            line!(text, "slave_repl_offset:{}", server.log.offset());
-            if let Some(age) = server
-                .replication
-                .data_age_ms(&server.log, &server.routing, server.clock)
-                .filter(|age| *age < u64::MAX)
-            {
-                line!(text, "kv_data_age_ms:{age}");
-            }
-            if let Some(bytes) = server.replication.source_discarded_bytes() {
-                line!(text, "kv_source_discarded_bytes:{bytes}");
-            }
-            if let Some(since) = link.down_since {
-                line!(text, "master_link_down_since_seconds:{}", server.clock.millis_since(since) / 1000);
-            }
-            // While a snapshot loads, the replication stream is buffered on the upstream.
-            line!(text, "replicas_repl_buffer_size:0");
-            line!(text, "replicas_repl_buffer_peak:0");
-            line!(text, "kv_link_error:{}", server.stats.last_link_error.replace(['\r', '\n'], " "));
-            line!(
-                text,
-                "kv_follows_source:{}",
-                u8::from(server.replication.source(&server.routing).is_some())
-            );
-            line!(text, "kv_stream_refused:{}", server.stats.stream_refused);
-            line!(text, "kv_stream_left_out:{}", server.stats.stream_left_out);
-            // A managed node may be migrating data from a server monitored by Sentinels. Priority 0 keeps
-            // them from promoting it.
-            let priority = server.config.settings.number("replica-priority");
-            line!(text, "slave_priority:{}", if server.routing.is_managed() { 0 } else { priority });
-            line!(text, "slave_read_only:{}", u8::from(server.tunables.replica_read_only));
-            line!(text, "replica_announced:{}", u8::from(server.config.settings.bool("replica-announced")));
-        }
+        Some(link) => upstream(server, link, text),
     }
     if let Some(record) = server.replication.site.record() {
         line!(text, "kv_site_role:{}", format!("{:?}", record.stage.role).to_lowercase());
@@ -129,4 +72,56 @@ pub(super) fn replication(server: &Server, text: &mut String) {
     let first = if history.is_recorded() { history.backlog.start() + 1 } else { 0 };
     line!(text, "repl_backlog_first_byte_offset:{first}");
     line!(text, "repl_backlog_histlen:{}", history.backlog.len());
+}
+
+/// The fields that only a replica has.
+fn upstream(server: &Server, link: &ParentLink, text: &mut String) {
+    let up = link.client().is_some();
+    line!(text, "role:slave");
+    line!(text, "master_host:{}", link.address.0);
+    line!(text, "master_port:{}", link.address.1);
+    line!(text, "master_link_status:{}", if up { "up" } else { "down" });
+    line!(
+        text,
+        "master_last_io_seconds_ago:{}",
+        if up { (server.clock.millis_since(link.heard) / 1000) as i64 } else { -1 }
+    );
+    line!(text, "master_sync_in_progress:{}", u8::from(link.state() == LinkState::Syncing));
+    if let Stage::Syncing(attach) = &link.stage {
+        let (read, total) = attach.progress();
+        let left = i64::try_from(total).unwrap_or(i64::MAX).saturating_sub_unsigned(read);
+        line!(text, "master_sync_total_bytes:{total}");
+        line!(text, "master_sync_read_bytes:{read}");
+        line!(text, "master_sync_left_bytes:{left}");
+        line!(text, "master_sync_perc:{:.2}", read as f64 * 100.0 / total.max(1) as f64);
+        line!(text, "master_sync_last_io_seconds_ago:{}", server.clock.millis_since(link.heard) / 1000);
+    }
+    line!(text, "slave_read_repl_offset:{}", server.log.offset());
+    line!(text, "slave_repl_offset:{}", server.log.offset());
+    if let Some(age) = server
+        .replication
+        .data_age_ms(&server.log, &server.routing, server.clock)
+        .filter(|age| *age < u64::MAX)
+    {
+        line!(text, "kv_data_age_ms:{age}");
+    }
+    if let Some(bytes) = server.replication.source_discarded_bytes() {
+        line!(text, "kv_source_discarded_bytes:{bytes}");
+    }
+    if let Some(since) = link.down_since {
+        line!(text, "master_link_down_since_seconds:{}", server.clock.millis_since(since) / 1000);
+    }
+    // While a snapshot loads, the replication stream is buffered on the upstream.
+    line!(text, "replicas_repl_buffer_size:0");
+    line!(text, "replicas_repl_buffer_peak:0");
+    line!(text, "kv_link_error:{}", server.stats.last_link_error.replace(['\r', '\n'], " "));
+    line!(text, "kv_follows_source:{}", u8::from(server.replication.source(&server.routing).is_some()));
+    line!(text, "kv_stream_refused:{}", server.stats.stream_refused);
+    line!(text, "kv_stream_left_out:{}", server.stats.stream_left_out);
+    // A managed node may be migrating data from a server monitored by Sentinels. Priority 0 keeps
+    // them from promoting it.
+    let priority = server.config.settings.number("replica-priority");
+    line!(text, "slave_priority:{}", if server.routing.is_managed() { 0 } else { priority });
+    line!(text, "slave_read_only:{}", u8::from(server.tunables.replica_read_only));
+    line!(text, "replica_announced:{}", u8::from(server.config.settings.bool("replica-announced")));
 }

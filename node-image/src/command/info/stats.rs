@@ -33,31 +33,7 @@ pub(super) fn stats(server: &Server, text: &mut String) {
     line!(text, "kv_full_syncs:{}", stats.full_syncs);
     line!(text, "kv_partial_syncs:{}", stats.partial_syncs);
     line!(text, "kv_discarded_bytes:{}", stats.discarded_bytes);
-    line!(text, "expired_keys:{}", stats.expired);
-    line!(text, "expired_fields:{}", stats.expired_fields);
-    line!(text, "expired_stale_perc:{:.2}", stats.stale_percent);
-    // Active expiry counts hash fields together with keys.
-    line!(text, "expired_keys_with_volatile_items_stale_perc:0.00");
-    line!(text, "expired_time_cap_reached_count:{}", stats.expiry_cut_short);
-    line!(text, "expire_cycle_cpu_milliseconds:{}", stats.expiry_time.as_millis());
-    line!(text, "slave_expires_tracked_keys:{}", server.storage.local_keys.count());
-    line!(text, "migrate_cached_sockets:{}", server.shard.migrations.target_count());
-    line!(text, "evicted_keys:{}", stats.evicted);
-    line!(text, "evicted_clients:{}", stats.evicted_clients);
-    line!(text, "evicted_scripts:{}", server.stats.evicted_scripts);
-    let exceeded = server.storage.eviction.over_maxmemory_for(server.clock.instant);
-    line!(text, "total_eviction_exceeded_time:{}", (stats.over_maxmemory + exceeded).as_millis());
-    line!(text, "current_eviction_exceeded_time:{}", exceeded.as_millis());
-    line!(text, "keyspace_hits:{}", stats.lookups.hits);
-    line!(text, "keyspace_misses:{}", stats.lookups.misses);
-    let lookups = stats.lookups.hits + stats.lookups.misses;
-    for estimate in estimated_hits(&server.keyspace, stats, server.replication.link().is_none()) {
-        line!(text, "kv_estimated_hits_{}:{}", estimate.size, estimate.hits);
-        if lookups > 0 {
-            let rate = estimate.hits as f64 / lookups as f64;
-            line!(text, "kv_estimated_hit_rate_{}:{rate:.4}", estimate.size);
-        }
-    }
+    keys(server, text);
     line!(text, "pubsub_channels:{}", server.pubsub.of(Scope::Channel).len());
     line!(text, "pubsub_patterns:{}", server.pubsub.of(Scope::Pattern).len());
     line!(text, "pubsubshard_channels:{}", server.pubsub.of(Scope::Shard).len());
@@ -113,6 +89,36 @@ pub(super) fn stats(server: &Server, text: &mut String) {
         ("db", Reason::Database),
     ] {
         line!(text, "acl_access_denied_{name}:{}", server.refusals.count(reason));
+    }
+}
+
+/// The counters of key expiration, eviction and lookups.
+fn keys(server: &Server, text: &mut String) {
+    let stats = &server.stats;
+    line!(text, "expired_keys:{}", stats.expired);
+    line!(text, "expired_fields:{}", stats.expired_fields);
+    line!(text, "expired_stale_perc:{:.2}", stats.stale_percent);
+    // Active expiry counts hash fields together with keys.
+    line!(text, "expired_keys_with_volatile_items_stale_perc:0.00");
+    line!(text, "expired_time_cap_reached_count:{}", stats.expiry_cut_short);
+    line!(text, "expire_cycle_cpu_milliseconds:{}", stats.expiry_time.as_millis());
+    line!(text, "slave_expires_tracked_keys:{}", server.storage.local_keys.count());
+    line!(text, "migrate_cached_sockets:{}", server.shard.migrations.target_count());
+    line!(text, "evicted_keys:{}", stats.evicted);
+    line!(text, "evicted_clients:{}", stats.evicted_clients);
+    line!(text, "evicted_scripts:{}", server.stats.evicted_scripts);
+    let exceeded = server.storage.eviction.over_maxmemory_for(server.clock.instant);
+    line!(text, "total_eviction_exceeded_time:{}", (stats.over_maxmemory + exceeded).as_millis());
+    line!(text, "current_eviction_exceeded_time:{}", exceeded.as_millis());
+    line!(text, "keyspace_hits:{}", stats.lookups.hits);
+    line!(text, "keyspace_misses:{}", stats.lookups.misses);
+    let lookups = stats.lookups.hits + stats.lookups.misses;
+    for estimate in estimated_hits(&server.keyspace, stats, server.replication.link().is_none()) {
+        line!(text, "kv_estimated_hits_{}:{}", estimate.size, estimate.hits);
+        if lookups > 0 {
+            let rate = estimate.hits as f64 / lookups as f64;
+            line!(text, "kv_estimated_hit_rate_{}:{rate:.4}", estimate.size);
+        }
     }
 }
 

@@ -124,27 +124,7 @@ impl Server {
                     args.extend(request.inline.iter().map(Vec::as_slice));
                 }
                 let bytes = input.get(used..request.end).unwrap_or_default();
-                let slow = spec.filter(|spec| may_take_long(spec));
-                let outer = slow.map(|spec| self.note_running(key, spec));
-                let done = match self.clients.get(key) {
-                    Some(client) if client.is_parent() => self.apply(key, &args, bytes),
-                    Some(client) if client.is_applied() => self.apply_import(key, &args, bytes),
-                    Some(client) if client.feed().is_some() => self.dispatch_of_replica(key, *spec, &args),
-                    _ if bytes.len() > LARGE_REQUEST => {
-                        self.dispatch_large(key, *spec, &names::translate(*spec, &args))
-                    }
-                    _ => args.is_empty() || self.dispatch(key, *spec, &names::translate(*spec, &args)),
-                };
-                if let Some(outer) = outer {
-                    self.shared.heartbeats.activity.set_running(outer);
-                }
-                if bytes.len() > self.tunables.large_requests.above
-                    && done
-                    && let Some(spec) = *spec
-                    && self.clients.get(key).is_some_and(|client| !client.is_applied())
-                {
-                    self.log_command(Excess::Request, key, (spec, Args::new(&args)), bytes.len() as u64);
-                }
+                let done = self.execute_request(key, *spec, &args, bytes);
                 words += args.len().max(1);
                 spare = recycle(args);
                 if !done {
@@ -177,6 +157,37 @@ impl Server {
         self.connections.batch = batch;
         self.clients.reclaim_output(key);
         used
+    }
+
+    /// Runs one request according to the kind of its connection. Returns false if the request must be retried later.
+    #[inline(always)]
+    fn execute_request(
+        &mut self,
+        key: ClientKey,
+        spec: Option<&'static CommandSpec>,
+        args: &[&[u8]],
+        bytes: &[u8],
+    ) -> bool {
+        let slow = spec.filter(|spec| may_take_long(spec));
+        let outer = slow.map(|spec| self.note_running(key, spec));
+        let done = match self.clients.get(key) {
+            Some(client) if client.is_parent() => self.apply(key, args, bytes),
+            Some(client) if client.is_applied() => self.apply_import(key, args, bytes),
+            Some(client) if client.feed().is_some() => self.dispatch_of_replica(key, spec, args),
+            _ if bytes.len() > LARGE_REQUEST => self.dispatch_large(key, spec, &names::translate(spec, args)),
+            _ => args.is_empty() || self.dispatch(key, spec, &names::translate(spec, args)),
+        };
+        if let Some(outer) = outer {
+            self.shared.heartbeats.activity.set_running(outer);
+        }
+        if bytes.len() > self.tunables.large_requests.above
+            && done
+            && let Some(spec) = spec
+            && self.clients.get(key).is_some_and(|client| !client.is_applied())
+        {
+            self.log_command(Excess::Request, key, (spec, Args::new(args)), bytes.len() as u64);
+        }
+        done
     }
 
     /// Records a potentially slow command so that heartbeats can report it. Returns the enclosing command, if any.

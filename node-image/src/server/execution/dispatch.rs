@@ -5,7 +5,9 @@ use kv_data::types::bloom::info::Form;
 use super::Execution;
 use super::cost::{ReplyLimit, check_arguments, check_key_names};
 use super::run::Origin;
-use crate::command::{Args, CommandError, CommandSpec, Flags, Group, Handler, KeySpec, as_asked};
+use crate::command::{
+    Args, CommandError, CommandSpec, DataHandler, Flags, Group, Handler, KeySpec, as_asked,
+};
 use crate::config::Tunables;
 use crate::keyspace::ExpiryMode;
 use crate::server::gate::verdict::{Verdict, not_logged_in};
@@ -267,55 +269,7 @@ impl Server {
         }
         let began = self.tally.begin_timing(&self.tunables, spec);
         let result = match spec.handler {
-            Handler::Data(handler) => {
-                self.set_expiry_mode();
-                if self.keyspace.tuning().imports {
-                    self.adapt_expiry(key, spec);
-                }
-                let mut is_local = false;
-                if self.keyspace.expiry_mode() == ExpiryMode::Hide {
-                    is_local = spec.flags.contains(Flags::WRITE);
-                    if is_local {
-                        self.storage.local_keys.begin_write(
-                            &self.clients,
-                            &self.keyspace,
-                            self.replication.link(),
-                            key,
-                            spec,
-                            args,
-                        );
-                    } else {
-                        self.note_uses(key, spec, args);
-                    }
-                }
-                let untouched =
-                    spec.name != "touch" && self.clients.get(key).is_some_and(|client| client.no_touch);
-                self.keyspace.set_untouched(untouched);
-                let (before, is_read) =
-                    (self.keyspace.lookups(), spec.flags.intersects(Flags::READONLY | Flags::LOOKUP));
-                self.keyspace.set_reading(is_read);
-                let result = self.run_data(Origin::Client(key), (spec, handler), args);
-                if is_read {
-                    self.stats.lookups.add(before, self.keyspace.lookups());
-                    self.keyspace.set_reading(false);
-                }
-                self.keyspace.set_untouched(false);
-                if is_local {
-                    self.storage.local_keys.end_write(&mut self.keyspace);
-                }
-                result.map(|wait| {
-                    if let Some(wait) = wait {
-                        self.waits.queues.wait_for_keys(
-                            &mut self.clients,
-                            &mut self.keyspace,
-                            key,
-                            (spec, handler, args),
-                            *wait,
-                            self.clock.instant,
-                        );
-                    }
-                })
-            }
+            Handler::Data(handler) => self.run_data_command(key, (spec, handler), args),
             Handler::Server(place) => {
                 self.counters.count_overhead(spec.full_name);
                 if !spec.flags.contains(Flags::PLAIN) {
@@ -353,6 +307,62 @@ impl Server {
             self.counters.feed_monitors(&mut self.clients, &self.tunables, key, spec, args);
         }
         result
+    }
+
+    /// Runs a client's data command, and blocks the client if the command must wait for keys.
+    #[inline(always)]
+    fn run_data_command(
+        &mut self,
+        key: ClientKey,
+        (spec, handler): (&'static CommandSpec, DataHandler),
+        args: Args<'_>,
+    ) -> Result<(), CommandError> {
+        self.set_expiry_mode();
+        if self.keyspace.tuning().imports {
+            self.adapt_expiry(key, spec);
+        }
+        let mut is_local = false;
+        if self.keyspace.expiry_mode() == ExpiryMode::Hide {
+            is_local = spec.flags.contains(Flags::WRITE);
+            if is_local {
+                self.storage.local_keys.begin_write(
+                    &self.clients,
+                    &self.keyspace,
+                    self.replication.link(),
+                    key,
+                    spec,
+                    args,
+                );
+            } else {
+                self.note_uses(key, spec, args);
+            }
+        }
+        let untouched = spec.name != "touch" && self.clients.get(key).is_some_and(|client| client.no_touch);
+        self.keyspace.set_untouched(untouched);
+        let (before, is_read) =
+            (self.keyspace.lookups(), spec.flags.intersects(Flags::READONLY | Flags::LOOKUP));
+        self.keyspace.set_reading(is_read);
+        let result = self.run_data(Origin::Client(key), (spec, handler), args);
+        if is_read {
+            self.stats.lookups.add(before, self.keyspace.lookups());
+            self.keyspace.set_reading(false);
+        }
+        self.keyspace.set_untouched(false);
+        if is_local {
+            self.storage.local_keys.end_write(&mut self.keyspace);
+        }
+        result.map(|wait| {
+            if let Some(wait) = wait {
+                self.waits.queues.wait_for_keys(
+                    &mut self.clients,
+                    &mut self.keyspace,
+                    key,
+                    (spec, handler, args),
+                    *wait,
+                    self.clock.instant,
+                );
+            }
+        })
     }
 
     /// Decides how expired keys are handled. A master deletes them and replicates the deletion. A replica, a

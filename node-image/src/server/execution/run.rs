@@ -142,6 +142,29 @@ impl Server {
             by = settings.is_part.then_some(key);
             self.replicate_expired(by);
         }
+        let dirty = self.publish_effects(origin, (db, spec, args), (before, by), is_merged);
+        if is_tiered {
+            self.storage.spill_if_all_cold(&mut self.keyspace, db, spec, args);
+            if let (Origin::Client(key), 0) = (origin, dirty)
+                && let Err(error) = result
+            {
+                return self.retry_data(key, (spec, handler), args, error, retries);
+            }
+        }
+        self.watch_memory();
+        result.map(|()| wait)
+    }
+
+    /// Publishes the events of the command that has just run, and replicates its changes. `before` is the stream offset before
+    /// the command. Returns the number of changes.
+    #[inline(always)]
+    fn publish_effects(
+        &mut self,
+        origin: Origin,
+        (db, spec, args): (usize, &'static CommandSpec, Args<'_>),
+        (before, by): (u64, Option<ClientKey>),
+        is_merged: bool,
+    ) -> u64 {
         if self.keyspace.notes_touched() {
             self.tell_events(db, spec, args, by);
         }
@@ -160,16 +183,7 @@ impl Server {
             self.replicate_expired(None);
         }
         self.execution.effects.clear();
-        if is_tiered {
-            self.storage.spill_if_all_cold(&mut self.keyspace, db, spec, args);
-            if let (Origin::Client(key), 0) = (origin, dirty)
-                && let Err(error) = result
-            {
-                return self.retry_data(key, (spec, handler), args, error, retries);
-            }
-        }
-        self.watch_memory();
-        result.map(|()| wait)
+        dirty
     }
 
     /// Spills values and runs a command again if it failed for lack of memory. Otherwise returns `error`. The command

@@ -543,21 +543,28 @@ impl Run<'_> {
                 Ok(()) => {}
             }
         }
-        // The alternative to stopping here is being OOM-killed, and a retry would then kill the replica too.
         if writes {
-            let total = self.written_bytes + command_bytes(args);
-            if budget::is_check_due(self.written_bytes, total) {
-                let db = server.clients.get(self.key).map_or(0, |client| client.db);
-                check_key_names(&server.keyspace, db, asked, args)?;
-                // A replica buffers all of the script's writes before it applies them.
-                let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
-                budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
-            }
-            self.growth.check(asked, 0)?;
-            self.written_bytes = total;
+            self.check_write_memory(spec, args)?;
         }
         self.wrote |= writes;
         self.changed |= changes;
+        Ok(())
+    }
+
+    /// Fails if the script's writes no longer fit in memory. The alternative to stopping here is being OOM-killed, and a retry
+    /// would then kill the replica too.
+    fn check_write_memory(&mut self, spec: &'static CommandSpec, args: Args<'_>) -> CommandResult {
+        let (server, asked) = (&*self.server, as_asked(spec, args));
+        let total = self.written_bytes + command_bytes(args);
+        if budget::is_check_due(self.written_bytes, total) {
+            let db = server.clients.get(self.key).map_or(0, |client| client.db);
+            check_key_names(&server.keyspace, db, asked, args)?;
+            // A replica buffers all of the script's writes before it applies them.
+            let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
+            budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
+        }
+        self.growth.check(asked, 0)?;
+        self.written_bytes = total;
         Ok(())
     }
 }

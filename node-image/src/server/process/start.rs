@@ -167,29 +167,41 @@ impl Server {
             mailbox,
             events,
         };
-        if server.config.settings.bool("appendonly") {
-            server.log.file_mut().hold(&server.config)?;
+        server.load_and_begin()?;
+        Ok(server)
+    }
+
+    /// Loads the data, takes the first role and reports that the node is ready.
+    fn load_and_begin(&mut self) -> Result<(), StartError> {
+        if self.config.settings.bool("appendonly") {
+            self.log.file_mut().hold(&self.config)?;
         }
-        server.start_tiering().map_err(io::Error::other)?;
+        self.start_tiering().map_err(io::Error::other)?;
         notice!("Server initialized");
-        service::write_pid(&server.config.settings);
-        server.replication.active.writer.awaits_primary = server.config.is_managed();
-        server.load_or_set_aside().inspect_err(|_| service::end(&server.config.settings))?;
-        if server.routing.is_managed() {
-            server.shard.open_terms(&server.config, &server.routing);
-            server.replication.site.restore_role(&server.config);
-            crate::command::restore_shared_directives(&mut server);
+        service::write_pid(&self.config.settings);
+        self.replication.active.writer.awaits_primary = self.config.is_managed();
+        self.load_or_set_aside().map_err(|error| {
+            service::end(&self.config.settings);
+            match error {
+                RecoveryError::Load(error) => StartError::Load(error),
+                RecoveryError::System(error) => StartError::System(error),
+            }
+        })?;
+        if self.routing.is_managed() {
+            self.shard.open_terms(&self.config, &self.routing);
+            self.replication.site.restore_role(&self.config);
+            crate::command::restore_shared_directives(self);
         }
-        server.retune_eviction();
-        server.take_first_role();
-        server.process.restore_oom_score(&server.config, server.replication.link());
-        server.cron();
+        self.retune_eviction();
+        self.take_first_role();
+        self.process.restore_oom_score(&self.config, self.replication.link());
+        self.cron();
         notice!("Ready to accept connections tcp");
-        if !server.config.settings.text("unixsocket").is_empty() {
+        if !self.config.settings.text("unixsocket").is_empty() {
             notice!("Ready to accept connections unix");
         }
-        service::begin(&server.config.settings);
-        Ok(server)
+        service::begin(&self.config.settings);
+        Ok(())
     }
 
     /// Sets the initial role from the last shard configuration in a cluster, or from the `replicaof`

@@ -294,26 +294,7 @@ impl Server {
                 self.bring_back();
                 self.replication.reject_upstream(&mut self.stats, text, false, self.clock.instant);
             }
-            Outcome::Failed(text) => {
-                self.routing.end_sync();
-                let syncing = matches!(link.stage, Stage::Syncing(_));
-                let rejection =
-                    if let Stage::Attaching(attempt) = &link.stage { attempt.rejection() } else { None };
-                link.stage = Stage::Idle { retry_at: self.clock.instant + RETRY };
-                self.bring_back();
-                if syncing {
-                    let text = format!("The full resync with the upstream failed: {text}");
-                    return self.replication.reject_upstream(&mut self.stats, text, true, self.clock.instant);
-                }
-                if let Some(rejection) = rejection {
-                    self.failover_refused(rejection);
-                }
-                verbose!("Cannot sync with the upstream: {text}");
-                if self.stats.last_link_error != text {
-                    warning!("Cannot sync with the upstream: {text}");
-                    self.stats.last_link_error = text;
-                }
-            }
+            Outcome::Failed(text) => self.on_attach_failed(text),
             Outcome::Continue { stream, leftover, replid, previous } => {
                 let switch = previous
                     .filter(|(id, _)| *id == self.log.history().replid)
@@ -354,6 +335,28 @@ impl Server {
                 self.routing.set_data(DataState::Live);
                 self.stream_from(stream, leftover);
             }
+        }
+    }
+
+    /// Schedules the next attempt, and reports why this one failed.
+    fn on_attach_failed(&mut self, text: String) {
+        let Some(link) = &mut self.replication.link else { return };
+        self.routing.end_sync();
+        let syncing = matches!(link.stage, Stage::Syncing(_));
+        let rejection = if let Stage::Attaching(attempt) = &link.stage { attempt.rejection() } else { None };
+        link.stage = Stage::Idle { retry_at: self.clock.instant + RETRY };
+        self.bring_back();
+        if syncing {
+            let text = format!("The full resync with the upstream failed: {text}");
+            return self.replication.reject_upstream(&mut self.stats, text, true, self.clock.instant);
+        }
+        if let Some(rejection) = rejection {
+            self.failover_refused(rejection);
+        }
+        verbose!("Cannot sync with the upstream: {text}");
+        if self.stats.last_link_error != text {
+            warning!("Cannot sync with the upstream: {text}");
+            self.stats.last_link_error = text;
         }
     }
 
