@@ -176,21 +176,24 @@ class Writer:
                 yield item.kind
 
     def impls(self, owner: Item, ids: list[int]) -> Iterator[str]:
-        for block in (each.inner for id in ids if not (each := self.items.local(self.crate, id)).is_hidden):
-            if block["is_negative"] or block["blanket_impl"]:
-                continue
-            target = self.type(block["for"])
-            inside, members = replace(self, bound={"Self": target}), self.members(block["items"])
-            if not block["trait"]:
-                for each in members:
-                    bounds = self.generics(block["generics"])
-                    yield from (fact + f" where {bounds}" * (":" in bounds) for fact in inside.facts(each, each.name))
-                continue
-            trait = inside.path(block["trait"])
-            others = (trait + target).replace(self.items.names[owner], "")
-            if trait not in UNSTABLE_TRAITS and PRIVATE not in others and UNNAMED not in others:
-                types = "".join(f", {fact}" for each in members if each.kind == "assoc_type" for fact in inside.facts(each, each.name))
-                yield f"impl {trait}" + f" for {target}" * (target.split("<")[0] != self.items.names[owner]) + types
+        local = [self.items.local(self.crate, id) for id in ids]
+        for block in local + [each for each in self.items.impls.get(owner, []) if each.crate != self.crate]:
+            if not (block.is_hidden or block.inner["is_negative"] or block.inner["blanket_impl"]):
+                yield from Writer(self.items, block.crate).impl(owner, block.inner)
+
+    def impl(self, owner: Item, block: Json) -> Iterator[str]:
+        target = self.type(block["for"])
+        inside, members = replace(self, bound={"Self": target}), self.members(block["items"])
+        if not block["trait"]:
+            for each in members:
+                bounds = self.generics(block["generics"])
+                yield from (fact + f" where {bounds}" * (":" in bounds) for fact in inside.facts(each, each.name))
+            return
+        trait = inside.path(block["trait"])
+        others = (trait + target).replace(self.items.names[owner], "")
+        if trait not in UNSTABLE_TRAITS and PRIVATE not in others and UNNAMED not in others:
+            types = "".join(f", {fact}" for each in members if each.kind == "assoc_type" for fact in inside.facts(each, each.name))
+            yield f"impl {trait}" + f" for {target}" * (target.split("<")[0] != self.items.names[owner]) + types
 
 
 def facts(items: Items, item: Item) -> list[str]:

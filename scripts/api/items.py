@@ -17,6 +17,17 @@ def variant(value: Json) -> tuple[str, Json]:
     return name, content
 
 
+def path_ids(value: Json) -> Iterator[int]:
+    """The IDs of all paths in a type, including those in its arguments."""
+    if isinstance(value, dict):
+        if "id" in value:
+            yield value["id"]
+        value = list(value.values())
+    if isinstance(value, list):
+        for each in value:
+            yield from path_ids(each)
+
+
 @dataclass(frozen=True)
 class Item:
     """An item at its definition site."""
@@ -63,17 +74,26 @@ class Items:
             if (root := self.local(name, crate["root"])).is_public:
                 self.walk(name, root, ())
         self.names: dict[Item, str] = {}
-        for path in sorted(self.paths, key=lambda path: (path.count("::"), path)):
-            for item in self.paths[path]:
-                if path.split("::")[0] == item.crate:
-                    self.names.setdefault(item, path)
+        # An item is named by its shortest path in its own crate, or else in a crate that re-exports it.
+        exports = [(path, item) for path, found in self.paths.items() for item in found]
+        for path, item in sorted(exports, key=lambda each: (not each[0].startswith(f"{each[1].crate}::"), each[0].count("::"), each[0])):
+            self.names.setdefault(item, path)
         types = [item for item in self.defined.values() if item.kind in TYPES and item.is_public]
-        for item in sorted(types, key=lambda item: item in self.names):
+        types.sort(key=lambda item: item in self.names)
+        for item in types:
             self.paths.setdefault(item.crate + UNNAMED + item.name, []).append(item)
             self.names.setdefault(item, item.crate + UNNAMED + item.name)
         for item in types:  # in case a type has moved to another crate
             for crate in self.crates:
                 self.paths.setdefault(crate + UNNAMED + item.name, [item])
+        # The trait impls that mention an item. rustdoc lists only those in the item's own crate.
+        self.impls: dict[Item, list[Item]] = {}
+        for name, crate in self.crates.items():
+            for block in (self.local(name, int(id)) for id in crate["index"]):
+                if block.kind == "impl" and block.inner["trait"]:
+                    for id in path_ids([block.inner["for"], block.inner["trait"]]):
+                        if item := self.find(name, id):
+                            self.impls.setdefault(self.unalias(item), []).append(block)
 
     def local(self, crate: str, id: int) -> Item:
         return Item(crate, id, self.crates[crate]["index"][str(id)])

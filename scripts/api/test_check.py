@@ -93,6 +93,12 @@ class Changes(unittest.TestCase):
         found = self.after({POINT: "pub use other::Point;"}, POINT.replace("x: u8", "x: i8"))
         self.assertEqual(found, ["lib::Point no longer has `field x: u8`"])
 
+    def test_a_type_from_an_internal_crate_has_the_same_record(self) -> None:
+        conversion = " impl From<Point> for Color { fn from(_: Point) -> Self { Self::Red } }"
+        conversion += " impl Draw for Point { fn draw(&self) {} }"
+        moved = items(LIBRARY.replace(POINT, "pub use other::Point;") + conversion, other="#![doc(hidden)] " + POINT)
+        self.assertEqual(record(moved), record(items(LIBRARY + conversion)))
+
     def test_a_hidden_member_still_breaks_an_exhaustive_type(self) -> None:
         found = self.after({"Red": "Red, #[doc(hidden)] Green", "pub y: u8": "pub y: u8, #[doc(hidden)] pub z: u8"})
         self.assertEqual(found, ["lib::Color no longer has `exhaustive: 1 variants`", "lib::Point no longer has `exhaustive: 2 fields`"])
