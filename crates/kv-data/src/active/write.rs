@@ -40,6 +40,29 @@ type Commands<'a> = Vec<Words<'a>>;
 /// The previous contents of the values, fields or members that a command refers to.
 type Before = Vec<Option<Vec<u8>>>;
 
+/// Copies the contents that a command's result must be compared with: a counter, or the named `elements`.
+fn contents_before<'a>(
+    keyspace: &Keyspace,
+    key: &Key<'_>,
+    (merge, how): (Merge, Option<How>),
+    elements: impl Iterator<Item = &'a [u8]>,
+) -> Before {
+    let entry = || key.name.entry(keyspace, Layer::Keys);
+    let at = |place: Place<'_>| {
+        let value = entry()?.value;
+        Some(shown(value, &Place { kind: kind_of(value), ..place }).filter(|_| !is_dump(value))?.into_owned())
+    };
+    match (merge, how) {
+        (Merge::Counter, _) if entry().is_some_and(|it| it.value.string().is_some()) => {
+            vec![at(Place::WHOLE)]
+        }
+        (_, Some(How::IfChanged | How::Add(_))) if key.kind != Some(Kind::Whole) => {
+            elements.map(|name| at(Place::new(Kind::Hash, name))).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// Generates the unique write IDs (dots) for one update.
 pub(super) struct Dots {
     clock: Clock,
@@ -274,16 +297,7 @@ impl Site {
         }
         let mut names = written(ctx.db, (keys, details), args);
         names.retain(|name| name.db < ctx.keyspace.databases());
-        self.check_types(ctx, merge, (keys, args), &names)?;
-        if matches!(merge, Merge::Whole) {
-            check_arrived(ctx.keyspace, (keys, args), &names)?;
-        }
-        let refills = |name: &Name<'_>| {
-            awaits_elements(ctx.keyspace, *name, ctx.now) && adds_to(*name, (keys, details, merge), args)
-        };
-        if names.iter().any(refills) {
-            return Err(still_arriving());
-        }
+        self.check_keys(ctx, (keys, details, merge), args, &names)?;
         let named = if let Merge::Elements(find) = merge { Some(find(args)) } else { None };
         let elements =
             || named.into_iter().flat_map(|named| args.from(named.first).iter().step_by(named.step));
@@ -291,35 +305,14 @@ impl Site {
         let mut revealed = Vec::new();
         let unconverted = self.prepare_unconverted(ctx, merge, &names)?;
         for name in names {
-            let mut key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
-            let expire_at = kv_crdt::expiry(&key.header.whole, &key.header.expiry);
-            if (1..ctx.now).contains(&expire_at) && key.kind.is_some() {
-                self.remove_expired(ctx, name, expire_at >= self.heard_ms);
-                key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
-            } else if remainder::is_hidden(ctx.keyspace, name, &key.header)
-                && adds_to(name, (keys, details, merge), args)
-            {
-                remainder::reveal(ctx.keyspace, name, &key.header);
-                revealed.push(name);
-                key = Key::open(ctx.keyspace, name, key.slot, ctx.now);
-            }
-            let at = |place: Place<'_>| {
-                let value = name.entry(ctx.keyspace, Layer::Keys)?.value;
-                Some(
-                    shown(value, &Place { kind: kind_of(value), ..place })
-                        .filter(|_| !is_dump(value))?
-                        .into_owned(),
-                )
-            };
-            let is_string =
-                || name.entry(ctx.keyspace, Layer::Keys).is_some_and(|it| it.value.string().is_some());
-            let before = match (merge, named.map(|named| named.how)) {
-                (Merge::Counter, _) if is_string() => vec![at(Place::WHOLE)],
-                (_, Some(How::IfChanged | How::Add(_))) if key.kind != Some(Kind::Whole) => {
-                    elements().map(|name| at(Place::new(Kind::Hash, *name))).collect()
-                }
-                _ => Vec::new(),
-            };
+            let adds = || adds_to(name, (keys, details, merge), args);
+            let key = self.open_for_write(ctx, name, adds, &mut revealed);
+            let before = contents_before(
+                ctx.keyspace,
+                &key,
+                (merge, named.map(|named| named.how)),
+                elements().copied(),
+            );
             open.push((key, before));
         }
         let outcome = handler(ctx, args);
@@ -399,6 +392,49 @@ impl Site {
         }
         instead.into_iter().for_each(|commands| ctx.effects.recycle(commands));
         outcome
+    }
+
+    /// Rejects a write to a key that has another type or is still arriving from another site.
+    fn check_keys(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        (keys, details, merge): (KeySpec, &Details, Merge),
+        args: Args<'_>,
+        names: &[Name<'_>],
+    ) -> CommandResult {
+        self.check_types(ctx, merge, (keys, args), names)?;
+        if matches!(merge, Merge::Whole) {
+            check_arrived(ctx.keyspace, (keys, args), names)?;
+        }
+        let refills = |name: &Name<'_>| {
+            awaits_elements(ctx.keyspace, *name, ctx.now) && adds_to(*name, (keys, details, merge), args)
+        };
+        if names.iter().any(refills) {
+            return Err(still_arriving());
+        }
+        Ok(())
+    }
+
+    /// Opens a key for a client's write, and removes its value if it has expired. If the command `adds` to a hidden
+    /// remainder, the remainder becomes visible and the key is appended to `revealed`.
+    fn open_for_write<'k>(
+        &mut self,
+        ctx: &mut Ctx<'_>,
+        name: Name<'k>,
+        adds: impl FnOnce() -> bool,
+        revealed: &mut Vec<Name<'k>>,
+    ) -> Key<'k> {
+        let key = Key::open(ctx.keyspace, name, ctx.keyspace.groups().slot(name.key), ctx.now);
+        let expire_at = kv_crdt::expiry(&key.header.whole, &key.header.expiry);
+        if (1..ctx.now).contains(&expire_at) && key.kind.is_some() {
+            self.remove_expired(ctx, name, expire_at >= self.heard_ms);
+        } else if remainder::is_hidden(ctx.keyspace, name, &key.header) && adds() {
+            remainder::reveal(ctx.keyspace, name, &key.header);
+            revealed.push(name);
+        } else {
+            return key;
+        }
+        Key::open(ctx.keyspace, name, key.slot, ctx.now)
     }
 
     /// Emits and applies one update, unless `build` leaves the delta empty.

@@ -225,10 +225,7 @@ fn read_items<R: BufRead>(
             opcode::EOF => break,
             opcode::SELECT_DB => db = source.length()?,
             opcode::EXPIRE_TIME_MS => expire_at = expiry(i64::from_le_bytes(source.array()?)),
-            opcode::EXPIRE_TIME => {
-                let seconds = i64::from(i32::from_le_bytes(source.array()?));
-                expire_at = expiry(seconds * 1000);
-            }
+            opcode::EXPIRE_TIME => expire_at = expiry(i64::from(i32::from_le_bytes(source.array()?)) * 1000),
             opcode::IDLE => usage = Some(Usage::Idle(source.length()?)),
             opcode::FREQ => usage = Some(Usage::Frequency(source.byte()?)),
             opcode::AUX => {
@@ -238,10 +235,7 @@ fn read_items<R: BufRead>(
             opcode::FUNCTION2 => aux.functions.push(source.short_string()?.into()),
             opcode::KEY_META if dialect == Dialect::Redis => {
                 skip_key_meta(&mut source)?;
-                if !aux.modules.iter().any(|name| name == KEY_METADATA) {
-                    aux.modules.push(KEY_METADATA.to_owned());
-                }
-                aux.left_out = aux.left_out.saturating_add(1);
+                note_skipped_key_meta(&mut aux);
             }
             opcode::CONTEXTS | opcode::CONTEXTS_WITH_FLOORS => {
                 source.string(&mut text)?;
@@ -277,36 +271,15 @@ fn read_items<R: BufRead>(
             opcode @ opcode::FIRST..=opcode::RESIZE_DB => skip(&mut source, opcode)?,
             kind => {
                 let (expire_at, usage) = (std::mem::take(&mut expire_at), usage.take());
+                let header = KeyHeader { db, key: &[], expire_at, usage, aux: &aux, kind, version };
                 if let Some(read) = &mut values {
                     source.string(&mut key)?;
-                    read(
-                        &mut source,
-                        KeyHeader { db, key: &key, expire_at, usage, aux: &aux, kind, version },
-                    )?;
+                    read(&mut source, KeyHeader { key: &key, ..header })?;
                     continue;
                 }
-                // Fast path: pass a fully buffered string without copying it.
-                let (start, ready) = (source.offset(), source.peek());
                 if kind == kind::STRING
-                    && let Some((key, rest)) = split_plain(ready)
-                    && let Some((text, len, rest)) = split_string(rest)
-                    && len.is_none_or(|len| len < LONG && takes_packed(key))
+                    && visit_buffered_string(&mut source, header, &takes_packed, &mut visit)?
                 {
-                    let taken = ready.len() - rest.len();
-                    let item = SnapshotKey {
-                        db,
-                        key,
-                        content: SnapshotValue::Text(text),
-                        expire_at,
-                        usage,
-                        aux: &aux,
-                    };
-                    let shown = visit(match len {
-                        Some(len) => Found::Packed(item, Packing { len, offset: start + taken as u64 }),
-                        None => Found::Item(item),
-                    });
-                    source.skip(taken);
-                    shown.map_err(|kind| source.error(kind))?;
                     continue;
                 }
                 visit(Found::Begin(&aux)).map_err(|kind| source.error(kind))?;
@@ -319,24 +292,15 @@ fn read_items<R: BufRead>(
                         SnapshotValue::Text(&text)
                     }
                 } else {
-                    let mut outcome = Ok(());
-                    let mut tell = |value: &mut Value| {
-                        if outcome.is_ok() {
-                            outcome = visit(Found::Growing(Some(value)));
-                        }
-                        if outcome.is_err() {
-                            // There is no memory for the rest of the value, so read and discard it.
-                            *value = Value::string(b"");
-                        }
-                    };
-                    let growth = &mut chunks.map(|_| &mut tell as _);
-                    let value =
-                        collection(&mut source, (kind, version), &key, &mut text, (&mut builder, growth));
-                    outcome.map_err(|kind| source.error(kind))?;
-                    if text.capacity() >= LONG {
-                        text = Vec::new();
-                    }
-                    SnapshotValue::Collection(value?)
+                    let header = KeyHeader { key: &key, ..header };
+                    let buffers = (&mut text, &mut builder);
+                    SnapshotValue::Collection(read_collection(
+                        &mut source,
+                        header,
+                        buffers,
+                        chunks.is_some(),
+                        &mut visit,
+                    )?)
                 };
                 let item = SnapshotKey { db, key: &key, content, expire_at, usage, aux: &aux };
                 visit(Found::Item(item)).map_err(|kind| source.error(kind))?;
@@ -349,6 +313,58 @@ fn read_items<R: BufRead>(
     source.settle();
     visit(Found::End).map_err(|kind| source.error(kind))?;
     Ok(aux)
+}
+
+/// The fast path for strings: visits the next key without copying it, if the key and its value are fully buffered.
+/// Returns whether they were.
+#[inline]
+fn visit_buffered_string<R: BufRead>(
+    source: &mut Source<R>,
+    KeyHeader { db, expire_at, usage, aux, .. }: KeyHeader<'_>,
+    takes_packed: impl Fn(&[u8]) -> bool,
+    visit: &mut impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<bool, RdbError> {
+    let (start, ready) = (source.offset(), source.peek());
+    let Some((key, rest)) = split_plain(ready) else { return Ok(false) };
+    let Some((text, len, rest)) = split_string(rest) else { return Ok(false) };
+    if len.is_some_and(|len| len >= LONG || !takes_packed(key)) {
+        return Ok(false);
+    }
+    let taken = ready.len() - rest.len();
+    let item = SnapshotKey { db, key, content: SnapshotValue::Text(text), expire_at, usage, aux };
+    let outcome = visit(match len {
+        Some(len) => Found::Packed(item, Packing { len, offset: start + taken as u64 }),
+        None => Found::Item(item),
+    });
+    source.skip(taken);
+    outcome.map(|()| true).map_err(|kind| source.error(kind))
+}
+
+/// Reads a value other than a string. With tiering, `visit` also sees the value as it grows.
+fn read_collection<R: BufRead>(
+    source: &mut Source<R>,
+    KeyHeader { key, kind, version, .. }: KeyHeader<'_>,
+    (text, builder): (&mut Vec<u8>, &mut Builder),
+    is_tiered: bool,
+    visit: &mut impl FnMut(Found<'_>) -> Result<(), RdbErrorKind>,
+) -> Result<Value, RdbError> {
+    let mut outcome = Ok(());
+    let mut report = |value: &mut Value| {
+        if outcome.is_ok() {
+            outcome = visit(Found::Growing(Some(value)));
+        }
+        if outcome.is_err() {
+            // There is no memory for the rest of the value, so read and discard it.
+            *value = Value::string(b"");
+        }
+    };
+    let growth = &mut is_tiered.then_some(&mut report as _);
+    let value = collection(source, (kind, version), key, text, (builder, growth));
+    outcome.map_err(|kind| source.error(kind))?;
+    if text.capacity() >= LONG {
+        *text = Vec::new();
+    }
+    value
 }
 
 fn header<R: BufRead>(source: &mut Source<R>) -> Result<u16, RdbError> {
@@ -423,6 +439,13 @@ fn skip<R: BufRead>(source: &mut Source<R>, opcode: u8) -> Result<(), RdbError> 
         opcode::SLOT_IMPORT => Err(source.error(RdbErrorKind::Unsupported("an unfinished slot import"))),
         _ => Err(source.error(RdbErrorKind::UnsupportedOperation(opcode))),
     }
+}
+
+fn note_skipped_key_meta(aux: &mut AuxFields) {
+    if !aux.modules.iter().any(|name| name == KEY_METADATA) {
+        aux.modules.push(KEY_METADATA.to_owned());
+    }
+    aux.left_out = aux.left_out.saturating_add(1);
 }
 
 /// Skips the module metadata attached to the next key. Each item is a four-byte identifier followed by its
