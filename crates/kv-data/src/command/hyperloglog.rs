@@ -7,11 +7,11 @@ use std::hash::BuildHasher;
 use std::hint::select_unpredictable as either;
 
 use foldhash::quality::RandomState;
+use kv_value::murmur::murmur;
 use smallvec::SmallVec;
 
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
-use crate::murmur::murmur;
 use crate::value::Str;
 
 crate::commands! { DataHandler, HyperLogLog;

@@ -1,11 +1,12 @@
 //! String commands: reads, writes and partial updates.
 
+use kv_value::page::entry::STRING_MAX;
+
 use super::comparison::Comparison;
 use super::data::{clamp_range, invalid_expire};
 use super::row::{Access, KeyFlags, Need};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;
-use crate::page::entry::STRING_MAX;
 use crate::value::LONG;
 
 crate::commands! { DataHandler, String;

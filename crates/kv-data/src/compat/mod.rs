@@ -11,4 +11,3 @@ pub mod digest;
 pub mod keyspace;
 pub mod rdb;
 pub mod tier;
-pub mod value;

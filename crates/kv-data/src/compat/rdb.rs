@@ -3,9 +3,11 @@
 use std::io::BufRead;
 use std::sync::Arc;
 
+pub use kv_value::bloom::redis_format::bloom_header;
+use kv_value::compat::value::{Bloom, Value, ValueRef, or_placeholder};
+
 pub use super::aux_fields::{Aux, Loaded, load, load_after};
 use super::keyspace::EntryRef;
-use super::value::{Bloom, Value, ValueRef, or_placeholder};
 use crate::keyspace::tier::Stub;
 use crate::keyspace::{Keyspace, ResidentEntry, Usage};
 pub use crate::rdb::chunked::ChunkedValue as PartedValue;
@@ -13,7 +15,6 @@ use crate::rdb::{
     AuxFields, ColdValues, Dialect, Layout, RdbError, RdbErrorKind, RdbWriter, SnapshotKey, SnapshotValue,
     load_matching, read_keys,
 };
-pub use crate::types::bloom::redis_format::bloom_header;
 use crate::value::ModuleValue;
 
 const MODULE_VALUE: &str = "a module value";

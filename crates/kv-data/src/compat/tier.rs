@@ -1,7 +1,8 @@
 //! Items of `keyspace::tier` that are kept for backward compatibility.
 
+use kv_value::compat::value::Value;
+
 use super::keyspace::EntryRef;
-use super::value::Value;
 use crate::keyspace::Keyspace;
 use crate::keyspace::tier::{ReadAhead, Unreadable};
 pub use crate::value::chunked::ChunkTable as Parts;

@@ -12,10 +12,10 @@ use kv_crdt::floor::{Prefix, is_floor};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Absent, Clock, Context, Dot, Origin, Tombstone, Wire};
 use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_value::page::StringEntry;
+use kv_value::prefetch;
 
 use super::{Address, ExpiryMode, Keyspace, Place, ResidentEntry, address_of};
-use crate::page::StringEntry;
-use crate::prefetch;
 
 /// Hard limit on tombstone memory, in bytes. It is needed because a snapshot writes all tombstones in one
 /// step.

@@ -3,16 +3,16 @@
 use foldhash::quality::RandomState;
 use kv_types::key_groups::KeyGroups;
 use kv_types::slot::{SLOT_COUNT, Slot};
+use kv_value::page::entry::{Entry, Meta, Stored};
+use kv_value::page::table::{Owner, Pages};
+use kv_value::page::{NewValue, Page, Room};
+use kv_value::prefetch;
 
 use super::WriteObserver;
 use super::groups::Placement;
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
 use super::tier::Accounts;
-use crate::page::entry::{Entry, Meta, Stored};
-use crate::page::table::{Owner, Pages};
-use crate::page::{NewValue, Page, Room};
-use crate::prefetch;
 use crate::value::compaction::{Cursor, Mover, Progress};
 use crate::value::deadlines::Deadlines;
 use crate::value::{Kind, LONG, Str, Value, ValueRef};

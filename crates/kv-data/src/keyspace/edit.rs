@@ -1,8 +1,9 @@
 //! In-place modification of values.
 
+use kv_value::page::entry::{self, Meta};
+
 use super::watch::Change;
 use super::{Address, At, Expire, Keyspace, Place, Tracking, WrongType};
-use crate::page::entry::{self, Meta};
 use crate::value::{Collection, Kind, Str, ValueRef};
 
 impl Keyspace {

@@ -1,9 +1,9 @@
 //! Key expiry.
 
 use kv_types::slot::{SLOT_COUNT, Slot};
+use kv_value::page::Page;
 
 use super::{At, Keyspace};
-use crate::page::Page;
 
 /// What happens to an expired key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -5,11 +5,11 @@
 
 use kv_types::key_groups::KeyGroups;
 use kv_types::slot::{Slot, key_slot};
+use kv_value::page::NewValue;
+use kv_value::page::entry::Meta;
 
 use super::db::{Db, Seen};
 use super::{At, Entry, Keyspace};
-use crate::page::NewValue;
-use crate::page::entry::Meta;
 use crate::value::Str;
 
 /// Position of the two bits in a `SCAN` cursor that identify the key groups in effect when the scan started.

@@ -5,8 +5,8 @@
 //!
 //! Source: Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023 (the ghost queue of S3-FIFO).
 
-use crate::page::access::Generation;
-use crate::prefetch;
+use kv_value::page::access::Generation;
+use kv_value::prefetch;
 
 /// The number of generations in which as many keys are evicted as the cache holds.
 const GENERATIONS_PER_TURNOVER: usize = 8;

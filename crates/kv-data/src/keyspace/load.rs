@@ -1,18 +1,18 @@
 //! Inserts keys loaded from a file or received from a master, without checking for expiry.
 
 use kv_types::slot::Slot;
+use kv_value::page::access::Generation;
+use kv_value::page::entry::{Head, KEY_MAX, Meta};
+use kv_value::page::{NewValue, Room};
 
 use super::{At, Keyspace, Tracking, Usage, address_of};
-use crate::page::access::Generation;
-use crate::page::entry::{Head, KEY_MAX, Meta};
-use crate::page::{NewValue, Room};
 use crate::value::Value;
 
 /// A key that is about to be loaded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Coming<'a> {
     pub(crate) key: &'a [u8],
-    /// The string value or disk reference (stub), at most [`STRING_MAX`](crate::page::entry::STRING_MAX) bytes long.
+    /// The string value or disk reference (stub), at most [`STRING_MAX`](kv_value::page::entry::STRING_MAX) bytes long.
     /// `None` for any other value.
     pub(crate) value: Option<&'a [u8]>,
     pub(crate) expire_at: u64,

@@ -37,10 +37,7 @@ mod watch;
 #[cfg(test)]
 mod sweep_tests;
 #[cfg(test)]
-pub(crate) mod tests;
-
-use kv_types::key_groups::KeyGroups;
-use kv_types::slot::{Slot, SlotSet};
+mod tests;
 
 pub(crate) use active::{Active, Layer, Position, StoredSlots};
 pub use changes::Changes;
@@ -51,6 +48,13 @@ pub use eviction::Policy;
 use expiry::ExpiryCursor;
 pub use expiry::{ExpiryMode, ExpirySearch};
 pub use flushed::FlushedDb;
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{Slot, SlotSet};
+use kv_value::page::NewValue;
+pub use kv_value::page::Page;
+pub use kv_value::page::access::{Tracking, Usage};
+pub use kv_value::page::entry::{Entry, ResidentEntry, Stored};
+use kv_value::page::entry::{Meta, STRING_MAX};
 pub use lapse::{Lapse, Lapsed};
 pub use lazy::LazyFree;
 pub(crate) use load::Coming;
@@ -67,11 +71,6 @@ pub use watch::{Change, Ticket};
 
 #[allow(deprecated)]
 pub use crate::compat::keyspace::*;
-use crate::page::NewValue;
-pub use crate::page::Page;
-pub use crate::page::access::{Tracking, Usage};
-pub use crate::page::entry::{Entry, ResidentEntry, Stored};
-use crate::page::entry::{Meta, STRING_MAX};
 use crate::rdb::Dialect;
 use crate::value::{Str, Value};
 

@@ -13,12 +13,12 @@ use std::cmp::Ordering;
 
 use arrayvec::ArrayVec;
 use kv_types::slot::{SLOT_COUNT, Slot};
+use kv_value::page::entry::Meta;
 use smallvec::SmallVec;
 
 use super::eviction::{By, Policy};
 use super::table::Place;
 use super::{At, Entry, Keyspace, Page, address_of};
-use crate::page::entry::Meta;
 
 const HANDS: usize = 8;
 

@@ -2,12 +2,12 @@
 
 use foldhash::quality::RandomState;
 use kv_types::slot::Slot;
+use kv_value::page::entry::{Entry, Meta};
+pub(super) use kv_value::page::table::{KeyHash, Place};
+use kv_value::page::table::{Owner, Pages};
+use kv_value::page::{NewValue, Page, Room};
 
 use super::WriteObserver;
-use crate::page::entry::{Entry, Meta};
-pub(super) use crate::page::table::{KeyHash, Place};
-use crate::page::table::{Owner, Pages};
-use crate::page::{NewValue, Page, Room};
 use crate::value::Value;
 use crate::value::compaction::{Cursor, Mover, Progress};
 

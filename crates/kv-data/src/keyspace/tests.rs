@@ -264,7 +264,7 @@ fn encodings_of_strings() {
 }
 
 /// Configuration for slow property tests. They run the full number of cases only if `KV_TEST_LONG` is set.
-pub(crate) fn slow_cases() -> proptest::test_runner::Config {
+pub(super) fn slow_cases() -> proptest::test_runner::Config {
     let cases = if std::env::var_os("KV_TEST_LONG").is_some() { 256 } else { 48 };
     proptest::test_runner::Config::with_cases(cases)
 }

@@ -1,11 +1,12 @@
-//! Records and reports how recently or how frequently keys are used. See [`crate::page::access`].
+//! Records and reports how recently or how frequently keys are used. See [`kv_value::page::access`].
+
+use kv_value::page::access;
 
 use super::db::Address;
 use super::estimate::{Estimator, HitEstimates};
 use super::history::History;
 use super::table::Place;
 use super::{At, Keyspace, Tracking, Usage};
-use crate::page::access;
 
 /// How accesses are tracked, and what eviction has learned from them.
 #[derive(Debug, Default)]

@@ -6,10 +6,10 @@
 
 use arrayvec::ArrayVec;
 use kv_types::slot::{Slot, key_slot};
+use kv_value::page::Page;
+use kv_value::page::table::{KeyHash, Pages};
 
 use super::Keyspace;
-use crate::page::Page;
-use crate::page::table::{KeyHash, Pages};
 use crate::value::{Collection, Value, ValueRef, ZSet};
 
 /// Maximum number of keys or members prefetched at once.
@@ -123,7 +123,7 @@ impl Keyspace {
 fn entries<'a>(hashes: impl Iterator<Item = (&'a Pages, KeyHash)>, is_evicting: bool) {
     let mut homes: ArrayVec<(&Page, u8), MOST> = ArrayVec::new();
     for (page, tag) in hashes.take(MOST).filter_map(|(pages, hash)| pages.home(hash)) {
-        crate::prefetch::whole(page);
+        kv_value::prefetch::whole(page);
         homes.push((page, tag));
     }
     homes.iter().for_each(|(page, _)| page.warm_directory());

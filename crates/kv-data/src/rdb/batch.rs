@@ -8,13 +8,13 @@ use std::ops::Range;
 
 use kv_crdt::Dot;
 use kv_types::slot::Slot;
+use kv_value::page::Stub;
+use kv_value::page::entry::STRING_MAX;
 
 use super::reader::Packing;
 use super::source::NOT_LZF;
 use super::{RdbErrorKind, SnapshotValue, lzf};
 use crate::keyspace::{At, Coming, Keyspace, Usage};
-use crate::page::Stub;
-use crate::page::entry::STRING_MAX;
 use crate::value::Value;
 
 /// Number of keys prefetched together.

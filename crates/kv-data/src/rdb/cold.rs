@@ -4,11 +4,11 @@
 use std::collections::HashSet;
 
 use kv_disk::Pin;
+use kv_value::page::Stub;
 
 use super::spool::Spool;
 use super::{AuxFields, ChunkedValue, RdbWriter, opcode};
 use crate::keyspace::{Entry, Keyspace};
-use crate::page::Stub;
 
 /// Tracks the values that a snapshot must include and that are stored on disk.
 #[derive(Debug)]

@@ -8,10 +8,12 @@
 
 use std::io::BufRead;
 
+use kv_value::module_format::push_length;
+
 use super::collection::{Growth, tell_growth};
 use super::raw::{CHUNK, Sink};
 use super::source::Source;
-use super::writer::{Piece, push_length};
+use super::writer::Piece;
 use super::{Dialect, RdbError, WRITTEN_VERSION, kind, packed};
 use crate::resp::parse_i64;
 use crate::value::{Element, Hash, LONG, ValueRef};

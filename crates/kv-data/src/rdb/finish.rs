@@ -1,9 +1,11 @@
 //! Prepares the pieces of a snapshot for writing: compresses strings, and computes the checksum.
 
+use kv_value::module_format::push_length;
+
 use super::CRC;
 use super::lzf::Compressor;
 use super::source::{COMPRESSED, split_plain};
-use super::writer::{Piece, push_length};
+use super::writer::Piece;
 
 /// How snapshots are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

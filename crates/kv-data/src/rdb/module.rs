@@ -1,17 +1,12 @@
-//! The RDB form of a module value: a sequence of type-tagged items, followed by an end marker.
+//! Reads module values from RDB files.
 
 use std::io::BufRead;
-use std::sync::Arc;
+
+use kv_value::module_format::{DOUBLE, END, ModuleReader, STRING, UNSIGNED};
 
 use super::RdbError;
 use super::raw::Sink;
 use super::source::Source;
-use super::writer::push_length;
-
-const END: u8 = 0;
-const UNSIGNED: u8 = 2;
-const DOUBLE: u8 = 4;
-const STRING: u8 = 5;
 
 /// The type name in a module type ID, which consists of nine 6-bit characters and a 10-bit version.
 #[must_use]
@@ -21,27 +16,13 @@ pub fn module_name(id: u64) -> String {
     letters.copied().map(char::from).collect()
 }
 
-/// Reads the items of a module value. Each method fails if the next item has another type.
-pub(crate) trait ModuleReader {
-    fn unsigned(&mut self) -> Result<u64, RdbError>;
-    fn double(&mut self) -> Result<f64, RdbError>;
-    fn bytes(&mut self) -> Result<Vec<u8>, RdbError>;
-    fn end(&mut self) -> Result<(), RdbError>;
-
-    /// Reads a string that has bulk data after `prefix` bytes of metadata. A reader may omit the bulk data.
-    /// Returns the bytes, and the number of bytes omitted.
-    fn bulk_data(&mut self, _prefix: usize) -> Result<(Vec<u8>, usize), RdbError> {
-        Ok((self.bytes()?, 0))
-    }
-}
-
 /// A reader that passes bulk data to `visit` in parts instead of returning it.
 pub(crate) struct WithoutBulkData<'a, R> {
     pub source: &'a mut Source<R>,
     pub visit: Sink<'a>,
 }
 
-impl<R: BufRead> ModuleReader for WithoutBulkData<'_, R> {
+impl<R: BufRead> ModuleReader<RdbError> for WithoutBulkData<'_, R> {
     fn unsigned(&mut self) -> Result<u64, RdbError> {
         self.source.unsigned()
     }
@@ -70,7 +51,7 @@ impl<R: BufRead> ModuleReader for WithoutBulkData<'_, R> {
     }
 }
 
-impl<R: BufRead> ModuleReader for Source<R> {
+impl<R: BufRead> ModuleReader<RdbError> for Source<R> {
     fn unsigned(&mut self) -> Result<u64, RdbError> {
         expect(self, UNSIGNED)?.length()
     }
@@ -95,39 +76,5 @@ fn expect<R: BufRead>(source: &mut Source<R>, tag: u8) -> Result<&mut Source<R>,
         Ok(source)
     } else {
         Err(source.corrupt("an item of a module value has an unexpected type"))
-    }
-}
-
-/// Writes the items of a module value as a list of blocks.
-#[derive(Default)]
-pub(crate) struct ModuleWriter {
-    blocks: Vec<Arc<Vec<u8>>>,
-    current: Vec<u8>,
-}
-
-impl ModuleWriter {
-    pub(crate) fn unsigned(&mut self, number: u64) {
-        self.current.push(UNSIGNED);
-        push_length(&mut self.current, usize::try_from(number).unwrap_or(usize::MAX));
-    }
-
-    pub(crate) fn double(&mut self, number: f64) {
-        self.current.push(DOUBLE);
-        self.current.extend_from_slice(&number.to_le_bytes());
-    }
-
-    /// Writes one string that consists of `prefix` and the `shared` blocks, which are not copied.
-    pub(crate) fn bytes(&mut self, prefix: &[u8], shared: &[Arc<Vec<u8>>]) {
-        self.current.push(STRING);
-        push_length(&mut self.current, prefix.len() + shared.iter().map(|block| block.len()).sum::<usize>());
-        self.current.extend_from_slice(prefix);
-        self.blocks.push(Arc::new(std::mem::take(&mut self.current)));
-        self.blocks.extend_from_slice(shared);
-    }
-
-    pub(crate) fn end(mut self) -> Vec<Arc<Vec<u8>>> {
-        self.current.push(END);
-        self.blocks.push(Arc::new(self.current));
-        self.blocks
     }
 }

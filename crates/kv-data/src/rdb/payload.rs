@@ -122,7 +122,7 @@ pub fn as_snapshot<R: Read + Seek>(
         head.extend(expire_at.to_le_bytes());
     }
     head.extend(first);
-    super::writer::push_length(&mut head, key.len());
+    kv_value::module_format::push_length(&mut head, key.len());
     head.extend_from_slice(key);
     let end = io::Cursor::new([opcode::EOF, 0, 0, 0, 0, 0, 0, 0, 0]);
     Ok(io::Cursor::new(head).chain(payload.take(length.saturating_sub(1))).chain(end))

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use kv_crdt::{Dot, Wire};
 use kv_types::id::Epoch;
+use kv_value::page::Stub;
 
 use super::collection::{Builder, collection};
 use super::raw::skip_value;
@@ -15,7 +16,6 @@ use super::{
     AuxFields, Dialect, FIRST_OF_VALKEY, FIRST_WITH_CRC, RdbError, RdbErrorKind, chunked, kind, opcode,
 };
 use crate::keyspace::{ResidentEntry, Usage};
-use crate::page::Stub;
 use crate::types;
 use crate::value::chunked::ChunkTable;
 use crate::value::{LONG, Str, Value, ValueRef};

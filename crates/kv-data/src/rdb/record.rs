@@ -2,18 +2,13 @@
 //! elements.
 
 use kv_disk::Locator;
+use kv_value::disk_tags;
 
 use super::collection::{Builder, collection};
 use super::source::Source;
 use super::writer::{Piece, kind_of};
 use super::{Dialect, FIRST_OF_VALKEY, Layout, kind, streams};
-use crate::types;
 use crate::value::{Seed, Shape, Value, ValueRef};
-
-/// Returns a record's type name, as reported by `TYPE`.
-pub(crate) fn type_name(locator: Locator) -> &'static str {
-    types::name_of_tag(locator.tag()).unwrap_or("none")
-}
 
 /// Encodes a value into `out`, replacing its contents. Returns the record tag, or `None` if the type is not
 /// registered and could therefore not be decoded.
@@ -39,7 +34,7 @@ pub(crate) fn encode(value: ValueRef<'_>, out: &mut Vec<u8>) -> Option<u8> {
         }
     }
     *out = piece.bytes;
-    types::tag_of(value.type_name())
+    disk_tags::of(value.type_name())
 }
 
 /// Calls `visit` with a record's value, without copying it if it is a string. Returns `None` if the record is

@@ -13,10 +13,10 @@ use std::sync::mpsc::{Receiver, Sender, SyncSender, TryRecvError, channel, sync_
 use std::sync::{Arc, Mutex};
 
 use kv_disk::{Locator, Pin, Store};
+use kv_value::page::Stub;
 
 use super::{Piece, PieceSink, RdbWriter, kind, record};
 use crate::keyspace::Entry;
-use crate::page::Stub;
 use crate::value::{Unreadable, ValueRef};
 
 const BUCKETS: usize = 64;

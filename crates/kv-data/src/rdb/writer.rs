@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use kv_crdt::Wire;
+use kv_value::module_format::push_length;
 
 use super::{AuxFields, Dialect, Layout, Text, WRITTEN_VERSION, kind, lzf, opcode, streams};
 use crate::keyspace::{Entry, Keyspace, ResidentEntry, Tracking, Usage};
@@ -446,24 +447,6 @@ impl RdbWriter {
     /// Returns all bytes written since the last call.
     pub fn take(&mut self) -> Piece {
         std::mem::take(&mut self.out)
-    }
-}
-
-/// Appends a length.
-pub(super) fn push_length(out: &mut Vec<u8>, length: usize) {
-    match length {
-        0..=0x3f => out.push(length as u8),
-        0x40..=0x3fff => out.extend_from_slice(&(0x4000 | length as u16).to_be_bytes()),
-        _ => match u32::try_from(length) {
-            Ok(length) => {
-                out.push(0x80);
-                out.extend_from_slice(&length.to_be_bytes());
-            }
-            Err(_) => {
-                out.push(0x81);
-                out.extend_from_slice(&(length as u64).to_be_bytes());
-            }
-        },
     }
 }
 

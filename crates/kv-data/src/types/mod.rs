@@ -10,10 +10,11 @@ mod example;
 #[doc(hidden)]
 pub mod json;
 
+use kv_value::module_format::ModuleReader;
+
 use crate::command::row::Row;
 use crate::command::{CommandResult, Ctx, DataHandler};
 use crate::rdb::RdbError;
-use crate::rdb::module::ModuleReader;
 use crate::value::{BUILT_IN_TYPES, ModuleValue, Value, ValueRef};
 
 /// All module types.
@@ -25,14 +26,12 @@ pub(crate) const MODULES: &[ModuleType] = &[
 ];
 
 /// Reads the value that follows the given module type ID. Returns `None` if the value is invalid.
-type ReadValue = fn(u64, &mut dyn ModuleReader) -> Result<Option<Value>, RdbError>;
+type ReadValue = fn(u64, &mut dyn ModuleReader<RdbError>) -> Result<Option<Value>, RdbError>;
 
 /// The table entry of a module type.
 pub(crate) struct ModuleType {
     /// The name that `TYPE` returns.
     name: &'static str,
-    /// Identifies the type in the records of the disk tier. It must be from 6 to 15, and must never change.
-    disk_tag: u8,
     /// The module type IDs that `read` accepts.
     rdb_ids: &'static [u64],
     pub(crate) read: ReadValue,
@@ -47,15 +46,10 @@ pub(crate) struct ModuleType {
     is_last_writer_wins: bool,
 }
 
-/// The disk tag and the name of every type.
-fn tagged_names() -> impl Iterator<Item = (u8, &'static str)> {
-    (0..).zip(BUILT_IN_TYPES).chain(MODULES.iter().map(|module| (module.disk_tag, module.name)))
-}
-
 /// The names of all types, as `TYPE` returns them.
 #[doc(hidden)]
 pub fn names() -> impl Iterator<Item = &'static str> {
-    tagged_names().map(|(_, name)| name)
+    BUILT_IN_TYPES.into_iter().chain(MODULES.iter().map(|module| module.name))
 }
 
 /// The `COMMAND DOCS` group of a command that belongs to a module type.
@@ -65,14 +59,6 @@ pub fn command_group(command: &str) -> Option<&'static str> {
     let command = command.split('|').next()?;
     let module = MODULES.iter().find(|module| module.commands.iter().any(|row| row.spec.name == command))?;
     Some(module.command_group)
-}
-
-pub(crate) fn tag_of(name: &str) -> Option<u8> {
-    tagged_names().find_map(|(tag, known)| (known == name).then_some(tag))
-}
-
-pub(crate) fn name_of_tag(tag: u8) -> Option<&'static str> {
-    tagged_names().find_map(|(known, name)| (known == tag).then_some(name))
 }
 
 pub(crate) fn by_rdb_id(id: u64) -> Option<&'static ModuleType> {
@@ -93,13 +79,16 @@ pub(crate) fn check_limits(ctx: &Ctx<'_>, value: &dyn ModuleValue) -> CommandRes
 
 #[cfg(test)]
 mod tests {
+    use kv_value::disk_tags;
+
     use super::*;
 
     #[test]
     fn names_tags_and_rdb_ids_are_unique() {
-        for (tag, name) in tagged_names() {
+        for name in names() {
+            let tag = disk_tags::of(name).expect("every type needs a disk tag");
             assert!(tag < 16, "a locator has four bits for the tag of {name}");
-            assert_eq!((tag_of(name), name_of_tag(tag)), (Some(tag), Some(name)));
+            assert_eq!(disk_tags::name(tag), Some(name));
         }
         for module in MODULES {
             assert!(module.rdb_ids.iter().all(|id| by_rdb_id(*id).unwrap().name == module.name));
@@ -108,7 +97,7 @@ mod tests {
 
     #[test]
     fn released_disk_tags_keep_their_meaning() {
-        let names: Vec<_> = (0..8).filter_map(name_of_tag).collect();
+        let names: Vec<_> = (0..8).filter_map(disk_tags::name).collect();
         assert_eq!(names, ["string", "list", "hash", "set", "zset", "stream", "bloomfltr", "ReJSON-RL"]);
     }
 }

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use kv_disk::{Locator, Pin};
+use kv_value::page::entry::STRING_MAX;
 
 use super::writer::Writer;
 use super::{Interrupted, LongReply, Source};
 use crate::command::{CommandResult, Ctx};
-use crate::page::entry::STRING_MAX;
 use crate::rdb::record;
 use crate::resp::Budget;
 use crate::value::{StringSnapshot, Unreadable};

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use kv_disk::Store;
 use kv_types::slot::{SLOT_COUNT, Slot};
+use kv_value::page::entry::Meta;
+use kv_value::page::{NewValue, Residence, Stub};
 
 use super::Cold;
 use crate::keyspace::Page;
 use crate::keyspace::db::{Address, Db, Seen};
 use crate::keyspace::table::{Gone, Place};
-use crate::page::entry::Meta;
-use crate::page::{NewValue, Residence, Stub};
 use crate::value::Value;
 use crate::value::chunked::{ChunkTable, Chunked};
 

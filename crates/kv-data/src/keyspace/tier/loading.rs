@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use kv_disk::{Locator, Pin, Store};
+use kv_value::page::entry::{KEY_MAX, Meta};
+use kv_value::page::{Residence, Stub};
 
 use super::Hand;
 use crate::keyspace::table::Place;
 use crate::keyspace::{At, Entry, Keyspace, ResidentEntry, Stored, Usage};
-use crate::page::entry::{KEY_MAX, Meta};
-use crate::page::{Residence, Stub};
 use crate::rdb::record;
 use crate::value::chunked::checked;
 use crate::value::{Unreadable, Value};
@@ -203,16 +203,5 @@ impl Keyspace {
     /// fields can only expire once they are loaded.
     pub fn take_wanted(&mut self) -> Vec<(usize, Box<[u8]>)> {
         std::mem::take(&mut self.wanted)
-    }
-}
-
-impl Entry<'_> {
-    /// The type name that `TYPE` returns. Works for cold values too.
-    #[must_use]
-    pub fn type_name(&self) -> &'static str {
-        match self.value {
-            Stored::Resident(value) => value.type_name(),
-            Stored::Cold(stub) => record::type_name(stub.locator),
-        }
     }
 }

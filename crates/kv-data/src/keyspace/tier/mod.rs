@@ -18,15 +18,17 @@ mod relocation;
 mod spilling;
 
 #[cfg(test)]
+mod chunked_tests;
+#[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
-use kv_disk::Store;
-use kv_types::slot::Slot;
-
 pub(super) use accounts::Accounts;
 pub(super) use chunking::Running;
+use kv_disk::Store;
+use kv_types::slot::Slot;
+pub use kv_value::page::Stub;
 pub use loading::{Fetch, Fetched};
 pub use read_ahead::ReadAhead;
 pub use relocation::Relocation;
@@ -35,7 +37,6 @@ pub use spilling::{Spilling, Swept};
 use super::{Keyspace, Page};
 #[allow(deprecated)]
 pub use crate::compat::tier::*;
-pub use crate::page::Stub;
 pub use crate::value::Unreadable;
 #[doc(hidden)]
 pub use crate::value::chunked::{ChunkTable, ReadLimit};

@@ -2,10 +2,10 @@
 
 use kv_disk::Locator;
 use kv_types::capacity::SlotBytes;
+use kv_value::page::entry::{Entry, KEY_MAX};
 
 use super::spilling::spillable_sizes;
 use crate::keyspace::{Keyspace, Page};
-use crate::page::entry::{Entry, KEY_MAX};
 
 /// How many keys are examined. This bounds the time for which clients are blocked.
 const SAMPLES: usize = 2048;

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 
 use kv_disk::{Locator, Pin, Store};
+use kv_value::page::Stub;
 
 use super::Hand;
 use crate::keyspace::Keyspace;
 use crate::keyspace::table::Place;
-use crate::page::Stub;
 
 /// Number of entries visited per step.
 const STEP: usize = 1024;

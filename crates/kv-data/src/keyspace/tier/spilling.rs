@@ -4,12 +4,13 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use kv_value::page::entry::KEY_MAX;
+use kv_value::page::{Residence, Stub};
+
 use super::Hand;
 use super::chunking::IDLE;
 use crate::keyspace::table::Place;
 use crate::keyspace::{Keyspace, Page, Policy, ResidentEntry};
-use crate::page::entry::KEY_MAX;
-use crate::page::{Residence, Stub};
 use crate::rdb::record;
 use crate::value::{LONG, Value, ValueRef};
 

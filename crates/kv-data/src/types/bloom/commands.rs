@@ -3,8 +3,9 @@
 
 use std::str::FromStr;
 
-use super::redis_format::{bloom_header, bloom_of_header};
-use super::valkey_format::decode_bloom;
+use kv_value::bloom::redis_format::{bloom_header, bloom_of_header};
+use kv_value::bloom::valkey_format::decode_bloom;
+
 use super::{Bloom, BloomError, Plan, Scheme};
 use crate::command::{Args, CommandError, CommandResult, Ctx, DataHandler, Event};
 use crate::keyspace::Expire;

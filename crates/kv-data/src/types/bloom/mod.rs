@@ -1,33 +1,19 @@
 //! Bloom filters: probabilistic sets that use a few bits per item and may return false positives.
-//!
-//! When a filter is full, it adds a larger bit array (a *layer*) with a lower error rate. Sizing and hashing
-//! match either valkey-bloom or RedisBloom ([`Scheme`]), so that snapshots are interchangeable with those
-//! modules.
+
+// The filter itself is in kv-value, because the released `Page::iter` returns it.
 
 mod commands;
-mod filter;
 #[doc(hidden)]
 pub mod info;
-mod layer;
-mod migration;
-pub(crate) mod redis_format;
-mod scheme;
-mod sip;
-mod valkey_format;
 
-use std::sync::Arc;
-
-pub use filter::{Bloom, BloomError, Plan};
-pub use layer::Layer;
-pub use scheme::{Scheme, bits_per_item};
+pub use kv_value::bloom::{Bloom, BloomError, Layer, Plan, Scheme, bits_per_item};
+use kv_value::bloom::{NAME, redis_format, valkey_format};
 
 use super::ModuleType;
-use crate::value::compaction::{Mover, Progress, Within};
-use crate::value::{MigrationChunks, ModuleValue, Value};
+use crate::value::Value;
 
 pub(super) const TYPE: ModuleType = ModuleType {
-    name: "bloomfltr",
-    disk_tag: 6,
+    name: NAME,
     rdb_ids: &[valkey_format::ID, redis_format::ID],
     read: |id, source| {
         let read = if id == valkey_format::ID { valkey_format::read } else { redis_format::read };
@@ -39,43 +25,3 @@ pub(super) const TYPE: ModuleType = ModuleType {
     command_group: "bloom",
     is_last_writer_wins: false,
 };
-
-impl ModuleValue for Bloom {
-    fn type_name(&self) -> &'static str {
-        TYPE.name
-    }
-
-    fn memory(&self) -> usize {
-        Bloom::memory(self)
-    }
-
-    fn allocations(&self) -> usize {
-        self.layers().len()
-    }
-
-    fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
-        self.compact_layers(at, mover)
-    }
-
-    fn rdb_id(&self) -> u64 {
-        match self.plan().scheme {
-            Scheme::Valkey => valkey_format::ID,
-            Scheme::Redis => redis_format::ID,
-        }
-    }
-
-    fn rdb_blocks(&self) -> Vec<Arc<Vec<u8>>> {
-        match self.plan().scheme {
-            Scheme::Valkey => valkey_format::blocks(self),
-            Scheme::Redis => redis_format::blocks(self),
-        }
-    }
-
-    fn digest(&self, append: &mut dyn FnMut(&[u8])) {
-        self.rdb_blocks().iter().for_each(|block| append(block));
-    }
-
-    fn migration_chunks(&self, key: &[u8], chunk_bytes: usize) -> Option<Box<dyn MigrationChunks>> {
-        migration::chunks(self, key, chunk_bytes)
-    }
-}

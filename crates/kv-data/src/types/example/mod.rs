@@ -9,8 +9,9 @@ mod tests;
 
 use std::sync::Arc;
 
+use kv_value::module_format::ModuleWriter;
+
 use super::ModuleType;
-use crate::rdb::module::ModuleWriter;
 use crate::value::compaction::{Mover, Progress, Within};
 use crate::value::{MigrationChunks, ModuleValue};
 
@@ -19,7 +20,6 @@ const RDB_ID: u64 = 0x92f7_b16a_6a65_7801;
 
 pub(super) const TYPE: ModuleType = ModuleType {
     name: "kvexample",
-    disk_tag: 15,
     rdb_ids: &[RDB_ID],
     read: |_, source| {
         let bytes = source.bytes()?;

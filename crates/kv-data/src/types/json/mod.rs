@@ -24,9 +24,9 @@ use std::sync::Arc;
 
 pub(crate) use commands::deletes_key;
 use document::Document;
+use kv_value::module_format::ModuleWriter;
 
 use super::ModuleType;
-use crate::rdb::module::ModuleWriter;
 use crate::value::compaction::{Mover, Progress, Within};
 use crate::value::{MigrationChunks, ModuleValue, Value};
 
@@ -38,7 +38,6 @@ pub const MODULE_VERSION: i64 = 20800;
 
 pub(super) const TYPE: ModuleType = ModuleType {
     name: "ReJSON-RL",
-    disk_tag: 7,
     rdb_ids: &[rdb::TREE, rdb::TEXT_WITH_INDEX, rdb::TEXT, rdb::BINARY],
     read: |id, source| Ok(rdb::read(id, source)?.map(Value::from)),
     invalid: "the JSON document is invalid, has more than 128 levels, or uses an unsupported binary encoding \

@@ -2,12 +2,13 @@
 
 use std::borrow::Cow;
 
+use kv_value::module_format::ModuleReader;
+
 use super::document::Document;
 use super::limits::MAX_DEPTH;
 use super::number::Number;
 use super::{cbor, text};
 use crate::rdb::RdbError;
-use crate::rdb::module::ModuleReader;
 
 /// Version 0: a tree of tagged values. The ID is the type name in 6-bit characters, followed by a 10-bit version.
 pub(super) const TREE: u64 = 0x45e2_5238_df91_2c00;
@@ -31,7 +32,7 @@ mod tag {
 }
 
 /// Returns `None` if the document is invalid.
-pub(super) fn read(id: u64, source: &mut dyn ModuleReader) -> Result<Option<Document>, RdbError> {
+pub(super) fn read(id: u64, source: &mut dyn ModuleReader<RdbError>) -> Result<Option<Document>, RdbError> {
     let json = match id {
         TREE => {
             let mut json = Vec::new();
@@ -54,7 +55,11 @@ pub(super) fn read(id: u64, source: &mut dyn ModuleReader) -> Result<Option<Docu
 }
 
 /// Appends a value of version 0 as JSON text. Returns whether the value is valid.
-fn read_tree(source: &mut dyn ModuleReader, depth: usize, out: &mut Vec<u8>) -> Result<bool, RdbError> {
+fn read_tree(
+    source: &mut dyn ModuleReader<RdbError>,
+    depth: usize,
+    out: &mut Vec<u8>,
+) -> Result<bool, RdbError> {
     match source.unsigned()? {
         tag::NULL => out.extend_from_slice(b"null"),
         tag::STRING => return read_string(source, out),
@@ -89,6 +94,6 @@ fn read_tree(source: &mut dyn ModuleReader, depth: usize, out: &mut Vec<u8>) -> 
     Ok(true)
 }
 
-fn read_string(source: &mut dyn ModuleReader, out: &mut Vec<u8>) -> Result<bool, RdbError> {
+fn read_string(source: &mut dyn ModuleReader<RdbError>, out: &mut Vec<u8>) -> Result<bool, RdbError> {
     Ok(str::from_utf8(&source.bytes()?).map(|string| out.extend(text::quote(string))).is_ok())
 }
