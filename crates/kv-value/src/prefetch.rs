@@ -21,10 +21,10 @@ pub fn whole<T: ?Sized>(value: &T) {
     line(start.wrapping_add(last));
 }
 
-/// Prefetches up to the first `most` bytes.
+/// Prefetches up to the first `max` bytes.
 #[inline(always)]
-pub(crate) fn start(bytes: &[u8], most: usize) {
-    whole(bytes.get(..most).unwrap_or(bytes));
+pub(crate) fn start(bytes: &[u8], max: usize) {
+    whole(bytes.get(..max).unwrap_or(bytes));
 }
 
 #[cfg(target_arch = "x86_64")]

@@ -23,14 +23,14 @@ use crate::transfer::CHUNK;
 use crate::value::ValueRef;
 
 /// Maximum number of elements per update.
-const MOST_ELEMENTS: usize = 256;
+const MAX_ELEMENTS: usize = 256;
 
 /// The approximate memory that an element's atom needs in the keyspace and in the replication stream, without the
 /// element's name.
 const ATOM_BYTES: usize = 128;
 
 /// A write does not wait for the conversion of a collection with more elements than this.
-const MOST_AWAITED: usize = 200_000;
+const MAX_AWAITED: usize = 200_000;
 
 /// The position of the background conversion.
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ fn unconverted(keyspace: &Keyspace, name: Name<'_>) -> usize {
 
 /// Returns the names of the next batch of a collection's elements, and advances the scan cursor.
 fn next_elements(value: ValueRef<'_>, cursor: &mut u64) -> Vec<Vec<u8>> {
-    let count = (CHUNK / (1 + value.memory() / value.elements().max(1))).clamp(1, MOST_ELEMENTS);
+    let count = (CHUNK / (1 + value.memory() / value.elements().max(1))).clamp(1, MAX_ELEMENTS);
     let mut names = Vec::new();
     *cursor = match value {
         ValueRef::Hash(hash) => hash.scan(*cursor, count, |field, _| names.push(field.to_vec())),
@@ -149,7 +149,7 @@ impl Site {
             return Ok(());
         };
         let (count, mut cursor) = (unconverted(ctx.keyspace, name), 0);
-        if count > 0 && kind_of(value) != Kind::Whole && value.elements() > MOST_AWAITED {
+        if count > 0 && kind_of(value) != Kind::Whole && value.elements() > MAX_AWAITED {
             let found = &mut self.conversion.found;
             if !found.iter().any(|(db, key, _)| (*db, key.as_slice()) == (name.db, name.key)) {
                 found.push((name.db, name.key.to_vec(), 0));

@@ -17,14 +17,14 @@ use crate::keyspace::{Keyspace, Layer, Policy};
 use crate::transfer::CHUNK;
 
 /// Maximum number of changes per update. Also the approximate number of elements visited per [`Walk`] step.
-const MOST_CHANGES: usize = 256;
+const MAX_CHANGES: usize = 256;
 
 /// The number of a key's elements in a hidden layer that fill about one chunk.
 pub(super) fn batch_size(keyspace: &Keyspace, name: Name<'_>, layer: Layer) -> usize {
     let entries = [Layer::Keys, layer].into_iter().filter_map(|layer| name.entry(keyspace, layer));
     let bytes: usize = entries.map(|entry| entry.value.memory()).sum();
     let average = bytes / name.hash(keyspace, layer).map_or(1, |hash| hash.len().max(1));
-    (CHUNK / (1 + name.key.len() + average)).clamp(1, MOST_CHANGES)
+    (CHUNK / (1 + name.key.len() + average)).clamp(1, MAX_CHANGES)
 }
 
 /// A change that only removes atoms.
@@ -152,7 +152,7 @@ impl<'u> Patch<'u> {
     }
 
     fn begin(&mut self, name: Name<'_>) {
-        if (self.delta.db, &*self.key) != (name.db, name.key) || self.delta.changes.len() >= MOST_CHANGES {
+        if (self.delta.db, &*self.key) != (name.db, name.key) || self.delta.changes.len() >= MAX_CHANGES {
             self.end();
             self.delta.db = name.db;
             name.key.clone_into(&mut self.key);
@@ -297,7 +297,7 @@ pub fn purge(keyspace: &Keyspace, slot: Slot) -> Updates {
         }
         for name in keys(Layer::Resets).map(|entry| Name { db, key: entry.key }) {
             for (field, atoms) in
-                name.hash(keyspace, Layer::Resets).into_iter().flat_map(|hash| hash.iter()).take(MOST_CHANGES)
+                name.hash(keyspace, Layer::Resets).into_iter().flat_map(|hash| hash.iter()).take(MAX_CHANGES)
             {
                 if let Some((place, resets)) = parse(&field, &atoms) {
                     patch.add(

@@ -12,7 +12,7 @@ use crate::command::Ctx;
 use crate::keyspace::{Active, Entry, Keyspace, Layer, Policy, Pool};
 
 /// Eviction gives up after this many selected keys have turned out not to be evictable.
-const MOST_ATTEMPTS: usize = 1024;
+const MAX_ATTEMPTS: usize = 1024;
 
 /// Returns the version vector that covers a slot's evicted writes, or `None` if nothing was evicted.
 #[inline]
@@ -59,12 +59,12 @@ fn may_evict(keyspace: &Keyspace, name: Name<'_>, header: &Header) -> bool {
 }
 
 /// Drops the [tombstones](kv_crdt::Tombstone) older than the Unix time `before_ms`, then the oldest remaining
-/// ones if they exceed `most_bytes`. Scans all tombstones whenever `before_ms` differs from the previous
+/// ones if they exceed `max_bytes`. Scans all tombstones whenever `before_ms` differs from the previous
 /// call.
-pub fn forget_tombstones(keyspace: &mut Keyspace, before_ms: u64, most_bytes: usize) {
+pub fn forget_tombstones(keyspace: &mut Keyspace, before_ms: u64, max_bytes: usize) {
     let active = keyspace.active_mut();
     active.expire_tombstones(before_ms);
-    active.limit_tombstones(most_bytes);
+    active.limit_tombstones(max_bytes);
 }
 
 /// Memory used by all tombstones, in bytes.
@@ -99,7 +99,7 @@ impl Site {
             false => entry.value.resident_string().is_some_and(is_evictable),
         };
         let filter = (keeps_dumps || !evicts_all_types).then_some(&allows as &dyn Fn(&Entry<'_>) -> bool);
-        for _ in 0..MOST_ATTEMPTS {
+        for _ in 0..MAX_ATTEMPTS {
             let victim = keyspace.next_victim((policy, filter), samples, now, pool)?;
             if self.evict_key(keyspace, policy, victim.db, &victim.key) {
                 return Some((victim.db, victim.key[..].into()));

@@ -18,7 +18,7 @@ use crate::keyspace::{Keyspace, Layer};
 pub const TOLERATED_SKEW_MS: u64 = 5000;
 
 /// The expired part of a collection with at most this many elements is removed element by element.
-const MOST_NAMED: usize = 64;
+const MAX_NAMED: usize = 64;
 
 /// What must happen to a key before another site's changes are applied to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -261,7 +261,7 @@ impl Site {
             let seen: Context = key.header.all_dots().last_dots().iter().map(capped).collect();
             let has_ended = |atom: &Atom<'_>| atom.dot.time <= end;
             // A clear makes the other sites scan their whole collection, and each late write needs its own removal.
-            let is_small = arrived.is_some() || key.header.elements.iter().sum::<usize>() <= MOST_NAMED;
+            let is_small = arrived.is_some() || key.header.elements.iter().sum::<usize>() <= MAX_NAMED;
             let is_named = |_: Kind, register: &Register<'_>| {
                 register.atoms().iter().any(|atom| (is_small || atom.count().is_some()) && has_ended(atom))
             };

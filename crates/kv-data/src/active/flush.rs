@@ -14,7 +14,7 @@ use crate::command::{Args, CommandError, CommandResult, Ctx};
 use crate::keyspace::{Keyspace, Layer};
 
 /// Counters are deleted one by one until their updates reach this size.
-const MOST_COUNTER_BYTES: usize = 2 << 20;
+const MAX_COUNTER_BYTES: usize = 2 << 20;
 
 /// If an update is a flush, returns its database, or `None` for all databases.
 #[must_use]
@@ -79,8 +79,8 @@ impl Site {
                     && header.all_dots().last_dots().iter().any(|dot| dot.origin != origin)
             };
             let keys = ctx.keyspace.iter_slot(headers, slot).map(|entry| entry.key).filter(is_shared);
-            for key in keys.take(MOST_COUNTER_BYTES / 128).map(<[u8]>::to_vec).collect::<Vec<_>>() {
-                if self.written.bytes.len() >= MOST_COUNTER_BYTES {
+            for key in keys.take(MAX_COUNTER_BYTES / 128).map(<[u8]>::to_vec).collect::<Vec<_>>() {
+                if self.written.bytes.len() >= MAX_COUNTER_BYTES {
                     return;
                 }
                 self.delete(ctx, Name { db, key: &key });

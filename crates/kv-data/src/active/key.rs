@@ -8,7 +8,7 @@ use kv_crdt::protocol::Conflict;
 use kv_crdt::{Atom, Cause, Change, Clear, Content, Delta, Dot, Kind, Place, Register, Shown};
 use kv_types::slot::Slot;
 
-use super::MOST_CONFLICTS;
+use super::MAX_CONFLICTS;
 use super::copy::{removal, with_bytes};
 use super::eviction::evicted;
 use super::remainder;
@@ -22,7 +22,7 @@ use crate::value::{Hash, Set, ZSet};
 const SHOWN_NAME: usize = 256;
 
 /// Maximum number of bytes that a clear copies in order to rebuild a collection.
-const MOST_REBUILT: usize = 4 << 20;
+const MAX_REBUILT: usize = 4 << 20;
 
 /// A key whose atoms are being changed. [`Key::close`] stores the pending changes.
 #[derive(Debug)]
@@ -224,7 +224,7 @@ impl<'k> Key<'k> {
     /// collection is then much faster than removing the other elements one by one.
     fn few_survivors(&self, keyspace: &Keyspace, clear: &Clear) -> Option<Vec<Change<'static>>> {
         let is_simple = !self.is_done && self.kind != Some(Kind::Whole) && self.header.kinds().eq(self.kind);
-        let most = is_simple.then(|| self.header.elements.iter().sum::<usize>() / 4)?;
+        let max = is_simple.then(|| self.header.elements.iter().sum::<usize>() / 4)?;
         let (mut survivors, mut bytes) = (Vec::new(), 0);
         for (field, atoms) in self.name.hash(keyspace, Layer::Elements)?.iter() {
             let (place, register) = parse(&field, &atoms)?;
@@ -237,7 +237,7 @@ impl<'k> Key<'k> {
                 bytes += change.adds.iter().map(|atom| atom.bytes().len()).sum::<usize>();
                 survivors.push(change);
             }
-            if survivors.len() > most || bytes > MOST_REBUILT {
+            if survivors.len() > max || bytes > MAX_REBUILT {
                 return None;
             }
         }
@@ -413,7 +413,7 @@ impl<'k> Key<'k> {
         }
         let text = |name: &[u8]| name.get(..SHOWN_NAME).unwrap_or(name).escape_ascii().to_string();
         let (time_ms, Name { db, key }, active) = (self.now, self.name, keyspace.active_mut());
-        if active.conflicts.len() == MOST_CONFLICTS {
+        if active.conflicts.len() == MAX_CONFLICTS {
             active.conflicts.pop_front();
         }
         let (key, element) = (text(key), element.map(text));

@@ -54,7 +54,7 @@ use crate::command::CommandError;
 use crate::keyspace::{Keyspace, Layer, Policy};
 
 /// Maximum number of conflicts that a node retains, and their retention time in milliseconds.
-const MOST_CONFLICTS: usize = 1000;
+const MAX_CONFLICTS: usize = 1000;
 const CONFLICTS_MS: u64 = 24 * 3600 * 1000;
 
 /// The state that a master needs to process writes.

@@ -8,7 +8,7 @@ use kv_crdt::{Absent, Cause, Dot, Kind, Place};
 use super::eviction::evicted;
 use super::key::Key;
 use super::stored::{Name, parse};
-use super::write::{MOST_ELEMENTS, clear_evicted};
+use super::write::{MAX_ELEMENTS, clear_evicted};
 use super::{Site, context, is_converting, is_upgraded};
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event, KeySpec};
 use crate::keyspace::{At, ExpiryMode, Keyspace, Layer};
@@ -184,7 +184,7 @@ impl Site {
         }
         let mut places = key.name.places(ctx.keyspace, Layer::Elements, |_, _| true);
         while !places.is_empty() {
-            let batch = places.split_off(places.len().saturating_sub(MOST_ELEMENTS));
+            let batch = places.split_off(places.len().saturating_sub(MAX_ELEMENTS));
             self.emit(ctx, key, |keyspace, key, dots, delta, _| {
                 for place in batch {
                     delta.changes.extend(dots.write(&key.name.element(keyspace, &place), place, None));

@@ -15,7 +15,7 @@ use crate::command::Ctx;
 use crate::keyspace::{Keyspace, Layer};
 
 /// A command writes the resets for at most this many counters itself.
-pub(super) const MOST_COUNTERS: usize = 1024;
+pub(super) const MAX_COUNTERS: usize = 1024;
 
 /// The database and key of the collection in progress, and the scan cursor.
 pub(super) type Cursor = (usize, Vec<u8>, u64);

@@ -17,7 +17,7 @@ use crate::command::Ctx;
 use crate::keyspace::Layer;
 
 /// A collection with more batches of elements than this is rewritten in the background.
-const MOST_BATCHES: usize = 8;
+const MAX_BATCHES: usize = 8;
 
 /// The number of copies of a whole value that exist while it is rewritten and replicated.
 const COPIES: usize = 3;
@@ -81,7 +81,7 @@ impl Site {
     /// Returns false if the job continues in the background.
     fn start_job(&mut self, ctx: &mut Ctx<'_>, name: Name<'_>, task: Task) -> bool {
         let mut job = Job { db: name.db, key: name.key.to_vec(), cursor: Some(0), task };
-        let is_done = (0..MOST_BATCHES).any(|_| self.run_batch(ctx, &mut job));
+        let is_done = (0..MAX_BATCHES).any(|_| self.run_batch(ctx, &mut job));
         self.rescues.extend((!is_done).then_some(job));
         is_done
     }

@@ -19,10 +19,10 @@ use crate::resp::{Budget, Shortfall};
 use crate::transfer::CHUNK;
 
 /// The scan pauses while this many large values wait to be sent.
-const MOST_WAITING: usize = 64;
+const MAX_WAITING: usize = 64;
 
 /// Maximum number of tombstones that a merge passes on.
-const MOST_TOMBSTONES: usize = 32 * 1024;
+const MAX_TOMBSTONES: usize = 32 * 1024;
 
 /// The number of copies of a value that exist while its chunk is encoded, compressed and sent.
 const COPIES: usize = 3;
@@ -244,7 +244,7 @@ impl Sender {
         /// The share of the budget for visiting a register, which limits the time that a chunk takes.
         const VISIT: usize = 32;
         let end = draft.bytes + budget;
-        while draft.bytes < end && !self.is_scanned && self.waiting.len() < MOST_WAITING {
+        while draft.bytes < end && !self.is_scanned && self.waiting.len() < MAX_WAITING {
             if let Some(at) = self.found.pop() {
                 self.add(keyspace, draft, at);
                 continue;
@@ -371,7 +371,7 @@ impl Sender {
             pending: pending(keyspace, self.slot),
             is_congested: self.queued > CONGESTED,
             scope: scope.into_iter().collect(),
-            end: (is_idle && !has_more_probes).then(|| absent.latest_since(&self.base, MOST_TOMBSTONES)),
+            end: (is_idle && !has_more_probes).then(|| absent.latest_since(&self.base, MAX_TOMBSTONES)),
             ..chunk
         }
         .encode()

@@ -14,7 +14,7 @@ use super::copy::removal;
 use super::eviction::evicted;
 use super::key::Key;
 use super::removal::{awaits_elements, check_arrived, deletes_expired, still_arriving};
-use super::removed::MOST_COUNTERS;
+use super::removed::MAX_COUNTERS;
 use super::stored::{Name, fill, is_dump, is_primary_only, kind_of, shared, shown};
 use super::{Site, deferred, is_upgraded, remainder};
 use crate::command::row::{self, Details, FIELD_EXPIRY, How, KeyFlags, Merge, Scope, Words};
@@ -32,7 +32,7 @@ const LONGEST_SENT: usize = 1024;
 const LONGEST_DOCUMENT_SENT: usize = 16 * 1024;
 
 /// Maximum number of elements per update.
-pub(super) const MOST_ELEMENTS: usize = 1024;
+pub(super) const MAX_ELEMENTS: usize = 1024;
 
 /// A sequence of commands, each as a list of arguments.
 type Commands<'a> = Vec<Words<'a>>;
@@ -113,7 +113,7 @@ impl Dots {
         {
             return;
         }
-        self.postpones_resets = key.header.counters > MOST_COUNTERS
+        self.postpones_resets = key.header.counters > MAX_COUNTERS
             && spared.is_none_or(|kind| matches!(kind, Kind::Whole | Kind::Expiry))
             && key.name.entry(keyspace, Layer::Removed).is_none();
         if !self.postpones_resets {
@@ -522,7 +522,7 @@ impl Site {
                 _ => {}
             }
         });
-        names.chunks(MOST_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
+        names.chunks(MAX_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
         let has_ttl = key.name.entry(ctx.keyspace, Layer::Keys).is_some_and(|entry| entry.expire_at != 0);
         if is_upgraded && has_ttl && !names.is_empty() {
             self.write_expiry(ctx, key);
@@ -561,7 +561,7 @@ impl Site {
         if !names.is_empty() {
             self.tidy(ctx, key);
         }
-        names.chunks(MOST_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
+        names.chunks(MAX_ELEMENTS).for_each(|names| self.emit_elements(ctx, key, names));
     }
 
     fn emit_elements(&mut self, ctx: &mut Ctx<'_>, key: &mut Key<'_>, names: &[impl AsRef<[u8]>]) {

@@ -56,13 +56,13 @@ impl Field {
         const INVALID: &str = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.";
         let invalid = || CommandError::text(INVALID);
         let (sign, digits) = kind.split_first().ok_or_else(invalid)?;
-        let (signed, most) = match sign {
+        let (signed, max) = match sign {
             b'i' => (true, 64),
             b'u' => (false, 63),
             _ => return Err(invalid()),
         };
         let width = crate::resp::parse_i64(digits).and_then(|width| u32::try_from(width).ok());
-        let width = width.filter(|width| (1..=most).contains(width)).ok_or_else(invalid)?;
+        let width = width.filter(|width| (1..=max).contains(width)).ok_or_else(invalid)?;
         let offset = match offset.strip_prefix(b"#") {
             None => bit_offset(ctx, offset)?,
             Some(index) => {
@@ -115,14 +115,14 @@ impl Field {
 
     /// The number to write. `None` if it does not fit and [`Overflow::Fail`] is set.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i128> {
-        let (least, most) = match self.signed {
+        let (least, max) = match self.signed {
             true => (-(1 << (self.width - 1)), (1 << (self.width - 1)) - 1),
             false => (0, (1 << self.width) - 1),
         };
         match overflow {
-            _ if (least..=most).contains(&number) => Some(number),
+            _ if (least..=max).contains(&number) => Some(number),
             Overflow::Wrap => Some(self.number(number as u128 & self.mask())),
-            Overflow::Saturate => Some(number.clamp(least, most)),
+            Overflow::Saturate => Some(number.clamp(least, max)),
             Overflow::Fail => None,
         }
     }

@@ -10,7 +10,7 @@ use crate::value::stream::StreamId;
 use crate::value::{List, Stream, ValueRef, ZSet};
 
 /// Maximum number of elements to prefetch for a scan or a pop.
-const MOST: usize = 256;
+const MAX: usize = 256;
 /// Maximum length of a formatted number.
 const NUMBER: usize = 24;
 
@@ -56,7 +56,7 @@ fn behind(args: Args<'_>, from: usize, word: &str) -> Option<usize> {
 /// Parses the count at `index`, defaulting to 1.
 fn count(args: Args<'_>, index: Option<usize>) -> usize {
     let count = index.and_then(|index| usize::try_from(args.integer(index).ok()?).ok());
-    count.unwrap_or(1).min(MOST)
+    count.unwrap_or(1).min(MAX)
 }
 
 fn touch_names(name: &str, args: Args<'_>, chunked: &Chunked) {

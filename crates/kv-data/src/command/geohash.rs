@@ -205,7 +205,7 @@ impl Shape {
     /// shape.
     pub(super) fn reach(self, centre: Place) -> impl Fn(Place) -> Option<f64> {
         let cosine = centre.latitude.to_radians().cos();
-        let east = self.most_east(cosine);
+        let east = self.max_east(cosine);
         move |place| match self {
             Self::Circle { radius } => {
                 // Cheap pre-checks that avoid trigonometry. They include a margin, so points near the edge
@@ -224,7 +224,7 @@ impl Shape {
 
     /// An upper bound on the longitude difference, in degrees, between the centre and any point in the shape.
     /// `cosine` is the cosine of the centre's latitude.
-    fn most_east(self, cosine: f64) -> f64 {
+    fn max_east(self, cosine: f64) -> f64 {
         let Self::Circle { radius } = self else { return 180.0 };
         // The exact figure is asin(sin(angle) / cosine), unless the circle contains a pole.
         let sine = (radius + 1e-3) / EARTH_RADIUS / cosine;

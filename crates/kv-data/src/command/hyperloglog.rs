@@ -183,12 +183,12 @@ fn seek(body: &[u8], start: Cut, register: usize) -> (Cut, Cut) {
 /// register.
 ///
 /// Returns the new string and the number of registers changed, or `None` if nothing changed. The result is
-/// dense if the sparse encoding would exceed `most` bytes. Only the runs between the enclosing zero runs are
+/// dense if the sparse encoding would exceed `max` bytes. Only the runs between the enclosing zero runs are
 /// decoded.
 fn raise_sparse(
     body: &[u8],
     places: &[(usize, u8)],
-    most: usize,
+    max: usize,
 ) -> Result<Option<(Vec<u8>, usize)>, CommandError> {
     let (Some((first, _)), Some((last, _))) = (places.first(), places.last()) else { return Ok(None) };
     let (_, (start, from)) = seek(body, (0, 0), *first);
@@ -208,7 +208,7 @@ fn raise_sparse(
     if seek(rest.0, (0, end), REGISTERS).0 != (rest.0.len(), REGISTERS) {
         return Err(corrupt());
     }
-    if let Some(mut bytes) = sparse_of(&runs, most.saturating_sub(before.len() + rest.0.len())) {
+    if let Some(mut bytes) = sparse_of(&runs, max.saturating_sub(before.len() + rest.0.len())) {
         let changed_runs = bytes.split_off(HEADER);
         return Ok(Some(([&bytes, before, &changed_runs, rest.0].concat(), changed)));
     }
@@ -285,18 +285,18 @@ fn header(dense: bool) -> Vec<u8> {
     bytes
 }
 
-/// Sparse-encodes the registers, if the result fits in `most` bytes.
-fn sparse(registers: &[u8], most: usize) -> Option<Vec<u8>> {
+/// Sparse-encodes the registers, if the result fits in `max` bytes.
+fn sparse(registers: &[u8], max: usize) -> Option<Vec<u8>> {
     let runs = registers.chunk_by(|a, b| a == b).filter_map(|run| Some((*run.first()?, run.len())));
-    sparse_of(&runs.collect::<Vec<_>>(), most)
+    sparse_of(&runs.collect::<Vec<_>>(), max)
 }
 
 /// Like [`sparse`], but takes non-empty runs.
-fn sparse_of(runs: &[Run], most: usize) -> Option<Vec<u8>> {
+fn sparse_of(runs: &[Run], max: usize) -> Option<Vec<u8>> {
     let mut bytes = header(false);
     for equal in runs.chunk_by(|a, b| a.0 == b.0) {
         let (value, len) = (equal.first()?.0, equal.iter().map(|(_, len)| len).sum::<usize>());
-        if value > SPARSE_VALUE_MAX || bytes.len() > most {
+        if value > SPARSE_VALUE_MAX || bytes.len() > max {
             return None;
         }
         match u16::try_from(len - 1).ok()? {
@@ -307,7 +307,7 @@ fn sparse_of(runs: &[Run], most: usize) -> Option<Vec<u8>> {
             ),
         }
     }
-    Some(bytes).filter(|bytes| bytes.len() <= most)
+    Some(bytes).filter(|bytes| bytes.len() <= max)
 }
 
 fn dense(registers: &[u8]) -> Vec<u8> {
@@ -405,7 +405,7 @@ fn sigma(share: f64) -> f64 {
 fn pfadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, key) = (ctx.at(), args.at(1));
     let places = args.from(2).iter().map(|element| place(element));
-    let most = ctx.keyspace.tuning().sparse_bytes;
+    let max = ctx.keyspace.tuning().sparse_bytes;
     let changed = match ctx.keyspace.read_str(at, key)?.map(Sketch::of).transpose()? {
         Some(Sketch::Dense(body)) => {
             let higher: Vec<_> =
@@ -421,8 +421,8 @@ fn pfadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             let mut places: SmallVec<[_; 8]> = places.collect();
             places.sort_unstable_by_key(|(index, rank)| (*index, std::cmp::Reverse(*rank)));
             places.dedup_by_key(|(index, _)| *index);
-            let empty = || (sparse_of(&[(0, REGISTERS)], most).unwrap_or_else(|| dense(&[])), 0);
-            raise_sparse(body, &places, most)?.or_else(|| is_new.then(empty)).map_or(0, |(bytes, changed)| {
+            let empty = || (sparse_of(&[(0, REGISTERS)], max).unwrap_or_else(|| dense(&[])), 0);
+            raise_sparse(body, &places, max)?.or_else(|| is_new.then(empty)).map_or(0, |(bytes, changed)| {
                 ctx.keyspace.set_str(at, key, &bytes, Expire::Keep);
                 changed + usize::from(is_new)
             })
@@ -593,7 +593,7 @@ mod tests {
             places.iter().for_each(|(index, rank)| registers[*index] = registers[*index].max(*rank));
             let body = &bytes[HEADER..];
             let expected = sparse(&registers, 3000).unwrap();
-            let after = |most| raise_sparse(body, &places, most).unwrap();
+            let after = |max| raise_sparse(body, &places, max).unwrap();
             assert_eq!(after(expected.len()), (lower > 0).then(|| (expected.clone(), lower)), "{round}");
             assert_eq!(after(expected.len() - 1), (lower > 0).then(|| (dense(&registers), lower)));
             for damaged in [&body[..body.len() - 1], &[body, &[0]].concat()] {

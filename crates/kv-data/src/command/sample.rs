@@ -23,7 +23,7 @@ pub(super) fn count_with(args: Args<'_>, option: &str) -> Result<(i64, bool), Co
     match (count(args, 2)?, args.len() > 3) {
         (_, true) if args.len() > 4 || !args.is(3, option) => Err(CommandError::Syntax),
         (count, true) if count > i64::MAX / 2 => Err(CommandError::text("ERR value is out of range")),
-        asked => Ok(asked),
+        requested => Ok(requested),
     }
 }
 

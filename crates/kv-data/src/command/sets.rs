@@ -126,7 +126,7 @@ fn smismember(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 /// Maximum number of members per replicated command. Replicas older than Redis 7.0 accept at most 1024 x 1024
 /// arguments.
-const MOST_ARGS: usize = 1024 * 1024 - 2;
+const MAX_ARGS: usize = 1024 * 1024 - 2;
 
 /// Removes `count` random members, and replicates their names.
 fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, CommandError> {
@@ -163,7 +163,7 @@ fn take(ctx: &mut Ctx<'_>, key: &[u8], count: usize) -> Result<Vec<Box<[u8]>>, C
     if count > 1 && ctx.keyspace.peek_entry(at, key).is_none() {
         ctx.replicate_removal(key);
     } else {
-        for some in members.chunks(MOST_ARGS) {
+        for some in members.chunks(MAX_ARGS) {
             let mut argv: Vec<&[u8]> = vec![b"SREM", key];
             argv.extend(some.iter().map(|member| &**member));
             ctx.effects.replicate(&argv);
@@ -330,16 +330,16 @@ fn sintercard(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let count = counted(args, 1, "numkeys should be greater than 0")?;
     let too_many = || CommandError::text("ERR Number of keys can't be greater than number of args");
     let keys = args.from(2).get(..count).ok_or_else(too_many)?;
-    let mut most = usize::MAX;
+    let mut max = usize::MAX;
     let mut index = 2 + count;
     while index < args.len() {
         if !args.is(index, "LIMIT") || index + 1 >= args.len() {
             return Err(CommandError::Syntax);
         }
-        most = limit(args, index + 1, "LIMIT")?;
+        max = limit(args, index + 1, "LIMIT")?;
         index += 2;
     }
-    let len = common(&sets(ctx.keyspace, ctx.at(), keys)?).take(most).count();
+    let len = common(&sets(ctx.keyspace, ctx.at(), keys)?).take(max).count();
     ctx.reply.count(len);
     Ok(())
 }

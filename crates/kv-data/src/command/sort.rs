@@ -359,8 +359,8 @@ mod tests {
                     window.reverse();
                     whole.reverse();
                 }
-                let most = usize::try_from(count).unwrap_or(usize::MAX);
-                let expected: Vec<_> = whole.into_iter().skip(first.max(0) as usize).take(most).collect();
+                let max = usize::try_from(count).unwrap_or(usize::MAX);
+                let expected: Vec<_> = whole.into_iter().skip(first.max(0) as usize).take(max).collect();
                 assert_eq!(window, expected, "LIMIT {first} {count}, descending: {descending}");
             }
         }

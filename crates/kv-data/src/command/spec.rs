@@ -368,7 +368,9 @@ impl<H: Copy + 'static> CommandSpec<H> {
             return Err(CommandError::Arity(self.full_name.to_owned()));
         }
         match self.subcommand(args.at(1)) {
-            Some(asked) if !asked.takes(args) => Err(CommandError::Arity(asked.full_name.to_owned())),
+            Some(requested) if !requested.takes(args) => {
+                Err(CommandError::Arity(requested.full_name.to_owned()))
+            }
             None if self.group == Group::Stream => Err(help::unknown(args)),
             _ => Ok(()),
         }

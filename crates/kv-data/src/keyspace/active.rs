@@ -19,7 +19,7 @@ use super::{Address, ExpiryMode, Keyspace, Place, ResidentEntry, address_of};
 
 /// Hard limit on tombstone memory, in bytes. It is needed because a snapshot writes all tombstones in one
 /// step.
-const MOST_TOMBSTONES: usize = 16 * 1024 * 1024;
+const MAX_TOMBSTONES: usize = 16 * 1024 * 1024;
 
 /// Approximate number of tombstones sampled to estimate the age of the oldest eighth.
 const SAMPLES: usize = 256;
@@ -250,12 +250,12 @@ impl Active {
 
     pub(crate) fn add_absent(&mut self, slot: Slot, add: impl FnOnce(&mut Absent)) {
         self.change(slot, |known| add(known.absent.get_or_insert_default()));
-        self.limit_tombstones(MOST_TOMBSTONES);
+        self.limit_tombstones(MAX_TOMBSTONES);
     }
 
     pub(crate) fn set_absent(&mut self, slot: Slot, new: Absent) {
         self.change(slot, |known| known.absent = (new != Absent::default()).then(|| Box::new(new)));
-        self.limit_tombstones(MOST_TOMBSTONES);
+        self.limit_tombstones(MAX_TOMBSTONES);
     }
 
     pub(crate) fn tombstones_memory(&self) -> usize {
@@ -270,16 +270,16 @@ impl Active {
         }
     }
 
-    /// If tombstones use more than `most_bytes`, drops the least important across all slots until they use about 7/8
+    /// If tombstones use more than `max_bytes`, drops the least important across all slots until they use about 7/8
     /// of the limit.
-    pub(crate) fn limit_tombstones(&mut self, most_bytes: usize) {
-        let most = most_bytes / size_of::<Tombstone>();
-        while self.tombstones > most {
+    pub(crate) fn limit_tombstones(&mut self, max_bytes: usize) {
+        let max = max_bytes / size_of::<Tombstone>();
+        while self.tombstones > max {
             let (all, step) =
                 (self.slots.iter().flat_map(Known::tombstones), self.tombstones.div_ceil(SAMPLES));
             let mut samples: Vec<_> = all.step_by(step).map(|it| it.priority()).collect();
             samples.sort_unstable();
-            let Some(&last) = samples.iter().rev().take((most - most / 8) / step + 1).next_back() else {
+            let Some(&last) = samples.iter().rev().take((max - max / 8) / step + 1).next_back() else {
                 return;
             };
             self.forget(|it| it.priority() <= last);

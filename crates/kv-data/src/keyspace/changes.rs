@@ -3,7 +3,7 @@
 use super::Keyspace;
 
 /// Maximum number of tracked keys. Beyond this limit, all keys are treated as changed.
-const MOST: usize = 1 << 20;
+const MAX: usize = 1 << 20;
 
 /// What has changed since [`Keyspace::take_changes`] was last called.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub struct Changes {
 
 impl Changes {
     pub(super) fn add(&mut self, key: &[u8]) {
-        if self.keys.len() >= MOST {
+        if self.keys.len() >= MAX {
             self.add_all();
         } else if !self.all {
             self.keys.push(key.into());

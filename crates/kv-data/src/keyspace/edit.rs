@@ -44,7 +44,7 @@ impl Keyspace {
         at: At,
         key: &[u8],
         (address, place): (Address, Place),
-        is_told: bool,
+        notifies: bool,
         change: impl FnOnce(&mut T) -> R,
     ) -> Result<R, WrongType> {
         self.db(at.db)
@@ -55,7 +55,7 @@ impl Keyspace {
         if is_tiered {
             self.check_reads()?;
         }
-        if is_told {
+        if notifies {
             self.watches.touch(at.db, key, Change::Written);
         }
         let (db, seen) = self.writable(at.db).ok_or(WrongType)?;
@@ -76,7 +76,7 @@ impl Keyspace {
         }
         if empty && let Some((db, seen)) = self.writable(at.db) {
             let gone = db.remove(seen, address, place);
-            if is_told {
+            if notifies {
                 self.watches.touch(at.db, key, Change::Removed);
             }
             self.freer.value(gone.and_then(|gone| gone.object), false);

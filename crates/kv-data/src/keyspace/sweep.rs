@@ -29,13 +29,13 @@ const BATCH: usize = 256;
 const STEP: usize = BATCH / HANDS;
 
 /// If few keys are evictable, a batch stops after visiting this many.
-const MOST_VISITED: usize = 4096;
+const MAX_VISITED: usize = 4096;
 
 /// If few of its keys are evictable, a hand visits at most this many before the other hands continue.
-const LONGEST_STEP: usize = MOST_VISITED / HANDS;
+const LONGEST_STEP: usize = MAX_VISITED / HANDS;
 
 /// A batch gives up after its filter has rejected this many keys, or every refused write would repeat a whole round.
-const MOST_REJECTED: usize = 16 * MOST_VISITED;
+const MAX_REJECTED: usize = 16 * MAX_VISITED;
 
 /// How long the scores of a batch are taken to represent the keyspace, in milliseconds.
 const BATCH_LIFETIME_MS: u64 = 100;
@@ -243,7 +243,7 @@ impl Keyspace {
         now: u64,
         pool: &mut Pool,
     ) -> Option<Cutoff> {
-        self.collect((policy, None), (1, MOST_VISITED), now, pool, |_, _| {});
+        self.collect((policy, None), (1, MAX_VISITED), now, pool, |_, _| {});
         let last = pool.candidates.len().checked_sub(1)?;
         let rank = ((pool.candidates.len() as f64 * share) as usize).min(last);
         let score = pool.candidates.select_nth_unstable_by_key(last - rank, |it| it.score).1.score;
@@ -294,11 +294,11 @@ impl Keyspace {
     }
 
     /// Replaces the pool's candidates with the evictable keys of the next batch, and calls `visit` for each. Visits up
-    /// to `patience` keys to find the first one.
+    /// to `timeout` keys to find the first one.
     fn collect(
         &mut self,
         (policy, filter): (Policy, Filter<'_>),
-        (samples, patience): (usize, usize),
+        (samples, timeout): (usize, usize),
         now: u64,
         pool: &mut Pool,
         mut visit: impl FnMut(Candidate, Meta),
@@ -310,8 +310,8 @@ impl Keyspace {
             self.start_round(policy, pool);
         }
         while pool.candidates.len() < BATCH / 2
-            && rejected < MOST_REJECTED
-            && visited < if pool.candidates.is_empty() { patience } else { MOST_VISITED }
+            && rejected < MAX_REJECTED
+            && visited < if pool.candidates.is_empty() { timeout } else { MAX_VISITED }
         {
             if pool.hands.is_empty() {
                 if pool.candidates.len() >= samples || std::mem::replace(&mut has_started_round, true) {

@@ -13,7 +13,7 @@ use super::Keyspace;
 use crate::value::{Collection, Value, ValueRef, ZSet};
 
 /// Maximum number of keys or members prefetched at once.
-const MOST: usize = 64;
+const MAX: usize = 64;
 
 /// A hash field, set member or sorted set member that a command refers to.
 #[derive(Clone, Copy, Debug)]
@@ -36,7 +36,7 @@ impl Keyspace {
             found.warm_slot(slot);
             (key, found.address(slot, key))
         };
-        self.memo.note(db, keys.take(MOST).map(address));
+        self.memo.note(db, keys.take(MAX).map(address));
         self.warm_noted(db);
     }
 
@@ -79,7 +79,7 @@ impl Keyspace {
         key: impl Fn(&T) -> &'k [u8],
         mut visit: impl FnMut(&mut Self, &T),
     ) {
-        for some in items.chunks(MOST) {
+        for some in items.chunks(MAX) {
             self.warm(db, some.iter().map(&key));
             some.iter().for_each(|item| visit(self, item));
         }
@@ -103,9 +103,9 @@ impl Keyspace {
     /// Prefetches members of large collections. Set `in_order` for commands that also need a member's
     /// position in a sorted set.
     pub fn warm_members(&self, db: usize, members: &[Member<'_>], in_order: bool) {
-        let mut fields: ArrayVec<(&Pages, KeyHash), MOST> = ArrayVec::new();
-        let mut sorted: ArrayVec<(&ZSet, &[u8]), MOST> = ArrayVec::new();
-        for same in members.get(..MOST).unwrap_or(members).chunk_by(|a, b| a.key == b.key) {
+        let mut fields: ArrayVec<(&Pages, KeyHash), MAX> = ArrayVec::new();
+        let mut sorted: ArrayVec<(&ZSet, &[u8]), MAX> = ArrayVec::new();
+        for same in members.get(..MAX).unwrap_or(members).chunk_by(|a, b| a.key == b.key) {
             let Some(value) = same.first().and_then(|first| self.large(db, first.key)) else { continue };
             if let Some(table) = value.fields() {
                 same.iter().for_each(|member| fields.push(table.pages_with(member.name)));
@@ -121,13 +121,13 @@ impl Keyspace {
 /// Prefetches the entries with these hashes, and the start of each value. If a cache `is_evicting`, also prefetches the
 /// entries that a new key may replace.
 fn entries<'a>(hashes: impl Iterator<Item = (&'a Pages, KeyHash)>, is_evicting: bool) {
-    let mut homes: ArrayVec<(&Page, u8), MOST> = ArrayVec::new();
-    for (page, tag) in hashes.take(MOST).filter_map(|(pages, hash)| pages.home(hash)) {
+    let mut homes: ArrayVec<(&Page, u8), MAX> = ArrayVec::new();
+    for (page, tag) in hashes.take(MAX).filter_map(|(pages, hash)| pages.home(hash)) {
         kv_value::prefetch::whole(page);
         homes.push((page, tag));
     }
     homes.iter().for_each(|(page, _)| page.warm_directory());
-    let mut with_objects: ArrayVec<(&Page, usize), MOST> = ArrayVec::new();
+    let mut with_objects: ArrayVec<(&Page, usize), MAX> = ArrayVec::new();
     for &(page, tag) in &homes {
         match page.warm_entry(tag) {
             Some(index) if page.has_objects() => with_objects.push((page, index)),

@@ -13,10 +13,10 @@ use crate::value::{End, Hash, Kind, LONG, List, Set, Shape, Value, ZSet};
 pub(super) type Growth<'a> = Option<&'a mut dyn FnMut(&mut Value)>;
 
 /// Runs the growth callback for a collection of a concrete type.
-pub(super) fn tell_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
-    if let Some(tell) = growth {
+pub(super) fn report_growth<T: Kind>(growth: &mut Growth<'_>, typed: &mut T) {
+    if let Some(report) = growth {
         let mut value = take(typed).into_value();
-        tell(&mut value);
+        report(&mut value);
         *typed = T::of_mut(&mut value).map(take).unwrap_or_default();
     }
 }
@@ -143,7 +143,7 @@ pub(crate) fn collection<R: BufRead>(
             Entry::Packed(entry) => builder.add(&mut value, entry),
             Entry::Buffer(entry) => builder.add_buffer(&mut value, entry),
         }
-        growth.iter_mut().for_each(|tell| tell(&mut value));
+        growth.iter_mut().for_each(|report| report(&mut value));
     };
     let read = match kind {
         kind::LIST | kind::SET => entries(source, 1, text, add)?,
@@ -209,7 +209,7 @@ fn zset<R: BufRead>(
         } else {
             zset.set(text, score);
         }
-        growth.iter_mut().for_each(|tell| tell(value));
+        growth.iter_mut().for_each(|report| report(value));
     }
     Ok(Some(()))
 }

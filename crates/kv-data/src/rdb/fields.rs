@@ -10,7 +10,7 @@ use std::io::BufRead;
 
 use kv_value::module_format::push_length;
 
-use super::collection::{Growth, tell_growth};
+use super::collection::{Growth, report_growth};
 use super::raw::{CHUNK, Sink};
 use super::source::Source;
 use super::writer::Piece;
@@ -110,7 +110,7 @@ pub(super) fn hash<R: BufRead>(
         } else {
             hash.set_expiring(&field, text, expire_at);
         }
-        tell_growth(growth, &mut hash);
+        report_growth(growth, &mut hash);
     }
     Ok(Some(hash))
 }

@@ -18,7 +18,7 @@ const COPY_MIN: usize = 4;
 const COPY_MAX: usize = 264;
 const DISTANCE_MAX: usize = 8192;
 const TABLE_BITS: u32 = 13;
-const PATIENCE: usize = 64;
+const TIMEOUT: usize = 64;
 
 /// A compressor that can be reused for many strings.
 #[derive(Debug)]
@@ -57,8 +57,8 @@ impl Compressor {
         small
     }
 
-    /// Compresses `data`. Gives up when `out` becomes longer than `most`.
-    fn fill(&mut self, data: &[u8], out: &mut Vec<u8>, most: usize) -> bool {
+    /// Compresses `data`. Gives up when `out` becomes longer than `max`.
+    fn fill(&mut self, data: &[u8], out: &mut Vec<u8>, max: usize) -> bool {
         let (mut at, mut run) = (0, 0);
         let word = |at: usize| data.get(at..)?.first_chunk::<COPY_MIN>().copied().map(u32::from_le_bytes);
         while let Some(next) = word(at) {
@@ -67,7 +67,7 @@ impl Compressor {
             let earlier = std::mem::replace(seen, self.base + at as u32).saturating_sub(self.base) as usize;
             if word(earlier) != Some(next) || !(1..=DISTANCE_MAX).contains(&(at - earlier)) {
                 // Skip ahead faster the longer there has been no match, because such data rarely compresses.
-                at += 1 + (at - run) / PATIENCE;
+                at += 1 + (at - run) / TIMEOUT;
                 continue;
             }
             let copy = common(data, earlier, at);
@@ -75,12 +75,12 @@ impl Compressor {
             push_copy(out, at - earlier - 1, copy - 2);
             at += copy;
             run = at;
-            if out.len() > most {
+            if out.len() > max {
                 return false;
             }
         }
         let rest = data.get(run..).unwrap_or_default();
-        if out.len() + rest.len() + rest.len().div_ceil(RUN_MAX) > most {
+        if out.len() + rest.len() + rest.len().div_ceil(RUN_MAX) > max {
             return false;
         }
         push_runs(out, rest, rest.len());

@@ -32,7 +32,7 @@ impl Pace {
     /// Sleeps until the delay for `keys` keys has elapsed since `began`.
     pub fn keep(&self, began: Instant, keys: u64) {
         /// Sleep in short intervals, because the setting may change in the meantime.
-        const MOST: Duration = Duration::from_millis(10);
+        const MAX: Duration = Duration::from_millis(10);
         loop {
             let least = self.of(keys);
             if least.is_zero() {
@@ -42,7 +42,7 @@ impl Pace {
             if left.is_zero() {
                 return;
             }
-            std::thread::sleep(left.min(MOST));
+            std::thread::sleep(left.min(MAX));
         }
     }
 

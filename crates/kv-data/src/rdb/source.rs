@@ -156,9 +156,9 @@ impl<R: BufRead> Source<R> {
         mut visit: impl FnMut(&[u8]) -> Result<(), RdbErrorKind>,
     ) -> Result<(), RdbError> {
         while missing > 0 {
-            let most = usize::try_from(missing).unwrap_or(usize::MAX);
+            let max = usize::try_from(missing).unwrap_or(usize::MAX);
             let ready = self.ready()?;
-            let piece = ready.get(..most).unwrap_or(ready);
+            let piece = ready.get(..max).unwrap_or(ready);
             let count = piece.len();
             visit(piece).map_err(|kind| self.error(kind))?;
             self.taken += count;

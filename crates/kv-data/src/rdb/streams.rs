@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::BufRead;
 
-use super::collection::{Growth, tell_growth};
+use super::collection::{Growth, report_growth};
 use super::source::Source;
 use super::writer::Piece;
 use super::{FIRST_OF_VALKEY, RdbError, RdbErrorKind, kind};
@@ -131,7 +131,7 @@ pub(super) fn stream<R: BufRead>(
         if !stream.load_node(id, block) {
             return Ok(None);
         }
-        tell_growth(growth, &mut stream);
+        report_growth(growth, &mut stream);
     }
     let marks = marks(source, kind)?;
     if stream.len() != marks.len || stream.marks().last > marks.last {

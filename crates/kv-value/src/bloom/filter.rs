@@ -5,7 +5,7 @@ use super::scheme::{Hashes, Scheme};
 use crate::value::compaction::{Mover, Progress, Within};
 
 /// Maximum number of layers per filter. A lookup checks all of them.
-const MOST_LAYERS: usize = 4096;
+const MAX_LAYERS: usize = 4096;
 
 /// Memory overhead per filter and per layer. These values match what valkey-bloom reports.
 const OVERHEAD: usize = 48;
@@ -81,7 +81,7 @@ impl Plan {
         let (bytes, probes) = self.scheme.size(capacity, error_rate);
         match index {
             1.. if self.expansion == 0 => Err(BloomError::Full),
-            MOST_LAYERS.. => Err(BloomError::TooManyLayers),
+            MAX_LAYERS.. => Err(BloomError::TooManyLayers),
             1.. if error_rate <= f64::MIN_POSITIVE => Err(BloomError::TooExact),
             _ if bytes.saturating_add(LAYER_OVERHEAD) > room || capacity.cast_signed() < 0 => {
                 Err(BloomError::TooLarge)
@@ -90,12 +90,12 @@ impl Plan {
         }
     }
 
-    /// Returns the maximum capacity of a filter limited to `most` bytes, and the reason it cannot grow
+    /// Returns the maximum capacity of a filter limited to `max` bytes, and the reason it cannot grow
     /// further.
     #[must_use]
-    pub fn reach(&self, most: usize) -> (u64, BloomError) {
+    pub fn reach(&self, max: usize) -> (u64, BloomError) {
         let (mut room, mut capacity, mut total, mut index) =
-            (most.saturating_sub(OVERHEAD), self.capacity, 0_u64, 0);
+            (max.saturating_sub(OVERHEAD), self.capacity, 0_u64, 0);
         loop {
             match self.layer_size(index, capacity, room) {
                 Ok((bytes, _)) => room -= bytes + LAYER_OVERHEAD,
@@ -135,10 +135,10 @@ impl Bloom {
     /// An empty filter.
     ///
     /// # Errors
-    /// If it would take more than `most` bytes.
-    pub fn new(plan: Plan, most: usize) -> Result<Self, BloomError> {
+    /// If it would take more than `max` bytes.
+    pub fn new(plan: Plan, max: usize) -> Result<Self, BloomError> {
         let mut bloom = Self { plan, ..Self::default() };
-        bloom.grow(most).map(|()| bloom)
+        bloom.grow(max).map(|()| bloom)
     }
 
     /// Builds a filter from `layers`, the last of which holds `in_last` items. Returns `None` if the
@@ -146,7 +146,7 @@ impl Bloom {
     #[must_use]
     pub fn of(plan: Plan, layers: Vec<Layer>, in_last: u64) -> Option<Self> {
         let is_rate = |rate: f64| rate > 0.0 && rate < 1.0;
-        let fits = in_last <= layers.last()?.capacity() && layers.len() <= MOST_LAYERS;
+        let fits = in_last <= layers.last()?.capacity() && layers.len() <= MAX_LAYERS;
         let memory = layers.iter().map(|layer| layer.bytes() + LAYER_OVERHEAD).sum();
         (fits && is_rate(plan.error_rate) && is_rate(plan.tightening)).then_some(Self {
             plan,
@@ -192,12 +192,12 @@ impl Bloom {
         OVERHEAD + self.memory
     }
 
-    /// Reads up to `most` bytes at `offset`, stopping at the end of the layer. The offset is relative to the
+    /// Reads up to `max` bytes at `offset`, stopping at the end of the layer. The offset is relative to the
     /// concatenation of all layers.
     #[must_use]
-    pub fn read(&self, offset: usize, most: usize) -> Option<Vec<u8>> {
+    pub fn read(&self, offset: usize, max: usize) -> Option<Vec<u8>> {
         let (index, offset) = self.locate(offset)?;
-        Some(self.layers().get(index)?.read(offset, most))
+        Some(self.layers().get(index)?.read(offset, max))
     }
 
     /// The number of bytes from `offset` to the end of its layer, or `None` if the offset is past the last
@@ -245,14 +245,14 @@ impl Bloom {
     /// Adds an item. Returns false if the item is probably already present.
     ///
     /// # Errors
-    /// If the filter is full, and cannot grow within `most` bytes.
-    pub fn insert(&mut self, item: &[u8], most: usize) -> Result<bool, BloomError> {
+    /// If the filter is full, and cannot grow within `max` bytes.
+    pub fn insert(&mut self, item: &[u8], max: usize) -> Result<bool, BloomError> {
         let hashes = self.hashes(item);
         if self.has(hashes) {
             return Ok(false);
         }
         if self.layers().last().is_none_or(|last| self.in_last >= last.capacity()) {
-            self.grow(most)?;
+            self.grow(max)?;
         }
         let scheme = self.plan.scheme;
         self.layers.last_mut().into_iter().for_each(|last| last.insert(scheme, hashes));
@@ -260,23 +260,23 @@ impl Bloom {
         Ok(true)
     }
 
-    /// Estimates the memory that `items` new items need, including the layers that they add within `most` bytes.
+    /// Estimates the memory that `items` new items need, including the layers that they add within `max` bytes.
     #[doc(hidden)]
-    pub fn growth(&self, items: usize, most: usize) -> usize {
+    pub fn growth(&self, items: usize, max: usize) -> usize {
         let Some(last) = self.layers.last() else { return 0 };
         let (mut added, mut capacity, mut index) = (0, last.capacity(), self.layers.len());
         let mut left = (items as u64).saturating_sub(capacity.saturating_sub(self.in_last));
         while left > 0 {
             capacity = capacity.saturating_mul(self.plan.expansion.into());
-            let room = most.saturating_sub(self.memory() + added);
+            let room = max.saturating_sub(self.memory() + added);
             let Ok((bytes, _)) = self.plan.layer_size(index, capacity, room) else { break };
             (added, index, left) = (added + bytes, index + 1, left.saturating_sub(capacity));
         }
         added + copied_by(last, items)
     }
 
-    fn grow(&mut self, most: usize) -> Result<(), BloomError> {
-        let room = most.saturating_sub(self.memory());
+    fn grow(&mut self, max: usize) -> Result<(), BloomError> {
+        let room = max.saturating_sub(self.memory());
         let Self { plan, layers, in_last, memory } = self;
         let capacity =
             layers.last().map_or(plan.capacity, |last| last.capacity().saturating_mul(plan.expansion.into()));

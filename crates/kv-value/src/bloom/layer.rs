@@ -32,8 +32,8 @@ impl Layer {
     #[must_use]
     pub fn empty(bytes: usize, probes: u32, capacity: u64) -> Option<Self> {
         /// More probes than even the smallest error rate requires.
-        const MOST_PROBES: u32 = 2048;
-        let is_valid = bytes > 0 && (1..=MOST_PROBES).contains(&probes) && capacity.cast_signed() > 0;
+        const MAX_PROBES: u32 = 2048;
+        let is_valid = bytes > 0 && (1..=MAX_PROBES).contains(&probes) && capacity.cast_signed() > 0;
         is_valid.then(|| Self::new(capacity, (bytes, probes)))
     }
 
@@ -61,13 +61,13 @@ impl Layer {
         }
     }
 
-    /// Reads up to `most` bytes starting at `offset`.
-    pub(super) fn read(&self, offset: usize, most: usize) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(most.min(self.bytes));
+    /// Reads up to `max` bytes starting at `offset`.
+    pub(super) fn read(&self, offset: usize, max: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(max.min(self.bytes));
         let mut skipped = offset % BLOCK;
         for block in self.blocks.iter().skip(offset / BLOCK) {
             let part = block.get(std::mem::take(&mut skipped)..).unwrap_or_default();
-            bytes.extend_from_slice(part.get(..most - bytes.len()).unwrap_or(part));
+            bytes.extend_from_slice(part.get(..max - bytes.len()).unwrap_or(part));
         }
         bytes
     }

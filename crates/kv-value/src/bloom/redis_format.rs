@@ -108,8 +108,8 @@ pub fn bloom_header(bloom: &Bloom) -> Vec<u8> {
 }
 
 /// The filter that a header describes, with no bit set. `None` if the header is not valid, or if the bits would take
-/// more than `most` bytes.
-pub fn bloom_of_header(mut header: &[u8], mut most: usize) -> Option<Bloom> {
+/// more than `max` bytes.
+pub fn bloom_of_header(mut header: &[u8], mut max: usize) -> Option<Bloom> {
     let rest = &mut header;
     let large = |rest: &mut &[u8]| take(rest).map(u64::from_le_bytes);
     let small = |rest: &mut &[u8]| take(rest).map(u32::from_le_bytes);
@@ -122,7 +122,7 @@ pub fn bloom_of_header(mut header: &[u8], mut most: usize) -> Option<Bloom> {
         let (error_rate, _, probes, capacity) = (double(rest)?, double(rest)?, small(rest)?, large(rest)?);
         let is_plain = take::<1>(rest)? == [0] && bytes.checked_mul(8) == Some(bits);
         let bytes = usize::try_from(bytes).ok().filter(|_| is_plain)?;
-        most = most.checked_sub(bytes)?;
+        max = max.checked_sub(bytes)?;
         plan.get_or_insert(plan_of(growth, capacity, error_rate)?);
         layers.push(Layer::empty(bytes, probes, capacity)?);
     }

@@ -25,7 +25,7 @@ const LONGEST_IDLE: u32 = CLOCK_MASK - CLOCK_MASK / 16;
 
 /// The eviction score that each generation of idle time adds, by the number of recent hits.
 const COSTS: [u64; 4] = [480, 48, 10, 5];
-const MOST_HITS: u32 = 3;
+const MAX_HITS: u32 = 3;
 /// The recent hits of a key that is created again soon after its eviction.
 const RETURNING_HITS: u32 = 2;
 /// A key with at least this LFU counter keeps its recent hits however long it is idle.
@@ -67,7 +67,7 @@ impl Lfu {
         let generation = Generation((bits >> 26) % Generation::COUNT);
         Some(Self {
             generation,
-            hits: bits >> 24 & MOST_HITS,
+            hits: bits >> 24 & MAX_HITS,
             minute: bits >> 8 & 0xffff,
             counter: bits & LFU_MAX,
         })
@@ -127,10 +127,7 @@ impl Tracking {
             Some(Lfu { hits, .. }) => {
                 let counter = self.frequency(before, now);
                 let odds = u64::from(counter.saturating_sub(LFU_INITIAL)) * u64::from(log_factor);
-                (
-                    (hits + 1).min(MOST_HITS),
-                    counter + u32::from(counter < LFU_MAX && random.u64(..=odds) == 0),
-                )
+                ((hits + 1).min(MAX_HITS), counter + u32::from(counter < LFU_MAX && random.u64(..=odds) == 0))
             }
         };
         Some(Lfu { generation, hits, minute: minutes(now), counter }.bits())
@@ -157,7 +154,7 @@ impl Tracking {
             }
             (Self::Frequency { .. }, Usage::Frequency(frequency)) => {
                 let counter = u32::from(frequency);
-                let hits = counter.saturating_sub(LFU_INITIAL).min(MOST_HITS);
+                let hits = counter.saturating_sub(LFU_INITIAL).min(MAX_HITS);
                 Some(Lfu { generation, hits, minute: minutes(now), counter }.bits())
             }
             _ => None,

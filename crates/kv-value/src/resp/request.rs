@@ -307,10 +307,10 @@ fn any_length(buffer: &[u8], at: usize, too_big: ParseError) -> Result<Length, P
     Ok(Some((super::parse_i64(digits), at + cr + 2)))
 }
 
-/// Finds the terminator `end` of a line of at most `most` bytes. The result does not depend on how much more
+/// Finds the terminator `end` of a line of at most `max` bytes. The result does not depend on how much more
 /// data is buffered.
-fn find_within(most: usize, end: u8, rest: &[u8]) -> Option<usize> {
-    memchr(end, rest.get(..=most).unwrap_or(rest))
+fn find_within(max: usize, end: u8, rest: &[u8]) -> Option<usize> {
+    memchr(end, rest.get(..=max).unwrap_or(rest))
 }
 
 fn inline(buffer: &[u8], start: usize, limits: &Limits, request: &mut Request) -> Result<Parsed, ParseError> {

@@ -116,14 +116,14 @@ impl Packed {
         }
     }
 
-    /// Reserves capacity so that the contents can shrink or grow up to `most` bytes without reallocating. The
+    /// Reserves capacity so that the contents can shrink or grow up to `max` bytes without reallocating. The
     /// capacity is kept until [`Packed::tighten`] is called or the contents outgrow it.
-    pub(super) fn widen(&mut self, most: usize) {
+    pub(super) fn widen(&mut self, max: usize) {
         let size = self.size();
-        if size == self.0.len() && (HEADER..=most).contains(&size) {
+        if size == self.0.len() && (HEADER..=max).contains(&size) {
             let mut block = std::mem::take(&mut self.0).into_vec();
-            block.reserve_exact(most + 2 - size);
-            block.resize(most + 2, 0);
+            block.reserve_exact(max + 2 - size);
+            block.resize(max + 2, 0);
             self.0 = block.into_boxed_slice();
             self.note_size(size);
         }

@@ -55,13 +55,13 @@ struct Trimming {
     /// Only whole blocks are removed.
     roughly: bool,
     /// Maximum number of entries to remove per call; 0 means no limit.
-    most: usize,
+    max: usize,
 }
 
 impl Trimming {
     /// Trims the stream. Returns how many entries were removed.
     fn run(self, stream: &mut Stream) -> usize {
-        stream.trim(self.trim, self.roughly, self.most)
+        stream.trim(self.trim, self.roughly, self.max)
     }
 }
 
@@ -95,16 +95,16 @@ impl<'a> Options<'a> {
                 let sign = if index + 2 < args.len() { args.at(index + 1) } else { b"" };
                 let value = index + 1 + usize::from(matches!(sign, b"~" | b"="));
                 let trim = if args.is(index, "MAXLEN") {
-                    most_entries(args, value)?
+                    max_entries(args, value)?
                 } else {
                     Trim::From(id(args.at(value), 0)?)
                 };
-                options.trimming = Some(Trimming { trim, roughly: sign == b"~", most: 0 });
+                options.trimming = Some(Trimming { trim, roughly: sign == b"~", max: 0 });
                 index = value;
             } else if more && args.is(index, "LIMIT") {
                 index += 1;
-                let most = usize::try_from(args.integer(index)?);
-                limit = Some(most.map_err(|_| CommandError::text("ERR The LIMIT argument must be >= 0."))?);
+                let max = usize::try_from(args.integer(index)?);
+                limit = Some(max.map_err(|_| CommandError::text("ERR The LIMIT argument must be >= 0."))?);
             } else if let Some(policy) = Policy::at(args, index).filter(|_| options.policy.is_none()) {
                 options.policy = Some(policy);
             } else if adds && args.is(index, "NOMKSTREAM") {
@@ -150,7 +150,7 @@ impl<'a> Options<'a> {
                 _ => Ok(()),
             };
         };
-        trimming.most = match limit {
+        trimming.max = match limit {
             // The node that first ran the command has already applied its own limit.
             _ if obeys => 0,
             Some(_) if !trimming.roughly => {
@@ -161,7 +161,7 @@ impl<'a> Options<'a> {
             Some(limit) => limit,
             None if trimming.roughly => match Limits::current().stream_entries.saturating_mul(100) {
                 0 => TRIMMED.0,
-                most => most.min(TRIMMED.1),
+                max => max.min(TRIMMED.1),
             },
             None => 0,
         };
@@ -169,9 +169,9 @@ impl<'a> Options<'a> {
     }
 }
 
-fn most_entries(args: Args<'_>, index: usize) -> Result<Trim, CommandError> {
-    let most = usize::try_from(args.integer(index)?);
-    most.map(Trim::Len).map_err(|_| CommandError::text("ERR The MAXLEN argument must be >= 0."))
+fn max_entries(args: Args<'_>, index: usize) -> Result<Trim, CommandError> {
+    let max = usize::try_from(args.integer(index)?);
+    max.map(Trim::Len).map_err(|_| CommandError::text("ERR The MAXLEN argument must be >= 0."))
 }
 
 /// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [IDMP producer id | IDMPAUTO producer]
@@ -219,7 +219,7 @@ pub(super) fn xadd(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let mut done = None;
     let (len, trimmed) = ctx.keyspace.upsert_value(at, key, |stream: &mut Stream| {
         stream.push(id, fields);
-        done = options.careful().map(|(policy, it)| Done::trim(stream, policy, it.trim, it.most));
+        done = options.careful().map(|(policy, it)| Done::trim(stream, policy, it.trim, it.max));
         let trimmed = options.trimming.filter(|_| done.is_none()).map_or(0, |trimming| trimming.run(stream));
         (stream.len(), trimmed)
     })?;
@@ -256,10 +256,10 @@ pub(super) fn xtrim(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return Err(CommandError::Syntax);
     };
     let (at, key) = (ctx.at(), args.at(1));
-    if let Some((policy, Trimming { trim, most, .. })) = options.careful() {
+    if let Some((policy, Trimming { trim, max, .. })) = options.careful() {
         let done = ctx
             .keyspace
-            .modify_value(at, key, |stream: &mut Stream| Done::trim(stream, policy, trim, most))?;
+            .modify_value(at, key, |stream: &mut Stream| Done::trim(stream, policy, trim, max))?;
         let done = done.unwrap_or_default();
         done.replicate(ctx, key);
         if done.removed() > 0 {

@@ -106,9 +106,9 @@ fn idle(reply: &mut Reply<'_>, name: &[u8], consumer: &Consumer, now: u64) {
     reply.field("inactive").integer(consumer.active_at.map_or(-1, |active_at| since(now, active_at)));
 }
 
-fn full(reply: &mut Reply<'_>, stream: &Stream, most: usize, now: u64) {
+fn full(reply: &mut Reply<'_>, stream: &Stream, max: usize, now: u64) {
     begin(reply, stream, 2, now);
-    reply_entries(reply.field("entries"), stream.entries(StreamId::MIN, StreamId::MAX).take(most));
+    reply_entries(reply.field("entries"), stream.entries(StreamId::MIN, StreamId::MAX).take(max));
     reply.field("groups").array(stream.groups().len());
     for (name, group) in stream.groups() {
         let released = group.released_count();
@@ -119,8 +119,8 @@ fn full(reply: &mut Reply<'_>, stream: &Stream, most: usize, now: u64) {
         if released > 0 {
             reply.field("nacked-count").count(released);
         }
-        reply.field("pending").array(group.pending().len().min(most));
-        for (id, pending) in group.pending().iter().take(most) {
+        reply.field("pending").array(group.pending().len().min(max));
+        for (id, pending) in group.pending().iter().take(max) {
             reply.array(4);
             reply_id(reply, *id);
             reply.bulk(&pending.consumer);
@@ -128,11 +128,11 @@ fn full(reply: &mut Reply<'_>, stream: &Stream, most: usize, now: u64) {
             reply.unsigned(pending.deliveries);
         }
         reply.field("consumers").array(group.consumers().len());
-        group.consumers().for_each(|(name, consumer)| full_consumer(reply, group, (name, consumer), most));
+        group.consumers().for_each(|(name, consumer)| full_consumer(reply, group, (name, consumer), max));
     }
 }
 
-fn full_consumer(reply: &mut Reply<'_>, group: &Group, (name, consumer): (&[u8], &Consumer), most: usize) {
+fn full_consumer(reply: &mut Reply<'_>, group: &Group, (name, consumer): (&[u8], &Consumer), max: usize) {
     reply.map(5);
     reply.field("name").bulk(name);
     reply.field("seen-time").unsigned(consumer.seen_at);
@@ -140,8 +140,8 @@ fn full_consumer(reply: &mut Reply<'_>, group: &Group, (name, consumer): (&[u8],
         .field("active-time")
         .integer(consumer.active_at.and_then(|active_at| i64::try_from(active_at).ok()).unwrap_or(-1));
     reply.field("pel-count").count(consumer.pending().len());
-    reply.field("pending").array(consumer.pending().len().min(most));
-    for id in consumer.pending().iter().take(most) {
+    reply.field("pending").array(consumer.pending().len().min(max));
+    for id in consumer.pending().iter().take(max) {
         let pending = group.pending().get(id);
         reply.array(3);
         reply_id(reply, *id);

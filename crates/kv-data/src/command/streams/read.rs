@@ -139,8 +139,8 @@ fn millis(args: Args<'_>, index: usize, name: &str, negative: &str) -> Result<u6
 /// A pending entry selected by `CLAIM`: delivery time, ID and delivery count.
 type Claim = (u64, StreamId, u64);
 
-/// Up to `most` entries that have been idle for at least `least` milliseconds, longest idle first.
-fn claims(stream: &Stream, group: &Group, least: u64, now: u64, most: usize) -> Vec<Claim> {
+/// Up to `max` entries that have been idle for at least `least` milliseconds, longest idle first.
+fn claims(stream: &Stream, group: &Group, least: u64, now: u64, max: usize) -> Vec<Claim> {
     let idle =
         group.pending().iter().filter(|(_, pending)| now.saturating_sub(pending.delivered_at) >= least);
     let mut idle: Vec<Claim> =
@@ -151,7 +151,7 @@ fn claims(stream: &Stream, group: &Group, least: u64, now: u64, most: usize) -> 
     idle.split_at_mut(released)
         .0
         .sort_by_cached_key(|(_, id, _)| group.release_position(*id).unwrap_or(u64::MAX));
-    idle.into_iter().filter(|(_, id, _)| stream.get(*id).is_some()).take(most).collect()
+    idle.into_iter().filter(|(_, id, _)| stream.get(*id).is_some()).take(max).collect()
 }
 
 /// Milliseconds until an entry in the group could reach the idle time `least`.

@@ -79,12 +79,12 @@ impl Done {
         holders.iter().for_each(|name| _ = self.settle(stream, name, id));
     }
 
-    /// Trims a stream under `DELREF` or `ACKED`. `most` limits the number of entries, unless it is 0.
-    pub(super) fn trim(stream: &mut Stream, policy: Policy, trim: Trim, most: usize) -> Self {
+    /// Trims a stream under `DELREF` or `ACKED`. `max` limits the number of entries, unless it is 0.
+    pub(super) fn trim(stream: &mut Stream, policy: Policy, trim: Trim, max: usize) -> Self {
         let readers = || stream.groups().map(|(_, group)| group).filter(|_| policy == Policy::Wait);
         let until = readers().map(|group| group.last).min().unwrap_or(StreamId::MAX);
         let ids =
-            stream.surplus(trim, most, until, |id| readers().any(|group| group.pending().contains_key(&id)));
+            stream.surplus(trim, max, until, |id| readers().any(|group| group.pending().contains_key(&id)));
         let entries = stream.entries(StreamId::MIN, StreamId::MAX);
         let oldest = ids.iter().zip(entries).take_while(|(id, entry)| **id == entry.id).count();
         let mut done = Self { trimmed: (oldest, stream.len() - oldest), ..Self::default() };

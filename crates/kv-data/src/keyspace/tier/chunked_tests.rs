@@ -309,13 +309,13 @@ fn one_command_keeps_to_the_memory_whatever_it_reads_or_changes() {
     (0..20_000).for_each(|number| list.push(End::Right, format!("{:100}", number % 10).as_bytes()));
     keyspace.set_value(AT, b"list", list.into(), Expire::Never);
     keyspace.chunk_key_if_outgrown(0, b"list");
-    let most = 1 << 19;
-    assert!(keyspace.used_memory() < most, "{}", keyspace.used_memory());
+    let max = 1 << 19;
+    assert!(keyspace.used_memory() < max, "{}", keyspace.used_memory());
     let removed = keyspace.modify_value(AT, b"list", |list: &mut List| {
         (list.remove(End::Left, usize::MAX, &format!("{:100}", 3).into_bytes()), tier.parts.memory())
     });
     let (removed, memory) = removed.unwrap().unwrap();
-    assert!(removed == 2000 && memory < most, "{removed} {memory}");
+    assert!(removed == 2000 && memory < max, "{removed} {memory}");
 }
 
 #[test]

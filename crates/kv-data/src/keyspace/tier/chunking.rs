@@ -42,8 +42,8 @@ impl Keyspace {
         let Some((tier, budget)) = self.tier.as_ref().and_then(|tier| Some((tier, tier.budget?))) else {
             return false;
         };
-        let most = if tier.parts.is_all_cold() { 0 } else { GROWN.min(budget / GROWN_DIVISOR) };
-        value.memory() > most && ValueRef::from(value).can_be_chunked()
+        let max = if tier.parts.is_all_cold() { 0 } else { GROWN.min(budget / GROWN_DIVISOR) };
+        value.memory() > max && ValueRef::from(value).can_be_chunked()
     }
 
     /// Splits a value into chunks if it is large enough. The value must not be in the keyspace yet.
@@ -160,9 +160,9 @@ impl Keyspace {
     }
 
     /// Performs one step of moving chunks off the disk. Releases the records of resident chunks and prepares reads for
-    /// up to `most` chunks that are only on disk.
+    /// up to `max` chunks that are only on disk.
     #[must_use]
-    pub fn bring_parts_back(&self, most: usize) -> Vec<Fetch> {
-        self.fetch_chunks(b"", self.chunks().map(|chunks| chunks.leave_disk(most)).unwrap_or_default())
+    pub fn bring_parts_back(&self, max: usize) -> Vec<Fetch> {
+        self.fetch_chunks(b"", self.chunks().map(|chunks| chunks.leave_disk(max)).unwrap_or_default())
     }
 }

@@ -66,7 +66,7 @@ pub struct Relocation {
     pin: Pin,
     victims: Victims,
     /// Maximum number of records to copy, and maximum number of copied bytes waiting to be written.
-    most: usize,
+    max: usize,
     pending: u64,
     hand: Hand,
     /// Position in the pass over chunks, which follows the pass over keys.
@@ -80,14 +80,14 @@ impl Relocation {
     /// garbage.
     #[must_use]
     pub fn begin(store: &Arc<Store>, memory: usize) -> Option<Self> {
-        let (most, hand, phase) =
+        let (max, hand, phase) =
             (memory / (3 * size_of::<Locator>()), Hand::default(), Phase::Find(Vec::new()));
-        let (pin, victims) = (store.pin(), store.victims(most));
+        let (pin, victims) = (store.pin(), store.victims(max));
         let pending = (memory / PENDING_DIVISOR) as u64;
         (!victims.is_empty()).then(|| Self {
             pin,
             victims: Victims::of(&victims),
-            most,
+            max,
             pending,
             hand,
             slot: None,
@@ -130,7 +130,7 @@ impl Relocation {
                     self.slot = is_over.then_some(0);
                     false
                 };
-                if is_over || found.len() >= self.most {
+                if is_over || found.len() >= self.max {
                     self.phase = Phase::Copy(
                         found.len(),
                         copy(self.pin.store().pin(), std::mem::take(found), self.pending),

@@ -56,7 +56,7 @@ crate::commands! { DataHandler, Bloom;
 }
 
 /// Maximum size in bytes of a filter replicated from a master, whose configured limit may differ from ours.
-const MOST_OBEYED: usize = u32::MAX as usize;
+const MAX_OBEYED: usize = u32::MAX as usize;
 
 impl From<BloomError> for CommandError {
     fn from(error: BloomError) -> Self {
@@ -64,13 +64,13 @@ impl From<BloomError> for CommandError {
     }
 }
 
-fn most_bytes(ctx: &Ctx<'_>) -> usize {
-    if ctx.settings.obeys { MOST_OBEYED } else { ctx.keyspace.tuning().bloom_bytes.min(MOST_OBEYED) }
+fn max_bytes(ctx: &Ctx<'_>) -> usize {
+    if ctx.settings.obeys { MAX_OBEYED } else { ctx.keyspace.tuning().bloom_bytes.min(MAX_OBEYED) }
 }
 
 /// Rejects a filter that exceeds the size limit.
 pub(super) fn check_size(ctx: &Ctx<'_>, bloom: &dyn ModuleValue) -> CommandResult {
-    if bloom.memory() > most_bytes(ctx) { Err(BloomError::TooLarge.into()) } else { Ok(()) }
+    if bloom.memory() > max_bytes(ctx) { Err(BloomError::TooLarge.into()) } else { Ok(()) }
 }
 
 fn wrong_arity(args: Args<'_>) -> CommandError {
@@ -127,24 +127,24 @@ fn add_items(
     plan: Option<Plan>,
     items: &[&[u8]],
 ) -> Result<Vec<Result<bool, BloomError>>, CommandError> {
-    let (at, most) = (ctx.at(), most_bytes(ctx));
+    let (at, max) = (ctx.at(), max_bytes(ctx));
     let created = match ctx.keyspace.read_value::<Bloom>(at, key)? {
         Some(bloom) => {
-            ctx.reply.ensure(bloom.growth(items.len(), most))?;
+            ctx.reply.ensure(bloom.growth(items.len(), max))?;
             None
         }
         None => Some(plan.ok_or_else(not_found)?.as_asked()),
     };
     if let Some(plan) = created {
-        let bloom = Bloom::new(plan, most)?;
+        let bloom = Bloom::new(plan, max)?;
         // The blocks are allocated by later insertions, but a filter that could never be filled is refused now.
-        ctx.reply.ensure(bloom.memory().max(bloom.growth(items.len(), most)))?;
+        ctx.reply.ensure(bloom.memory().max(bloom.growth(items.len(), max)))?;
         ctx.keyspace.set_value(at, key, bloom.into(), Expire::Never);
     }
     let mut outcomes: Vec<Result<bool, BloomError>> = Vec::with_capacity(items.len());
     ctx.keyspace.modify_value(at, key, |bloom: &mut Bloom| {
         for item in items {
-            outcomes.push(bloom.insert(item, most));
+            outcomes.push(bloom.insert(item, max));
             if outcomes.last().is_some_and(Result::is_err) {
                 break;
             }
@@ -264,12 +264,11 @@ fn scandump(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 /// `BF.LOADCHUNK key position chunk`
 fn loadchunk(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let (at, key, end, chunk, most) = (ctx.at(), args.at(1), position(args)?, args.at(3), most_bytes(ctx));
+    let (at, key, end, chunk, max) = (ctx.at(), args.at(1), position(args)?, args.at(3), max_bytes(ctx));
     let bad = || CommandError::text("ERR received bad data");
     match ctx.keyspace.read_value::<Bloom>(at, key)? {
         None if end == 1 => {
-            let bloom =
-                bloom_of_header(chunk, most).filter(|bloom| bloom.memory() <= most).ok_or_else(bad)?;
+            let bloom = bloom_of_header(chunk, max).filter(|bloom| bloom.memory() <= max).ok_or_else(bad)?;
             ctx.reply.ensure(bloom.memory())?;
             ctx.keyspace.set_value(at, key, bloom.into(), Expire::Never);
         }
@@ -312,15 +311,15 @@ fn insert(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
             _ => return Err(CommandError::text("ERR unknown argument received")),
         }
     }
-    wanted.map_or(Ok(()), |wanted| check_reach(&plan, wanted, most_bytes(ctx)))?;
+    wanted.map_or(Ok(()), |wanted| check_reach(&plan, wanted, max_bytes(ctx)))?;
     let outcomes = add_items(ctx, args.at(1), creates.then_some(plan), words.as_slice())?;
     reply_outcomes(ctx, &outcomes);
     Ok(())
 }
 
 /// Rejects a plan whose filter could never scale to `wanted` items.
-fn check_reach(plan: &Plan, wanted: u64, most: usize) -> CommandResult {
-    Err(CommandError::text(match plan.reach(most) {
+fn check_reach(plan: &Plan, wanted: u64, max: usize) -> CommandResult {
+    Err(CommandError::text(match plan.reach(max) {
         _ if plan.expansion == 0 => "ERR cannot use NONSCALING and VALIDATESCALETO options together",
         (items, _) if items >= wanted => return Ok(()),
         (_, BloomError::TooExact) => "ERR provided VALIDATESCALETO causes false positive to degrade to 0",
@@ -361,7 +360,7 @@ fn info(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     if args.len() > 3 {
         return Err(wrong_arity(args));
     }
-    let most = most_bytes(ctx);
+    let max = max_bytes(ctx);
     let bloom = ctx.keyspace.read_value::<Bloom>(ctx.at(), args.at(1))?.ok_or_else(not_found)?;
     let (plan, grows) = (bloom.plan(), bloom.plan().expansion > 0);
     // RedisBloom's fields come first and in the same order, because some clients read them by position.
@@ -379,7 +378,7 @@ fn info(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ];
     if grows {
         facts.push(("TIGHTENING", "Tightening ratio", Fact::Rate(plan.tightening)));
-        facts.push(("MAXSCALEDCAPACITY", "Max scaled capacity", Fact::Count(plan.reach(most).0)));
+        facts.push(("MAXSCALEDCAPACITY", "Max scaled capacity", Fact::Count(plan.reach(max).0)));
     }
     let is_all = args.len() == 2;
     facts.retain(|(word, ..)| is_all || args.is(2, word));

@@ -377,9 +377,9 @@ impl ChunkTable {
     }
 
     /// Performs one step of moving chunks off the disk. Releases the records of resident chunks, and returns up to
-    /// `most` chunks that are only on disk, for the caller to read.
+    /// `max` chunks that are only on disk, for the caller to read.
     #[doc(hidden)]
-    pub fn leave_disk(&self, most: usize) -> Vec<(u32, Locator)> {
+    pub fn leave_disk(&self, max: usize) -> Vec<(u32, Locator)> {
         let (mut missing, mut seen) = (Vec::new(), 0);
         // Leave the sweep position at the first missing chunk, so that the chunk is revisited once it has been read.
         let mut hand = self.lock().hand.at;
@@ -389,7 +389,7 @@ impl ChunkTable {
                 None => *slot = Slot::new(None, block::of(slot.content.entries())),
             }
             seen += 1;
-            seen < 2 * most && missing.len() < most
+            seen < 2 * max && missing.len() < max
         });
         self.lock().hand.at = missing.first().map_or(hand, |(index, _)| *index as usize);
         missing

@@ -89,12 +89,12 @@ pub(super) struct Walk {
     steps: usize,
     /// The range for which readahead has not started yet, and the number of chunks already read ahead.
     unasked: Range<usize>,
-    asked: usize,
+    requested: usize,
 }
 
 impl Walk {
     pub(super) fn new(range: Range<usize>, reverse: bool) -> Self {
-        Self { rest: range.clone(), reverse, steps: 0, unasked: range, asked: 0 }
+        Self { rest: range.clone(), reverse, steps: 0, unasked: range, requested: 0 }
     }
 
     /// Returns the next chunk without advancing.
@@ -111,10 +111,10 @@ impl Walk {
         let (leaf, within) = take(tree, &mut self.rest, self.reverse)?;
         self.steps += 1;
         while self.steps > CACHED
-            && self.asked < self.steps + self.steps.min(AHEAD)
+            && self.requested < self.steps + self.steps.min(AHEAD)
             && let Some((later, _)) = take(tree, &mut self.unasked, self.reverse)
         {
-            self.asked += 1;
+            self.requested += 1;
             chunks.will_read(later.slot);
         }
         Some((leaf, within, self.steps <= CACHED))

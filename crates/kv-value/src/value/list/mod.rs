@@ -37,8 +37,8 @@ enum Form {
 
 /// Whether a list with this many elements and bytes is within the limits divided by `part`.
 fn is_small(limits: Limits, len: usize, bytes: usize, part: usize) -> bool {
-    let (most, most_bytes) = limits.list();
-    len <= most / part && bytes <= most_bytes / part
+    let (max, max_bytes) = limits.list();
+    len <= max / part && bytes <= max_bytes / part
 }
 
 impl Default for List {

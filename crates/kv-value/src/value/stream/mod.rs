@@ -294,14 +294,14 @@ impl Stream {
     }
 
     /// Deletes the oldest entries and returns the number deleted. If `whole` is set, only whole blocks are
-    /// deleted. A non-zero `most` limits the number of entries deleted.
-    pub fn trim(&mut self, trim: Trim, whole: bool, most: usize) -> usize {
+    /// deleted. A non-zero `max` limits the number of entries deleted.
+    pub fn trim(&mut self, trim: Trim, whole: bool, max: usize) -> usize {
         let before = self.len();
         while !matches!(trim, Trim::Len(wanted) if self.len() <= wanted)
             && let Some((own, node)) = self.0.first_node()
         {
             let (live, len) = (node.live(), self.len());
-            if most > 0 && before - len + live > most {
+            if max > 0 && before - len + live > max {
                 break;
             }
             let goes = match trim {
@@ -335,14 +335,14 @@ impl Stream {
     pub fn surplus(
         &self,
         trim: Trim,
-        most: usize,
+        max: usize,
         until: StreamId,
         stays: impl Fn(StreamId) -> bool,
     ) -> Vec<StreamId> {
         let mut ids = Vec::new();
         for (own, node) in self.nodes().take_while(|(own, _)| *own <= until) {
             let len = self.len() - ids.len();
-            if most > 0 && ids.len() + node.live() > most {
+            if max > 0 && ids.len() + node.live() > max {
                 break;
             }
             let free = node.entries(own).map(|entry| entry.id).filter(|id| *id <= until && !stays(*id));

@@ -17,7 +17,7 @@ const HEAD: usize = 6;
 /// The listpack terminator.
 const END: u8 = 0xff;
 /// Maximum block size in bytes.
-const MOST: usize = 1 << 30;
+const MAX: usize = 1 << 30;
 
 /// Number of elements in the master entry, excluding the field names.
 const FIXED: usize = 4;
@@ -195,12 +195,12 @@ impl Node {
 
     /// Whether an entry with this many bytes of fields and values needs a new block.
     pub(super) fn is_full_for(&self, bytes: usize, limits: Limits) -> bool {
-        let most = if limits.stream_bytes == 0 { MOST } else { limits.stream_bytes.min(MOST) };
+        let max = if limits.stream_bytes == 0 { MAX } else { limits.stream_bytes.min(MAX) };
         let count = || {
             let mut cursor = Cursor(self.bytes.get(HEAD..).unwrap_or_default());
             cursor.number().unwrap_or(0) + cursor.number().unwrap_or(0)
         };
-        self.bytes.len() + bytes >= most
+        self.bytes.len() + bytes >= max
             || limits.stream_entries > 0
                 && count() >= i64::try_from(limits.stream_entries).unwrap_or(i64::MAX)
     }

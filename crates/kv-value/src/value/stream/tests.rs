@@ -38,9 +38,9 @@ fn entries_have_their_own_fields_and_values() {
 #[test]
 fn a_block_has_no_more_entries_than_it_may() {
     let stream = filled(250);
-    let most = Limits::current().stream_entries;
-    assert!(stream.nodes().len() >= 250_usize.div_ceil(most));
-    assert!(stream.nodes().all(|(_, node)| node.live() <= most && node.bytes().len() < 5000));
+    let max = Limits::current().stream_entries;
+    assert!(stream.nodes().len() >= 250_usize.div_ceil(max));
+    assert!(stream.nodes().all(|(_, node)| node.live() <= max && node.bytes().len() < 5000));
 }
 
 /// Returns a block's declared and actual element counts.
@@ -187,13 +187,13 @@ proptest! {
                     found.into_iter().for_each(|at| _ = list.remove(at));
                 }
                 Change::Trim(trim, whole) => {
-                    let most = match trim {
+                    let max = match trim {
                         Trim::Len(len) => list.len().saturating_sub(len),
                         Trim::From(id) => list.iter().filter(|ms| **ms < id.ms).count(),
                     };
                     let gone = stream.trim(trim, whole, 0);
-                    let fits = if whole { gone <= most } else { gone == most };
-                    prop_assert!(fits, "{} of {}", gone, most);
+                    let fits = if whole { gone <= max } else { gone == max };
+                    prop_assert!(fits, "{} of {}", gone, max);
                     list.drain(..gone);
                 }
             }

@@ -74,15 +74,15 @@ impl ChunkTable {
     /// Called during a command that touches many chunks. Spills as much as the command has brought into
     /// memory, and more if the process is low on memory. Blocks on the disk.
     pub(in crate::value::chunked) fn make_room(&self) {
-        let (grown, most) = (self.grown.load(Relaxed), self.budget.load(Relaxed) / COMMAND_DIVISOR);
+        let (grown, max) = (self.grown.load(Relaxed), self.budget.load(Relaxed) / COMMAND_DIVISOR);
         let is_low = self.is_memory_low.get().is_some_and(|is_low| is_low());
-        if grown <= most && !(is_low && self.lock().resident() > most) {
+        if grown <= max && !(is_low && self.lock().resident() > max) {
             return;
         }
         self.forget_growth();
-        let mut left = if is_low { grown.saturating_add(most) } else { grown };
+        let mut left = if is_low { grown.saturating_add(max) } else { grown };
         while left > 0
-            && let Some(freed) = self.spill(left, self.store.wait(most as u64).is_ok())
+            && let Some(freed) = self.spill(left, self.store.wait(max as u64).is_ok())
         {
             left = left.saturating_sub(freed);
         }
