@@ -23,7 +23,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
-use kv_core::backup::catalog::{Index, Latest, Manifest, Moment, Snapshot, VERSION};
+use kv_protocol::backup::catalog::{Index, Latest, Manifest, Moment, Snapshot, VERSION};
 use object_store::PutPayload;
 use serde_json::Value;
 use tokio::task::spawn_blocking;

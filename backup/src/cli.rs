@@ -9,8 +9,8 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use jiff::Timestamp;
 use kv_archive::{Progress, StoreSettings};
-use kv_core::slot::even_share;
 use kv_data::rdb::Dialect;
+use kv_types::slot::even_share;
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::budget::{self, Budget};
@@ -27,7 +27,7 @@ use crate::time::shown;
 
 /// Backs up a cluster to an object store, with point-in-time recovery to any second.
 #[derive(Parser)]
-#[command(name = "kv-backup", version = kv_core::commit::version())]
+#[command(name = "kv-backup", version = kv_types::commit::version())]
 struct Arguments {
     #[command(subcommand)]
     command: Command,

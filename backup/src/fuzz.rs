@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 use kv_archive::StoreSettings;
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 use tokio::runtime::Runtime;
 
 use crate::archive::{CHECKSUM, manifest_checksum};

@@ -1,6 +1,6 @@
 //! Backs up a cluster to an object store, with point-in-time recovery to any second.
 //!
-//! [`kv_core::backup`] decides what makes up a recovery point (a "moment" in identifiers). This crate does
+//! [`kv_protocol::backup`] decides what makes up a recovery point (a "moment" in identifiers). This crate does
 //! the I/O:
 //!
 //! | module | contents |

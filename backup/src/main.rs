@@ -1,6 +1,6 @@
 //! The `kv-backup` binary.
 
 fn main() -> std::process::ExitCode {
-    kv_core::commit::set(option_env!("KV_COMMIT"));
+    kv_types::commit::set(option_env!("KV_COMMIT"));
     kv_backup::main()
 }

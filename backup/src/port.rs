@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_client::{bundle, control_password};
-use kv_core::control::USER;
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Protocol, Reply, Request, RequestParser};
 use kv_migrate::Feed;
+use kv_protocol::control::USER;
 use kv_tls::{Bundle, Mode};
 use ring::digest::{SHA256, digest};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

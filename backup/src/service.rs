@@ -31,7 +31,7 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     empty(&settings.scratch).map_err(Error::file(&settings.scratch))?;
     tracing::info!(
         "kv-backup {} for the cluster {}, on {}",
-        kv_core::commit::version(),
+        kv_types::commit::version(),
         settings.cluster,
         settings.listen
     );

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, Occasion, ProxyReport, Record, SplitScope};
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::advice::{Constraints, Occasion, ProxyReport, Record, SplitScope};
 
 /// Maximum number of tag-dependent prefixes. The masters' scan of stored keys does not have this limit.
 const MOST_PREFIXES: usize = 1024;

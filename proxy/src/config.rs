@@ -275,7 +275,7 @@ impl Config {
         };
         must(!self.nodes.is_empty(), "nodes", "specify at least one node, as in `kv-proxy 127.0.0.1:7000`")?;
         for node in &self.nodes {
-            let is_address = host_and_port(node).is_some_and(|(host, _)| kv_core::host::is_host(host));
+            let is_address = host_and_port(node).is_some_and(|(host, _)| kv_types::host::is_host(host));
             must(
                 is_address,
                 "nodes",

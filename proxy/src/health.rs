@@ -130,7 +130,7 @@ pub fn info(shared: &Shared, stats: &Stats) -> String {
     let config = &shared.config;
     let mut text = format!(
         "# Proxy\r\nkv_version:{}\r\nuptime_in_seconds:{}\r\nthreads:{}\r\nreads_from:{:?}\r\ntls_digest:{}\r\nnot_ready_reason:{}\r\n",
-        kv_core::VERSION,
+        kv_types::VERSION,
         shared.now() / 1_000_000,
         config.threads,
         config.reads.from,

@@ -13,7 +13,7 @@ use kv_proxy::config::{Listen, ReadFrom, Settings};
 /// Command-line options override the configuration file. See reference/proxy.md in the manual for all
 /// settings.
 #[derive(Debug, Parser)]
-#[command(version = kv_core::commit::version())]
+#[command(version = kv_types::commit::version())]
 struct Options {
     /// Seed node addresses, as HOST:PORT
     nodes: Vec<String>,
@@ -58,7 +58,7 @@ fn replace<T>(setting: &mut Vec<T>, option: Vec<T>) {
 }
 
 fn main() -> ExitCode {
-    kv_core::commit::set(option_env!("KV_COMMIT"));
+    kv_types::commit::set(option_env!("KV_COMMIT"));
     let options = Options::parse();
     let log = tracing_subscriber::fmt().with_writer(std::io::stderr).with_target(false);
     log.with_ansi(std::io::stderr().is_terminal()).log_internal_errors(false).init();

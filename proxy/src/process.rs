@@ -63,7 +63,7 @@ pub fn run_with(mut settings: Settings) -> Result<(), StartError> {
     let config = &mut settings.config;
     config.validate()?;
     let tls = Tls::load(config)?;
-    tracing::info!("kv-proxy is starting, version {}", kv_core::commit::version());
+    tracing::info!("kv-proxy is starting, version {}", kv_types::commit::version());
     config.max_clients = fit_clients(config.max_clients);
     // Abort on panic. A dead worker would leave its clients hanging, whereas a restarted process can serve
     // them.

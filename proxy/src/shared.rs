@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 use foldhash::fast::RandomState;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::SplitScope;
-use kv_core::shard::ClusterMap;
+use kv_protocol::shard::ClusterMap;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::advice::SplitScope;
 use serde::Deserialize;
 use tokio::sync::Notify;
 

@@ -121,7 +121,7 @@ impl Tls {
     /// for this digest during certificate renewal.
     pub fn digest(&self) -> String {
         let [bundle, ..] = &self.texts.0;
-        bundle.as_deref().map(kv_core::control::digest).unwrap_or_default()
+        bundle.as_deref().map(kv_types::digest::digest).unwrap_or_default()
     }
 
     /// The TLS configuration and server name for connecting to `host`, or `None` for plaintext.

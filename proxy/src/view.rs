@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 use tokio::sync::Notify;
 
 use crate::config::ReadFrom;

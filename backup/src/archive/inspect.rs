@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use kv_archive::{Damage, Defect, Inventory, Point, Problem, Ranges};
-use kv_core::backup::catalog::{Latest, Manifest, Snapshot};
+use kv_protocol::backup::catalog::{Latest, Manifest, Snapshot};
 
 use super::log::{LogObject, segment_name};
 use super::{Archive, READERS, part_name};

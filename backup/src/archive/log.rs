@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use futures::future::RemoteHandle;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use kv_archive::Ranges;
-use kv_core::backup::catalog::Index;
+use kv_protocol::backup::catalog::Index;
 use object_store::PutPayload;
 use serde::de::DeserializeOwned;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kv_archive::{Drill, Retention, is_name};
-use kv_core::backup::catalog::Snapshot;
+use kv_protocol::backup::catalog::Snapshot;
 use object_store::PutPayload;
 
 use super::{Archive, snapshot_folder};

@@ -8,11 +8,11 @@ use std::io::BufReader;
 use std::path::Path;
 
 use kv_archive::Settings;
-use kv_core::backup::catalog::Moment;
-use kv_core::slot::SlotSet;
 use kv_data::command::row;
 use kv_data::rdb::RdbErrorKind;
 use kv_data::transfer::{self, Chunk};
+use kv_protocol::backup::catalog::Moment;
+use kv_types::slot::SlotSet;
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 

@@ -13,7 +13,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use kv_client::Master;
-use kv_core::backup::stream::{LONGEST_HOLD_MS, Mark, is_whole};
+use kv_protocol::backup::stream::{LONGEST_HOLD_MS, Mark, is_whole};
 use kv_wire::Command;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 

@@ -17,8 +17,8 @@ use kv_archive::{
     BackupSettings, Contents, Damage, Problem, Progress, Settings, is_name, log_outgrows_snapshots,
 };
 use kv_client::Nodes;
-use kv_core::backup::catalog::{Index, Latest, Manifest};
-use kv_core::backup::recorder::Recorder;
+use kv_protocol::backup::catalog::{Index, Latest, Manifest};
+use kv_protocol::backup::recorder::Recorder;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::sleep;
 

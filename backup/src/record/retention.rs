@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use kv_archive::{RETENTION, Retention};
-use kv_core::backup::catalog::Manifest;
+use kv_protocol::backup::catalog::Manifest;
 use tokio::time::sleep;
 
 use super::Recording;

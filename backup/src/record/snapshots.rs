@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use kv_archive::Progress;
 use kv_client::{Connection, TIMEOUT};
-use kv_core::backup::recorder::Begun;
-use kv_core::backup::stream::SnapshotStart;
+use kv_protocol::backup::recorder::Begun;
+use kv_protocol::backup::stream::SnapshotStart;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kv_archive::{Problem, RESOURCES, VERIFICATION};
-use kv_core::backup::catalog::{Manifest, Moment, first_needed};
+use kv_protocol::backup::catalog::{Manifest, Moment, first_needed};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Recording;

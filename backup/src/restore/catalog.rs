@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use kv_archive::{Ambiguous, Caveat, Identity, Owner, Summary, is_name, overlooked, own_newest};
-use kv_core::backup::catalog::Manifest;
+use kv_protocol::backup::catalog::Manifest;
 
 use super::find::{Found, Target, contents, in_archive, some};
 use crate::archive::Archive;

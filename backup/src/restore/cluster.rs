@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use kv_archive::{Origin, Owner, RestoreOrder, RestoreReport, RestoreSettings, StoreSettings};
 use kv_client::{Master, Nodes};
-use kv_core::slot::{SLOT_COUNT, SlotSet};
-use kv_core::users::{DEFAULT, Table};
+use kv_protocol::users::{DEFAULT, Table};
+use kv_types::slot::{SLOT_COUNT, SlotSet};
 use kv_wire::Command;
 use ring::digest::{SHA256, digest};
 use tokio::time::sleep;

@@ -2,11 +2,11 @@
 
 use std::io::Read;
 
-use kv_core::backup::catalog::Snapshot;
 use kv_data::command::replicated::Change;
 use kv_data::command::row::Row;
 use kv_data::command::{Args, DataHandler};
 use kv_data::resp::{Limits, Parsed, Request, RequestParser};
+use kv_protocol::backup::catalog::Snapshot;
 
 use super::scratch::{Scratch, ScratchFile, ScratchWriter};
 use crate::error::{Error, Result};

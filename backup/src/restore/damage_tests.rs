@@ -6,13 +6,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use kv_archive::StoreSettings;
-use kv_core::backup::catalog::{Manifest, Moment};
-use kv_core::backup::recorder::Recorder;
-use kv_core::backup::stream::{Head, Mark, SnapshotStart};
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{SlotSet, even_share};
 use kv_data::command::{Args, row};
 use kv_data::rdb::{self, SnapshotValue};
+use kv_protocol::backup::catalog::{Manifest, Moment};
+use kv_protocol::backup::recorder::Recorder;
+use kv_protocol::backup::stream::{Head, Mark, SnapshotStart};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{SlotSet, even_share};
 use tempfile::TempDir;
 
 use super::choose::find;

@@ -4,7 +4,6 @@ use std::io::{self, BufRead};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_core::key_groups::KeyGroups;
 use kv_data::command::row::Need;
 use kv_data::command::{Ctx, Effects, Settings};
 use kv_data::keyspace::tier::{ChunkTable, ReadLimit, Relocation, Spilling, Tier};
@@ -12,6 +11,7 @@ use kv_data::keyspace::{At, ExpiryMode, Keyspace, ResidentEntry};
 use kv_data::rdb;
 use kv_data::resp::{Protocol, Reply};
 use kv_disk::Store;
+use kv_types::key_groups::KeyGroups;
 use tempfile::TempDir;
 
 use super::commands::{Write, invalid};

@@ -6,14 +6,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use kv_archive::KeyCounts;
-use kv_core::backup::catalog::Moment;
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_data::command::glob::glob_match;
 use kv_data::keyspace::{ResidentEntry, Tracking};
 use kv_data::rdb::{AuxFields, ChunkedValue, Dialect, Finisher, Format, RdbWriter};
 use kv_data::transfer::RawChunk;
 use kv_data::value::ValueRef;
+use kv_protocol::backup::catalog::Moment;
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{SLOT_COUNT, SlotSet};
 
 use super::footprint::Footprint;
 use super::libraries::Libraries;

@@ -1,7 +1,7 @@
 //! Resolves a recovery target to a recovery point.
 
 use kv_archive::{Contents, Damage, Origin, is_name};
-use kv_core::backup::catalog::{GAP_MS, Index, Latest, Manifest, Moment};
+use kv_protocol::backup::catalog::{GAP_MS, Index, Latest, Manifest, Moment};
 
 use super::salvage::{MAX_SKIPPED, Salvage};
 use super::spool::Hole;

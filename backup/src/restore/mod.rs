@@ -33,9 +33,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kv_archive::{KeyCounts, Progress};
-use kv_core::backup::catalog::Cut;
-use kv_core::slot::SlotSet;
-use kv_core::users::Table;
+use kv_protocol::backup::catalog::Cut;
+use kv_protocol::users::Table;
+use kv_types::slot::SlotSet;
 use tokio::task::spawn_blocking;
 
 use self::commands::Commands;

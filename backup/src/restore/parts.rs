@@ -4,7 +4,7 @@ use std::io::{self, BufRead, Read};
 use std::sync::{Arc, Mutex};
 
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
-use kv_core::backup::catalog::Snapshot;
+use kv_protocol::backup::catalog::Snapshot;
 use tokio::sync::mpsc;
 
 use crate::archive::Archive;

@@ -6,12 +6,12 @@
 
 use std::io::BufRead;
 
-use kv_core::backup::catalog::Cut;
-use kv_core::key_groups::KeyGroups;
 use kv_data::keyspace::ResidentEntry;
 use kv_data::rdb::Dialect;
 use kv_data::transfer::RawChunk;
 use kv_data::value::ValueRef;
+use kv_protocol::backup::catalog::Cut;
+use kv_types::key_groups::KeyGroups;
 
 use super::commands::{Commands, invalid};
 use super::dataset::Dataset;

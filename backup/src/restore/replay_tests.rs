@@ -3,9 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use kv_core::backup::catalog::{Cut, Moment};
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_data::active::Site;
 use kv_data::command::digest::of_entry;
 use kv_data::command::{Args, Ctx, Effects, Settings, row};
@@ -13,6 +10,9 @@ use kv_data::keyspace::{Keyspace, ResidentEntry};
 use kv_data::rdb::{self, AuxFields, Dialect, Finisher, Format, RdbWriter};
 use kv_data::resp::{Protocol, Reply};
 use kv_data::value::ValueRef;
+use kv_protocol::backup::catalog::{Cut, Moment};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{SLOT_COUNT, SlotSet};
 use tempfile::TempDir;
 
 use super::commands::{CommandWriter, Write};

@@ -2,8 +2,8 @@
 //! source sends, so it would otherwise be OOM-killed or evict restored keys.
 
 use kv_client::{Connection, Master, Nodes};
-use kv_core::control::{NodeReport, NodeState};
-use kv_core::pulse::ReportExtension;
+use kv_protocol::control::{NodeReport, NodeState};
+use kv_protocol::pulse::ReportExtension;
 use kv_wire::{Command, Reply};
 
 use super::files::Share;

@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use kv_archive::Problem;
-use kv_core::backup::catalog::{Cut, Index, Latest, Manifest, Snapshot};
+use kv_protocol::backup::catalog::{Cut, Index, Latest, Manifest, Snapshot};
 
 use super::find::Found;
 use super::spool::{self, Hole};

@@ -1,7 +1,7 @@
 //! Downloads the replication streams needed for a recovery point into scratch files, one per shard.
 
-use kv_core::backup::catalog::{Chunk, Cut, Replay};
-use kv_core::users::Table;
+use kv_protocol::backup::catalog::{Chunk, Cut, Replay};
+use kv_protocol::users::Table;
 use serde::Deserialize;
 use tokio::task::block_in_place;
 

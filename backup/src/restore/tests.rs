@@ -8,8 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use kv_archive::StoreSettings;
-use kv_core::slot::SlotSet;
 use kv_data::rdb::{self, SnapshotValue};
+use kv_types::slot::SlotSet;
 use tempfile::TempDir;
 
 use super::choose::find;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::backup::catalog::Manifest;
-use kv_core::backup::orders::Problem;
+use kv_protocol::backup::catalog::Manifest;
+use kv_protocol::backup::orders::Problem;
 use serde::{Deserialize, Serialize};
 
 /// The keys in [`Report::problems`](crate::Report::problems) of the problems that do not keep backups from

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use kv_core::backup::catalog::Snapshot;
+use kv_protocol::backup::catalog::Snapshot;
 
 /// A set of numbers, stored as sorted ranges that do not touch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

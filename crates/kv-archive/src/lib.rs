@@ -24,7 +24,7 @@ mod upkeep;
 pub use contents::*;
 pub use exclude::*;
 pub use inventory::*;
-pub use kv_core::backup::orders::{Problem, Progress, RESTORE_SECRET, is_name, is_restore, restore_user};
+pub use kv_protocol::backup::orders::{Problem, Progress, RESTORE_SECRET, is_name, is_restore, restore_user};
 pub use lineage::*;
 pub use messages::*;
 pub use migration::*;

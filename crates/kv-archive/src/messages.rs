@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::backup::orders::{Problem, Progress};
-use kv_core::sites::{PeerObservations, SiteReport};
+use kv_protocol::backup::orders::{Problem, Progress};
+use kv_protocol::sites::{PeerObservations, SiteReport};
 use serde::{Deserialize, Serialize};
 
 use crate::{

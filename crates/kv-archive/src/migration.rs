@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use kv_core::continuity::CopyOrigin;
-use kv_core::key_groups::KeyGroups;
+use kv_protocol::continuity::CopyOrigin;
+use kv_types::key_groups::KeyGroups;
 use serde::{Deserialize, Serialize};
 
 use crate::Exclude;
@@ -118,7 +118,7 @@ pub struct MigrationOrder {
     /// [`MigrationReport::origins`] from an earlier report, with which a new process detects a replaced source.
     #[serde(default)]
     pub origins: Vec<CopyOrigin>,
-    /// The user's [`Decision`](kv_core::continuity::Decision), or empty if there is none.
+    /// The user's [`Decision`](kv_protocol::continuity::Decision), or empty if there is none.
     #[serde(default)]
     pub decision: String,
 }

@@ -1,8 +1,8 @@
 //! The messages of a partial restore, which restores keys or one shard into a running cluster.
 
-pub use kv_core::backup::keys::Counts;
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::SlotSet;
+pub use kv_protocol::backup::keys::Counts;
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::SlotSet;
 use serde::{Deserialize, Serialize};
 
 use crate::Origin;

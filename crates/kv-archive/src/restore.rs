@@ -1,8 +1,8 @@
 //! The messages of a restore into a new cluster, whose masters replicate from the port of `kv-backup`.
 
-use kv_core::backup::orders::{Problem, Progress};
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::SlotSet;
+use kv_protocol::backup::orders::{Problem, Progress};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::SlotSet;
 use serde::{Deserialize, Serialize};
 
 use crate::{Exclude, Owner, StoreSettings};
@@ -52,7 +52,7 @@ pub struct RestoreOrder {
     pub shards: Vec<SlotSet>,
     /// The key groups of the new cluster.
     pub groups: KeyGroups,
-    /// The password of each [`restore_user`](kv_core::backup::orders::restore_user).
+    /// The password of each [`restore_user`](kv_protocol::backup::orders::restore_user).
     pub password: String,
     /// Identifies the cluster's own archives.
     pub owner: Owner,

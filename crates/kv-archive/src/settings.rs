@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use kv_core::id::ClusterUid;
-use kv_core::sites::LinkSettings;
+use kv_protocol::sites::LinkSettings;
+use kv_types::id::ClusterUid;
 use serde::{Deserialize, Serialize};
 
 use crate::{RestoreSettings, StoreSettings};

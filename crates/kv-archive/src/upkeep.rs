@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use kv_core::backup::catalog::{Manifest, Moment, expired, first_needed};
+use kv_protocol::backup::catalog::{Manifest, Moment, expired, first_needed};
 
 use crate::Drill;
 
@@ -90,7 +90,7 @@ impl Drill {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::backup::catalog::{Cut, Snapshot};
+    use kv_protocol::backup::catalog::{Cut, Snapshot};
 
     use super::*;
     use crate::Problem;

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use kv_archive::Settings;
-use kv_core::control::USER;
+use kv_protocol::control::USER;
 use kv_tls::{Bundle, Mode};
 use kv_wire::client::{self, Client, Options};
 use kv_wire::{Command, Reply};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::continuity::SourceState;
+use kv_protocol::continuity::SourceState;
 
 /// Servers that speak the Redis protocol but have their own replication protocol, by the field with their version.
 const OTHER_PRODUCTS: [(&str, &str); 4] = [

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use kv_archive::{Address, Location};
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 
 use crate::{Access, Connection, Error, Info, Result};
 

@@ -1,7 +1,7 @@
 //! Heuristically detects which commands a script calls. Redis and Valkey let a script treat one shard as the
 //! whole cluster and do not report where its keys are, so the proxy can only inspect the source.
 
-use kv_core::slot::hash_tag;
+use kv_types::slot::hash_tag;
 
 /// Commands that operate on the whole keyspace.
 const ON_ALL_KEYS: [&str; 7] = ["DBSIZE", "RANDOMKEY", "FLUSHDB", "FLUSHALL", "SWAPDB", "KEYS", "SCAN"];

@@ -4,8 +4,8 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use foldhash::HashMap;
-use kv_core::slot::Slot;
 use kv_data::resp::Protocol;
+use kv_types::slot::Slot;
 
 use super::Merge;
 use super::merge::items;

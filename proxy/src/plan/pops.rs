@@ -2,9 +2,9 @@
 //!
 //! Only one pop is in flight at a time, so every popped element reaches the client.
 
-use kv_core::key_groups::advice::SplitScope;
-use kv_core::slot::Slot;
 use kv_data::command::Args;
+use kv_types::key_groups::advice::SplitScope;
+use kv_types::slot::Slot;
 
 use crate::freshness::Micros;
 use crate::wire;

@@ -3,9 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use kv_core::directive::{self, Change, SetBy};
 use kv_data::command::Args;
 use kv_data::resp::{Protocol, Reply};
+use kv_types::directive::{self, Change, SetBy};
 use kv_wire::Token;
 
 use super::info::{self, Front};

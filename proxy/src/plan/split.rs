@@ -1,9 +1,9 @@
 //! Splits a cross-slot request, because a cluster node accepts keys from only one slot per command.
 
 use foldhash::{HashMap, HashSet};
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::Slot;
 use kv_data::command::Args;
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::Slot;
 
 use super::{Combine, Merge, Split};
 

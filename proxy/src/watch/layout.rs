@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use kv_core::owners::Owners;
-use kv_core::shard::{ClusterMap, NodeAddress};
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_protocol::owners::Owners;
+use kv_protocol::shard::{ClusterMap, NodeAddress};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use crate::wire::Value;
 

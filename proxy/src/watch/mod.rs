@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 use layout::{Address, Layout};
 use outages::Outages;
 use probe::{Event, Orders};

@@ -1,7 +1,7 @@
 //! Keeps one shard's outage from affecting the others, by deciding when the proxy is ready and which slots
 //! fail fast. This module does no I/O.
 
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::slot::{Slot, SlotSet};
 
 use crate::freshness::Micros;
 

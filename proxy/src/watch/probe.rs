@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use kv_core::key_groups::KeyGroups;
+use kv_types::key_groups::KeyGroups;
 use kv_wire::Reply;
 use kv_wire::client::{Client, Error, Options};
 use tokio::sync::mpsc::UnboundedSender;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use foldhash::{HashMap, HashSet};
-use kv_core::key_groups::KeyGroups;
+use kv_types::key_groups::KeyGroups;
 
 use super::layout::{Address, Layout, ShardLayout};
 use crate::freshness::{History, Micros, Reason, Scale, Seen};

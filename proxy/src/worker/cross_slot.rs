@@ -3,9 +3,9 @@
 
 use std::time::Instant;
 
-use kv_core::key_groups::advice::{MOST_PREFIXES, Occasion, Way, error_hint};
 use kv_data::command::Args;
 use kv_data::resp::{Limits, Parsed, Request, RequestParser};
+use kv_types::key_groups::advice::{MOST_PREFIXES, Occasion, Way, error_hint};
 
 use super::serve::Serve;
 use crate::plan::{Handling, Pops};

@@ -7,7 +7,7 @@
 //! Changes to function libraries are repeated in the same way, so that they reach a shard that has just received its
 //! first slots.
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::job::{Finish, Job, Route, Then};
 use super::script_errors::needs_own_link;

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use kv_core::key_groups::advice::{MOST_PREFIXES, prefix, tag_dependent_prefix};
-use kv_core::slot::hash_tag;
 use kv_data::command::Args;
+use kv_types::key_groups::advice::{MOST_PREFIXES, prefix, tag_dependent_prefix};
+use kv_types::slot::hash_tag;
 
 use super::hub::Hub;
 use crate::freshness::Micros;

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 use mio::Registry;
 use slab::Slab;
 

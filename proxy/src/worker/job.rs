@@ -4,7 +4,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 use smallvec::SmallVec;
 
 use super::blocking::{Blocking, Read};

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use foldhash::{HashMap, HashSet};
-use kv_core::slot::key_slot;
 use kv_data::command::Args;
 use kv_data::resp::Protocol;
+use kv_types::slot::key_slot;
 
 use super::client::Phase;
 use super::copies::Copies;

@@ -4,7 +4,7 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::slot::{Slot, SlotSet};
 
 use super::Worker;
 use super::hub::Hub;

@@ -3,8 +3,8 @@
 //! Requests to different shards run concurrently, but one client's messages must stay in order. Also, a new
 //! master's subscriber counts are correct only after subscribers have resubscribed.
 
-use kv_core::slot::{Slot, key_slot};
 use kv_data::command::Args;
+use kv_types::slot::{Slot, key_slot};
 
 use super::link::Lane;
 use super::serve::{Later, Serve};

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
 use kv_data::command::Args;
 use kv_data::types::bloom::info::Form;
+use kv_types::slot::{SLOT_COUNT, Slot, key_slot};
 
 use super::client::{Phase, Replies};
 use super::job::{Finish, Job, Route, Then, Traits};

@@ -3,8 +3,8 @@
 //! A KV node checks a script's commands itself, and reports the slot that a keyless script needs. For other
 //! servers, the proxy inspects the script's source.
 
-use kv_core::slot::{SLOT_COUNT, Slot};
 use kv_data::command::Args;
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::job::Route;
 use super::serve::Serve;

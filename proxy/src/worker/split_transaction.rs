@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::hub::Hub;
 use super::job::{Finish, Job, More, Route, Then, Traits};

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use kv_core::key_groups::{KeyGroups, LONGEST};
-use kv_core::slot::Slot;
+use kv_types::key_groups::{KeyGroups, LONGEST};
+use kv_types::slot::Slot;
 
 use super::job::{Finish, Job, Route};
 use super::link::{Expect, Lane};

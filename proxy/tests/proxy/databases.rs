@@ -1,8 +1,8 @@
 //! A request must never run in a database other than the one its client selected. See
 //! `e2e/tests/clusters/long/databases.rs` for multi-shard tests.
 
-use kv_core::slot::key_slot;
 use kv_testkit::until;
+use kv_types::slot::key_slot;
 
 use crate::support::{Proxy, Server, key_of};
 

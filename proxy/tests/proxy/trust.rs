@@ -2,8 +2,8 @@
 
 use std::net::TcpListener;
 
-use kv_core::slot::key_slot;
 use kv_testkit::until;
+use kv_types::slot::key_slot;
 use rustix::process::Signal;
 
 use crate::support::{Proxy, Server, key_of};

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use kv_archive::{Exclude, Origin, Progress, RestoreSettings};
-use kv_core::control::digest;
+use kv_types::digest::digest;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, Read};
 
 use kv_archive::{KeyCounts, module_of};
-use kv_core::backup::catalog::Moment;
-use kv_core::users::Table;
 use kv_data::command::glob::glob_match;
 use kv_data::rdb::{AuxFields, RdbError, RdbErrorKind, module_name};
 use kv_data::transfer::{RawChunk, read_raw_as_redis};
+use kv_protocol::backup::catalog::Moment;
+use kv_protocol::users::Table;
 use kv_source::quoted;
 
 use super::Import;

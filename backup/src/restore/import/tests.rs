@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use kv_archive::{KeyCounts, StoreSettings};
-use kv_core::slot::{even_share, key_slot};
 use kv_data::keyspace::{ResidentEntry, Tracking};
 use kv_data::rdb::{AuxFields, Dialect, Finisher, Format, RdbWriter, read_keys};
 use kv_data::value::{Hash, Value, ValueRef};
+use kv_types::slot::{even_share, key_slot};
 use tempfile::TempDir;
 
 use super::duplicates::KeyNames;

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use kv_archive::PartialMethod;
 use kv_client::{Connection, Master, Nodes};
-use kv_core::backup::keys::{Answer, Counts, Job, REFUSED};
-use kv_core::slot::SlotSet;
+use kv_protocol::backup::keys::{Answer, Counts, Job, REFUSED};
+use kv_types::slot::SlotSet;
 use kv_wire::{Command, Reply};
 use tokio::time::sleep;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use kv_archive::{PartialActivity, PartialMethod, PartialOrder, PartialPreview, Progress};
-use kv_core::backup::catalog::Moment;
-use kv_core::slot::SlotSet;
+use kv_protocol::backup::catalog::Moment;
+use kv_types::slot::SlotSet;
 use ring::digest::{SHA256, digest};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;

@@ -2,10 +2,10 @@
 
 use kv_archive::{PartialMethod, PartialPreview};
 use kv_client::Master;
-use kv_core::backup::keys::Answer;
-use kv_core::control::NodeReport;
-use kv_core::pulse::ReportExtension;
-use kv_core::slot::Slot;
+use kv_protocol::backup::keys::Answer;
+use kv_protocol::control::NodeReport;
+use kv_protocol::pulse::ReportExtension;
+use kv_types::slot::Slot;
 use kv_wire::Command;
 use tokio::task::block_in_place;
 

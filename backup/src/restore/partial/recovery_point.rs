@@ -1,7 +1,7 @@
 //! Chooses the recovery point of a partial restore in the cluster's own archive.
 
 use kv_archive::{Contents, PartialTime};
-use kv_core::backup::catalog::Manifest;
+use kv_protocol::backup::catalog::Manifest;
 
 use super::Task;
 use crate::archive::Archive;

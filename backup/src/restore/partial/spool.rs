@@ -12,11 +12,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use kv_core::backup::keys::is_internal;
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::Slot;
 use kv_data::rdb::RdbErrorKind;
 use kv_data::transfer::{Chunk, read_chunks};
+use kv_protocol::backup::keys::is_internal;
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::Slot;
 use ring::digest::{Context, SHA256};
 
 use crate::error::{Error, Result};
@@ -265,9 +265,9 @@ impl Keys<'_> {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::backup::catalog::Moment;
-    use kv_core::slot::SlotSet;
     use kv_data::keyspace::{At, Expire, Keyspace};
+    use kv_protocol::backup::catalog::Moment;
+    use kv_types::slot::SlotSet;
 
     use super::*;
     use crate::budget::Budget;

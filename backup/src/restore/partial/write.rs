@@ -1,8 +1,8 @@
-//! Writes the keys of a spool to the masters. See [`kv_core::backup::keys`] for the protocol.
+//! Writes the keys of a spool to the masters. See [`kv_protocol::backup::keys`] for the protocol.
 
 use kv_archive::PartialActivity;
-use kv_core::backup::keys::{Answer, Counts};
 use kv_data::resp::encode;
+use kv_protocol::backup::keys::{Answer, Counts};
 use kv_wire::Command;
 use tokio::task::block_in_place;
 

@@ -67,7 +67,7 @@ fn no_request_fails_or_changes_its_order_while_slots_move() {
             let before = count();
             until("the load goes on", || load.is_finished() || count() >= before + 3.0);
         };
-        let slot = kv_core::slot::key_slot(b"a");
+        let slot = kv_types::slot::key_slot(b"a");
         for (from, to) in [(&cluster[1], &cluster[0]), (&cluster[0], &cluster[1])] {
             let (mut source, mut target) = (from.client(), to.client());
             let (source_id, target_id) = (source.query("CLUSTER MYID"), target.query("CLUSTER MYID"));

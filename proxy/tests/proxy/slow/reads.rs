@@ -115,7 +115,7 @@ fn a_key_that_has_left_its_shard_is_not_read_as_missing() {
     let replica = cluster[1].add_replica();
     let proxy = Proxy::start(&cluster[1], "reads: {from: Replicas, maxStaleness: 1h}");
     let (mut client, mut source, mut target) = (proxy.client(), cluster[1].client(), cluster[0].client());
-    let slot = kv_core::slot::key_slot(b"a");
+    let slot = kv_types::slot::key_slot(b"a");
     source.expect("SET a 1", "OK");
     target.expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {}", source.query("CLUSTER MYID")), "OK");
     source.expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {}", target.query("CLUSTER MYID")), "OK");

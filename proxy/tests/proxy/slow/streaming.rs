@@ -181,7 +181,7 @@ fn a_long_reply_does_not_block_the_retry_of_an_earlier_request() {
     let cluster = Server::cluster(2);
     let proxy = Proxy::start(&cluster[0], SETTINGS);
     let (mut client, [a, b]) = (proxy.client(), [0, 1].map(|shard| key_of(shard, 2)));
-    let (list, slot) = (long_list(&mut client, &b), kv_core::slot::key_slot(a.as_bytes()));
+    let (list, slot) = (long_list(&mut client, &b), kv_types::slot::key_slot(a.as_bytes()));
     let [source, target] = [0, 1].map(|shard| cluster[shard].client().query("CLUSTER MYID"));
     cluster[1].client().expect(&format!("CLUSTER SETSLOT {slot} IMPORTING {source}"), "OK");
     cluster[0].client().expect(&format!("CLUSTER SETSLOT {slot} MIGRATING {target}"), "OK");

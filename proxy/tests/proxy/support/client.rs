@@ -28,7 +28,7 @@ impl Client {
     pub fn send(&mut self, commands: &str) {
         let mut bytes = Vec::new();
         for line in commands.lines() {
-            let words = kv_core::directive::split_args(line.as_bytes()).unwrap();
+            let words = kv_types::directive::split_args(line.as_bytes()).unwrap();
             kv_data::resp::encode(&mut bytes, &words.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
         self.send_bytes(&bytes);

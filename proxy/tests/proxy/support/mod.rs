@@ -58,7 +58,7 @@ impl Server {
         let directives = "--cluster-enabled yes --cluster-require-full-coverage no";
         let servers: Vec<_> = (0..count).map(|_| Self::start(directives)).collect();
         for (index, server) in (0..).zip(&servers) {
-            let range = kv_core::slot::even_share(index, count).ranges()[0];
+            let range = kv_types::slot::even_share(index, count).ranges()[0];
             let mut client = server.client();
             client.expect(&format!("CLUSTER ADDSLOTSRANGE {} {}", range.first, range.last), "OK");
             client.expect(&format!("CLUSTER SET-CONFIG-EPOCH {}", index + 1), "OK");
@@ -177,9 +177,9 @@ impl Proxy {
 
 /// A key owned by `shard`, when the slots are divided evenly among `count` shards.
 pub fn key_of(shard: u16, count: u16) -> String {
-    let slots = kv_core::slot::even_share(shard, count);
+    let slots = kv_types::slot::even_share(shard, count);
     (0..)
         .map(|n| format!("key{n}"))
-        .find(|key| slots.contains(kv_core::slot::key_slot(key.as_bytes())))
+        .find(|key| slots.contains(kv_types::slot::key_slot(key.as_bytes())))
         .unwrap()
 }
