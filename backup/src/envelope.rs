@@ -39,7 +39,7 @@ const SHORTEST_KEY: usize = 32;
 
 /// Maximum allocation based on the size that a frame declares. For larger content, the buffer grows during
 /// decompression.
-const MOST_AT_ONCE: usize = 64 << 20;
+const MAX_CONCURRENT: usize = 64 << 20;
 
 /// Begins a skippable zstd frame, and is followed by the frame's length (4 bytes, little-endian).
 const SKIPPABLE: [u8; 4] = 0x184D_2A50_u32.to_le_bytes();
@@ -172,7 +172,7 @@ fn without_label<'a>(frames: &'a [u8], cluster: &str, shown: &str) -> Result<&'a
 /// Decompresses a frame, without extra copies if it declares its content size.
 fn unpack(frame: &[u8], mut buffer: Vec<u8>) -> std::io::Result<Vec<u8>> {
     let size = zstd::zstd_safe::get_frame_content_size(frame).ok().flatten();
-    match size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size <= MOST_AT_ONCE) {
+    match size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size <= MAX_CONCURRENT) {
         Some(size) => {
             buffer.clear();
             buffer.reserve_exact(size);

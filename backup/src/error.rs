@@ -63,9 +63,9 @@ pub(crate) enum Error {
         "shard {shard} needs about {} MB for its keys, but only {} MB are available; raise maxmemory or \
          the memory limit, restore fewer keys, or recreate the KvCluster with more shards",
         needed.div_ceil(1 << 20),
-        most >> 20
+        max >> 20
     )]
-    NoRoom { shard: u16, needed: u64, most: u64 },
+    NoRoom { shard: u16, needed: u64, max: u64 },
     #[error(
         "shard {shard} needs about {} MB of capacity and {} MB of memory, but has {} MB of capacity and {} MB of \
          memory; raise maxmemory or the volume size, restore fewer keys, or recreate the KvCluster with more shards",

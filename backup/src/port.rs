@@ -34,7 +34,7 @@ const LOG_IN: Duration = Duration::from_secs(5);
 const IDLE: Duration = Duration::from_secs(300);
 
 /// Maximum size in bytes of an argument in a request from the operator.
-const MOST_BYTES: usize = 4 << 20;
+const MAX_BYTES: usize = 4 << 20;
 
 /// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
@@ -92,7 +92,7 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
     let (mut parser, mut request, mut input) = (RequestParser::default(), Request::default(), Vec::new());
     loop {
         let limits = match user {
-            User::Operator => Limits { bulk: MOST_BYTES, ..Limits::UNAUTHENTICATED },
+            User::Operator => Limits { bulk: MAX_BYTES, ..Limits::UNAUTHENTICATED },
             _ => Limits::UNAUTHENTICATED,
         };
         while parser.parse(&input, 0, &limits, &mut request).map_err(io::Error::other)? == Parsed::Incomplete

@@ -9,7 +9,7 @@ use kv_types::key_groups::KeyGroups;
 use kv_types::key_groups::advice::{Constraints, Occasion, ProxyReport, Record, SplitScope};
 
 /// Maximum number of tag-dependent prefixes. The masters' scan of stored keys does not have this limit.
-const MOST_PREFIXES: usize = 1024;
+const MAX_PREFIXES: usize = 1024;
 
 /// How long a prefix counts as tag-dependent after its last use.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
@@ -37,7 +37,7 @@ impl Advice {
     pub fn note_tag_dependent(&mut self, prefix: &str, now: Instant) {
         if let Some(last) = self.tag_dependent.get_mut(prefix) {
             *last = now;
-        } else if self.tag_dependent.len() < MOST_PREFIXES {
+        } else if self.tag_dependent.len() < MAX_PREFIXES {
             self.tag_dependent.insert(prefix.to_owned(), now);
             Arc::make_mut(&mut self.constraints).tag_dependent.insert(prefix.to_owned());
         }

@@ -17,7 +17,7 @@ pub const FULL: u32 = 100;
 pub const RECOVERY: Micros = 3_000_000;
 
 /// Maximum number of offsets kept per master.
-const MOST_OFFSETS: usize = 256;
+const MAX_OFFSETS: usize = 256;
 
 /// The offsets that a master has reported.
 #[derive(Debug, Default)]
@@ -28,22 +28,22 @@ pub struct History {
 }
 
 impl History {
-    /// Records the result of a poll sent at `asked`. Returns whether the master's replication history is
+    /// Records the result of a poll sent at `sent_at`. Returns whether the master's replication history is
     /// unchanged.
-    pub fn note(&mut self, asked: Micros, replid: &str, offset: u64) -> bool {
+    pub fn note(&mut self, sent_at: Micros, replid: &str, offset: u64) -> bool {
         let goes_on = self.replid == replid && self.offsets.back().is_none_or(|last| last.1 <= offset);
         if !goes_on {
             *self = Self { replid: replid.into(), offsets: VecDeque::new() };
         }
         self.offsets.pop_back_if(|last| last.1 == offset);
-        self.offsets.push_back((asked, offset));
-        if self.offsets.len() > MOST_OFFSETS {
+        self.offsets.push_back((sent_at, offset));
+        if self.offsets.len() > MAX_OFFSETS {
             // Downsample the older half of the offsets instead of dropping it, so that the staleness of a replica that
             // is far behind can still be estimated.
             let mut index = 0;
             self.offsets.retain(|_| {
                 index += 1;
-                index % 2 == 1 || index > MOST_OFFSETS / 2
+                index % 2 == 1 || index > MAX_OFFSETS / 2
             });
         }
         goes_on
@@ -52,7 +52,7 @@ impl History {
     /// The time up to which a replica at `offset` has all of the master's writes, or 0 if unknown.
     pub fn as_of(&self, replid: &str, offset: u64) -> Micros {
         let reached = self.offsets.iter().rev().find(|(_, reported)| *reported <= offset);
-        reached.filter(|_| self.replid == replid).map_or(0, |(asked, _)| *asked)
+        reached.filter(|_| self.replid == replid).map_or(0, |(sent_at, _)| *sent_at)
     }
 }
 
@@ -174,7 +174,7 @@ mod tests {
         assert_eq!([99, 100, 179, 180, 300].map(|offset| history.as_of("a", offset)), [0, 10, 10, 30, 40]);
         assert_eq!(history.as_of("b", 300), 0, "offsets of another history say nothing");
         (0..10_000).for_each(|n| assert!(history.note(100 + n, "a", 1000 + n)));
-        assert!(history.offsets.len() <= MOST_OFFSETS);
+        assert!(history.offsets.len() <= MAX_OFFSETS);
         assert_eq!((history.as_of("a", 100), history.as_of("a", 10_999)), (10, 10_099));
         history.note(20_000, "b", 5);
         assert_eq!((history.as_of("a", 20_000), history.as_of("b", 5)), (0, 20_000));

@@ -166,7 +166,7 @@ async fn signalled([terminate, interrupt]: &mut [Signal; 2]) {
 
 async fn drain(shared: &Shared, crew: &Crew) {
     for ending in [Ending::Gentle, Ending::Firm] {
-        crew.tell_all(move |worker| worker.end(ending));
+        crew.send_all(move |worker| worker.end(ending));
         let until = Instant::now() + shared.config.drain_timeout / 2;
         while shared.clients.load(Relaxed) > 0 && Instant::now() < until {
             sleep(Duration::from_millis(5)).await;
@@ -219,7 +219,7 @@ fn hand_over(stream: TcpStream, shared: &Shared, crew: &Crew) {
     }
     shared.clients.fetch_add(1, Relaxed);
     let number = shared.connections.fetch_add(1, Relaxed);
-    crew.tell(number as usize % crew.size(), move |worker| worker.adopt(stream));
+    crew.send(number as usize % crew.size(), move |worker| worker.adopt(stream));
 }
 
 async fn renew_certificates(shared: Arc<Shared>) {

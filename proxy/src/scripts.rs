@@ -15,7 +15,7 @@ use crate::plan::Calls;
 pub type Sha = [u8; 40];
 
 /// Maximum number of cached scripts. For uncached scripts, clients get `NOSCRIPT` and resend the source.
-pub const MOST_SCRIPTS: usize = 4096;
+pub const MAX_SCRIPTS: usize = 4096;
 
 /// Maximum total size of cached scripts, given the memory budget.
 fn max_bytes(budget: usize) -> usize {
@@ -62,7 +62,7 @@ impl Scripts {
     /// some applications generate a script per request.
     pub fn keep(&mut self, sha: Sha, text: &[u8], budget: usize) {
         let is_full =
-            |all: &Self| all.texts.len() >= MOST_SCRIPTS || all.bytes + text.len() > max_bytes(budget);
+            |all: &Self| all.texts.len() >= MAX_SCRIPTS || all.bytes + text.len() > max_bytes(budget);
         if self.texts.contains_key(&sha) {
             return;
         }
@@ -83,7 +83,7 @@ impl Scripts {
 
     /// Whether there is space for another script of typical size.
     pub fn has_room(&self, budget: usize) -> bool {
-        self.texts.len() < MOST_SCRIPTS && self.bytes < max_bytes(budget) / 2
+        self.texts.len() < MAX_SCRIPTS && self.bytes < max_bytes(budget) / 2
     }
 
     pub fn calls(&mut self, sha: &Sha) -> Option<Calls> {
@@ -108,11 +108,11 @@ mod tests {
             (Scripts::default(), sha(b"E0E1F9FABFC9D4800C877A703B823AC0578FF8DB").unwrap());
         scripts.keep(sha_of(b"return 1"), b"return 1", usize::MAX);
         assert!(scripts.text(&used).is_some());
-        for n in 0..3 * MOST_SCRIPTS {
+        for n in 0..3 * MAX_SCRIPTS {
             let text = format!("return {n}.5");
             scripts.keep(sha_of(text.as_bytes()), text.as_bytes(), usize::MAX);
         }
-        assert!(scripts.texts.len() <= MOST_SCRIPTS);
+        assert!(scripts.texts.len() <= MAX_SCRIPTS);
         assert_eq!(scripts.text(&used).as_deref(), Some(&b"return 1"[..]));
     }
 }

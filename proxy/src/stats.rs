@@ -11,10 +11,10 @@ use crate::traffic::Traffic;
 pub const BOUNDS: usize = 19;
 
 /// How many slow requests are kept.
-const MOST_SLOW: usize = 128;
+const MAX_SLOW: usize = 128;
 
 /// Maximum number of hot key candidates tracked.
-const MOST_KEYS: usize = 128;
+const MAX_KEYS: usize = 128;
 
 /// One in this many requests is sampled for hot key detection.
 pub const SAMPLED: u32 = 64;
@@ -125,7 +125,7 @@ impl Stats {
     pub fn note_slow(&mut self, mut slow: Slow) {
         slow.key = slow.key.map(|key| shortened(&key).to_vec());
         slow.name = shortened(&slow.name).to_vec();
-        self.slow.truncate(MOST_SLOW - 1);
+        self.slow.truncate(MAX_SLOW - 1);
         self.slow.push_front(slow);
     }
 
@@ -135,7 +135,7 @@ impl Stats {
         let (key, weight) = (shortened(key), u64::from(SAMPLED));
         if let Some((_, count)) = self.keys.get_mut(&hash) {
             *count += weight;
-        } else if self.keys.len() < MOST_KEYS {
+        } else if self.keys.len() < MAX_KEYS {
             self.keys.insert(hash, (key.to_vec(), weight));
         } else {
             self.reduce_keys(|count| count.saturating_sub(weight));
@@ -201,7 +201,7 @@ mod tests {
             let (hash, key) = if n % 20 == 0 { (0, "hot") } else { (n, "truncated") };
             stats.count_key(hash, key.as_bytes());
         }
-        assert!(stats.keys.len() <= MOST_KEYS);
+        assert!(stats.keys.len() <= MAX_KEYS);
         assert_eq!(stats.hot_keys().into_iter().map(|(key, _)| key).collect::<Vec<_>>(), [b"hot"]);
     }
 

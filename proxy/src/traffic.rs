@@ -6,7 +6,7 @@ use crate::freshness::Micros;
 use crate::stats::{BOUNDS, bound};
 
 /// Limits on distinct error codes per worker, because a script can return any code.
-const MOST_CODES: usize = 128;
+const MAX_CODES: usize = 128;
 const LONGEST_CODE: usize = 32;
 
 /// The code that is counted when the proxy reports a failure by closing the connection.
@@ -105,9 +105,8 @@ impl Traffic {
         if let Some(count) = self.codes.get_mut(code) {
             *count += 1;
         } else {
-            let fits = self.codes.len() < MOST_CODES
-                || WATCHED_CODES.contains(&code)
-                || SERVER_CODES.contains(&code);
+            let fits =
+                self.codes.len() < MAX_CODES || WATCHED_CODES.contains(&code) || SERVER_CODES.contains(&code);
             *self.codes.entry(if fits { code } else { OTHER }.to_owned()).or_default() += 1;
         }
     }
@@ -195,7 +194,7 @@ mod tests {
         let mut traffic = Traffic::default();
         (0..1000).for_each(|n| traffic.count_code(&n.to_string()));
         traffic.count_code("CROSSSLOT");
-        assert_eq!((traffic.codes.len(), traffic.codes["CROSSSLOT"]), (MOST_CODES + 2, 1));
+        assert_eq!((traffic.codes.len(), traffic.codes["CROSSSLOT"]), (MAX_CODES + 2, 1));
         assert_eq!(traffic.codes.values().sum::<u64>(), 1001);
         for code in ["ERR", "WRONGPASS", "MISCONF"] {
             traffic.count_code(code);

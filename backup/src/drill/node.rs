@@ -24,7 +24,7 @@ use crate::restore::source::{Content, Source};
 use crate::state::State;
 
 /// Timeout for a node to load or save its data.
-const PATIENCE: Duration = Duration::from_secs(900);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(900);
 
 const POLL: Duration = Duration::from_millis(20);
 
@@ -86,7 +86,7 @@ async fn load(settings: &Settings, config: &str, password: &str) -> Result<Tally
             break client;
         }
         let ended = node.try_wait().map_err(failed)?;
-        if ended.is_some() || began.elapsed() > PATIENCE {
+        if ended.is_some() || began.elapsed() > LOAD_TIMEOUT {
             let log = std::fs::read_to_string(folder.path().join("log")).unwrap_or_default();
             let how = ended.map_or_else(
                 || "timed out loading its data".to_owned(),
@@ -96,7 +96,7 @@ async fn load(settings: &Settings, config: &str, password: &str) -> Result<Tally
         }
         sleep(POLL).await;
     };
-    client.call(&request(&[b"SAVE"]), PATIENCE).await.map_err(failed)?;
+    client.call(&request(&[b"SAVE"]), LOAD_TIMEOUT).await.map_err(failed)?;
     node.kill().await.map_err(failed)?;
     let path = folder.path().join("dump.rdb");
     spawn_blocking(move || tally(&path)).await?

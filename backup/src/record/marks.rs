@@ -83,7 +83,7 @@ impl Marker<'_> {
     async fn mark(&mut self) -> Result<()> {
         let mut failure = String::new();
         for _ in 0..TRIES {
-            let Some(marks) = self.look().await? else {
+            let Some(marks) = self.observe().await? else {
                 failure = "not every slot is served by exactly one shard".to_owned();
                 sleep(BETWEEN).await;
                 continue;
@@ -105,14 +105,14 @@ impl Marker<'_> {
 
     /// Queries all masters without pausing writes. Returns the marks of those that own slots, or `None`
     /// unless they cover every slot exactly once.
-    async fn look(&mut self) -> Result<Option<Marks>> {
+    async fn observe(&mut self) -> Result<Option<Marks>> {
         let nodes = &*self.recording.nodes;
         let mut answers = FuturesUnordered::new();
         for master in self.masters.values_mut() {
             answers.push(async move {
                 (
                     master.shard,
-                    master.ask::<Mark>(nodes, nodes.command("MARK", master.shard).arg(0).arg(0)).await,
+                    master.query::<Mark>(nodes, nodes.command("MARK", master.shard).arg(0).arg(0)).await,
                 )
             });
         }
@@ -139,15 +139,16 @@ impl Marker<'_> {
             .values_mut()
             .filter(|one| seen.iter().any(|(shard, _)| *shard == one.shard))
             .collect();
-        let mut asks = Vec::new();
+        let mut requests = Vec::new();
         for master in &mut masters {
-            asks.push(async move {
-                let mark =
-                    master.ask::<Mark>(nodes, nodes.command("MARK", master.shard).arg(id).arg(hold_ms)).await;
+            requests.push(async move {
+                let mark = master
+                    .query::<Mark>(nodes, nodes.command("MARK", master.shard).arg(id).arg(hold_ms))
+                    .await;
                 Some((master.shard, mark.ok()?))
             });
         }
-        let marks: Option<Marks> = join_all(asks).await.into_iter().collect();
+        let marks: Option<Marks> = join_all(requests).await.into_iter().collect();
         // Every shard is at its recorded stream position at this instant, provided that its data is still unchanged
         // when writes resume.
         let time_ms = now_ms();
@@ -197,7 +198,7 @@ impl Marker<'_> {
         else {
             return Ok(false);
         };
-        let users = master.ask(&self.recording.nodes, &Command::new("KV USERS")).await?;
+        let users = master.query(&self.recording.nodes, &Command::new("KV USERS")).await?;
         self.recording.shared().recorder.set_users(time_ms, users);
         self.users_digest = Some(mark.users_digest.clone());
         Ok(true)

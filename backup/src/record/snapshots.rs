@@ -87,7 +87,7 @@ async fn begin(recording: &Recording, shard: u16) -> Result<(Connection, Begun)>
 }
 
 async fn begin_at(recording: &Recording, shard: u16, connection: Connection) -> Result<(Connection, Begun)> {
-    let start: SnapshotStart = connection.ask(&recording.nodes.command("SNAPSHOT", shard)).await?;
+    let start: SnapshotStart = connection.query(&recording.nodes.command("SNAPSHOT", shard)).await?;
     let (id, total_bytes) = (start.id.clone(), start.memory.max(1));
     let begun = recording.shared().recorder.begin_snapshot(shard, start);
     let Some(begun) = begun else {

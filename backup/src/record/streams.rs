@@ -57,14 +57,14 @@ pub(super) async fn keep(recording: &Arc<Recording>) {
 
 async fn follow(recording: Arc<Recording>, shard: u16) {
     let (mut master, part) = (Master::new(shard), format!("shard {shard}"));
-    let mut asked = Instant::now();
+    let mut requested_at = Instant::now();
     loop {
         let has_room = recording.shared().recorder.unsealed_bytes() < recording.budget.stream_buffer();
         let mut has_more = false;
         if recording.nodes.config(shard).is_err() {
             recording.state.forget(|other| other.ends_with(&part));
-        } else if has_room || asked.elapsed() >= REMINDER {
-            asked = Instant::now();
+        } else if has_room || requested_at.elapsed() >= REMINDER {
+            requested_at = Instant::now();
             has_more =
                 recording.state.note(&part, read(&recording, &mut master, has_room).await) == Some(true);
         }

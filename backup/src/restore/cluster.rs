@@ -89,7 +89,7 @@ pub(crate) async fn when_decided(state: Arc<State>, nodes: Arc<Nodes>, archiver:
     archiver.await;
 }
 
-pub(super) fn tell(state: &State, change: impl FnOnce(&mut RestoreReport)) {
+pub(super) fn notify(state: &State, change: impl FnOnce(&mut RestoreReport)) {
     let is_optional = state.settings.restore.as_ref().is_some_and(|restore| restore.is_optional);
     let has_rdb_files = state.settings.restore.as_ref().is_some_and(|restore| !restore.rdb_files.is_empty());
     change(state.facts().report.restore.get_or_insert_with(|| RestoreReport {
@@ -116,7 +116,7 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
                         import(state, nodes, settings, &stores.named, origin, order).await
                     }
                     Step::Write(origin, order) => {
-                        tell(state, |report| report.origin = Some(origin.clone()));
+                        notify(state, |report| report.origin = Some(origin.clone()));
                         let archive = stores.archive(&origin.cluster).await?;
                         let found = Found::at(archive, origin.segment, origin.time_ms).await?;
                         write(state, nodes, settings, Input::Archive(found), origin, order).await
@@ -129,11 +129,11 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
             }
         };
         let outcome = attempt.await;
-        let Err(error) = outcome else { return tell(state, |report| report.problem = None) };
+        let Err(error) = outcome else { return notify(state, |report| report.problem = None) };
         tracing::warn!("the restore failed and will be retried: {error}");
         let problem = error.problem();
         let has_stable_message = matches!(error, Error::NotRestorable(_) | Error::RdbFilesMissing(_));
-        tell(state, |report| {
+        notify(state, |report| {
             // Keep the existing message while the reason is unchanged, to avoid needless status updates.
             report.problem.take_if(|known| known.reason != problem.reason || has_stable_message);
             report.problem.get_or_insert(problem);
@@ -181,7 +181,7 @@ impl Stores {
             let trouble = self.named.trouble().or_else(|| self.own.trouble());
             if trouble.is_some() != is_reported {
                 is_reported = !is_reported;
-                tell(state, |report| report.problem = trouble.map(|error| error.problem()));
+                notify(state, |report| report.problem = trouble.map(|error| error.problem()));
             }
         }
     }
@@ -194,7 +194,7 @@ fn is_same_place(one: &StoreSettings, other: &StoreSettings) -> bool {
 async fn look_up(state: &State, stores: &Stores, settings: &RestoreSettings, owner: &Owner) -> Result<()> {
     if !settings.rdb_files.is_empty() {
         let origin = Import::find(&stores.named, settings).await?;
-        tell(state, |report| report.origin = Some(origin));
+        notify(state, |report| report.origin = Some(origin));
         return Ok(());
     }
     let outcome = if settings.is_optional {
@@ -204,7 +204,7 @@ async fn look_up(state: &State, stores: &Stores, settings: &RestoreSettings, own
         let target = Target::new(settings.backup.clone(), settings.time_ms);
         Outcome::Found(Box::new(find(&stores.named, &settings.cluster, &target).await?))
     };
-    tell(state, |report| match outcome {
+    notify(state, |report| match outcome {
         Outcome::Found(found) => (report.origin, report.warnings) = (Some(found.origin()), found.warnings),
         Outcome::NoArchive(warnings) => (report.has_no_archive, report.warnings) = (true, warnings),
     });
@@ -220,7 +220,7 @@ async fn import(
     origin: &Origin,
     order: &RestoreOrder,
 ) -> Result<()> {
-    tell(state, |report| report.origin = Some(origin.clone()));
+    notify(state, |report| report.origin = Some(origin.clone()));
     let import = Import::at(store, settings, origin).await;
     if matches!(import, Err(Error::RdbFileChanged(_))) {
         serve(state, settings, origin, order, Content::Unavailable);
@@ -233,7 +233,7 @@ async fn import(
     tracing::warn!("the restore is waiting for a change to the RDB files or to spec.restore: {error}");
     let mut pause = PAUSES.0;
     loop {
-        tell(state, |report| report.problem = Some(error.problem()));
+        notify(state, |report| report.problem = Some(error.problem()));
         sleep(pause).await;
         import.check_unchanged().await?;
         pause = (pause * 2).min(PAUSES.1);
@@ -268,13 +268,13 @@ async fn write(
         ..Layout::default()
     };
     let written =
-        input.write(layout.clone(), &scratch, |now| tell(state, |report| report.progress = now)).await?;
+        input.write(layout.clone(), &scratch, |now| notify(state, |report| report.progress = now)).await?;
     prepare_masters(state, nodes, &written).await;
     let (keys, counts, warnings) = (written.keys(), written.counts(), written.warnings.clone());
     tracing::info!("{keys} keys are ready to be loaded by the masters");
     let content = Content::Staged(Box::new(Staging::new(input, layout, written, scratch, folder)));
     serve(state, settings, origin, order, content);
-    tell(state, |report| {
+    notify(state, |report| {
         (report.keys, report.counts, report.warnings) = (Some(keys), Some(counts), warnings)
     });
     Ok(())
@@ -312,7 +312,7 @@ async fn prepare_masters(state: &State, nodes: &Nodes, written: &Written) {
         let may_pass = matches!(error, Error::Node { .. });
         since = may_pass.then(|| since.unwrap_or_else(Instant::now));
         if since.is_none_or(|since| since.elapsed() >= GRACE) {
-            tell(state, |report| report.problem = Some(error.problem()));
+            notify(state, |report| report.problem = Some(error.problem()));
         }
         sleep(PAUSES.0).await;
     }
@@ -334,7 +334,7 @@ async fn give_users(nodes: &Nodes, old: &Table) -> Result<()> {
     let now = now_ms();
     for config in &map.shards {
         let mut master = Master::new(config.shard);
-        let mut table: Table = master.ask(nodes, &Command::new("KV USERS")).await?;
+        let mut table: Table = master.query(nodes, &Command::new("KV USERS")).await?;
         for (name, rules) in &users {
             if table.rules_of(name).is_none() {
                 let made = table.change(name, Some((*rules).to_owned()), now);

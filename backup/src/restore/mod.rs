@@ -85,10 +85,10 @@ enum Input {
 
 impl Input {
     /// Writes the files described by `layout`. On failure, the caller must delete the files.
-    async fn write(&self, layout: Layout, scratch: &Scratch, tell: impl Fn(Progress)) -> Result<Written> {
+    async fn write(&self, layout: Layout, scratch: &Scratch, notify: impl Fn(Progress)) -> Result<Written> {
         match self {
-            Self::Archive(found) => write(found, layout, scratch, tell).await,
-            Self::RdbFiles(import) => import.write(layout, scratch, tell).await,
+            Self::Archive(found) => write(found, layout, scratch, notify).await,
+            Self::RdbFiles(import) => import.write(layout, scratch, notify).await,
         }
     }
 }
@@ -99,9 +99,9 @@ pub(crate) async fn write(
     found: &Found,
     layout: Layout,
     scratch: &Scratch,
-    tell: impl Fn(Progress),
+    notify: impl Fn(Progress),
 ) -> Result<Written> {
-    let error = match write_once(found, layout.clone(), scratch, &tell).await {
+    let error = match write_once(found, layout.clone(), scratch, &notify).await {
         Err(error) if error.is_damage() => error,
         outcome => return outcome,
     };
@@ -114,7 +114,7 @@ pub(crate) async fn write(
     if repaired.moment == needed.moment {
         return Err(error);
     }
-    let mut written = write_once(&repaired, layout, scratch, tell).await?;
+    let mut written = write_once(&repaired, layout, scratch, notify).await?;
     written.warnings.extend(repaired.warnings);
     Ok(written)
 }
@@ -130,17 +130,17 @@ async fn write_once(
     found: &Found,
     layout: Layout,
     scratch: &Scratch,
-    tell: impl Fn(Progress),
+    notify: impl Fn(Progress),
 ) -> Result<Written> {
     let cuts = needed_cuts(found, &layout);
     let sizes = cuts.iter().flat_map(|cut| [cut.snapshot.bytes, stream_bytes(cut)]);
     let mut progress = Progress { done_bytes: 0, total_bytes: sizes.fold(0, u64::saturating_add) };
-    tell(progress);
+    notify(progress);
     let (mut shards, mut files) = (Shards::new(found, &cuts, scratch), Files::create(layout, &found.moment)?);
     for _ in &cuts {
         let count = |bytes| {
             progress.done_bytes = progress.done_bytes.saturating_add(bytes);
-            tell(progress);
+            notify(progress);
         };
         files = shards.write_next(files, count).await?;
     }

@@ -39,7 +39,7 @@ fn compare(shard: u16, footprint: &Footprint, capacity: u64, maxmemory: u64) -> 
     if capacity > maxmemory && (is_too_large || pinned > maxmemory.saturating_add(maxmemory / 10)) {
         Err(Error::NoTieredRoom { shard, needed, capacity, pinned, maxmemory })
     } else if is_too_large {
-        Err(Error::NoRoom { shard, needed, most: capacity })
+        Err(Error::NoRoom { shard, needed, max: capacity })
     } else {
         Ok(())
     }

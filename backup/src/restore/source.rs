@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::block_in_place;
 use tokio::time::{interval, timeout};
 
-use super::cluster::tell;
+use super::cluster::notify;
 use super::staging::Staging;
 use crate::port::Socket;
 use crate::state::State;
@@ -83,7 +83,7 @@ pub(crate) async fn feed(
                 };
                 let opened =
                     opened.inspect_err(|error| tracing::warn!("cannot restore shard {shard}: {error}"));
-                tell(state, |report| report.problem = opened.as_ref().err().map(|error| error.problem()));
+                notify(state, |report| report.problem = opened.as_ref().err().map(|error| error.problem()));
                 let (file, _in_use) = opened.map_err(io::Error::other)?;
                 send(socket, file).await?;
             }

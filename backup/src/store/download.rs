@@ -19,12 +19,12 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// Receives the rest of the object. Returns false instead if it is larger than `most` bytes.
+    /// Receives the rest of the object. Returns false instead if it is larger than `max` bytes.
     pub(super) async fn attempt(
         &mut self,
         client: &dyn ObjectStore,
         path: &Path,
-        most: usize,
+        max: usize,
     ) -> object_store::Result<bool> {
         let response = match self.resume(client, path).await? {
             Some(rest) => rest,
@@ -35,7 +35,7 @@ impl Download {
             }
         };
         let size = usize::try_from(response.meta.size).unwrap_or(usize::MAX);
-        if size > most {
+        if size > max {
             return Ok(false);
         }
         // Streaming a file would take one task for every 8 kB.

@@ -8,7 +8,7 @@ use super::transport;
 use crate::error::Error;
 
 /// Maximum number of characters of a store response to include in a message.
-const MOST_SHOWN: usize = 500;
+const MAX_SHOWN: usize = 500;
 
 pub(super) const READ: &str = "read";
 pub(super) const WRITE: &str = "write";
@@ -41,7 +41,7 @@ pub(super) fn describe(error: &object_store::Error) -> String {
     let why = if all.contains(&root) { all } else { format!("{all}: {root}") };
     let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
     // Drop everything after the message, where an S3 response may echo the request and its token.
-    why.split("</Message>").next().unwrap_or_default().chars().take(MOST_SHOWN).collect()
+    why.split("</Message>").next().unwrap_or_default().chars().take(MAX_SHOWN).collect()
 }
 
 /// Converts an error that is not temporary.

@@ -145,13 +145,13 @@ impl Store {
         Ok(self.get_if_small(name, usize::MAX).await?.unwrap_or_default())
     }
 
-    /// Like [`Store::get`], but returns `None` if the object is larger than `most` bytes.
-    pub(crate) async fn get_if_small(&self, name: &str, most: usize) -> Result<Option<Vec<u8>>> {
+    /// Like [`Store::get`], but returns `None` if the object is larger than `max` bytes.
+    pub(crate) async fn get_if_small(&self, name: &str, max: usize) -> Result<Option<Vec<u8>>> {
         let (mut request, path) = (self.requests.begin(READ, self.url(name)), self.path(name));
         let (mut download, mut furthest) = (Download::default(), 0);
         loop {
             let client = self.client();
-            if let Some(is_small) = request.attempt(download.attempt(&*client, &path, most)).await? {
+            if let Some(is_small) = request.attempt(download.attempt(&*client, &path, max)).await? {
                 return Ok(is_small.then_some(download.bytes));
             }
             if download.bytes.len() > furthest {

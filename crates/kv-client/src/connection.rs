@@ -73,7 +73,7 @@ impl Connection {
     }
 
     /// Sends a command and parses its JSON reply.
-    pub async fn ask<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
+    pub async fn query<T: DeserializeOwned>(&self, command: &Command) -> Result<T> {
         self.parse(self.call(command, TIMEOUT).await?.value().bytes())
     }
 }

@@ -97,7 +97,7 @@ impl Nodes {
             let suspect = std::mem::take(&mut *lock(&self.suspect));
             let mut is_known = false;
             if let Some(connection) = connection.as_ref().filter(|_| suspect.is_empty()) {
-                is_known = self.ask_map(connection).await.is_ok();
+                is_known = self.fetch_map(connection).await.is_ok();
             }
             if is_known {
                 failures = 0;
@@ -117,9 +117,9 @@ impl Nodes {
         }
     }
 
-    async fn ask_map(&self, connection: &Connection) -> Result<()> {
+    async fn fetch_map(&self, connection: &Connection) -> Result<()> {
         let mut map: ClusterMap =
-            connection.ask(Command::new("KV STREAM MAP").arg(&self.settings.uid.0)).await?;
+            connection.query(Command::new("KV STREAM MAP").arg(&self.settings.uid.0)).await?;
         let mut known = lock(&self.map);
         known.iter().for_each(|old| map.keep_newer_of(old));
         *known = Some(Arc::new(map));
@@ -129,12 +129,13 @@ impl Nodes {
     /// Requests the map from the members of the `suspect` shards and from other nodes. After the first reply,
     /// waits briefly for the rest.
     async fn search(&self, suspect: &BTreeSet<u16>) -> Result<Connection> {
-        let ask = |(host, port): (String, u16)| async move {
+        let query = |(host, port): (String, u16)| async move {
             let connection =
                 Connection::open(&self.settings, format!("{host}:{port}"), (&host, port)).await?;
-            self.ask_map(&connection).await.map(|()| connection)
+            self.fetch_map(&connection).await.map(|()| connection)
         };
-        let mut answers: FuturesUnordered<_> = self.candidates(suspect).await.into_iter().map(ask).collect();
+        let mut answers: FuturesUnordered<_> =
+            self.candidates(suspect).await.into_iter().map(query).collect();
         let mut failure = Error::Node { node: self.settings.nodes.join(", "), why: "no address".to_owned() };
         while let Some(answer) = answers.next().await {
             match answer {
@@ -210,7 +211,7 @@ impl Master {
     }
 
     /// Sends a command and parses its JSON reply.
-    pub async fn ask<T: DeserializeOwned>(&mut self, nodes: &Nodes, command: &Command) -> Result<T> {
+    pub async fn query<T: DeserializeOwned>(&mut self, nodes: &Nodes, command: &Command) -> Result<T> {
         self.call(nodes, command, |connection, reply| connection.parse(reply.value().bytes())).await
     }
 

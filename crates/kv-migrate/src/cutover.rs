@@ -30,7 +30,7 @@ impl Sample {
     pub fn take(session: &Session) -> Result<Self> {
         let mut sample = Self { counters: Vec::new(), persistent_keys: Some(0), expiring_hashes: 0 };
         for server in &session.servers {
-            let info = session.ask(server, Connection::statistics)?;
+            let info = session.query(server, Connection::statistics)?;
             if info.master().is_some() || info.run_id() != server.master().run_id {
                 server.disconnect();
                 return Err(Error::TopologyChanged);

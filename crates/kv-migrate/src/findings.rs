@@ -55,7 +55,7 @@ fn holders<'a>(session: &'a Session, keys: &[Key]) -> Result<Vec<Vec<(&'a Server
             (batch.first().map_or(0, |key| key.0), batch.iter().map(|key| key.1.clone()).collect());
         let mut found = vec![Vec::new(); names.len()];
         for server in &session.servers {
-            let types = session.ask(server, |connection| connection.existing_types(db, &names))?;
+            let types = session.query(server, |connection| connection.existing_types(db, &names))?;
             found
                 .iter_mut()
                 .zip(types)

@@ -103,7 +103,8 @@ pub(crate) async fn run(session: Arc<Session>, feed: Arc<Feed>) {
         if let Ok(config) = nodes.config(feed.shard) {
             probes.retain(|id, _| config.member(*id).is_some());
             config.members.iter().for_each(|member| _ = probes.entry(member.id).or_default());
-            let replies = join_all(probes.iter_mut().map(|(id, probe)| probe.ask(nodes, &config, *id))).await;
+            let replies =
+                join_all(probes.iter_mut().map(|(id, probe)| probe.query(nodes, &config, *id))).await;
             let reports: Vec<_> = replies.into_iter().flatten().collect();
             if let Some(master) = reports.iter().find(|(node, _)| node.id == config.master) {
                 let problem = master.0.source.as_ref().and_then(|source| source.problem.clone());

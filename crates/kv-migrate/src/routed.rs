@@ -264,8 +264,8 @@ impl<'a> Supervisor<'a> {
     fn inspect(&mut self) -> Result<()> {
         let (session, mut extras) = (self.session, Extras::default());
         for server in &session.servers {
-            session.check_origin(server, &session.ask(server, |connection| connection.info(""))?)?;
-            session.ask(server, |connection| {
+            session.check_origin(server, &session.query(server, |connection| connection.info(""))?)?;
+            session.query(server, |connection| {
                 extras.add(connection, session.method, &session.placement.settings.exclude)
             })?;
         }

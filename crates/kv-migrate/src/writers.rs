@@ -28,7 +28,7 @@ pub(crate) fn unpause(connection: &mut Connection) -> kv_source::Result<()> {
 
 pub(crate) fn pause_all(session: &Session, duration: Duration) -> Result<()> {
     session.servers.iter().try_for_each(|server| {
-        match session.ask(server, |connection| pause(connection, duration)) {
+        match session.query(server, |connection| pause(connection, duration)) {
             Err(Error::Request(kv_source::Error::Refused { server, .. })) => Err(Error::CannotPause(server)),
             outcome => outcome,
         }
@@ -68,7 +68,7 @@ impl Drop for Pause {
             let _ = renewal.join();
         }
         if !self.is_final {
-            self.session.servers.iter().for_each(|server| _ = self.session.ask(server, unpause));
+            self.session.servers.iter().for_each(|server| _ = self.session.query(server, unpause));
             self.paused.iter_mut().for_each(|connection| _ = unpause(connection));
         }
     }

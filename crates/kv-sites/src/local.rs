@@ -44,11 +44,11 @@ impl LocalMaster {
     }
 
     pub(crate) async fn status<T: MasterState>(&mut self) -> Result<T> {
-        Ok(self.master.ask(&self.nodes, &self.command(T::SUBCOMMAND)).await?)
+        Ok(self.master.query(&self.nodes, &self.command(T::SUBCOMMAND)).await?)
     }
 
     pub(crate) async fn sizes(&mut self) -> Result<Sizes> {
-        Ok(self.master.ask(&self.nodes, &self.command("SIZES")).await?)
+        Ok(self.master.query(&self.nodes, &self.command("SIZES")).await?)
     }
 
     pub(crate) async fn enter(&mut self, order: &Order) -> Result<()> {
@@ -70,7 +70,7 @@ impl LocalMaster {
     /// Sends `users` to the master, except those defined in the local spec. The operator distributes them to
     /// all nodes.
     pub(crate) async fn merge_users(&mut self, users: &Table) -> Result<()> {
-        let own: Table = self.master.ask(&self.nodes, &Command::new("KV USERS")).await?;
+        let own: Table = self.master.query(&self.nodes, &Command::new("KV USERS")).await?;
         self.tell(Command::new("KV USERS").bytes(&json(&users.beside_spec_of(&own))), TIMEOUT).await
     }
 

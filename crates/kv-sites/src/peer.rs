@@ -352,7 +352,7 @@ impl PeerMaster {
     }
 
     pub(crate) async fn status<T: MasterState>(&mut self) -> Result<T> {
-        self.ask(self.command(T::SUBCOMMAND), TIMEOUT).await
+        self.query(self.command(T::SUBCOMMAND), TIMEOUT).await
     }
 
     /// Fails with the reason `PeerTooOld` if the master's release has only the earlier active-active rules.
@@ -362,7 +362,7 @@ impl PeerMaster {
 
     /// Returns no restarts if the master's release does not record them.
     pub(crate) async fn restarts(&mut self) -> Result<Restarts> {
-        match self.ask(self.command("RESTARTS"), TIMEOUT).await {
+        match self.query(self.command("RESTARTS"), TIMEOUT).await {
             Err(error) if error.problem().reason == "PeerTooOld" => Ok(Restarts::default()),
             outcome => outcome,
         }
@@ -370,7 +370,7 @@ impl PeerMaster {
 
     /// Returns `None` if the master's release does not report slot sizes.
     pub(crate) async fn sizes(&mut self) -> Result<Option<Sizes>> {
-        match self.ask(self.command("SIZES"), TRANSFER).await {
+        match self.query(self.command("SIZES"), TRANSFER).await {
             Err(error) if error.problem().reason == "PeerTooOld" => Ok(None),
             outcome => outcome.map(Some),
         }
@@ -388,7 +388,7 @@ impl PeerMaster {
     }
 
     pub(crate) async fn users(&mut self) -> Result<Table> {
-        self.ask(self.command("USERS"), TRANSFER).await
+        self.query(self.command("USERS"), TRANSFER).await
     }
 
     /// Reads consecutive pieces of the stream, enough to reach `confirmed`. Each piece comes with the
@@ -486,7 +486,7 @@ impl PeerMaster {
     pub(crate) async fn begin_snapshot(&mut self, slots: &SlotSet) -> Result<SnapshotStart> {
         let mut command = self.command("SNAPSHOT");
         command.bytes(&json(slots));
-        self.ask(command, TIMEOUT).await
+        self.query(command, TIMEOUT).await
     }
 
     /// Fetches the next part of a snapshot. Returns whether it is the last one, and its compressed bytes.

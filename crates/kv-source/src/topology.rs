@@ -64,11 +64,11 @@ impl Topology {
         Self::locate_with(location, known, |address| Ok(describe(address, access)?.1))
     }
 
-    /// Like [`Self::locate`], for a caller that has its own connections. `ask` returns [`Self::seen_by`] for an address.
+    /// Like [`Self::locate`], for a caller that has its own connections. `query` returns [`Self::seen_by`] for an address.
     pub fn locate_with(
         location: &Location,
         known: &[Address],
-        mut ask: impl FnMut(&Address) -> Result<Option<Self>>,
+        mut query: impl FnMut(&Address) -> Result<Option<Self>>,
     ) -> Result<Self> {
         let listed = |all: &[Address]| {
             let masters = all.iter().map(|address| Master {
@@ -80,9 +80,9 @@ impl Topology {
         };
         match location {
             Location::Servers(all) => Ok(listed(all)),
-            Location::Host(seed) => match ask(seed) {
+            Location::Host(seed) => match query(seed) {
                 Ok(cluster) => Ok(cluster.unwrap_or_else(|| listed(std::slice::from_ref(seed)))),
-                Err(error) => known.iter().find_map(|node| ask(node).ok()?).ok_or(error),
+                Err(error) => known.iter().find_map(|node| query(node).ok()?).ok_or(error),
             },
         }
     }
@@ -127,7 +127,7 @@ impl Topology {
     }
 
     /// Parses `CLUSTER NODES`. Certificates are issued for host names, so those are preferred with TLS.
-    fn parse(text: &str, asked: &Address, has_tls: bool) -> Option<Self> {
+    fn parse(text: &str, queried: &Address, has_tls: bool) -> Option<Self> {
         let mut topology = Self::default();
         for line in text.lines().filter(|line| !line.is_empty()) {
             let words: Vec<_> = line.split_ascii_whitespace().collect();
@@ -137,7 +137,7 @@ impl Topology {
             let name = endpoint.split(',').nth(1).filter(|name| has_tls && !name.is_empty());
             let mut address = Address { host: name.unwrap_or(ip).to_owned(), port: port.parse().ok()? };
             if has_flag("myself") && (address.host.is_empty() || text.lines().count() == 1) {
-                address = asked.clone();
+                address = queried.clone();
             }
             let (moving, owned): (Vec<_>, Vec<_>) =
                 slots.iter().map(ToString::to_string).partition(|word| word.starts_with('['));

@@ -12,10 +12,10 @@ use crate::budget::Budget;
 use crate::wire::{self, Value};
 
 /// Maximum total size of the values for one command. The computation blocks the worker's other clients.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 
 /// Maximum size of a string, and of the table that `LCS` builds.
-const MAX_BULK: usize = 4 * MOST_BYTES;
+const MAX_BULK: usize = 4 * MAX_BYTES;
 
 /// The budget for each member's index entries, in its own collection and in the result.
 const MEMBER_OVERHEAD: usize = 96;
@@ -39,11 +39,11 @@ pub(super) fn run(
     protocol: Protocol,
     budget: &Arc<Budget>,
 ) -> Vec<u8> {
-    if dumps.iter().map(Vec::len).sum::<usize>() > MOST_BYTES {
+    if dumps.iter().map(Vec::len).sum::<usize>() > MAX_BYTES {
         return wire::error(format!(
             "CROSSSLOT these keys span several slots and exceed the proxy's {} MB limit for cross-slot \
              commands: give them the same hash tag",
-            MOST_BYTES >> 20
+            MAX_BYTES >> 20
         ));
     }
     let values = keys.iter().zip(dumps).filter_map(|(key, dump)| match Value::parse(dump) {

@@ -86,7 +86,7 @@ impl Layout {
     pub fn names<'a>(reply: &Value<'a>) -> Vec<&'a str> {
         let nodes = reply.items().iter().flat_map(|range| range.items().iter().skip(2));
         let mut names: Vec<_> =
-            nodes.filter(|node| told_ip(node).is_none()).map(|node| node.at(0).text()).collect();
+            nodes.filter(|node| announced_ip(node).is_none()).map(|node| node.at(0).text()).collect();
         names.retain(|name| !name.is_empty() && *name != "?");
         names.sort_unstable();
         names.dedup();
@@ -98,7 +98,7 @@ impl Layout {
         let address = |node: &Value<'_>| {
             let (endpoint, port) = (node.at(0).text(), u16::try_from(node.at(1).integer()?).ok()?);
             // A node that does not know its own address leaves it empty.
-            let ip = told_ip(node)
+            let ip = announced_ip(node)
                 .or_else(|| if endpoint.is_empty() { Some(from.socket.ip()) } else { resolved(endpoint) })?;
             let names = [endpoint, node.at(3).get("hostname").text(), &from.host];
             Some(Address {
@@ -128,7 +128,7 @@ impl Layout {
     }
 }
 
-fn told_ip(node: &Value<'_>) -> Option<IpAddr> {
+fn announced_ip(node: &Value<'_>) -> Option<IpAddr> {
     node.at(0).text().parse().or_else(|_| node.at(3).get("ip").text().parse()).ok()
 }
 

@@ -66,8 +66,8 @@ struct Watcher {
     /// The node that the slot map is fetched from.
     source: Option<SocketAddr>,
     zones: (Option<String>, HashMap<SocketAddr, String>),
-    asked_map: Micros,
-    asked_seeds: Micros,
+    map_requested_at: Micros,
+    seeds_queried_at: Micros,
     /// Whether requests have been waiting since the last map refresh.
     is_alarmed: bool,
     last_alarm: Micros,
@@ -92,8 +92,8 @@ pub async fn watch(shared: Arc<Shared>, crew: Crew, view: Arc<View>) {
         events,
         source: None,
         zones,
-        asked_map: 0,
-        asked_seeds: 0,
+        map_requested_at: 0,
+        seeds_queried_at: 0,
         is_alarmed: false,
         last_alarm: 0,
         last_report: 0,
@@ -102,7 +102,7 @@ pub async fn watch(shared: Arc<Shared>, crew: Crew, view: Arc<View>) {
     let (mut ticks, mut lookups) = (interval(Duration::from_millis(100)), JoinSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let pause = (watcher.asked_map + EAGER_PERIOD).saturating_sub(shared.now());
+        let pause = (watcher.map_requested_at + EAGER_PERIOD).saturating_sub(shared.now());
         tokio::select! {
             Some(event) = inbox.recv() => watcher.take(event),
             Some(Ok(seeds)) = lookups.join_next() => watcher.survey.take_seeds(seeds),
@@ -136,9 +136,9 @@ async fn resolve(names: Vec<String>) -> Result<Vec<Address>, String> {
 impl Watcher {
     fn are_seeds_due(&mut self) -> bool {
         let period = if self.fault.is_some() { EAGER_SEED_PERIOD } else { SEED_PERIOD };
-        let is_due = self.asked_seeds == 0 || self.shared.now() - self.asked_seeds >= period;
+        let is_due = self.seeds_queried_at == 0 || self.shared.now() - self.seeds_queried_at >= period;
         if is_due {
-            self.asked_seeds = self.shared.now();
+            self.seeds_queried_at = self.shared.now();
         }
         is_due
     }
@@ -174,10 +174,10 @@ impl Watcher {
             self.last_report = 0;
         }
         self.weigh(now);
-        if now - self.asked_map >= if self.is_alarmed { EAGER_PERIOD } else { MAP_PERIOD }
+        if now - self.map_requested_at >= if self.is_alarmed { EAGER_PERIOD } else { MAP_PERIOD }
             || self.source.is_none()
         {
-            self.ask_for_map(now);
+            self.request_map(now);
         }
     }
 
@@ -249,7 +249,7 @@ impl Watcher {
             }
         }
         self.view = Arc::clone(&view);
-        self.crew.tell_all(move |worker| worker.show(View::clone(&view)));
+        self.crew.send_all(move |worker| worker.show(View::clone(&view)));
     }
 
     /// Updates each replica's staleness and weight, and periodically publishes the status.
@@ -304,7 +304,7 @@ impl Watcher {
             if holds_up_others { lasting.without(&self.slots_maybe_busy(now)) } else { SlotSet::default() };
         if given_up != self.given_up {
             self.given_up = given_up.clone();
-            self.crew.tell_all(move |worker| worker.give_up(given_up.clone()));
+            self.crew.send_all(move |worker| worker.give_up(given_up.clone()));
         }
     }
 
@@ -328,9 +328,9 @@ impl Watcher {
         ranges.flat_map(|&(first, last)| first..=last).collect::<SlotSet>().union(&self.view.unowned)
     }
 
-    fn ask_for_map(&mut self, now: Micros) {
+    fn request_map(&mut self, now: Micros) {
         let was_alarmed = std::mem::take(&mut self.is_alarmed);
-        self.asked_map = now;
+        self.map_requested_at = now;
         if was_alarmed && !self.view.kind.is_cluster {
             self.probed.values().for_each(|probed| probed.node.hurry.notify_one());
         }

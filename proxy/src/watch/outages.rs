@@ -39,8 +39,8 @@ impl Outages {
         outage.map_or(0, |(_, since)| now.saturating_sub(*since))
     }
 
-    /// Records the slots that are currently down. Returns those that have been down for at least `patience`.
-    pub fn lasting(&mut self, down: SlotSet, now: Micros, patience: Micros) -> SlotSet {
+    /// Records the slots that are currently down. Returns those that have been down for at least `timeout`.
+    pub fn lasting(&mut self, down: SlotSet, now: Micros, timeout: Micros) -> SlotSet {
         let mut new = down.clone();
         self.since.retain_mut(|(slots, _)| {
             *slots = std::mem::take(slots).intersection(&down);
@@ -50,7 +50,7 @@ impl Outages {
         if !new.is_empty() {
             self.since.push((new, now));
         }
-        let old = self.since.iter().filter(|(_, since)| now.saturating_sub(*since) >= patience);
+        let old = self.since.iter().filter(|(_, since)| now.saturating_sub(*since) >= timeout);
         old.fold(SlotSet::default(), |all, (slots, _)| all.union(slots))
     }
 }

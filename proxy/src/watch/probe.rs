@@ -46,7 +46,7 @@ const MANAGED_USER: &str = "kv-proxy";
 const NAME_LASTS: Duration = Duration::from_secs(2);
 
 /// Maximum reply size, enough for the map of a thousand shards with fragmented slots.
-const MOST_BYTES: usize = 64 << 20;
+const MAX_BYTES: usize = 64 << 20;
 
 /// The `ErrorKind` that marks an error reply from the node.
 const REFUSAL: io::ErrorKind = io::ErrorKind::PermissionDenied;
@@ -74,7 +74,7 @@ pub async fn run(shared: Arc<Shared>, node: Arc<Node>, orders: Arc<Orders>, even
         ReadFrom::Master => CALM,
         _ => (reads.max_staleness / 10).min(Duration::from_millis(100)),
     };
-    let tell = |sample: io::Result<Sample>| {
+    let publish = |sample: io::Result<Sample>| {
         let is_refusal = sample.as_ref().is_err_and(|error| error.kind() == REFUSAL);
         let sample = sample.map_err(|error| error.to_string());
         drop(events.send(Event { node: Arc::clone(&node), sample, is_refusal }));
@@ -82,38 +82,39 @@ pub async fn run(shared: Arc<Shared>, node: Arc<Node>, orders: Arc<Orders>, even
     let mut line = None;
     loop {
         let sample = {
-            let mut asking = std::pin::pin!(timeout(GIVE_UP, ask(&shared, &node, &orders, &mut line)));
-            match timeout(SILENT, &mut asking).await {
+            let mut querying = std::pin::pin!(timeout(GIVE_UP, query(&shared, &node, &orders, &mut line)));
+            match timeout(SILENT, &mut querying).await {
                 Ok(outcome) => outcome,
                 Err(_) => {
-                    tell(Err(silent()));
-                    asking.await
+                    publish(Err(silent()));
+                    querying.await
                 }
             }
         };
         let sample = sample.unwrap_or_else(|_| Err(silent()));
         line = line.filter(|_| sample.is_ok());
         let least = if sample.is_ok() { LEAST } else { 20 * LEAST };
-        tell(sample);
+        publish(sample);
         sleep(least).await;
         let _ = timeout(period, node.hurry.notified()).await;
     }
 }
 
-async fn ask(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Line>) -> io::Result<Sample> {
+async fn query(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Line>) -> io::Result<Sample> {
     let line = match line {
         Some(line) => line,
         None => line.insert(Line::open(shared, node).await?),
     };
-    let asked = shared.now();
+    let sent_at = shared.now();
     let reply = if line.kind.is_managed {
-        line.ask(&[b"INFO", b"replication", b"cluster"]).await?
+        line.query(&[b"INFO", b"replication", b"cluster"]).await?
     } else {
-        line.ask(&[b"INFO", b"replication"]).await?
+        line.query(&[b"INFO", b"replication"]).await?
     };
     let text = String::from_utf8_lossy(reply.value().bytes()).into_owned();
     let (zone, kind) = (line.zone.clone(), line.kind.clone());
-    let mut sample = Sample { asked, replication: Replication::read(&text), zone, kind, ..Sample::default() };
+    let mut sample =
+        Sample { sent_at, replication: Replication::read(&text), zone, kind, ..Sample::default() };
     if !line.kind.is_cluster {
         for (host, port) in related(&text) {
             let ip = line.resolve(host, node).await;
@@ -126,11 +127,11 @@ async fn ask(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Li
         && line.memory_due.is_some_and(|due| due <= Instant::now())
     {
         line.memory_due = Some(Instant::now() + CALM);
-        let memory = line.ask(&[b"INFO", b"memory"]).await?;
+        let memory = line.query(&[b"INFO", b"memory"]).await?;
         node.evicts_unused.store(evicts_unused(memory.value().text()), Relaxed);
     }
     if orders.wants_table.swap(false, Relaxed) {
-        sample.table = Some(line.ask(&[b"COMMAND"]).await?.0);
+        sample.table = Some(line.query(&[b"COMMAND"]).await?.0);
     }
     if orders.wants_map.swap(false, Relaxed) && line.kind.is_cluster {
         sample.map = line.map(node).await?;
@@ -138,7 +139,7 @@ async fn ask(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Li
         sample.groups = if line.kind.is_kv { line.groups().await? } else { None };
     }
     if orders.wants_members.swap(false, Relaxed) {
-        match line.ask(&[b"CLUSTER", b"NODES"]).await {
+        match line.query(&[b"CLUSTER", b"NODES"]).await {
             Ok(reply) => lock(&shared.members).known = members(reply.value().text()),
             Err(error) if !std::mem::replace(&mut line.has_warned, true) => tracing::warn!(
                 "Requests for a slot that is migrating to a new master will wait until the migration \
@@ -206,7 +207,7 @@ impl Line {
     async fn open(shared: &Shared, node: &Node) -> io::Result<Self> {
         let tls = lock(&shared.tls).toward(&node.host)?;
         // Time out before the whole probe does, in order to tell an unreachable host from a busy process.
-        let options = Options { tls, timeout: GIVE_UP / 2, most_bytes: MOST_BYTES };
+        let options = Options { tls, timeout: GIVE_UP / 2, most_bytes: MAX_BYTES };
         let client = Client::connect(node.address, options).await.map_err(|error| {
             if !matches!(error, Error::TlsTimeout(_)) {
                 node.busy_timeout.store(0, Relaxed);
@@ -232,17 +233,17 @@ impl Line {
                 password.as_bytes(),
             ]);
         }
-        let reply = line.ask(&hello).await?;
+        let reply = line.query(&hello).await?;
         let hello = reply.value();
         if hello.get("mode").text() == "sentinel" {
             return Err(io::Error::other(
                 "the node is a Sentinel; specify the master and its replicas instead",
             ));
         }
-        let server = line.ask(&[b"INFO", b"server"]).await?;
+        let server = line.query(&[b"INFO", b"server"]).await?;
         let is_cluster = hello.get("mode").text() == "cluster";
         let is_managed =
-            field(line.ask(&[b"INFO", b"cluster"]).await?.value().text(), "kv_cluster_uid").is_some();
+            field(line.query(&[b"INFO", b"cluster"]).await?.value().text(), "kv_cluster_uid").is_some();
         line.memory_due = (!is_managed).then(Instant::now);
         line.kind = Kind {
             is_cluster,
@@ -262,7 +263,7 @@ impl Line {
     }
 
     /// Sends a request. An error reply becomes an `Err`.
-    async fn ask(&self, words: &[&[u8]]) -> io::Result<Reply> {
+    async fn query(&self, words: &[&[u8]]) -> io::Result<Reply> {
         let command = words.first().copied().unwrap_or_default();
         self.client.call(&wire::request(words), GIVE_UP).await.map_err(|error| explain(command, error))
     }
@@ -275,7 +276,7 @@ impl Line {
         }
         let mut seconds = None;
         if self.kind.is_kv {
-            let clients = self.ask(&[b"INFO", b"clients"]).await?;
+            let clients = self.query(&[b"INFO", b"clients"]).await?;
             let number = |name| field(clients.value().text(), name).and_then(|text| text.parse::<u64>().ok());
             seconds = number("kv_timeout");
             if shared.config.login.user.as_deref() == Some(MANAGED_USER)
@@ -319,7 +320,7 @@ impl Line {
 
     /// Fetches the cluster's key groups. Returns `None` if the node has not joined yet.
     async fn groups(&self) -> io::Result<Option<KeyGroups>> {
-        let reply = self.ask(&[b"INFO", b"cluster"]).await?;
+        let reply = self.query(&[b"INFO", b"cluster"]).await?;
         let text = reply.value().text();
         let groups = field(text, "kv_key_placement").or_else(|| field(text, "kv_key_groups"));
         let groups = groups.map(serde_json::from_str).transpose()?;

@@ -63,7 +63,7 @@ impl Replication {
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
     /// When the probe was sent.
-    pub asked: Micros,
+    pub sent_at: Micros,
     pub replication: Replication,
     pub kind: Kind,
     pub zone: Option<String>,
@@ -237,28 +237,28 @@ impl Survey {
         let known = self.known.entry(address).or_default();
         (known.sample, known.silence) = (None, answer.as_ref().err().cloned());
         if let Ok(mut sample) = answer {
-            let (map, table, Sample { asked, replication, .. }) =
+            let (map, table, Sample { sent_at, replication, .. }) =
                 (sample.map.take(), sample.table.take(), &sample);
-            let last = known.last.replace((*asked, replication.is_master));
+            let last = known.last.replace((*sent_at, replication.is_master));
             known.is_stray &= replication.is_master;
             if replication.is_master {
-                let goes_on = known.history.note(*asked, &replication.replid, replication.offset);
+                let goes_on = known.history.note(*sent_at, &replication.replid, replication.offset);
                 if last.is_some_and(|(_, was_master)| !was_master || !goes_on) {
-                    known.leads_since = *asked;
+                    known.leads_since = *sent_at;
                     known.was_promoted = last.is_some_and(|(_, was_master)| !was_master);
                 }
             }
             known.has_map =
                 map.as_ref().map_or(known.has_map || !sample.kind.is_cluster, |map| !map.0.is_empty());
-            let (asked, kind) = (*asked, sample.kind.clone());
+            let (sent_at, kind) = (*sent_at, sample.kind.clone());
             let groups = sample.groups.take();
             known.sample = Some(sample);
-            self.take_groups(asked, groups);
+            self.take_groups(sent_at, groups);
             if let Some(map) = map {
-                self.take_map(asked, map);
+                self.take_map(sent_at, map);
             }
             if let Some(reply) = table {
-                self.take_table(asked, &reply, kind);
+                self.take_table(sent_at, &reply, kind);
             }
         }
         if self.kind.as_ref().is_some_and(|kind| !kind.is_cluster) {
@@ -266,11 +266,11 @@ impl Survey {
         }
     }
 
-    fn take_table(&mut self, asked: Micros, reply: &[u8], kind: Kind) {
+    fn take_table(&mut self, sent_at: Micros, reply: &[u8], kind: Kind) {
         // Each server lists its commands in its own order, so hashes differ between servers. That only costs
         // an unnecessary rebuild.
         let hash = crate::scripts::sha_of(reply);
-        if std::mem::replace(&mut self.table_read, (asked, hash)).1 != hash {
+        if std::mem::replace(&mut self.table_read, (sent_at, hash)).1 != hash {
             self.table = Arc::new(self.table.learn(&Value::parse(reply)));
         }
         self.kind = Some(kind);
@@ -343,13 +343,13 @@ impl Survey {
     /// Marks other self-declared masters as strays, so that they do not take over when `master` is briefly
     /// unresponsive.
     fn mark_strays(&mut self, master: &Address) {
-        let Some(Sample { asked, replication, .. }) = self.sample(master.socket).cloned() else { return };
+        let Some(Sample { sent_at, replication, .. }) = self.sample(master.socket).cloned() else { return };
         for known in self.known.values_mut() {
             let claims = known
                 .sample
                 .as_ref()
                 .is_some_and(|it| it.replication.is_master && it.replication.replid != replication.replid);
-            known.is_stray |= claims && (!known.was_promoted || asked > known.leads_since + PROMOTION);
+            known.is_stray |= claims && (!known.was_promoted || sent_at > known.leads_since + PROMOTION);
         }
         self.known.entry(master.socket).or_default().is_stray = false;
     }
@@ -358,9 +358,10 @@ impl Survey {
     fn find_others(&mut self) {
         let samples = self.addresses().into_iter().filter_map(|address| self.sample(address.socket));
         let related: Vec<_> = samples.flat_map(|sample| &sample.related).collect();
-        let now = self.known.values().filter_map(|known| known.last).max().map_or(0, |(asked, _)| asked);
-        let may_return =
-            |known: &Known| !known.is_stray && known.last.is_some_and(|(asked, _)| now - asked < REMEMBERED);
+        let now = self.known.values().filter_map(|known| known.last).max().map_or(0, |(sent_at, _)| sent_at);
+        let may_return = |known: &Known| {
+            !known.is_stray && known.last.is_some_and(|(sent_at, _)| now - sent_at < REMEMBERED)
+        };
         let mut found = self.found.clone();
         found.retain(|address| {
             self.known.get(&address.socket).is_some_and(may_return) || related.contains(&address)
@@ -477,7 +478,7 @@ mod tests {
             Replication { is_master, replid: port.to_string(), replicas, ..Replication::default() };
         let related = related.iter().map(|port| at(*port)).collect();
         let sample =
-            Sample { asked: 1, replication, related, table: Some(b"*0\r\n".into()), ..Sample::default() };
+            Sample { sent_at: 1, replication, related, table: Some(b"*0\r\n".into()), ..Sample::default() };
         survey.take(at(port).socket, Ok(sample));
     }
 
@@ -517,7 +518,7 @@ mod tests {
         let mut survey = trio();
         assert!(survey.takes_requests(at(1).socket));
         let replication = Replication::read("role:master\r\nkv_isolated:1\r\n");
-        survey.take(at(1).socket, Ok(Sample { asked: 2, replication, ..Sample::default() }));
+        survey.take(at(1).socket, Ok(Sample { sent_at: 2, replication, ..Sample::default() }));
         assert!(survey.any_serves() && !survey.takes_requests(at(1).socket));
     }
 

@@ -195,7 +195,7 @@ impl Serve<'_> {
         let subcommand = args.at(1).to_ascii_lowercase();
         match subcommand.as_slice() {
             b"list" => match Filter::parse(args, self.client.me.id, false) {
-                Ok(filter) => self.ask_workers(
+                Ok(filter) => self.query_workers(
                     move |worker| filter.apply(worker).into_iter().map(|(_, line)| line).collect::<String>(),
                     |serve, lines| serve.answer(|reply| reply.verbatim(lines.concat())),
                 ),
@@ -204,7 +204,7 @@ impl Serve<'_> {
             b"kill" => self.kill(args),
             b"unblock" => self.unblock(args),
             b"slowlog" if args.is(2, "reset") => {
-                self.ask_workers(
+                self.query_workers(
                     |worker| worker.hub.stats.slow.clear(),
                     |serve, _| serve.answer(|reply| reply.ok()),
                 );
@@ -213,7 +213,7 @@ impl Serve<'_> {
                 Ok(count) => {
                     let count = count.map_or(10, |count| usize::try_from(count).unwrap_or(usize::MAX));
                     let with_clients = args.len() == 4;
-                    self.ask_workers(
+                    self.query_workers(
                         |worker| worker.stats(),
                         move |serve, all| serve.report(&subcommand, Stats::total(all), count, with_clients),
                     );
@@ -242,7 +242,7 @@ impl Serve<'_> {
             }
             found.len()
         };
-        self.ask_workers(kill, move |serve, counts| match counts.into_iter().sum() {
+        self.query_workers(kill, move |serve, counts| match counts.into_iter().sum() {
             0 if is_old_form => serve.refuse("ERR No such client"),
             _ if is_old_form => serve.answer(|reply| reply.ok()),
             count => serve.answer(|reply| reply.count(count)),
@@ -264,7 +264,7 @@ impl Serve<'_> {
             extras.is_unblocked = true;
             Some((Arc::clone(&link.node), link.id_at_node))
         };
-        self.ask_workers(find, move |serve, found| {
+        self.query_workers(find, move |serve, found| {
             match found.into_iter().flatten().find(|(node, _)| node.answers.load(Relaxed)) {
                 Some((node, id)) => {
                     let request = wire::request(&[b"CLIENT", b"UNBLOCK", id.to_string().as_bytes(), &reason]);

@@ -13,7 +13,7 @@ use crate::freshness::Micros;
 
 /// The deduplication window, in time and in number of messages.
 const WINDOW: Micros = 5_000_000;
-const MOST: usize = 1024;
+const MAX: usize = 1024;
 
 /// A subscriber's recent messages on notification channels.
 #[derive(Debug, Default)]
@@ -37,13 +37,13 @@ impl Copies {
         for list in [&mut self.of_owners, &mut self.of_others] {
             while list
                 .front()
-                .is_some_and(|seen| list.len() >= MOST || now.saturating_sub(seen.since) > WINDOW)
+                .is_some_and(|seen| list.len() >= MAX || now.saturating_sub(seen.since) > WINDOW)
             {
                 list.pop_front();
             }
         }
         // The same message from two owners is not a duplicate: the key migrated between two events.
-        let of_owners = self.of_owners.iter_mut().take(if is_owner { 0 } else { MOST });
+        let of_owners = self.of_owners.iter_mut().take(if is_owner { 0 } else { MAX });
         let mut earlier = self.of_others.iter_mut().chain(of_owners);
         if let Some(seen) = earlier.find(|seen| seen.hash == hash && !seen.nodes.contains(&node)) {
             seen.nodes.push(node);

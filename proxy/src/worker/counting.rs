@@ -98,7 +98,7 @@ impl Serve<'_> {
         // This worker resets immediately, so that the client's next pipelined request is counted.
         reset(self.hub);
         for other in (0..self.hub.crew.size()).filter(|index| *index != self.hub.index) {
-            self.hub.crew.tell(other, move |worker| reset(&mut worker.hub));
+            self.hub.crew.send(other, move |worker| reset(&mut worker.hub));
         }
     }
 }

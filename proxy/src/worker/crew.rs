@@ -35,7 +35,7 @@ impl Crew {
     }
 
     /// Runs a closure on one worker.
-    pub fn tell(&self, index: usize, errand: impl FnOnce(&mut Worker) + Send + 'static) {
+    pub fn send(&self, index: usize, errand: impl FnOnce(&mut Worker) + Send + 'static) {
         if let Some((sender, waker)) = self.0.get(index) {
             // Workers only stop when the process exits.
             let _ = sender.send(Box::new(errand));
@@ -44,18 +44,18 @@ impl Crew {
     }
 
     /// Runs a closure on every worker.
-    pub fn tell_all(&self, errand: impl Fn(&mut Worker) + Clone + Send + 'static) {
-        (0..self.size()).for_each(|index| self.tell(index, errand.clone()));
+    pub fn send_all(&self, errand: impl Fn(&mut Worker) + Clone + Send + 'static) {
+        (0..self.size()).for_each(|index| self.send(index, errand.clone()));
     }
 
     /// Runs `question` on every worker. The last worker to finish calls `then` with all results.
-    pub fn ask_all<T: Send + 'static>(
+    pub fn query_all<T: Send + 'static>(
         &self,
         question: impl Fn(&mut Worker) -> T + Clone + Send + 'static,
         then: impl FnOnce(Vec<T>) + Send + 'static,
     ) {
         let (size, gathered) = (self.size(), Arc::new(Mutex::new((Vec::new(), Some(then)))));
-        self.tell_all(move |worker| {
+        self.send_all(move |worker| {
             let answer = question(worker);
             let (answers, then) = &mut *lock(&gathered);
             answers.push(answer);
@@ -68,7 +68,7 @@ impl Crew {
     /// The combined statistics of all workers.
     pub async fn stats(&self) -> Stats {
         let (sender, all) = tokio::sync::oneshot::channel();
-        self.ask_all(|worker| worker.stats(), |answers| drop(sender.send(answers)));
+        self.query_all(|worker| worker.stats(), |answers| drop(sender.send(answers)));
         Stats::total(all.await.unwrap_or_default())
     }
 }

@@ -14,7 +14,7 @@ use crate::table::Command;
 use crate::view::View;
 
 /// Maximum number of keys examined per rejected command.
-const MOST_KEYS: usize = 1024;
+const MAX_KEYS: usize = 1024;
 
 /// Redisson 4 detects a cluster at startup by sending a script with these keys.
 const REDISSON_PROBE: [&[u8]; 2] = [b"test1", b"test2"];
@@ -41,7 +41,7 @@ fn requests(bytes: &[u8]) -> impl Iterator<Item = Vec<&[u8]>> {
 
 /// The keys that determine a command's slot.
 fn keys<'a>(view: &View, command: &Command, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> {
-    let keys = command.keys(args).into_iter().take(MOST_KEYS).map(move |at| args.at(at));
+    let keys = command.keys(args).into_iter().take(MAX_KEYS).map(move |at| args.at(at));
     keys.filter(|key| command.is_routed_by(key, view.kind.is_kv))
 }
 

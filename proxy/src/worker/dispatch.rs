@@ -29,14 +29,14 @@ use crate::wire;
 
 /// How long a job waits while a node rejects the client's credentials. A new node receives its users within
 /// this time.
-const LOGIN_PATIENCE: Micros = 1_000_000;
+const LOGIN_TIMEOUT: Micros = 1_000_000;
 
 /// How long a read on the master keeps a key marked as recently used. The LRU clock has one-second
 /// resolution.
 const USE_LASTS: Micros = 1_000_000;
 
 /// How long a read that may be long waits for a new link to a replica, before it goes to the master.
-const REPLICA_PATIENCE: Micros = 100_000;
+const REPLICA_TIMEOUT: Micros = 100_000;
 
 /// The result of trying to send the next job.
 enum Step {
@@ -141,7 +141,7 @@ impl Hub {
                         }
                         Some(Err(Unready::Soon))
                             if client.isolation.sharing != Sharing::All
-                                && self.now.saturating_sub(next.job.since) < REPLICA_PATIENCE =>
+                                && self.now.saturating_sub(next.job.since) < REPLICA_TIMEOUT =>
                         {
                             return Step::Waits;
                         }
@@ -314,7 +314,7 @@ impl Hub {
                 Step::Ends(self.gave_up("there is no connection to the node"))
             }
             Unready::Denied(error) if !is_login_refused(&error) => Step::Ends(error),
-            Unready::Denied(_) if waited >= LOGIN_PATIENCE.min(self.max_wait) => Step::Ends(log_out(client)),
+            Unready::Denied(_) if waited >= LOGIN_TIMEOUT.min(self.max_wait) => Step::Ends(log_out(client)),
             Unready::Failed(cause) if waited >= self.max_wait => {
                 job.failure = Failure::Unavailable;
                 Step::Ends(self.gave_up(&cause))

@@ -19,8 +19,8 @@ use crate::view::Node;
 use crate::wire::{self, Scanner, Value};
 
 /// A link stops accepting requests at this many unsent bytes or in-flight requests.
-const MOST_UNSENT: usize = 4 << 20;
-const MOST_OPEN: usize = 1 << 17;
+const MAX_UNSENT: usize = 4 << 20;
+const MAX_OPEN: usize = 1 << 17;
 
 /// What a link is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -207,7 +207,7 @@ impl Link {
 
     #[inline]
     pub fn has_room(&self) -> bool {
-        self.output.len() - self.sent < MOST_UNSENT && self.open.len() < MOST_OPEN
+        self.output.len() - self.sent < MAX_UNSENT && self.open.len() < MAX_OPEN
     }
 
     pub fn is_idle(&self) -> bool {

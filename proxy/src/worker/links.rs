@@ -24,7 +24,7 @@ const AFTER_FAILURE: Micros = 20_000;
 const AFTER_DENIAL: Micros = 200_000;
 
 /// Maximum number of distinct permission errors that a worker logs.
-const MOST_LOGGED: usize = 100;
+const MAX_LOGGED: usize = 100;
 
 /// The socket that an event is for.
 #[derive(Clone, Copy, Debug)]
@@ -176,7 +176,7 @@ impl Links {
         let Some(error) = wire::error_text(reply).filter(|error| error.starts_with(b"NOPERM ")) else {
             return;
         };
-        if self.logged.len() < MOST_LOGGED && self.logged.insert(error.to_vec()) {
+        if self.logged.len() < MAX_LOGGED && self.logged.insert(error.to_vec()) {
             tracing::warn!(
                 "A client's user lacks permission for a command that the proxy sends on its behalf (see \
                  docs/reference/proxy.md): {}",

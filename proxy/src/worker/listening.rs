@@ -95,7 +95,7 @@ pub(super) struct Listening {
     confirmed: Names,
     bytes: usize,
     /// The subscriptions requested from each node, by node ID.
-    asked: HashMap<u64, Names>,
+    requested: HashMap<u64, Names>,
     home: Option<Arc<Node>>,
     /// The ids of the KV nodes that were told to send no published messages.
     muted: HashSet<u64>,
@@ -121,20 +121,20 @@ impl Listening {
     }
 
     pub fn memory(&self) -> usize {
-        self.bytes * (1 + self.asked.len()) + self.copies.memory()
+        self.bytes * (1 + self.requested.len()) + self.copies.memory()
     }
 
     /// Clears the subscriptions requested from a node whose link has closed.
     pub fn forget(&mut self, node: u64) {
-        self.asked.remove(&node);
+        self.requested.remove(&node);
         self.muted.remove(&node);
         self.home.take_if(|home| home.id == node);
     }
 
     /// Whether the client may miss messages if its link to this node fails.
     pub fn depends_on(&self, node: u64) -> bool {
-        let asked = self.asked.get(&node).into_iter().flat_map(|names| &names.0);
-        asked.filter(|(kind, _)| **kind != Kind::Monitor).any(|(&kind, names)| {
+        let requested = self.requested.get(&node).into_iter().flat_map(|names| &names.0);
+        requested.filter(|(kind, _)| **kind != Kind::Monitor).any(|(&kind, names)| {
             names.iter().any(|name| self.confirmed.has(kind, name) && self.is_source(node, kind, name))
         })
     }
@@ -144,7 +144,7 @@ impl Listening {
     }
 
     pub fn forget_all(&mut self) {
-        self.asked.clear();
+        self.requested.clear();
         self.muted.clear();
     }
 
@@ -278,7 +278,7 @@ impl Serve<'_> {
             .listening()
             .error
             .take()
-            .map_or_else(|| self.ask_nodes(kind, names), |error| Err(Unready::Denied(error)))
+            .map_or_else(|| self.request_from_nodes(kind, names), |error| Err(Unready::Denied(error)))
         {
             Ok(()) => None,
             Err(why) => match self.hopeless(why, since) {
@@ -319,7 +319,7 @@ impl Serve<'_> {
 
     /// Sends each node the subscriptions that it is missing. Succeeds once all are confirmed, ignoring unreachable
     /// masters that are needed only for subscriber counts.
-    fn ask_nodes(&mut self, kind: Kind, names: &[Vec<u8>]) -> Result<(), Unready> {
+    fn request_from_nodes(&mut self, kind: Kind, names: &[Vec<u8>]) -> Result<(), Unready> {
         let view = Rc::clone(&self.hub.view);
         let listening = self.listening();
         if listening.home.is_none() {
@@ -338,9 +338,10 @@ impl Serve<'_> {
         for (node, mut names) in wanted.into_values() {
             let only_counts = !names.iter().any(|name| self.listening().is_source(node.id, kind, name));
             if only_counts && !node.answers.load(Relaxed) {
-                let Listening { asked, is_uncounted, .. } = self.listening();
-                *is_uncounted |=
-                    !asked.get(&node.id).is_some_and(|asked| names.iter().all(|name| asked.has(kind, name)));
+                let Listening { requested, is_uncounted, .. } = self.listening();
+                *is_uncounted |= !requested
+                    .get(&node.id)
+                    .is_some_and(|requested| names.iter().all(|name| requested.has(kind, name)));
                 continue;
             }
             let link = match self.hub.link(self.client, None, &node, Lane::Listener) {
@@ -367,8 +368,8 @@ impl Serve<'_> {
             {
                 link.send(&request, Expect::Ignored, self.hub.now);
             }
-            let asked = listening.asked.entry(node.id).or_default();
-            names.retain(|name| asked.add(kind, name));
+            let requested = listening.requested.entry(node.id).or_default();
+            names.retain(|name| requested.add(kind, name));
             // A node accepts shard channels from only one slot per command.
             for names in names.chunks(if kind == Kind::ShardChannel { 1 } else { usize::MAX }) {
                 let name = kind.commands().0;
@@ -420,8 +421,8 @@ impl Serve<'_> {
     /// Unsubscribes on the nodes whose IDs satisfy `at`.
     fn leave(&mut self, kind: Kind, name: &[u8], at: impl Fn(u64) -> bool) {
         let (owner, command) = (self.client.me.id, kind.commands().1);
-        for (&node, asked) in &mut self.client.extras().listening.asked {
-            if at(node) && asked.remove(kind, name) && kind != Kind::Monitor {
+        for (&node, requested) in &mut self.client.extras().listening.requested {
+            if at(node) && requested.remove(kind, name) && kind != Kind::Monitor {
                 let index = self.hub.links.find(&LinkKey::dedicated(owner, node, Lane::Listener));
                 if let Some(link) = index.and_then(|index| self.hub.links.writable(index)) {
                     let expect = Expect::Confirmations { name: command, count: 1 };
@@ -451,7 +452,7 @@ impl Serve<'_> {
             if names.is_empty() {
                 continue;
             }
-            outcome = match (self.ask_nodes(kind, &names), outcome) {
+            outcome = match (self.request_from_nodes(kind, &names), outcome) {
                 (denied @ Err(Unready::Denied(_)), _) => denied,
                 (this, earlier) => earlier.and(this),
             };
@@ -477,7 +478,7 @@ impl Serve<'_> {
         let (owner, hub) = (self.client.me.id, &*self.hub);
         let listening = &self.client.extras().listening;
         let links = listening
-            .asked
+            .requested
             .keys()
             .filter_map(|node| hub.links.get(&LinkKey::dedicated(owner, *node, Lane::Listener)));
         links.map(|link| &link.node).any(|node| {
@@ -529,9 +530,9 @@ impl Serve<'_> {
                 // The slot has moved.
                 if self
                     .listening()
-                    .asked
+                    .requested
                     .get_mut(&node.id)
-                    .is_some_and(|asked| asked.remove(Kind::ShardChannel, name))
+                    .is_some_and(|requested| requested.remove(Kind::ShardChannel, name))
                 {
                     self.client.extras().needs_restoring = true;
                 }
@@ -558,8 +559,9 @@ impl Serve<'_> {
                 !listening.copies.is_copy(self.hub.shared.hash(bytes), node.id, is_owner, self.hub.now)
             }
         };
-        let was_asked = listening.asked.get(&node.id).is_some_and(|asked| asked.has(kind, name));
-        if is_source && (is_wanted || was_asked) && listening.confirmed.has(kind, name) {
+        let was_requested =
+            listening.requested.get(&node.id).is_some_and(|requested| requested.has(kind, name));
+        if is_source && (is_wanted || was_requested) && listening.confirmed.has(kind, name) {
             match (self.client.protocol(), bytes.strip_prefix(b">")) {
                 // As on a real server, a client that publishes to itself gets the reply before the message.
                 (Protocol::Resp3, _) if self.busy.pipeline.front().is_some_and(|job| !job.traits.blocks) => {

@@ -14,7 +14,7 @@ use super::client::{Client, Phase, Replies};
 use super::job::{Finish, Job, Route, Then};
 use super::link::{Expect, Lane};
 use super::rights::Rights;
-use super::serve::{Asked, Later, Serve};
+use super::serve::{ClientRequest, Later, Serve};
 use crate::freshness::Micros;
 use crate::pipeline::Access;
 use crate::plan::{Handling, Local};
@@ -260,12 +260,12 @@ impl Serve<'_> {
             && login.password().ok().flatten().is_some_and(is_password)
     }
 
-    pub fn auth(&mut self, asked: Asked<'_>) -> Result<(), Later> {
+    pub fn auth(&mut self, incoming: ClientRequest<'_>) -> Result<(), Later> {
         self.alone()?;
         let identity = self.client.profile.identity.clone();
-        match *asked.args.from(1) {
-            [password] => self.log_in(asked.bytes, (b"default", password), identity, Greeting::Ok),
-            [user, password] => self.log_in(asked.bytes, (user, password), identity, Greeting::Ok),
+        match *incoming.args.from(1) {
+            [password] => self.log_in(incoming.bytes, (b"default", password), identity, Greeting::Ok),
+            [user, password] => self.log_in(incoming.bytes, (user, password), identity, Greeting::Ok),
             _ => self.refuse("ERR syntax error"),
         }
         Ok(())
@@ -322,11 +322,11 @@ impl Serve<'_> {
         Ok(())
     }
 
-    pub fn select(&mut self, asked: Asked<'_>) -> Result<(), Later> {
+    pub fn select(&mut self, incoming: ClientRequest<'_>) -> Result<(), Later> {
         self.alone()?;
-        match asked.args.integer(1) {
+        match incoming.args.integer(1) {
             Err(error) => self.refuse(error.to_string()),
-            Ok(db) => self.change(asked.bytes, Identity { db, ..self.client.profile.identity.clone() }),
+            Ok(db) => self.change(incoming.bytes, Identity { db, ..self.client.profile.identity.clone() }),
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ use crate::view::{Node, View};
 use crate::wire::{self, Value};
 
 /// Maximum reads from one link per iteration.
-const MOST_READS: usize = 16;
+const MAX_READS: usize = 16;
 
 /// Number of consecutive redirects followed without backoff.
 const AT_ONCE: u32 = 3;
@@ -43,7 +43,7 @@ const SERVED: Micros = 100_000;
 impl Worker {
     /// Reads and processes data from a node.
     pub(super) fn read_link(&mut self, index: usize) {
-        for _ in 0..MOST_READS {
+        for _ in 0..MAX_READS {
             let Some(link) =
                 self.hub.links.all.get_mut(index).filter(|link| link.socket.is_readable() && !link.is_paused)
             else {
@@ -95,7 +95,7 @@ impl Worker {
                 (Heard::Reply { client, ticket, .. }, _)
                     if is_doubted && wire::may_show_absence(&Value::parse(reply)) =>
                 {
-                    self.wake(client, |serve| serve.ask_master(ticket));
+                    self.wake(client, |serve| serve.retry_on_master(ticket));
                 }
                 (Heard::Reply { client, ticket, instead }, _) => {
                     self.wake(client, |serve| {
@@ -230,7 +230,7 @@ impl Serve<'_> {
     }
 
     /// Retries a read on the master.
-    fn ask_master(&mut self, ticket: Ticket) {
+    fn retry_on_master(&mut self, ticket: Ticket) {
         if let Some((job, _)) = self.busy.pipeline.get(ticket) {
             (job.traits.for_replicas, job.more().unchecked) = (false, None);
             self.busy.pipeline.returned(ticket);
@@ -285,7 +285,7 @@ impl Serve<'_> {
         if let (Route::Slot(slot), Some(moved)) = (&mut job.route, redirect.and(moved_slot(error))) {
             *slot = moved;
         }
-        let redirect = redirect.and_then(|(host, port, asks)| self.hub.follow((host, port), asks, node));
+        let redirect = redirect.and_then(|(host, port, is_ask)| self.hub.follow((host, port), is_ask, node));
         self.hub.note_refusal(link);
         if must_split {
             self.hub.splits_until = self.hub.now + SPLITTING;
@@ -390,14 +390,14 @@ impl super::hub::Hub {
 
     /// Resolves the target of a redirect from `from`. If the target is not in the cluster map, the watcher
     /// fetches a newer one.
-    fn follow(&self, (host, port): (&str, u16), asks: bool, from: &Node) -> Option<(Arc<Node>, bool)> {
+    fn follow(&self, (host, port): (&str, u16), is_ask: bool, from: &Node) -> Option<(Arc<Node>, bool)> {
         let host = if host.is_empty() { &from.address.ip().to_string() } else { host };
         let ip = host.parse::<IpAddr>().ok();
         let is_named = |address: SocketAddr, name: &str| {
             address.port() == port && (Some(address.ip()) == ip || name == host)
         };
         let known = self.view.nodes().find(|node| is_named(node.address, &node.host)).cloned();
-        if !asks {
+        if !is_ask {
             *lock(&self.shared.hint) = Some(known.as_deref().unwrap_or(from).address);
             return Some((known?, false));
         }

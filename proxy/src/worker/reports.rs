@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use kv_data::command::Args;
 
 use super::job::{Finish, Job, Route, Then};
-use super::serve::{Asked, Later, Serve};
+use super::serve::{ClientRequest, Later, Serve};
 use crate::pipeline::Access;
 use crate::plan::{Front, Merge, Report};
 use crate::table::Command;
@@ -19,21 +19,26 @@ const DEBUG_OF_NODE: [&str; 3] = ["digest", "populate", "htstats"];
 
 impl Serve<'_> {
     /// Sends a report command to the relevant nodes.
-    pub fn ask_for_report(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
+    pub fn request_report(
+        &mut self,
+        view: &View,
+        command: &Command,
+        incoming: ClientRequest<'_>,
+    ) -> Result<(), Later> {
         self.alone()?;
-        let report = Report::of(&command.name, asked.args, self.front());
+        let report = Report::of(&command.name, incoming.args, self.front());
         match report {
-            Report::Info(front) => self.ask_for_info(front, asked.bytes.to_vec()),
-            Report::Role | Report::Directives { .. } => self.submit_report(view, report, asked.bytes),
+            Report::Info(front) => self.request_info(front, incoming.bytes.to_vec()),
+            Report::Role | Report::Directives { .. } => self.submit_report(view, report, incoming.bytes),
             _ if self.refuses_partial_answer()? => {}
-            _ => self.submit_report(view, report, asked.bytes),
+            _ => self.submit_report(view, report, incoming.bytes),
         }
         Ok(())
     }
 
     /// Collects the traffic statistics of all workers, and then sends `INFO` to the masters.
-    fn ask_for_info(&mut self, mut front: Front, request: Vec<u8>) {
-        self.ask_workers(
+    fn request_info(&mut self, mut front: Front, request: Vec<u8>) {
+        self.query_workers(
             |worker| worker.hub.traffic().since(&worker.hub.history.at_reset),
             move |serve, all| {
                 all.into_iter().for_each(|traffic| front.traffic.add(traffic));

@@ -11,7 +11,7 @@ use super::job::{Finish, Job, Route, Then, Traits};
 use super::long_merges::keep_request;
 use super::memory::PART_OVERHEAD;
 use super::script_errors::{may_split_error, needs_own_link};
-use super::serve::{Asked, Later, Serve};
+use super::serve::{ClientRequest, Later, Serve};
 use crate::config::ReadFrom;
 use crate::pipeline::Access;
 use crate::plan::{self, Combine, Cursor, Handling, Local, Merge, Split};
@@ -41,15 +41,15 @@ pub(super) struct Keys {
 impl Serve<'_> {
     /// Processes one request.
     #[inline]
-    pub fn take(&mut self, asked: Asked<'_>) -> Result<(), Later> {
+    pub fn take(&mut self, incoming: ClientRequest<'_>) -> Result<(), Later> {
         let view = Rc::clone(&self.hub.view);
-        let (command, replies) = (view.table.find(asked.args), self.client.replies);
+        let (command, replies) = (view.table.find(incoming.args), self.client.replies);
         self.busy.is_muted = replies != Replies::On;
         self.client.last_command = command.map(|command| command.id);
-        if self.admits(command, asked.args)? {
+        if self.admits(command, incoming.args)? {
             match command {
-                Some(command) => self.run(&view, command, asked)?,
-                None => self.unknown(asked.args),
+                Some(command) => self.run(&view, command, incoming)?,
+                None => self.unknown(incoming.args),
             }
         }
         if let Some(command) = command {
@@ -75,8 +75,8 @@ impl Serve<'_> {
     }
 
     #[inline]
-    fn run(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
-        let args = asked.args;
+    fn run(&mut self, view: &View, command: &Command, incoming: ClientRequest<'_>) -> Result<(), Later> {
+        let args = incoming.args;
         if !command.takes(args.len()) {
             match command.handling {
                 Handling::Local(Local::Exec) => self.abort_transaction(&command.arity_error()),
@@ -98,7 +98,7 @@ impl Serve<'_> {
             self.check_script_rights(command, args)?;
         }
         if self.client.extras.is_some()
-            && (self.refuses_subscriber(command) || self.queues(view, command, asked))
+            && (self.refuses_subscriber(command) || self.queues(view, command, incoming))
         {
             return Ok(());
         }
@@ -111,32 +111,37 @@ impl Serve<'_> {
                 if !matches!(command.handling, Handling::Forward | Handling::Split(_)) {
                     self.order_messages(view, command, args)?;
                 }
-                return self.forward(view, command, asked);
+                return self.forward(view, command, incoming);
             }
-            Handling::Masters(Combine::Info) => self.ask_for_report(view, command, asked)?,
+            Handling::Masters(Combine::Info) => self.request_report(view, command, incoming)?,
             Handling::Masters(_) if command.name == "debug" && self.refuses_debug(view, args) => {}
             Handling::Masters(_)
                 if command.name == "debug" && DEBUG_OF_KEY.iter().any(|it| args.is(1, it)) =>
             {
                 self.alone()?;
                 self.submit(
-                    self.job(asked.bytes, Route::Slot(view.kind.groups.slot(args.at(2)))),
+                    self.job(incoming.bytes, Route::Slot(view.kind.groups.slot(args.at(2)))),
                     Access::default(),
                 );
             }
             Handling::Masters(combine) | Handling::Urgent(combine) => {
-                self.ask_all(view, command, asked, combine)?
+                self.query_all(view, command, incoming, combine)?
             }
-            Handling::Nodes => self.ask_all(view, command, asked, Combine::First)?,
+            Handling::Nodes => self.query_all(view, command, incoming, Combine::First)?,
             Handling::Scan => self.scan(view, command, args)?,
-            Handling::Local(local) => self.run_local(local, command, asked)?,
+            Handling::Local(local) => self.run_local(local, command, incoming)?,
             Handling::Refuse(why) => self.refuse(why.error()),
         }
         Ok(())
     }
 
-    fn run_local(&mut self, local: Local, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
-        let args = asked.args;
+    fn run_local(
+        &mut self,
+        local: Local,
+        command: &Command,
+        incoming: ClientRequest<'_>,
+    ) -> Result<(), Later> {
+        let args = incoming.args;
         if !self.has_right(local, args)? {
             return Ok(());
         }
@@ -149,16 +154,16 @@ impl Serve<'_> {
                 self.answer(|reply| reply.ok());
                 self.client.reach(Phase::Closing);
             }
-            Local::Auth => self.auth(asked)?,
+            Local::Auth => self.auth(incoming)?,
             Local::Hello => self.hello(args)?,
-            Local::Select => self.select(asked)?,
+            Local::Select => self.select(incoming)?,
             Local::Reset => self.reset()?,
             Local::Client => self.client_command(command, args)?,
             Local::Proxy => self.proxy_command(args)?,
             Local::Multi => self.multi()?,
             Local::Exec => self.exec()?,
             Local::Discard => self.discard(),
-            Local::Watch => self.watch(command, asked)?,
+            Local::Watch => self.watch(command, incoming)?,
             Local::Unwatch => {
                 self.unwatch();
                 self.answer(|reply| reply.ok());
@@ -199,11 +204,11 @@ impl Serve<'_> {
 
     /// Sends a request to the shard that owns its keys.
     #[inline]
-    fn forward(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
-        let args = asked.args;
+    fn forward(&mut self, view: &View, command: &Command, incoming: ClientRequest<'_>) -> Result<(), Later> {
+        let args = incoming.args;
         let keys = self.keys(command, args);
         let blocks = command.blocks && may_block(command, args);
-        let on_own_link = blocks || asked.bytes.len() > LARGE;
+        let on_own_link = blocks || incoming.bytes.len() > LARGE;
         // A keyless script may be redirected to another shard, and later requests must not overtake it.
         if on_own_link || (keys.slot.is_none() && command.runs_script && !view.is_one_server()) {
             self.alone()?;
@@ -230,7 +235,7 @@ impl Serve<'_> {
                 let traits =
                     Traits { for_replicas, on_own_link, may_be_long, ..self.job(&[], Route::Any).traits };
                 match split {
-                    Some(how) => self.submit_split(how, command, asked, traits),
+                    Some(how) => self.submit_split(how, command, incoming, traits),
                     None => self.refuse_cross_slot(command, args),
                 }
                 self.take_caching();
@@ -239,7 +244,7 @@ impl Serve<'_> {
         } else if keys.access.keys.len() > 1 || command.runs_script {
             self.hub.sample_hash_tags(command, args);
         }
-        let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
+        let mut job = self.job(incoming.bytes, keys.slot.map_or(Route::Any, Route::Slot));
         job.traits = Traits {
             for_replicas: for_replicas && (keys.are_together || !view.kind.is_cluster),
             on_own_link,
@@ -263,20 +268,20 @@ impl Serve<'_> {
     }
 
     /// Submits the parts of a cross-slot request.
-    fn submit_split(&mut self, how: Split, command: &Command, asked: Asked<'_>, traits: Traits) {
-        let most_parts = match how {
-            Split::Streams | Split::Compute => asked.args.len(),
-            _ => asked.args.len().min(SLOT_COUNT as usize),
+    fn submit_split(&mut self, how: Split, command: &Command, incoming: ClientRequest<'_>, traits: Traits) {
+        let max_parts = match how {
+            Split::Streams | Split::Compute => incoming.args.len(),
+            _ => incoming.args.len().min(SLOT_COUNT as usize),
         };
         // Every part of JSON.MGET repeats the path.
         let repeated =
-            if command.name == "json.mget" { asked.args.at(asked.args.len() - 1).len() } else { 0 };
-        if self.refuses_size(asked.bytes.len() + most_parts * (PART_OVERHEAD + repeated)) {
+            if command.name == "json.mget" { incoming.args.at(incoming.args.len() - 1).len() } else { 0 };
+        if self.refuses_size(incoming.bytes.len() + max_parts * (PART_OVERHEAD + repeated)) {
             return;
         }
-        match self.parts(how, command, asked.args, traits) {
+        match self.parts(how, command, incoming.args, traits) {
             Ok(mut parts) => {
-                keep_request(&mut parts, asked.bytes);
+                keep_request(&mut parts, incoming.bytes);
                 parts.into_iter().for_each(|(job, access)| self.submit(job, access));
             }
             Err(error) => self.refuse(error),
@@ -339,11 +344,11 @@ impl Serve<'_> {
     }
 
     /// Sends a request to all masters, or to all nodes.
-    fn ask_all(
+    fn query_all(
         &mut self,
         view: &View,
         command: &Command,
-        asked: Asked<'_>,
+        incoming: ClientRequest<'_>,
         combine: Combine,
     ) -> Result<(), Later> {
         self.alone()?;
@@ -355,14 +360,14 @@ impl Serve<'_> {
         if !may_skip && !kills && self.refuses_partial_answer()? {
             return Ok(());
         }
-        self.order_messages(view, command, asked.args)?;
-        self.note_script(command, asked.args);
+        self.order_messages(view, command, incoming.args)?;
+        self.note_script(command, incoming.args);
         // A script exists if `EVALSHA` would find it.
-        let named = asked.args.from(2).iter().filter(|_| command.name == "script|exists");
+        let named = incoming.args.from(2).iter().filter(|_| command.name == "script|exists");
         let scripts: Vec<_> = named.filter_map(|word| scripts::sha(word)).collect();
         let slots = view.shards.iter().map(|shard| shard.slot());
-        let asked_slots = slots.filter(|slot| !(may_skip && self.hub.given_up.contains(*slot)));
-        let mut routes: Vec<_> = asked_slots.map(Route::Slot).collect();
+        let queried_slots = slots.filter(|slot| !(may_skip && self.hub.given_up.contains(*slot)));
+        let mut routes: Vec<_> = queried_slots.map(Route::Slot).collect();
         if command.handling == Handling::Nodes {
             routes.extend(view.shards.iter().flat_map(|shard| &shard.replicas).cloned().map(Route::Node));
         }
@@ -370,21 +375,21 @@ impl Serve<'_> {
             routes.push(Route::Slot(0));
         }
         let (writes, count) = (!command.reads_only, routes.len());
-        if self.refuses_size(count * asked.bytes.len()) {
+        if self.refuses_size(count * incoming.bytes.len()) {
             return Ok(());
         }
         for (index, route) in routes.into_iter().enumerate() {
-            let mut job = self.job(asked.bytes, route);
+            let mut job = self.job(incoming.bytes, route);
             job.traits.on_own_link = matches!(command.handling, Handling::Urgent(_))
                 || needs_own_link(command)
-                || asked.bytes.len() > LARGE;
+                || incoming.bytes.len() > LARGE;
             job.traits.may_be_long = command.returns_many;
             if !scripts.is_empty() {
                 job.more().scripts.clone_from(&scripts);
             }
             job.then = match index + 1 == count {
                 true if super::flush::is_repeated(command) => {
-                    Then::Finish(Box::new(Finish::Flush(self.first_flush(asked.bytes))))
+                    Then::Finish(Box::new(Finish::Flush(self.first_flush(incoming.bytes))))
                 }
                 true => Then::Finish(Box::new(Finish::Merge { merge: Merge::Combine(combine), writes })),
                 false => Then::Gather,
@@ -422,7 +427,7 @@ impl Serve<'_> {
         *lock(&self.hub.shared.scripts) = Scripts::default();
         self.hub
             .crew
-            .tell_all(|worker| worker.hub.links.all.iter_mut().for_each(|(_, link)| link.scripts.clear()));
+            .send_all(|worker| worker.hub.links.all.iter_mut().for_each(|(_, link)| link.scripts.clear()));
     }
 
     /// Caches the script source in a request. If the request refers to a cached script by SHA, returns that

@@ -119,6 +119,6 @@ impl Serve<'_> {
     /// Invalidates the permission caches of all workers after an ACL change.
     pub fn expire_rights(&mut self) {
         self.hub.profiles.expire_rights();
-        self.hub.crew.tell_all(|worker| worker.hub.profiles.expire_rights());
+        self.hub.crew.send_all(|worker| worker.hub.profiles.expire_rights());
     }
 }

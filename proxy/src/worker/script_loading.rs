@@ -14,7 +14,7 @@ use super::rights::Rights;
 use super::serve::{Later, Serve};
 use crate::freshness::Micros;
 use crate::pipeline::Ticket;
-use crate::scripts::{self, MOST_SCRIPTS, Scripts, Sha};
+use crate::scripts::{self, MAX_SCRIPTS, Scripts, Sha};
 use crate::shared::lock;
 use crate::table::Command;
 use crate::wire::{self, Scanner};
@@ -76,7 +76,7 @@ pub(super) fn load(
     rights: &Rights,
     now: Micros,
 ) -> Option<Vec<u8>> {
-    if link.scripts.len() >= MOST_SCRIPTS {
+    if link.scripts.len() >= MAX_SCRIPTS {
         link.scripts.clear();
     }
     let first_use = |sent: &mut HashSet<Sha>, sha: &Sha| lock(cache).text(sha).filter(|_| sent.insert(*sha));

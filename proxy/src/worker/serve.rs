@@ -19,16 +19,16 @@ use crate::wire;
 const LONGEST_ARGUMENT: usize = 512 << 20;
 
 /// Output buffer limit for unauthenticated clients, in bytes.
-const MOST_BEFORE_LOGIN: usize = 1 << 20;
+const MAX_BEFORE_LOGIN: usize = 1 << 20;
 
 /// Output buffer limit checked when a push message arrives, as for Redis subscribers.
-const MOST_BEFORE_PUSH: usize = 32 << 20;
+const MAX_BEFORE_PUSH: usize = 32 << 20;
 
 /// A blocking command that is answered within this time is assumed not to have blocked.
 const AT_ONCE: Micros = 100_000;
 
 /// Maximum number of in-flight requests per client. Further requests stay in the socket buffer.
-const MOST_OPEN: usize = 1024;
+const MAX_OPEN: usize = 1024;
 
 /// When a worker's in-flight requests exceed this size, each client is limited to [`FEW_OPEN`] requests
 /// totalling [`FEW_BYTES`]. A stalled shard then pushes back on clients instead of filling the proxy's
@@ -49,7 +49,7 @@ pub(super) struct Serve<'a> {
 
 /// A client request.
 #[derive(Clone, Copy)]
-pub(super) struct Asked<'a> {
+pub(super) struct ClientRequest<'a> {
     pub args: Args<'a>,
     /// The RESP-encoded request, ready to forward.
     pub bytes: &'a [u8],
@@ -149,7 +149,7 @@ impl Serve<'_> {
         if *sent * 2 >= output.len() {
             consume(output, std::mem::take(sent));
         }
-        if output.len() > MOST_BEFORE_LOGIN && matches!(self.client.login, Login::Unknown | Login::Needed) {
+        if output.len() > MAX_BEFORE_LOGIN && matches!(self.client.login, Login::Unknown | Login::Needed) {
             self.client.reach(Phase::Broken);
         }
     }
@@ -157,7 +157,7 @@ impl Serve<'_> {
     /// The size limit for a client's unread replies. The same limit applies separately to its outstanding replies.
     #[inline]
     pub fn reply_window(&self) -> usize {
-        (self.hub.fair_share / 8).max(2 * MOST_BEFORE_LOGIN)
+        (self.hub.fair_share / 8).max(2 * MAX_BEFORE_LOGIN)
     }
 
     /// Whether the client must read some replies before more of its requests are forwarded. Requests are
@@ -179,7 +179,7 @@ impl Serve<'_> {
         let is_few = pipeline.len() < FEW_OPEN && *request_bytes < FEW_BYTES;
         let is_tight = self.hub.open_memory + *request_bytes > TIGHT.min(self.hub.fair_share / 4)
             || pipeline.len() * self.busy.reply_estimate > self.reply_window();
-        pipeline.is_empty() || (!awaits_empty && (is_few || (pipeline.len() < MOST_OPEN && !is_tight)))
+        pipeline.is_empty() || (!awaits_empty && (is_few || (pipeline.len() < MAX_OPEN && !is_tight)))
     }
 
     /// Processes complete requests while the pipeline has capacity. Returns whether more input is needed.
@@ -215,8 +215,9 @@ impl Serve<'_> {
                         encoded = wire::request(&words);
                     }
                     let bytes = input.get(self.busy.taken..request.end).filter(|_| encoded.is_empty());
-                    let asked = Asked { args: Args::new(&words), bytes: bytes.unwrap_or(&encoded) };
-                    if words.is_empty() || self.take(asked).is_ok() {
+                    let incoming =
+                        ClientRequest { args: Args::new(&words), bytes: bytes.unwrap_or(&encoded) };
+                    if words.is_empty() || self.take(incoming).is_ok() {
                         self.busy.taken = request.end;
                     } else {
                         self.busy.awaits_empty = true;
@@ -367,7 +368,7 @@ impl Serve<'_> {
         if self.client.phase >= Phase::Closing {
             return;
         }
-        if self.busy.output.len() - self.busy.sent + self.busy.open_memory() > MOST_BEFORE_PUSH {
+        if self.busy.output.len() - self.busy.sent + self.busy.open_memory() > MAX_BEFORE_PUSH {
             tracing::warn!("Closing client {}: it is not keeping up with its messages", self.client.me.id);
             self.hub.stats.evicted_clients += 1;
             return self.client.reach(Phase::Broken);

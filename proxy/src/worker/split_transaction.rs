@@ -13,7 +13,7 @@ use super::hub::Hub;
 use super::job::{Finish, Job, More, Route, Then, Traits};
 use super::login::Identity;
 use super::requests::Keys;
-use super::serve::{Asked, Serve};
+use super::serve::{ClientRequest, Serve};
 use crate::pipeline::Access;
 use crate::plan::{Handling, Merge, Piece, Pieces};
 use crate::scripts::Sha;
@@ -134,18 +134,18 @@ impl Serve<'_> {
     pub fn pieces_of(
         &self,
         command: &Command,
-        asked: Asked<'_>,
+        incoming: ClientRequest<'_>,
         keys: &Keys,
         script: Option<Sha>,
     ) -> Result<Option<Divided>, String> {
         if keys.are_together {
-            let (request, access) = (asked.bytes.to_vec(), keys.access.clone());
+            let (request, access) = (incoming.bytes.to_vec(), keys.access.clone());
             let hides_writes = command.handling == Handling::Script || (command.hides_keys && access.writes);
             return Ok(Some((vec![Piece { slot: keys.slot, request, access, hides_writes, script }], None)));
         }
         let Handling::Split(how) = command.handling else { return Ok(None) };
         let (mut pieces, mut merge) = (Vec::new(), None);
-        for (job, access) in self.parts(how, command, asked.args, Traits::default())? {
+        for (job, access) in self.parts(how, command, incoming.args, Traits::default())? {
             let Route::Slot(slot) = job.route else { return Ok(None) };
             let request = job.request.to_vec();
             pieces.push(Piece { slot: Some(slot), request, access, hides_writes: false, script: None });
@@ -158,7 +158,7 @@ impl Serve<'_> {
         // The first piece is only a permission check. Give it a single key, because cross-slot keys would
         // fail the whole transaction.
         if let (Some(Merge::Compute { .. }), Some(whole)) = (&merge, pieces.first_mut()) {
-            let (args, places) = (asked.args, command.keys(asked.args));
+            let (args, places) = (incoming.args, command.keys(incoming.args));
             let first = places.first().copied().unwrap_or_default();
             let word = |at| args.at(if places.binary_search(&at).is_ok() { first } else { at });
             whole.request = wire::request(&(0..args.len()).map(word).collect::<Vec<_>>());

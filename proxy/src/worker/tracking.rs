@@ -20,7 +20,7 @@ use crate::view::Node;
 use crate::wire::{self, Value};
 
 /// Maximum total size of a client's prefixes.
-const MOST_PREFIX_BYTES: usize = 1 << 20;
+const MAX_PREFIX_BYTES: usize = 1 << 20;
 
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,7 +72,7 @@ impl Tracking {
                 "ERR You can't switch {mode} before disabling tracking for this client, and then re-enabling it with a different mode."
             ));
         }
-        let fits = new.prefixes.iter().map(|prefix| prefix.len() + 16).sum::<usize>() <= MOST_PREFIX_BYTES;
+        let fits = new.prefixes.iter().map(|prefix| prefix.len() + 16).sum::<usize>() <= MAX_PREFIX_BYTES;
         fits.then_some(new)
             .ok_or_else(|| "ERR a client's tracking prefixes are limited to 1 MB in total".into())
     }
@@ -121,7 +121,7 @@ impl Serve<'_> {
             Err(error) => return self.refuse(error),
         };
         let Some(target) = new.redirect else { return self.track(new) };
-        self.ask_workers(
+        self.query_workers(
             move |worker| worker.find(target).is_some(),
             |serve, found| match found.contains(&true) {
                 true => serve.track(new),
@@ -205,17 +205,17 @@ impl Serve<'_> {
         };
         let keys = (*keys != Value::Nil)
             .then(|| keys.items().iter().map(|key| key.bytes().to_vec()).collect::<Vec<_>>());
-        let Some(target) = tracking.redirect else { return self.tell_invalid(keys.as_deref(), false) };
+        let Some(target) = tracking.redirect else { return self.send_invalidation(keys.as_deref(), false) };
         let (crew, index, me) = (self.hub.crew.clone(), self.hub.index, self.client.me);
-        self.hub.crew.tell(self.hub.worker_of(target), move |worker| match worker.find(target) {
-            Some(target) => worker.wake(target, |serve| serve.tell_invalid(keys.as_deref(), true)),
+        self.hub.crew.send(self.hub.worker_of(target), move |worker| match worker.find(target) {
+            Some(target) => worker.wake(target, |serve| serve.send_invalidation(keys.as_deref(), true)),
             None => {
-                crew.tell(index, move |worker| worker.wake(me, |serve| serve.tell_broken_redirect(target)))
+                crew.send(index, move |worker| worker.wake(me, |serve| serve.send_broken_redirect(target)))
             }
         });
     }
 
-    fn tell_invalid(&mut self, keys: Option<&[Vec<u8>]>, is_redirected: bool) {
+    fn send_invalidation(&mut self, keys: Option<&[Vec<u8>]>, is_redirected: bool) {
         let words: &[&[u8]] = match self.client.protocol() {
             Protocol::Resp3 => &[b"invalidate"],
             Protocol::Resp2
@@ -232,7 +232,7 @@ impl Serve<'_> {
         }));
     }
 
-    fn tell_broken_redirect(&mut self, target: u64) {
+    fn send_broken_redirect(&mut self, target: u64) {
         if self.client.protocol() == Protocol::Resp3 {
             self.push(&wire::reply(Protocol::Resp3, |reply| {
                 reply.push(2);

@@ -15,7 +15,7 @@ use super::link::{Expect, Lane};
 use super::memory::UNCHECKED;
 use super::requests::LARGE;
 use super::script_errors::needs_own_link;
-use super::serve::{Asked, Later, Serve};
+use super::serve::{ClientRequest, Later, Serve};
 use crate::freshness::Micros;
 use crate::pipeline::Access;
 use crate::plan::{Handling, Local, Pieces};
@@ -168,7 +168,7 @@ impl Serve<'_> {
     }
 
     /// Queues a request in the open transaction. Returns whether the request was handled.
-    pub fn queues(&mut self, view: &View, command: &Command, asked: Asked<'_>) -> bool {
+    pub fn queues(&mut self, view: &View, command: &Command, incoming: ClientRequest<'_>) -> bool {
         if !self.client.has(|extras| extras.transaction.is_some()) {
             return false;
         }
@@ -179,7 +179,7 @@ impl Serve<'_> {
             )
             | Handling::Refuse(_) => return false,
             Handling::Local(Local::Select)
-                if asked.args.integer(1) == Ok(self.client.profile.identity.db) =>
+                if incoming.args.integer(1) == Ok(self.client.profile.identity.db) =>
             {
                 None
             }
@@ -201,8 +201,8 @@ impl Serve<'_> {
         match objection {
             Some(why) => self
                 .refuse(format!("ERR Command '{}' not allowed inside a transaction: it {why}", command.name)),
-            None if self.refuses_growth(asked.bytes.len()) => {}
-            None => self.queue(view, command, asked),
+            None if self.refuses_growth(incoming.bytes.len()) => {}
+            None => self.queue(view, command, incoming),
         }
         true
     }
@@ -221,15 +221,15 @@ impl Serve<'_> {
         true
     }
 
-    fn queue(&mut self, view: &View, command: &Command, asked: Asked<'_>) {
+    fn queue(&mut self, view: &View, command: &Command, incoming: ClientRequest<'_>) {
         if self.client.has(|extras| extras.transaction.as_ref().is_some_and(|it| it.is_oversized)) {
             return self.answer(|reply| reply.simple("QUEUED"));
         }
-        let (keys, script) = (self.keys(command, asked.args), self.note_script(command, asked.args));
-        let publishes = self.publishes(view, command, asked.args);
+        let (keys, script) = (self.keys(command, incoming.args), self.note_script(command, incoming.args));
+        let publishes = self.publishes(view, command, incoming.args);
         let may_split =
             self.client.has(|extras| extras.transaction.as_ref().is_some_and(|it| it.pieces.is_some()));
-        let pieces = match may_split.then(|| self.pieces_of(command, asked, &keys, script)) {
+        let pieces = match may_split.then(|| self.pieces_of(command, incoming, &keys, script)) {
             Some(Ok(pieces)) => pieces,
             Some(Err(error)) if !view.is_one_server() => return self.refuse(error),
             Some(Err(_)) | None => None,
@@ -240,7 +240,7 @@ impl Serve<'_> {
         // After a change of key groups, only the node knows the slot of the earlier keys.
         let may_fit = fits || (keys.are_together && transaction.groups != view.kind.groups);
         if !may_fit && pieces.is_none() && !view.is_one_server() {
-            return self.refuse_cross_slot(command, asked.args);
+            return self.refuse_cross_slot(command, incoming.args);
         }
         transaction.is_across_slots |= !fits;
         match (&mut transaction.pieces, pieces) {
@@ -248,7 +248,7 @@ impl Serve<'_> {
             (all, _) => *all = None,
         }
         transaction.slot = transaction.slot.or(keys.slot);
-        transaction.requests.extend_from_slice(asked.bytes);
+        transaction.requests.extend_from_slice(incoming.bytes);
         transaction.count += 1;
         transaction.access.writes |= keys.access.writes;
         transaction.writes_any |= keys.access.writes && keys.access.keys.is_empty();
@@ -256,10 +256,10 @@ impl Serve<'_> {
         transaction.runs_script |= command.runs_script;
         transaction.needs_own_link |= needs_own_link(command);
         transaction.publishes |= publishes;
-        transaction.may_be_long |= cost::may_be_long(command, asked.args);
+        transaction.may_be_long |= cost::may_be_long(command, incoming.args);
         transaction.scripts.extend(script);
         if fits {
-            self.hub.note_hash_tags(command, asked.args);
+            self.hub.note_hash_tags(command, incoming.args);
         }
         self.answer(|reply| reply.simple("QUEUED"));
     }
@@ -339,13 +339,13 @@ impl Serve<'_> {
         self.answer(|reply| reply.ok());
     }
 
-    pub fn watch(&mut self, command: &Command, asked: Asked<'_>) -> Result<(), Later> {
+    pub fn watch(&mut self, command: &Command, incoming: ClientRequest<'_>) -> Result<(), Later> {
         if self.client.has(|extras| extras.transaction.is_some()) {
             self.refuse("ERR Command 'watch' not allowed inside a transaction");
             return Ok(());
         }
         self.alone()?;
-        let keys = self.keys(command, asked.args);
+        let keys = self.keys(command, incoming.args);
         let fits = keys.are_together
             && self
                 .client
@@ -354,12 +354,12 @@ impl Serve<'_> {
                 .as_ref()
                 .is_none_or(|watch| Some(watch.slot) == keys.slot || watch.is_outdated(&self.hub.view));
         if fits || self.hub.view.is_one_server() {
-            self.hub.note_hash_tags(command, asked.args);
-            let mut job = self.job(asked.bytes, keys.slot.map_or(Route::Any, Route::Slot));
+            self.hub.note_hash_tags(command, incoming.args);
+            let mut job = self.job(incoming.bytes, keys.slot.map_or(Route::Any, Route::Slot));
             job.traits.on_own_link = true;
             self.submit_finishing(job, Finish::Watch);
         } else {
-            self.refuse_cross_slot(command, asked.args);
+            self.refuse_cross_slot(command, incoming.args);
         }
         Ok(())
     }

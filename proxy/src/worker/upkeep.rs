@@ -142,7 +142,7 @@ impl Worker {
         let now = self.hub.now;
         let is_due = |link: &Link| {
             let quiet = now.saturating_sub(link.heard.max(link.kept_open));
-            link.is_idle() && timeout(&link.node).is_some_and(|most| quiet > most / 2)
+            link.is_idle() && timeout(&link.node).is_some_and(|max| quiet > max / 2)
         };
         let due: Vec<_> =
             self.hub.links.all.iter().filter(|(_, link)| is_due(link)).map(|(index, _)| index).collect();
@@ -187,9 +187,9 @@ impl Worker {
 
     /// Applies the nodes' `timeout` setting to idle clients.
     fn close_idle_clients(&mut self) {
-        let Some(most) = self.hub.view.any_master().and_then(|node| timeout(node)) else { return };
+        let Some(max) = self.hub.view.any_master().and_then(|node| timeout(node)) else { return };
         let is_over =
-            |client: &&Client| self.hub.now.saturating_sub(client.active) > most && may_time_out(client);
+            |client: &&Client| self.hub.now.saturating_sub(client.active) > max && may_time_out(client);
         let over: Vec<_> =
             self.clients.iter().map(|(_, client)| client).filter(is_over).map(|client| client.me).collect();
         over.into_iter().for_each(|client| self.close(client));

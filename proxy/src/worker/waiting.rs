@@ -85,15 +85,15 @@ impl Serve<'_> {
     }
 
     /// Runs `question` on all workers, and then calls `then` with the results.
-    pub fn ask_workers<T: Send + 'static>(
+    pub fn query_workers<T: Send + 'static>(
         &mut self,
         question: impl Fn(&mut Worker) -> T + Clone + Send + 'static,
         then: impl FnOnce(&mut Serve<'_>, Vec<T>) + Send + 'static,
     ) {
         let (crew, index, me) = (self.hub.crew.clone(), self.hub.index, self.client.me);
         self.wait(Wait::Workers);
-        self.hub.crew.ask_all(question, move |answers| {
-            crew.tell(index, move |worker| {
+        self.hub.crew.query_all(question, move |answers| {
+            crew.send(index, move |worker| {
                 worker.wake(me, |serve| {
                     serve.busy.wait = None;
                     then(serve, answers);

@@ -21,7 +21,7 @@ const MAX_BUFFERED: usize = 6 << 20;
 pub(super) struct Reader<'a> {
     connection: &'a Connection,
     next: Command,
-    asked_at: Instant,
+    requested_at: Instant,
     bytes: Vec<u8>,
     is_complete: bool,
 }
@@ -29,7 +29,7 @@ pub(super) struct Reader<'a> {
 impl<'a> Reader<'a> {
     /// `next` is the command that returns the next piece of the snapshot.
     pub(super) fn new(connection: &'a Connection, next: Command) -> Self {
-        Self { connection, next, asked_at: Instant::now(), bytes: Vec::new(), is_complete: false }
+        Self { connection, next, requested_at: Instant::now(), bytes: Vec::new(), is_complete: false }
     }
 
     /// Returns at least `size` bytes or the rest of the snapshot, and whether this is the last part.
@@ -50,7 +50,7 @@ impl<'a> Reader<'a> {
             let may_fetch = !self.is_complete && self.bytes.len() < MAX_BUFFERED;
             tokio::select! {
                 outcome = &mut event => return Ok(outcome),
-                () = sleep_until(self.asked_at + KEEPALIVE), if may_fetch => {}
+                () = sleep_until(self.requested_at + KEEPALIVE), if may_fetch => {}
             }
             self.fetch().await?;
         }
@@ -58,7 +58,7 @@ impl<'a> Reader<'a> {
 
     /// Buffers the next piece, and returns its size.
     async fn fetch(&mut self) -> Result<usize> {
-        self.asked_at = Instant::now();
+        self.requested_at = Instant::now();
         let reply = self.connection.call(&self.next, BUSY).await?;
         let value = reply.value();
         let flag = value.at(0).integer().ok_or_else(|| self.connection.failed("cannot parse its reply"))?;

@@ -84,17 +84,17 @@ impl Import {
         &self,
         layout: Layout,
         scratch: &Scratch,
-        tell: impl Fn(Progress),
+        notify: impl Fn(Progress),
     ) -> Result<Written> {
         let total_bytes = self.files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
         let mut progress = Progress { done_bytes: 0, total_bytes };
-        tell(progress);
+        notify(progress);
         let owner = Arc::new(());
         let mut pass = Pass::new(self.clone(), layout, scratch.owned_by(&owner))?;
         for (index, file) in (0..).zip(&self.files) {
             let count = |bytes| {
                 progress.done_bytes += bytes;
-                tell(progress);
+                notify(progress);
             };
             let (sender, reader) = parts::channel();
             let work = spawn_blocking(move || pass.add_file(index, reader).map(|()| pass));

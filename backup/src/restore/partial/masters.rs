@@ -51,19 +51,19 @@ pub(super) struct Masters<'a> {
     job: Vec<u8>,
     all: BTreeMap<u16, Master>,
     /// How long a request is retried. `None` means forever.
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 impl<'a> Masters<'a> {
-    pub(super) fn new(task: &'a Task<'a>, patience: Option<Duration>) -> Self {
+    pub(super) fn new(task: &'a Task<'a>, timeout: Option<Duration>) -> Self {
         let (id, scope) = (task.order.id.clone(), &task.order.scope);
         let job = Job { id, groups: scope.groups.clone(), replaces: scope.method == PartialMethod::Replace };
-        Self { task, job: serde_json::to_vec(&job).unwrap_or_default(), all: BTreeMap::new(), patience }
+        Self { task, job: serde_json::to_vec(&job).unwrap_or_default(), all: BTreeMap::new(), timeout }
     }
 
     /// Sends a request about the leading `keys` that belong to one shard. `add` appends the arguments for the key
     /// with the given index. Returns the answer and the number of keys.
-    pub(super) async fn ask(
+    pub(super) async fn query(
         &mut self,
         verb: &str,
         keys: &[Key],
@@ -90,7 +90,7 @@ impl<'a> Masters<'a> {
 
     /// Sends `COUNT` or `CLEAR` to the owners of the selected slots, until their replies cover each of those slots
     /// exactly once. Returns the sum of the replies.
-    pub(super) async fn ask_all(&mut self, verb: &str) -> Result<Counts> {
+    pub(super) async fn query_all(&mut self, verb: &str) -> Result<Counts> {
         let (began, wanted) = (Instant::now(), &self.task.order.scope.slots);
         loop {
             let (mut rest, mut sum, mut failure) = (wanted.clone(), Counts::default(), None);
@@ -141,15 +141,15 @@ impl<'a> Masters<'a> {
                 return Err(Failure::Refused(format!("{node}:{why}")));
             }
             // A restore that has begun waits instead, since the node may be updated.
-            if why.contains("update spec.image") && self.patience.is_some() {
+            if why.contains("update spec.image") && self.timeout.is_some() {
                 return Err(error.into());
             }
         }
-        if self.patience.is_some_and(|patience| began.elapsed() > patience) {
+        if self.timeout.is_some_and(|timeout| began.elapsed() > timeout) {
             return Err(error.into());
         }
         if began.elapsed() > GRACE {
-            self.task.tell(|report| _ = report.problem.get_or_insert_with(|| error.to_string()));
+            self.task.notify(|report| _ = report.problem.get_or_insert_with(|| error.to_string()));
         }
         sleep(delay).await;
         Ok(())

@@ -38,8 +38,8 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_sec
 const UNCONFIRMED: Duration = Duration::from_secs(900);
 
 /// How long a preview, and the deletion of the progress markers, wait for a master.
-const PREVIEW_PATIENCE: Duration = Duration::from_secs(30);
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const PREVIEW_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
@@ -102,12 +102,12 @@ pub(crate) fn keep(
 }
 
 impl Task<'_> {
-    fn tell(&self, change: impl FnOnce(&mut PartialReport)) {
+    fn notify(&self, change: impl FnOnce(&mut PartialReport)) {
         change(self.state.facts().report.partial.get_or_insert_default());
     }
 
     fn show(&self, activity: PartialActivity) {
-        self.tell(|report| (report.activity, report.problem) = (activity, None));
+        self.notify(|report| (report.activity, report.problem) = (activity, None));
     }
 
     /// Runs the step, and reports its outcome. A confirmed restore is retried until it succeeds or is refused.
@@ -119,7 +119,7 @@ impl Task<'_> {
                 PartialStep::Restore => match self.restore(prepared).await {
                     Err(Failure::Other(error)) => {
                         tracing::warn!("the restore failed and will be retried: {error}");
-                        self.tell(|report| report.problem = Some(error.to_string()));
+                        self.notify(|report| report.problem = Some(error.to_string()));
                         sleep(pause).await;
                         pause = (2 * pause).min(PAUSES.1);
                         continue;
@@ -155,7 +155,7 @@ impl Task<'_> {
         if let PartialMethod::Load { shard, capacity } = self.order.scope.method {
             preview::check_shard(shard, preview.bytes, capacity)?;
         } else if let Data::Keys(spool, parts) = &prepared.data {
-            let masters = &mut Masters::new(self, Some(PREVIEW_PATIENCE));
+            let masters = &mut Masters::new(self, Some(PREVIEW_TIMEOUT));
             preview::compare(masters, spool, parts, &mut preview).await?;
         }
         Ok(preview)
@@ -179,9 +179,9 @@ impl Task<'_> {
         if self.order.scope.method.loading_shard().is_some() || self.order.origin.is_none() {
             return PartialActivity::Stopped(None);
         }
-        let mut masters = Masters::new(self, Some(STOP_PATIENCE));
-        let counts = masters.ask_all("COUNT").await.ok();
-        if let Err(error) = masters.ask_all("CLEAR").await {
+        let mut masters = Masters::new(self, Some(STOP_TIMEOUT));
+        let counts = masters.query_all("COUNT").await.ok();
+        if let Err(error) = masters.query_all("CLEAR").await {
             tracing::warn!("cannot delete the progress markers of the restore: {error}");
         }
         PartialActivity::Stopped(counts)

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use super::masters::{RETRY, owners};
 use super::spool::Spool;
-use super::{Failure, PREVIEW_PATIENCE, Result, Task, percent, recovery_point};
+use super::{Failure, PREVIEW_TIMEOUT, Result, Task, percent, recovery_point};
 use crate::budget::Budget;
 use crate::error::Error;
 use crate::restore::files::{Files, Layout};
@@ -78,10 +78,10 @@ impl Prepared {
 
         let (found, scratch) =
             (recovery_point::find(task).await?, Scratch::new(dir.path(), Budget::of_container()));
-        let tell = |now: Progress| {
+        let notify = |now: Progress| {
             task.show(PartialActivity::Reading(percent(now.done_bytes, now.total_bytes)));
         };
-        let written = crate::restore::write(&found, layout, &scratch, tell).await?;
+        let written = crate::restore::write(&found, layout, &scratch, notify).await?;
         let mut preview = PartialPreview {
             origin: found.origin(),
             keys: written.keys(),
@@ -124,7 +124,7 @@ async fn await_owners(task: &Task<'_>) -> crate::error::Result<Vec<(u16, SlotSet
     let began = Instant::now();
     loop {
         match owners(task.nodes, &task.order.scope.slots) {
-            Err(_) if began.elapsed() < PREVIEW_PATIENCE => sleep(RETRY).await,
+            Err(_) if began.elapsed() < PREVIEW_TIMEOUT => sleep(RETRY).await,
             outcome => return outcome,
         }
     }

@@ -89,7 +89,7 @@ pub(super) async fn compare(
             break;
         }
         let add = |command: &mut Command, _: usize, key: &Key| _ = command.arg(key.db).bytes(&key.name);
-        let (sizes, count) = match masters.ask("PROBE", &batch, add).await? {
+        let (sizes, count) = match masters.query("PROBE", &batch, add).await? {
             (Answer::Sizes(sizes), count) if sizes.len() == count => (sizes, count),
             (other, _) => return Err(unexpected(&other)),
         };
@@ -132,7 +132,7 @@ async fn check_free_space(masters: &mut Masters<'_>, part: &Part, growth: Growth
     let (usage, ReportExtension { pinned, is_active_active, .. }) = report.await.map_err(Error::from)?;
     if let Some((bytes, slot)) = growth.largest.filter(|_| is_active_active) {
         let key = Key { slot, ..Key::default() };
-        masters.ask("FIT", &[key], |command, _, _| _ = command.arg(bytes)).await?;
+        masters.query("FIT", &[key], |command, _, _| _ = command.arg(bytes)).await?;
     }
     if usage.max_bytes > 0 {
         let available = usage.max_bytes.saturating_sub(usage.used_bytes);

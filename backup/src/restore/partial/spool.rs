@@ -201,8 +201,8 @@ impl Section<'_> {
 
 impl Read for Section<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let most = buffer.len().min((self.range.end - self.range.start) as usize);
-        let count = self.file.read_at(buffer.split_at_mut(most).0, self.range.start)?;
+        let max = buffer.len().min((self.range.end - self.range.start) as usize);
+        let count = self.file.read_at(buffer.split_at_mut(max).0, self.range.start)?;
         self.range.start += count as u64;
         Ok(count)
     }

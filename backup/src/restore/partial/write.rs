@@ -29,7 +29,7 @@ fn keeps_losing() -> Failure {
 pub(super) async fn write(masters: &mut Masters<'_>, spool: &Spool) -> Result<Counts> {
     for _ in 0..ATTEMPTS {
         if send_all(masters, spool).await? {
-            let counts = masters.ask_all("COUNT").await?;
+            let counts = masters.query_all("COUNT").await?;
             if counts.total() == spool.len() {
                 return Ok(counts);
             }
@@ -74,7 +74,7 @@ async fn send_small(masters: &mut Masters<'_>, spool: &Spool, keys: &[Key]) -> R
         let add = |command: &mut Command, index: usize, key: &Key| {
             add_entry(command, key, 0, values.get(sent + index).map(Vec::as_slice).unwrap_or_default());
         };
-        match masters.ask("WRITE", rest, add).await? {
+        match masters.query("WRITE", rest, add).await? {
             (Answer::Written, count) => sent += count,
             (other, _) => return Ok(other),
         }
@@ -93,7 +93,7 @@ async fn send_large(masters: &mut Masters<'_>, spool: &Spool, key: &Key) -> Resu
         // Nothing is staged for a hash whose fields have all expired.
         let commands = if token == 0 || key.has_expired(now_ms()) { &[] } else { set_ttl.as_slice() };
         let add = |command: &mut Command, _: usize, key: &Key| add_entry(command, key, token, commands);
-        match masters.ask("WRITE", std::slice::from_ref(key), add).await? {
+        match masters.query("WRITE", std::slice::from_ref(key), add).await? {
             (Answer::NeedsValue, _) => token = stage(masters, spool, key).await?,
             (other, _) => return Ok(other),
         }
@@ -108,7 +108,7 @@ async fn stage(masters: &mut Masters<'_>, spool: &Spool, key: &Key) -> Result<u6
         let part = block_in_place(|| spool.next_part(&mut chunks))?;
         let add =
             |command: &mut Command, _: usize, key: &Key| _ = command.bytes(&key.name).arg(token).bytes(&part);
-        match masters.ask("STAGE", std::slice::from_ref(key), add).await? {
+        match masters.query("STAGE", std::slice::from_ref(key), add).await? {
             (Answer::Staged(next), _) => token = next,
             (Answer::NeedsValue, _) => return Ok(UNSTAGED),
             (other, _) => return Err(unexpected(&other)),

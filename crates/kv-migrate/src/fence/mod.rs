@@ -92,27 +92,25 @@ impl Fence {
     fn renew(&mut self, pool: &mut Pool, order: &MigrationOrder, access: &Access) -> Result<Option<String>> {
         let Topology { masters, nodes, .. } =
             Topology::locate_with(&order.copy.location, &self.nodes, |address| {
-                pool.ask(address, access, |connection| Topology::seen_by(connection, access))
+                pool.query(address, access, |connection| Topology::seen_by(connection, access))
             })?;
         self.nodes.clone_from(&nodes);
         let mut outcomes = Vec::new();
         for address in masters.iter().map(|master| &master.address) {
-            let info = pool.ask(address, access, |connection| connection.info("replication"));
+            let info = pool.query(address, access, |connection| connection.info("replication"));
             // After a failover, the host name may already lead to the new master.
             if info.as_ref().is_ok_and(|info| info.master().is_some()) && !self.replicas.contains_key(address)
             {
                 pool.close(address);
             }
-            outcomes.push(
-                info.and_then(|_| {
-                    pool.ask(address, access, |connection| self.watch(connection, order, access))
-                }),
-            );
+            outcomes.push(info.and_then(|_| {
+                pool.query(address, access, |connection| self.watch(connection, order, access))
+            }));
         }
         self.unreachable.retain(|_, since| since.elapsed() < REPLICA_RETRY);
         for address in nodes.iter().filter(|node| masters.iter().all(|master| master.address != **node)) {
             if !self.unreachable.contains_key(address)
-                && pool.ask(address, access, |connection| self.watch_replica(connection, order)).is_err()
+                && pool.query(address, access, |connection| self.watch_replica(connection, order)).is_err()
             {
                 self.unreachable.insert(address.clone(), Instant::now());
             }

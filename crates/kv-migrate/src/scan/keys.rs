@@ -252,7 +252,7 @@ impl<'a> Copier<'a> {
         let others = self.session.servers.iter().filter(|other| other.index != self.server.index);
         for other in others.filter(|_| self.session.topology.may_overlap()) {
             let mut types =
-                self.session.ask(other, |connection| connection.existing_types(db, &keys))?.into_iter();
+                self.session.query(other, |connection| connection.existing_types(db, &keys))?.into_iter();
             keys.retain(|_| types.next().flatten().is_none());
         }
         keys.iter().try_for_each(|key| self.output.command(db, key, &[b"UNLINK", key]))?;

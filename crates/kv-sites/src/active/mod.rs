@@ -144,7 +144,7 @@ async fn poll_local(
     let mut newest = BTreeMap::new();
     let (mut is_lossless, mut uncertain_merge_ms) = (false, None);
     loop {
-        let own: Arc<[State]> = masters.ask(&problems).await.into();
+        let own: Arc<[State]> = masters.query(&problems).await.into();
         publish.send_replace(Arc::clone(&own));
         if is_whole(&own) {
             let are_peers_empty = sources.iter().all(|source| source.is_empty.load(Relaxed));
@@ -247,7 +247,7 @@ async fn read(source: &Arc<Source>) {
     let (mut masters, mut theirs) =
         (LocalMasters::new(Arc::clone(&link.nodes)), PeerMasters::new(Arc::clone(link)));
     loop {
-        let peer: Vec<State> = theirs.ask().await;
+        let peer: Vec<State> = theirs.query().await;
         if !peer.is_empty() {
             source.may_evict.store(peer.iter().any(|master| master.may_evict), Relaxed);
         }

@@ -96,8 +96,8 @@ impl Rounds {
     async fn round(&mut self) {
         let (link, asked) = (Arc::clone(&self.link), Instant::now());
         // Query the local masters last, so that their state includes everything replicated in the meantime.
-        let peer: Vec<Status> = self.peer.ask().await;
-        let own: Vec<Status> = self.own.ask(&link.problems).await;
+        let peer: Vec<Status> = self.peer.query().await;
+        let own: Vec<Status> = self.own.query(&link.problems).await;
         let name = &link.peer.settings.name;
         link.problems.note(Component::Sites, hindrance(&own, &peer, name).map(Error::from).as_ref());
 
@@ -149,7 +149,7 @@ impl Rounds {
     /// Records the primary's data loss on the standby's masters. Confirms the loss first, because the
     /// primary's earlier replies predate the standby's.
     async fn note_loss(&mut self, stage: &Stage, own: &[Status]) -> Result<()> {
-        let mut peer: Vec<Status> = self.peer.ask().await;
+        let mut peer: Vec<Status> = self.peer.query().await;
         peer.retain(|master| master.stage().is_none_or(|theirs| theirs.pair == stage.pair));
         let Some(loss) = new_loss(own, &peer) else { return Ok(()) };
         let noted =
