@@ -1,6 +1,5 @@
 //! Multi-node tests: replication, elections, leases and slot migration, and their effect on clients.
 
-mod acknowledged;
 mod cluster_scan;
 mod cluster_view;
 mod databases;

@@ -130,6 +130,8 @@ impl World {
             say!(self, "{} acknowledges {:?} under {epoch}", self.nodes[i].name, write.entry);
             let promises = is_quorum
                 || report.is_some_and(|report| !report.degraded || write.offset as u64 <= report.durable);
+            let last = self.ledger.guaranteed.get(&shard).filter(|_| epoch >= self.ledger.newest(shard));
+            assert!(last.is_none_or(|last| self.nodes[i].has(last)), "{last:?} is lost\n{}", self.history());
             let result = self.ledger.acknowledge(shard, epoch, write, promises);
             result.unwrap_or_else(|broken| panic!("{}: {broken}\n{}", self.nodes[i].name, self.history()));
             self.assert_only_one_serves(i, write);

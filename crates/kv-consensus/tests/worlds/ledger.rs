@@ -22,6 +22,8 @@ pub struct Ledger {
     recent: VecDeque<Key>,
     /// For each shard, the newest epoch in which a write was acknowledged.
     newest: BTreeMap<u16, Epoch>,
+    /// For each shard, the last guaranteed write. Every later master must have the stream up to it.
+    pub guaranteed: BTreeMap<u16, Waiting>,
     /// Whether each key is guaranteed to exist or to be absent. `None` while a write to it is unacknowledged.
     promised: BTreeMap<Key, Option<bool>>,
 }
@@ -52,6 +54,9 @@ impl Ledger {
         if epoch < if promises { write.newest } else { *newest } {
             return Err(format!("a write is acknowledged under {epoch}, and one was under {newest} before"));
         }
+        if promises && epoch >= *newest {
+            self.guaranteed.insert(shard, write);
+        }
         *newest = epoch.max(*newest);
         self.acked += 1;
         match write.entry {
@@ -75,12 +80,14 @@ impl Ledger {
     /// Records that a shard was removed. If it is recreated, its epochs start over.
     pub fn end_shard(&mut self, shard: u16) {
         self.newest.remove(&shard);
+        self.guaranteed.remove(&shard);
     }
 
     /// Drops all guarantees when data loss is expected, such as after losing a master under Async.
     /// Unacknowledged writes remain undecided.
     pub fn forget(&mut self) {
         self.promised.retain(|_, there| there.is_none());
+        self.guaranteed.clear();
     }
 
     /// Describes the first violated guarantee. `is_there` returns whether a key exists.

@@ -98,7 +98,7 @@ impl LossOracle {
 }
 
 impl Node {
-    fn has(&self, write: &Waiting) -> bool {
+    pub fn has(&self, write: &Waiting) -> bool {
         self.data.log.get(write.offset - 1) == Some(&write.entry)
     }
 

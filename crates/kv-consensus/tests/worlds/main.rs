@@ -9,6 +9,7 @@
 //! - At most one master of a shard holds a lease.
 //! - Once a write is acknowledged in an epoch, no later write is acknowledged in an older epoch, and no slot is
 //!   served by two shards (M).
+//! - A master that acknowledges a write has all earlier guaranteed writes of its shard (L).
 //! - Each epoch has one config.
 //! - A replica that does a partial resync has the same history as its upstream.
 //! - No read is stale.

@@ -368,19 +368,24 @@ impl Node {
             self.consensus.candidacy.on_new_master(now);
         }
         self.record_term_change(was_master, before.as_ref().map(Predecessor::of), now);
-        self.take_role(was_master, replid);
+        let was_removed = before.as_ref().is_some_and(|old| old.member(self.id).is_none());
+        self.take_role(
+            was_master,
+            (self.parent.is_some() || (was_removed && self.worth == DataState::Live)).then_some(replid),
+        );
         self.step(now, |consensus, cx| consensus.on_config(cx, was_master, before.map(|old| old.failover)));
         self.settle_moves(now);
         true
     }
 
-    fn take_role(&mut self, was_master: bool, replid: String) {
+    /// `fork` is the history to start in a promotion, if the current one belongs to another master.
+    fn take_role(&mut self, was_master: bool, fork: Option<String>) {
         match self.standing().role() {
             Some(Role::Master) => {
-                if self.parent.take().is_some() {
+                if let Some(replid) = fork {
                     self.branch(replid, self.data.len() as u64);
                 }
-                (self.inbound, self.worth, self.forgot) = (None, DataState::Live, 0);
+                (self.parent, self.inbound, self.worth, self.forgot) = (None, None, DataState::Live, 0);
                 self.data.push(Entry::Barrier(self.epoch()));
                 self.durability.on_barrier(self.epoch(), self.data.len() as u64);
             }

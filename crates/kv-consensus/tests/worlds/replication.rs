@@ -72,7 +72,7 @@ impl Node {
         self.worth = self.freshness.on_report(config, own, report, *sent);
     }
 
-    /// Performs the replication handshake.
+    /// Performs the replication handshake. The replica is connected afterwards unless the upstream has rejected it.
     fn attach(&mut self, parent: &mut Self, number: u64, now: u64) {
         let is_assigned =
             parent.epoch() > self.epoch() || (parent.epoch() == self.epoch() && parent.is_parent_of(self.id));
@@ -88,8 +88,6 @@ impl Node {
         match parent.lineage().answer(&self.replid, offset as u64, source) {
             PsyncReply::Defer | PsyncReply::Retry => return,
             PsyncReply::Continue => {
-                let is_prefix = parent.data.log.starts_with(&self.data.log);
-                assert!(is_prefix, "{} resumes a different history at {}", self.name, parent.name);
                 if self.replid != parent.replid {
                     let switch = self.lineage().branch_offset(parent.previous.as_ref());
                     self.branch(parent.replid.clone(), switch.unwrap_or(offset as u64));
@@ -131,6 +129,14 @@ impl World {
                     let number = self.new_number();
                     let [child, parent] = self.nodes.get_disjoint_mut([i, p]).expect("two nodes");
                     child.attach(parent, number, self.now);
+                    let has_diverged =
+                        child.inbound.is_some() && !parent.data.log.starts_with(&child.data.log);
+                    assert!(
+                        !has_diverged,
+                        "{} resumes a different history\n{}",
+                        self.nodes[i].name,
+                        self.history()
+                    );
                 }
                 _ => self.nodes[i].inbound = None,
             }
