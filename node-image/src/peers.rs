@@ -13,6 +13,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::Duration;
 
+use kv_consensus::PollBackoff;
 use kv_core::control::NodeReport;
 use kv_core::id::{ClusterUid, Epoch, NodeId};
 use kv_core::opinion::Trouble;
@@ -21,10 +22,6 @@ use kv_core::pulse::ReportExtension;
 #[expect(deprecated)]
 pub use crate::compat::deprecated::PeerPlace as Place;
 use crate::outside::{Address, Connection, OutsideError, connect};
-
-/// Initial retry delay for a peer whose configuration is older than ours, doubled on each attempt. The peer
-/// is about to receive the new configuration, and a new master accepts no writes until that is confirmed.
-const SOON: Duration = Duration::from_millis(4);
 
 /// Interval for checking whether the data thread has consumed a reply.
 const UNTAKEN: Duration = Duration::from_millis(20);
@@ -76,57 +73,56 @@ pub struct Answer {
 /// The polling threads. When this is dropped, each exits after its current request.
 #[derive(Debug, Default)]
 pub struct Peers {
-    asking: BTreeMap<NodeId, (Target, Sender<Target>)>,
+    threads: BTreeMap<NodeId, (Target, Sender<Target>)>,
 }
 
 impl Peers {
     /// Replaces the set of polled peers. New and changed targets are polled immediately. The threads call
-    /// `tell` with each result.
+    /// `notify` with each result.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
     pub fn ask(
         &mut self,
         targets: BTreeMap<NodeId, Target>,
-        tell: impl Fn(Answer) + Clone + Send + 'static,
+        notify: impl Fn(Answer) + Clone + Send + 'static,
     ) -> io::Result<()> {
-        self.asking.retain(|id, _| targets.contains_key(id));
+        self.threads.retain(|id, _| targets.contains_key(id));
         for (id, target) in targets {
-            if self.asking.get(&id).is_some_and(|(present, _)| *present == target) {
+            if self.threads.get(&id).is_some_and(|(present, _)| *present == target) {
                 continue;
             }
-            let told = self.asking.get(&id).is_some_and(|(_, thread)| thread.send(target.clone()).is_ok());
-            if told {
-                self.asking.entry(id).and_modify(|(present, _)| *present = target);
+            let is_sent =
+                self.threads.get(&id).is_some_and(|(_, thread)| thread.send(target.clone()).is_ok());
+            if is_sent {
+                self.threads.entry(id).and_modify(|(present, _)| *present = target);
                 continue;
             }
             let (sender, receiver) = mpsc::channel();
-            let (first, tell) = (target.clone(), tell.clone());
+            let (first, notify) = (target.clone(), notify.clone());
             thread::Builder::new().name("kv-peer".into()).stack_size(256 * 1024).spawn(move || {
-                ask_on(id, first, &receiver, &tell);
+                poll_loop(id, first, &receiver, &notify);
             })?;
-            self.asking.insert(id, (target, sender));
+            self.threads.insert(id, (target, sender));
         }
         Ok(())
     }
 }
 
-fn ask_on(id: NodeId, mut target: Target, news: &mpsc::Receiver<Target>, tell: &dyn Fn(Answer)) {
+fn poll_loop(id: NodeId, mut target: Target, news: &mpsc::Receiver<Target>, notify: &dyn Fn(Answer)) {
     let mut connection = None;
     let untaken = Arc::new(());
-    let mut soon = SOON;
+    let mut backoff = PollBackoff::default();
     loop {
         let mut pause = UNTAKEN;
         if Arc::strong_count(&untaken) == 1 {
-            let (asked_ms, outcome) = ask(&mut connection, &target);
+            let (asked_ms, outcome) = poll(&mut connection, &target);
             let (report, extension) = match outcome {
                 Ok((report, extension)) => (Ok(report), extension),
                 Err(trouble) => (Err(trouble), Box::default()),
             };
-            let behind = report.as_ref().is_ok_and(|report| is_behind(report, target.epoch));
-            pause = if behind { soon.min(target.interval) } else { target.interval };
-            soon = if behind { pause * 2 } else { SOON };
-            tell(Answer {
+            pause = backoff.delay(report.as_deref().ok(), target.epoch, target.interval);
+            notify(Answer {
                 id,
                 asked_ms,
                 epoch: target.epoch,
@@ -148,14 +144,9 @@ fn ask_on(id: NodeId, mut target: Target, news: &mpsc::Receiver<Target>, tell: &
     }
 }
 
-/// Whether a node has yet to accept the config of this epoch.
-fn is_behind(report: &NodeReport, epoch: Epoch) -> bool {
-    report.config.as_ref().is_none_or(|config| config.epoch < epoch)
-}
-
 /// Polls the peer, retrying on a new connection if the existing one fails, because only a new connection
 /// reveals why a node is not responding. Also returns the time of the last attempt.
-fn ask(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Pong, Trouble>) {
+fn poll(connection: &mut Option<Connection>, target: &Target) -> (u64, Result<Pong, Trouble>) {
     let asked_ms = clock_ms();
     if let Some(present) = connection {
         match ping(present, target) {

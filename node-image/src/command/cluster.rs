@@ -226,7 +226,7 @@ fn failover(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
     if args.len() == 3 && !force {
         return Err(CommandError::Syntax);
     }
-    server.shard.lease.ask_to_lead(server.replication.link(), &server.routing, force)?;
+    server.request_switchover(Some(force))?;
     server.reply(key).ok();
     Ok(())
 }

@@ -49,16 +49,17 @@ pub(super) fn nodes(server: &Server, key: ClientKey) -> Vec<Node<'_>> {
         server.routing.shards().flat_map(|config| config.members.iter().map(move |member| (config, member)));
     nodes
         .map(|(config, member)| {
-            let hearing = server.sentinel.hearing(&server.routing, &server.shard.lease, member.id);
+            let peer = server.peer_liveness(member.id);
             let down = member.id != server.routing.id() && down(member.id);
             let unheard = if down { server.clock.unix_ms } else { 0 };
-            let silent_ms = hearing.map_or(unheard, |hearing| hearing.silent_ms);
+            let silent_ms =
+                peer.map_or(unheard, |peer| crate::peers::clock_ms().saturating_sub(peer.answered));
             Node {
                 config,
                 member,
                 address: server.routing.address_on(member.id, side),
-                down: down || hearing.is_some_and(|hearing| hearing.failed),
-                suspected: hearing.is_some_and(|hearing| hearing.down)
+                down: down || peer.is_some_and(|peer| peer.failed),
+                suspected: peer.is_some_and(|peer| peer.down_since.is_some())
                     || liveness.silent().contains(&member.id),
                 heard_ms: liveness
                     .heard_ms(member.id)

@@ -134,21 +134,12 @@ fn prepare(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let epoch = target(server, args)?;
     let words = (5..args.len()).map(|index| args.text(index)).collect::<Result<Vec<_>, _>>()?;
     let consent = Consent::of_arguments(&words).ok_or(CommandError::Syntax)?;
-    if consent == Consent::IfSilent
-        && epoch > server.routing.promised()
-        && let Some(silent_ms) = server.shard.lease.bound_to_master(
-            server.replication.link(),
-            &server.routing,
-            &server.shared.heartbeats,
-        )
-    {
-        return Err(Refusal::Sticky { silent_ms }.into());
-    }
-    let present = server.routing.config().map(|config| config.epoch);
+    let vote = server.query_consensus(|consensus, cx| consensus.vote(cx, epoch, consent));
+    let renewal = vote.map_err(|bound| Refusal::Sticky { silent_ms: bound.silent_ms })?;
     // This tick's replies belong to the current epoch. Hold them now, so that they are treated like all other
     // pending replies.
     server.hold_replies();
-    server.routing.promise(epoch, present.is_some_and(|present| consent.renews(present)))?;
+    server.routing.promise(epoch, renewal)?;
     crate::notice!("Promised epoch {epoch}");
     server.after_promise();
     Ok(())
@@ -171,7 +162,7 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
             // master's stream.
             server.drop_link();
             if before.is_some() {
-                server.shard.lease.note_new_master();
+                server.shard.consensus.candidacy.on_new_master(crate::peers::clock_ms());
             }
             if before == Some(server.routing.id()) {
                 server.connections.passages.note_demotion(server.clock.instant);
@@ -206,7 +197,8 @@ fn ping(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let uid = ClusterUid(args.text(2)?.to_owned());
     server.routing.check_target(&uid, shard_index(args, 3)?)?;
     let from: NodeId = args.text(4)?.parse().map_err(|error| CommandError::text(format!("ERR {error}")))?;
-    server.shard.lease.hear_peer(&server.routing, from, Epoch(unsigned(args, 5)?));
+    let epoch = Epoch(unsigned(args, 5)?);
+    server.step_consensus(|consensus, cx| consensus.on_ping(cx, from, epoch));
     Ok(())
 }
 

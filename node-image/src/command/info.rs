@@ -225,20 +225,19 @@ fn cluster_info(server: &Server, key: ClientKey, bytes: &mut Vec<u8>) {
 /// The state of the other nodes of the shard, as this node sees them.
 fn peers(server: &Server, text: &mut String) {
     let members = server.routing.config().into_iter().flat_map(|config| &config.members);
-    let heard = members.filter_map(|member| {
-        Some((&member.name, server.sentinel.hearing(&server.routing, &server.shard.lease, member.id)?))
-    });
-    for (n, (name, hearing)) in heard.enumerate() {
-        let status = match (hearing.failed, hearing.down) {
+    let heard =
+        members.filter_map(|member| Some((&member.name, member.id, server.peer_liveness(member.id)?)));
+    for (n, (name, id, peer)) in heard.enumerate() {
+        let status = match (peer.failed, peer.down_since.is_some()) {
             (true, _) => "odown",
             (false, true) => "sdown",
             (false, false) => "ok",
         };
-        let trouble = hearing.trouble.map_or("none", Trouble::word);
+        let trouble = server.shard.consensus.peers.trouble(id).map_or("none", Trouble::word);
         line!(
             text,
             "kv_peer{n}:name={name},status={status},trouble={trouble},silent_ms={}",
-            hearing.silent_ms
+            crate::peers::clock_ms().saturating_sub(peer.answered)
         );
     }
 }

@@ -73,7 +73,7 @@ pub(super) fn json(value: &impl Serialize) -> Result<Vec<u8>, CommandError> {
 /// The cluster map, updated with the configuration that this master has accepted.
 fn map_for_reader(server: &Server) -> Result<ClusterMap, Refusal> {
     let routing = &server.routing;
-    let leads = routing.state() == NodeState::Master && server.shard.lease.lapsed_ms().is_none();
+    let leads = routing.state() == NodeState::Master && !server.shard.consensus.lease.is_lapsed();
     let map = routing.map().filter(|_| leads).ok_or(Refusal::NotMaster)?;
     Ok(ClusterMap { shards: routing.shards().cloned().collect(), ..map.clone() })
 }

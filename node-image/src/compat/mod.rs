@@ -4,6 +4,7 @@
 pub(crate) mod deprecated;
 pub(crate) mod events;
 pub(crate) mod pauses;
+pub(crate) mod propose;
 pub(crate) mod replication;
 pub(crate) mod sentinel;
 mod server;

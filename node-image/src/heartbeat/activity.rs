@@ -18,8 +18,8 @@ const LONG_TICK: Duration = Duration::from_millis(100);
 
 /// Number of times the thread state is sampled before the thread counts as sleeping, and the interval between
 /// samples. Even a CPU-bound thread sleeps briefly, for example on a page fault.
-const LOOKS: usize = 5;
-const BETWEEN_LOOKS: Duration = Duration::from_millis(1);
+const SAMPLES: usize = 5;
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Stored instead of the tick's start time while the thread is waiting for events.
 const IDLE: u64 = u64::MAX;
@@ -121,7 +121,7 @@ impl Activity {
 
     /// Samples the state of the data thread. Takes a few milliseconds if that thread is blocked.
     pub fn state(&self) -> State {
-        for _ in 0..LOOKS {
+        for _ in 0..SAMPLES {
             let Some(length) = self.tick_length() else { return State::Responsive };
             if self.computes() {
                 return match length {
@@ -130,7 +130,7 @@ impl Activity {
                     _ => State::Overdue(self.describe(length)),
                 };
             }
-            thread::sleep(BETWEEN_LOOKS);
+            thread::sleep(SAMPLE_INTERVAL);
         }
         State::Blocked
     }

@@ -15,22 +15,22 @@ use crate::resp::{Protocol, Reply};
 use crate::tls::Socket;
 
 /// Maximum number of heartbeat connections. A node needs one per peer in its shard and one for the operator.
-const MOST_CONNECTIONS: usize = 64;
+const MAX_CONNECTIONS: usize = 64;
 
 /// Idle timeout for a connection.
 const SILENCE: Duration = Duration::from_secs(60);
 
 /// Maximum request size in bytes.
-const MOST_BYTES: usize = 256;
+const MAX_BYTES: usize = 256;
 
 impl Heartbeats {
     /// Takes over a connection that has sent its first heartbeat, and answers all of its heartbeats,
     /// including the first. Fails and closes the connection if the connection limit is reached or a thread
     /// cannot be spawned.
     pub fn answer_on(self: &Arc<Self>, socket: Socket) -> io::Result<()> {
-        if self.known().answered >= MOST_CONNECTIONS {
+        if self.known().answered >= MAX_CONNECTIONS {
             return Err(io::Error::other(format!(
-                "the limit of {MOST_CONNECTIONS} heartbeat connections has been reached"
+                "the limit of {MAX_CONNECTIONS} heartbeat connections has been reached"
             )));
         }
         let options = SockRef::from(&socket.tcp);
@@ -51,13 +51,13 @@ impl Heartbeats {
     }
 
     fn answer_all(&self, socket: Socket) -> io::Result<()> {
-        let mut socket = BufReader::with_capacity(MOST_BYTES, socket);
+        let mut socket = BufReader::with_capacity(MAX_BYTES, socket);
         let mut from = None;
-        while let Some(heartbeat) = self.heartbeat(from, self.activity.state()) {
+        while let Some(heartbeat) = self.reply(from, self.activity.state()) {
             let mut reply = Vec::new();
             Reply::new(&mut reply, Protocol::Resp2).bulk(&serde_json::to_vec(&heartbeat)?);
             socket.get_mut().write_all(&reply)?;
-            from = sender(&read_reply(&mut socket, MOST_BYTES)?.0)?;
+            from = sender(&read_reply(&mut socket, MAX_BYTES)?.0)?;
         }
         Ok(())
     }

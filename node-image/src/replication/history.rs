@@ -1,4 +1,6 @@
-//! Tracks a node's replication history and decides whether a replica can do a partial resync.
+//! Tracks a node's replication history. [`Lineage`] decides whether a replica can do a partial resync.
+
+use kv_consensus::{Lineage, ResyncVerdict};
 
 use super::{Absent, Backlog};
 
@@ -35,17 +37,6 @@ pub struct Mark {
 #[must_use]
 pub fn random_hex(random: &mut fastrand::Rng) -> String {
     (0..40).map(|_| random.digit(16)).collect()
-}
-
-/// Whether a replica can do a partial resync.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ResyncVerdict {
-    /// The replica can continue from this position.
-    Continue(u64),
-    /// The replica has the same history, but is ahead of this node. It can continue when this node has caught up.
-    Ahead(u64),
-    /// The replica has a different history or is too far behind, and needs a full resync.
-    Full,
 }
 
 impl History {
@@ -143,44 +134,34 @@ impl History {
         }
     }
 
+    pub(crate) fn lineage(&self) -> Lineage<'_> {
+        Lineage {
+            replid: &self.replid,
+            previous: self.previous.as_ref(),
+            start: self.backlog.start(),
+            end: self.offset(),
+        }
+    }
+
     /// Whether this history contains everything up to `mark`.
     #[must_use]
     pub fn holds(&self, mark: &Mark) -> bool {
-        let shared = match &self.previous {
-            _ if self.replid.as_bytes() == mark.replid => u64::MAX,
-            Some((previous, switch)) if previous.as_bytes() == mark.replid => *switch,
-            _ => return false,
-        };
-        mark.offset <= shared.min(self.offset())
+        self.lineage().contains(&mark.replid, mark.offset)
     }
 
     /// Returns how many bytes of this history another node is missing, given that node's `replid`, `offset`
     /// and `previous` history. Returns `None` if the histories have no known common prefix.
     #[must_use]
     pub fn beyond(&self, replid: &str, offset: u64, previous: Option<&(String, u64)>) -> Option<u64> {
-        let shared = match previous {
-            _ if replid == self.replid => Some(offset),
-            Some((previous, switch)) if *previous == self.replid => Some(*switch),
-            _ => None,
-        };
+        let shared =
+            if replid == self.replid { Some(offset) } else { self.lineage().branch_offset(previous) };
         shared.map(|shared| self.offset().saturating_sub(shared))
     }
 
     /// Whether a replica that holds the history `replid` up to `offset` can continue from there.
     #[must_use]
     pub fn resync(&self, replid: &str, offset: u64) -> ResyncVerdict {
-        let shared = match &self.previous {
-            _ if replid == self.replid => u64::MAX,
-            Some((previous, switch)) if replid == previous => *switch,
-            _ => return ResyncVerdict::Full,
-        };
-        if offset > shared || offset < self.backlog.start() {
-            ResyncVerdict::Full
-        } else if offset > self.offset() {
-            ResyncVerdict::Ahead(offset)
-        } else {
-            ResyncVerdict::Continue(offset)
-        }
+        self.lineage().resync(replid, offset)
     }
 }
 

@@ -147,7 +147,7 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
         b"get-master-addr-by-name" | b"get-primary-addr-by-name" => {
             arity(3)?;
             let (deposed, elsewhere) = (
-                server.shard.is_deposed(&server.routing, &server.shared.heartbeats),
+                server.is_deposed(),
                 server.routing.master_elsewhere(
                     args.at(2),
                     &server.sentinel.master_names,
@@ -176,16 +176,12 @@ fn sentinel(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
             arity(if args.is(3, "coordinated") { 4 } else { 3 })?;
             if server
                 .sentinel
-                .shard_view(&server.routing, &server.shard.lease, Side::Internal, None)
+                .shard_view(&server.routing, &server.shard.consensus.peers, Side::Internal, None)
                 .is_none_or(|view| view.named(args.at(2)).is_none())
             {
                 return Err(CommandError::text("ERR No such master with that name"));
             }
-            server.shard.lease.ask_for_another_master(
-                &server.clients,
-                server.replication.link(),
-                &server.routing,
-            )?;
+            server.request_switchover(None)?;
             server.reply(key).ok();
             Ok(())
         }
@@ -216,7 +212,7 @@ fn answer(
     write(
         server.sentinel.shard_view(
             &server.routing,
-            &server.shard.lease,
+            &server.shard.consensus.peers,
             server.clients.side(key),
             server.report(),
         ),
@@ -269,7 +265,7 @@ fn is_master_down(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comman
             |view: &View<'_>| view.address.0.as_bytes() == args.at(2) && i64::from(view.address.1) == port;
         let down = view
             .filter(is)
-            .is_some_and(|view| view.master().is_some_and(|master| master.known.down_since.is_some()));
+            .is_some_and(|view| view.master().is_some_and(|master| master.liveness.down_since.is_some()));
         reply.array(3);
         reply.one_or_zero(down);
         reply.bulk(b"*");
@@ -279,12 +275,14 @@ fn is_master_down(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comman
 }
 
 fn reset(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let view = server.sentinel.shard_view(&server.routing, &server.shard.lease, Side::Internal, None);
+    let view =
+        server.sentinel.shard_view(&server.routing, &server.shard.consensus.peers, Side::Internal, None);
     let matches =
         view.iter().flat_map(View::names).filter(|name| glob_match(args.at(2), name.as_bytes())).count();
     if matches > 0 {
         server.tell_of_master("+reset-master");
         server.sentinel.reset();
+        server.shard.consensus.peers.reset();
         server.tend_sentinel();
     }
     server.reply(key).count(matches);

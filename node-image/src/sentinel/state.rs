@@ -22,35 +22,18 @@ pub struct Sentinel {
     pub(super) odown_since: Option<u64>,
     /// When the current master was promoted, as far as this node knows.
     pub(super) since: u64,
-    /// When the members were last checked.
-    pub(super) looked: u64,
     pub(super) shown: BTreeMap<Side, Shown>,
 }
 
-/// This node's view of a shard member. Timestamps come from [`clock_ms`].
+/// A shard member in its role as a Sentinel.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Known {
     /// Last known address.
     pub address: Option<Address>,
     /// The member's `sentinel-port`, or 0 if unknown.
     pub sentinel_port: u16,
-    /// When the member last replied.
-    pub answered: u64,
-    /// When the member last replied in its configured role. A master that is not serving counts as
-    /// unresponsive.
-    pub heard: u64,
-    /// When the member was marked down.
-    pub down_since: Option<u64>,
     /// When the member was marked down as a Sentinel.
     pub silent_since: Option<u64>,
-    /// Whether a quorum considers the member down.
-    pub failed: bool,
-}
-
-impl Known {
-    pub fn new(now: u64) -> Self {
-        Self { answered: now, heard: now, ..Self::default() }
-    }
 }
 
 /// The state last published to subscribers.
@@ -67,7 +50,7 @@ impl Sentinel {
     /// Creates the initial state, with no known members.
     #[must_use]
     pub fn new(port: u16) -> Self {
-        Self { port, since: clock_ms(), looked: clock_ms(), ..Self::default() }
+        Self { port, since: clock_ms(), ..Self::default() }
     }
 
     pub(crate) fn with_master_names(self, names: &[String]) -> Self {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
+use kv_consensus::{Liveness, PeerHealth};
 use kv_core::control::{LinkState, NodeReport, NodeState};
 use kv_core::id::NodeId;
 use kv_core::shard::{Role, ShardConfig};
@@ -10,10 +11,7 @@ use kv_core::slot::SLOT_COUNT;
 
 use super::Sentinel;
 use super::state::{Address, Known};
-use crate::heartbeat::Heartbeats;
 use crate::peers::clock_ms;
-use crate::server::shard::Shard;
-use crate::server::shard::lease::Lease;
 use crate::server::{Routing, Server, Side};
 
 /// Sentinel's view of this node's shard.
@@ -47,6 +45,7 @@ pub(super) struct Instance<'a> {
     /// The node's latest report.
     pub report: Option<Cow<'a, NodeReport>>,
     pub known: Known,
+    pub liveness: Liveness,
     /// Whether this is the local node.
     pub me: bool,
 }
@@ -55,7 +54,7 @@ pub(super) struct Instance<'a> {
 pub(super) type Field = (&'static str, String);
 
 /// Whether the configured master is actually serving as master.
-pub(super) fn serves(state: NodeState, isolated: bool) -> bool {
+fn serves(state: NodeState, isolated: bool) -> bool {
     state == NodeState::Master && !isolated
 }
 
@@ -87,12 +86,13 @@ impl Routing {
     }
 }
 
-impl Shard {
+impl Server {
     /// Whether this node is the configured master but is not allowed to serve. Another node may have been
     /// elected, so clients should try the next Sentinel.
-    pub(super) fn is_deposed(&self, routing: &Routing, heartbeats: &Heartbeats) -> bool {
-        routing.role() == Some(Role::Master)
-            && !serves(routing.state(), self.isolated() || self.lease.has_expired(routing, heartbeats))
+    pub(super) fn is_deposed(&self) -> bool {
+        let has_expired = self.query_consensus(|consensus, cx| consensus.lease.has_expired(cx));
+        self.routing.role() == Some(Role::Master)
+            && !serves(self.routing.state(), self.shard.isolated() || has_expired)
     }
 }
 
@@ -103,7 +103,7 @@ impl Sentinel {
     pub(super) fn shard_view<'a>(
         &'a self,
         routing: &'a Routing,
-        lease: &'a Lease,
+        peers: &'a PeerHealth,
         side: Side,
         mut own: Option<NodeReport>,
     ) -> Option<View<'a>> {
@@ -115,10 +115,10 @@ impl Sentinel {
             .members
             .iter()
             .filter_map(|member| {
-                let known = self.known(member.id).cloned().unwrap_or_else(|| Known::new(now));
+                let known = self.known(member.id).cloned().unwrap_or_default();
                 let report = match member.id == me {
                     true => own.take().map(Cow::Owned),
-                    false => lease.report_of(member.id).map(|(report, _)| Cow::Borrowed(report)),
+                    false => peers.report_of(member.id).map(|(report, _)| Cow::Borrowed(report)),
                 };
                 let address = routing.client_address(member.id, side);
                 let (address, sentinel_port) = match side {
@@ -134,6 +134,7 @@ impl Sentinel {
                     parent: member.parent,
                     report,
                     known,
+                    liveness: peers.liveness(member.id).unwrap_or(Liveness::new(now)),
                     me: member.id == me,
                 })
             })
@@ -276,7 +277,7 @@ impl<'a> View<'a> {
         }
         let promised = sentinel.report.as_deref().map_or(0, |report| report.promised.0);
         fields.extend([
-            ("last-hello-message", self.ago(sentinel.known.answered)),
+            ("last-hello-message", self.ago(sentinel.liveness.answered)),
             ("voted-leader", "?".to_owned()),
             ("voted-leader-epoch", promised.to_string()),
         ]);
@@ -290,7 +291,7 @@ impl<'a> View<'a> {
     fn role_flags(&self, instance: &Instance<'_>) -> String {
         let leads = self.leads(instance);
         let flags = [
-            ("s_down", instance.known.down_since.is_some()),
+            ("s_down", instance.liveness.down_since.is_some()),
             ("o_down", leads && self.odown_since.is_some()),
             ("master", leads),
             ("slave", !leads),
@@ -301,8 +302,8 @@ impl<'a> View<'a> {
     }
 
     fn link_fields(&self, instance: &Instance<'_>, name: String, flags: String) -> Vec<Field> {
-        let known = &instance.known;
-        let pending = if known.silent_since.is_some() { self.ago(known.answered) } else { "0".to_owned() };
+        let Instance { known, liveness, .. } = instance;
+        let pending = if known.silent_since.is_some() { self.ago(liveness.answered) } else { "0".to_owned() };
         let mut fields = vec![
             ("name", name),
             ("ip", instance.address.0.clone()),
@@ -312,10 +313,10 @@ impl<'a> View<'a> {
             ("link-pending-commands", "0".to_owned()),
             ("link-refcount", "1".to_owned()),
             ("last-ping-sent", pending),
-            ("last-ok-ping-reply", self.ago(known.heard)),
-            ("last-ping-reply", self.ago(known.answered)),
+            ("last-ok-ping-reply", self.ago(liveness.heard)),
+            ("last-ping-reply", self.ago(liveness.answered)),
         ];
-        fields.extend(known.down_since.map(|since| ("s-down-time", self.ago(since))));
+        fields.extend(liveness.down_since.map(|since| ("s-down-time", self.ago(since))));
         let odown = self.odown_since.filter(|_| self.leads(instance));
         fields.extend(odown.map(|since| ("o-down-time", self.ago(since))));
         fields.push(("down-after-milliseconds", self.config.failover.down_after_ms.to_string()));
@@ -331,7 +332,7 @@ impl<'a> View<'a> {
             Some(NodeState::Fenced) | None => "slave",
         };
         [
-            ("info-refresh", self.ago(instance.known.answered)),
+            ("info-refresh", self.ago(instance.liveness.answered)),
             ("role-reported", role.to_owned()),
             ("role-reported-time", self.ago(self.since)),
         ]
@@ -340,7 +341,7 @@ impl<'a> View<'a> {
 
 /// Writes the `Sentinel` section of INFO.
 pub fn info(server: &Server, side: Side, text: &mut String) {
-    let view = server.sentinel.shard_view(&server.routing, &server.shard.lease, side, None);
+    let view = server.sentinel.shard_view(&server.routing, &server.shard.consensus.peers, side, None);
     let _ = write!(
         text,
         "sentinel_masters:{}\r\nsentinel_tilt:0\r\nsentinel_tilt_since_seconds:-1\r\nsentinel_running_scripts:0\r\n\
@@ -348,7 +349,7 @@ pub fn info(server: &Server, side: Side, text: &mut String) {
         view.iter().flat_map(View::names).count()
     );
     let Some(view) = view else { return };
-    let down = view.master().is_some_and(|master| master.known.down_since.is_some());
+    let down = view.master().is_some_and(|master| master.liveness.down_since.is_some());
     let status = match (view.odown_since.is_some(), down) {
         (true, _) => "odown",
         (false, true) => "sdown",

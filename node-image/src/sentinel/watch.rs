@@ -3,16 +3,12 @@
 use std::collections::BTreeSet;
 
 use kv_core::id::NodeId;
-use kv_core::opinion;
 
-use super::Sentinel;
-use super::state::{Known, Shown};
-use super::view::{Instance, View, serves};
-use crate::config::Tunables;
-use crate::heartbeat::Heartbeats;
+use super::state::Shown;
+use super::view::View;
 use crate::peers::clock_ms;
-use crate::server::shard::Shard;
-use crate::server::{Routing, Server, Side};
+use crate::server::shard::lease::with_context;
+use crate::server::{Server, Side};
 
 /// The events that Sentinel publishes during a failover, in order. The flag is true if the event refers to
 /// the promoted replica, and false for the old master. Our nodes perform these steps together, so the
@@ -56,52 +52,29 @@ impl Subject {
     }
 }
 
-impl Sentinel {
-    fn note_members(
-        &mut self,
-        routing: &Routing,
-        shard: &Shard,
-        heartbeats: &Heartbeats,
-        tunables: &Tunables,
-    ) {
-        let (now, me) = (clock_ms(), routing.id());
-        // Time during which this node itself was stalled does not count towards its peers' downtime.
-        let slept = now.saturating_sub(std::mem::replace(&mut self.looked, now));
-        if slept > 3000 / tunables.hz.max(1) {
-            for known in self.members.values_mut() {
-                (known.heard, known.answered) = (known.heard + slept, known.answered + slept);
-            }
-        }
-        let serving = serves(routing.state(), shard.isolated());
-        let Some(config) = routing.newest_own().cloned() else { return };
-        self.members.retain(|id, _| config.member(*id).is_some());
+impl Server {
+    /// Records the members' latest replies and addresses.
+    fn note_members(&mut self) {
+        let (newest, is_isolated) = (self.routing.newest_own(), self.shard.isolated());
+        let (peers, max_gap_ms) = (&mut self.shard.consensus.peers, 3000 / self.tunables.hz.max(1));
+        with_context(&self.routing, None, &self.shared.heartbeats, |cx| {
+            peers.observe(cx, newest, is_isolated, max_gap_ms)
+        });
+        let Some(config) = newest else { return };
+        self.sentinel.members.retain(|id, _| config.member(*id).is_some());
         for id in config.members.iter().map(|member| member.id) {
-            let address = routing.client_address(id, Side::Internal);
-            let news = match shard.lease.report_of(id) {
-                _ if id == me => Some((self.port, now, serving)),
-                Some((report, asked)) => {
-                    let answered = heartbeats.heard(id).alive.max(*asked);
-                    Some((report.sentinel_port, answered, serves(report.state, report.isolated)))
-                }
-                None => None,
-            };
-            let known = self.members.entry(id).or_insert_with(|| Known::new(now));
-            known.address = address.or(known.address.take());
-            let Some((port, answered, serves)) = news else { continue };
-            known.sentinel_port = port;
-            known.answered = known.answered.max(answered);
-            if id != config.master || serves {
-                known.heard = known.heard.max(answered);
-            }
+            let reported = peers.report_of(id).map(|(report, _)| report.sentinel_port);
+            let port = if id == self.routing.id() { Some(self.sentinel.port) } else { reported };
+            let known = self.sentinel.members.entry(id).or_default();
+            known.address = self.routing.client_address(id, Side::Internal).or(known.address.take());
+            known.sentinel_port = port.unwrap_or(known.sentinel_port);
         }
     }
-}
 
-impl Server {
     /// Checks the shard and publishes any changes. The current state is compared with the last published
     /// state, so no change can be missed.
     pub(crate) fn tend_sentinel(&mut self) {
-        self.sentinel.note_members(&self.routing, &self.shard, &self.shared.heartbeats, &self.tunables);
+        self.note_members();
         Side::ALL.into_iter().for_each(|side| self.tell_changes(side));
         self.tell_opinions();
     }
@@ -122,7 +95,7 @@ impl Server {
 
     fn tell_of(&mut self, channel: &str, subject: Subject) {
         for side in Side::ALL {
-            let view = self.sentinel.shard_view(&self.routing, &self.shard.lease, side, None);
+            let view = self.sentinel.shard_view(&self.routing, &self.shard.consensus.peers, side, None);
             let texts: Vec<_> =
                 view.iter().flat_map(View::per_name).filter_map(|view| subject.text(&view)).collect();
             texts.iter().for_each(|text| self.announce(side, channel, text));
@@ -131,7 +104,8 @@ impl Server {
 
     /// Publishes the differences between the current configuration and the last published one.
     fn tell_changes(&mut self, side: Side) {
-        let Some(view) = self.sentinel.shard_view(&self.routing, &self.shard.lease, side, None) else {
+        let Some(view) = self.sentinel.shard_view(&self.routing, &self.shard.consensus.peers, side, None)
+        else {
             return;
         };
         let shown = Shown {
@@ -156,74 +130,52 @@ impl Server {
         if side == Side::Internal && before.is_none_or(|before| before.master != shown.master) {
             self.sentinel.since = clock_ms();
             self.sentinel.odown_since = None;
-            for known in self.sentinel.members.values_mut() {
-                known.down_since = None;
-            }
-            if let Some(master) = self.sentinel.members.get_mut(&shown.master) {
-                master.heard = clock_ms();
-            }
+            self.shard.consensus.peers.on_new_master(shown.master, clock_ms());
         }
         self.sentinel.shown.insert(side, shown);
     }
 
     /// Publishes changes in which nodes are considered down by this node (SDOWN) and by a quorum (ODOWN).
     fn tell_opinions(&mut self) {
-        let Some(view) = self.sentinel.shard_view(&self.routing, &self.shard.lease, Side::Internal, None)
+        let Some(view) =
+            self.sentinel.shard_view(&self.routing, &self.shard.consensus.peers, Side::Internal, None)
         else {
             return;
         };
-        let (now, limit) = (view.now, view.config.failover.down_after_ms);
-        let (mut opinions, mut events) = (Vec::new(), Vec::new());
-        let mut turn = |since: Option<u64>, last: u64, subject: Subject| {
-            let down = now.saturating_sub(last) > limit;
-            if down != since.is_some() {
-                events.push((if down { "+sdown" } else { "-sdown" }, subject));
-            }
-            down.then(|| since.unwrap_or(now))
+        let (now, quorum, was_odown) = (view.now, view.quorum(), view.odown_since);
+        let before: Vec<_> = view.instances.iter().map(|instance| (instance.id, instance.liveness)).collect();
+        let members: Vec<_> = before.iter().map(|(id, _)| *id).collect();
+        let Some(config) = self.routing.newest_own() else { return };
+        let agreeing = self.shard.consensus.peers.judge(config, &members, now);
+        let mut events = Vec::new();
+        let mut compare = |was_down: bool, is_down: bool, subject: Subject| {
+            events.extend(
+                (was_down != is_down).then_some((if is_down { "+sdown" } else { "-sdown" }, subject)),
+            );
         };
-        for instance in &view.instances {
-            let known = &instance.known;
-            let down = turn(known.down_since, known.heard, Subject::Node(instance.id));
-            let silent = match instance.known.sentinel_port {
-                0 => None,
-                _ => turn(known.silent_since, known.answered, Subject::Sentinel(instance.id)),
-            };
-            let agreeing = down.map_or(0, |_| 1 + agreeing(&view, instance.id));
-            opinions.push((instance.id, down, silent, agreeing));
+        for (id, before) in before {
+            let is_down =
+                self.shard.consensus.peers.liveness(id).is_some_and(|member| member.down_since.is_some());
+            compare(before.down_since.is_some(), is_down, Subject::Node(id));
+            let Some(known) = self.sentinel.members.get_mut(&id) else { continue };
+            let is_silent = known.sentinel_port != 0
+                && now.saturating_sub(before.answered) > config.failover.down_after_ms;
+            if known.sentinel_port != 0 {
+                compare(known.silent_since.is_some(), is_silent, Subject::Sentinel(id));
+            }
+            known.silent_since = is_silent.then(|| known.silent_since.unwrap_or(now));
         }
-        let of_master = opinions.iter().find(|(id, ..)| *id == view.config.master);
-        let agreeing = of_master.map_or(0, |(.., agreeing)| *agreeing);
-        let quorum = view.quorum();
-        let odown = agreeing >= quorum;
-        if odown != view.odown_since.is_some() {
-            events.push(match odown {
-                true => ("+odown", Subject::Agreed(agreeing)),
-                false => ("-odown", Subject::Master),
+        let is_odown = agreeing >= quorum;
+        if is_odown != was_odown.is_some() {
+            events.push(if is_odown {
+                ("+odown", Subject::Agreed(agreeing))
+            } else {
+                ("-odown", Subject::Master)
             });
         }
-        let odown_since = odown.then(|| view.odown_since.unwrap_or(now));
-        self.sentinel.odown_since = odown_since;
-        for (id, down, silent, agreeing) in opinions {
-            if let Some(known) = self.sentinel.members.get_mut(&id) {
-                (known.down_since, known.silent_since, known.failed) = (down, silent, agreeing >= quorum);
-            }
-        }
+        self.sentinel.odown_since = is_odown.then(|| was_odown.unwrap_or(now));
         events.into_iter().for_each(|(channel, subject)| self.tell_of(channel, subject));
     }
-}
-
-/// Counts the other nodes that have recently reported `id` as down, under the same configuration.
-fn agreeing(view: &View<'_>, id: NodeId) -> usize {
-    let agrees = |other: &&Instance<'_>| {
-        let fresh = view.now.saturating_sub(other.known.answered) <= view.config.failover.down_after_ms;
-        let report = other
-            .report
-            .as_deref()
-            .filter(|report| report.config.as_ref().is_some_and(|config| config.epoch == view.config.epoch));
-        let opinion = report.and_then(|report| opinion::of(report, id));
-        fresh && !other.me && other.id != id && opinion.is_some_and(|opinion| opinion.down)
-    };
-    view.instances.iter().filter(agrees).count()
 }
 
 /// Adds the events for a new config or for new addresses. `me` is this node.

@@ -90,14 +90,14 @@ impl Server {
         self.tend_clients();
         self.connections.close_misdirected(&mut self.clients, self.clock.instant);
         self.answer_waits();
-        self.tend_lease();
+        self.tick_lease();
         self.tend_usage();
         self.tend_memory();
         let memory = (self.footprint().counted(), self.storage.is_tiered());
         hit_rates::tend(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
         self.tend_herald();
         self.tend_sentinel();
-        self.tend_held();
+        self.expire_held();
         self.tend_failover();
         self.tend_moves();
         self.tend_migrations();

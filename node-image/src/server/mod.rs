@@ -310,11 +310,8 @@ impl Server {
             self.clock = Clock::now();
             heartbeats.activity.begin_tick(self.clock.instant);
             if self.clock.instant > self.next_cron {
-                self.shard.lease.note_lateness(
-                    &self.routing,
-                    &self.shared.heartbeats,
-                    self.clock.millis_since(self.next_cron),
-                );
+                let late_ms = self.clock.millis_since(self.next_cron);
+                self.step_consensus(|consensus, cx| consensus.on_stall(cx, late_ms));
             }
             if timeout.is_none() {
                 self.counters.end_turn(&mut self.stats, self.clock.instant.saturating_duration_since(began));

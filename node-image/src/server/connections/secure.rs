@@ -147,7 +147,7 @@ impl Server {
                 Mode::Require => "Accepting only TLS",
             }
         );
-        self.ask_peers();
+        self.poll_peers();
         self.execution.outdate_bus();
         if before == Some(Mode::Accept)
             && let Some(key) =

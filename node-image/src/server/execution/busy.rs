@@ -204,7 +204,7 @@ pub(super) fn overdue_script(
     // When partial writes would be kept, count only the script's own running time, not earlier work in
     // this tick.
     let longest = if is_alone { busy_after } else { busy_after + election };
-    let why = if heartbeats.is_replaced() {
+    let why = if heartbeats.with(|state| state.is_replaced()) {
         "the script ran for longer than spec.failover.busyAfter, and was stopped because this master was \
          replaced"
     } else if ran >= longest {

@@ -1,9 +1,9 @@
 //! Decides whether a command may run now: whether the client may run it, whether this node serves its keys, and whether
 //! the node's state allows it.
 
+use kv_consensus::Prospect;
 use kv_core::backup::orders::{is_migration, is_restore, is_shard_restore};
 
-use super::durability::Prospect;
 use super::rights::{Moment, Objection, objection};
 use super::route::{self, Commands, Decision};
 use super::verdict::{Verdict, cluster_down, not_logged_in, out_of_memory};
@@ -185,10 +185,7 @@ impl Server {
         if !shows_data || client.takes_stale_reads(&self.tunables) {
             return Verdict::Run;
         }
-        match (
-            self.gate.durability.is_former_master(&self.routing),
-            self.shard.lease.blocks_reads(&self.routing),
-        ) {
+        match (self.gate.durability.is_former_master(&self.routing), self.lease_blocks_reads()) {
             (true, _) if self.pauses.is_handing_over() => Verdict::Hold,
             (true, _) => Verdict::Redirect(cluster_down()),
             (_, true) if self.shard.isolated() => Verdict::Refuse(isolated()),

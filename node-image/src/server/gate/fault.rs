@@ -35,7 +35,7 @@ impl Server {
         warning!("Game day fault injection: isolating this node from its shard for {} ms", time.as_millis());
         self.gate.cut_off_until = Some(Instant::now() + time.min(LONGEST));
         self.share_membership();
-        self.ask_peers();
+        self.poll_peers();
         self.drop_link();
         self.feeder().drop_replicas();
     }
@@ -47,7 +47,7 @@ impl Server {
             notice!("This node is no longer isolated");
             self.gate.cut_off_until = None;
             self.share_membership();
-            self.ask_peers();
+            self.poll_peers();
             self.attach_now();
             self.retry_held();
         }

@@ -24,7 +24,7 @@ pub(crate) struct Gate {
     /// When the simulated network partition between this node and its shard ends (fault injection).
     cut_off_until: Option<Instant>,
     /// Replies waiting for replication.
-    pub(crate) durability: durability::Durability,
+    pub(crate) durability: durability::HeldReplies,
     /// Replies waiting for a published message to reach the other masters.
     pub(super) publishers: publishers::Publishers,
     /// The transactions that a requested switchover is waiting for.

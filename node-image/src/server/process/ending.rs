@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use kv_consensus::PeerHealth;
 use kv_core::control::NodeState;
 use kv_core::id::NodeId;
 use kv_core::shard::Role;
@@ -11,7 +12,6 @@ use kv_core::stop::StopRecord;
 use crate::persist::save::SaveError;
 use crate::replication::Feed;
 use crate::server::leaving::{Duty, Handover, Leave, NO_SHUTDOWN, Patience};
-use crate::server::shard::lease::Lease;
 use crate::server::write_log::{Log, Unfinished};
 use crate::server::{Blocked, Client, ClientKey, Clients, Ending, PauseReason, PauseScope, Routing, Server};
 use crate::{notice, service, warning};
@@ -52,17 +52,17 @@ impl Clients {
 ///
 /// A replica that is not connected can still become the successor if it responds, for example further down a
 /// chain. If exiting `destroys_data`, the master also waits for replicas that are down or unreachable.
-fn duty(clients: &Clients, routing: &Routing, lease: &Lease, destroys_data: bool) -> Duty {
+fn duty(clients: &Clients, routing: &Routing, peers: &PeerHealth, destroys_data: bool) -> Duty {
     let others = has_other_members(routing);
     let may_connect = || {
         let members = routing.config().into_iter().flat_map(|config| &config.members);
         let mut replicas = members.map(|member| member.id).filter(|id| *id != routing.id());
-        replicas.any(|id| stays(lease, id) && (destroys_data || lease.trouble(id).is_none()))
+        replicas.any(|id| stays(peers, id) && (destroys_data || peers.trouble(id).is_none()))
     };
     match routing.state() {
         _ if !routing.is_managed() => Duty::None,
-        NodeState::Master if others && has_successor(clients, lease, Feed::online) => Duty::Lead,
-        NodeState::Master if others && has_successor(clients, lease, Feed::is_filled) => Duty::Fill,
+        NodeState::Master if others && has_successor(clients, peers, Feed::online) => Duty::Lead,
+        NodeState::Master if others && has_successor(clients, peers, Feed::is_filled) => Duty::Fill,
         NodeState::Master if may_connect() => Duty::Lead,
         NodeState::Master => Duty::Alone,
         NodeState::Fenced if routing.role() == Some(Role::Master) && others => Duty::Lead,
@@ -72,12 +72,12 @@ fn duty(clients: &Clients, routing: &Routing, lease: &Lease, destroys_data: bool
 
 /// Whether this node has a replica in its shard that is not shutting down too. `is_fed` selects the
 /// replication states that qualify.
-fn has_successor(clients: &Clients, lease: &Lease, is_fed: impl Fn(&Feed) -> bool) -> bool {
-    clients.feeds().any(|(_, feed)| is_fed(feed) && feed.node.is_some_and(|id| stays(lease, id)))
+fn has_successor(clients: &Clients, peers: &PeerHealth, is_fed: impl Fn(&Feed) -> bool) -> bool {
+    clients.feeds().any(|(_, feed)| is_fed(feed) && feed.node.is_some_and(|id| stays(peers, id)))
 }
 
-fn stays(lease: &Lease, id: NodeId) -> bool {
-    lease.report_of(id).is_none_or(|(report, _)| !report.leaving)
+fn stays(peers: &PeerHealth, id: NodeId) -> bool {
+    peers.report_of(id).is_none_or(|(report, _)| !report.leaving)
 }
 
 fn has_other_members(routing: &Routing) -> bool {
@@ -164,7 +164,7 @@ impl Server {
     /// Delays the shutdown if there is something to wait for. Returns false if there is not, or if a shutdown
     /// is already in progress.
     fn go_on(&mut self, save: Option<bool>, patience: Patience) -> bool {
-        let duty = duty(&self.clients, &self.routing, &self.shard.lease, self.destroys_data(save));
+        let duty = duty(&self.clients, &self.routing, &self.shard.consensus.peers, self.destroys_data(save));
         let lingers = !patience.linger.is_zero() && is_sought(&self.routing);
         let text = match duty {
             Duty::Lead => "waiting for a replica to take over",
@@ -315,7 +315,7 @@ impl Server {
         let duty = if has_offered && is_switching_over {
             Duty::Lead
         } else {
-            duty(&self.clients, &self.routing, &self.shard.lease, self.destroys_data(save))
+            duty(&self.clients, &self.routing, &self.shard.consensus.peers, self.destroys_data(save))
         };
         if duty == Duty::None && leave.duty() != duty {
             notice!("This node is no longer serving as master");

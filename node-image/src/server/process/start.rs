@@ -221,7 +221,7 @@ impl Server {
                 self.follow_configured_parent();
             }
             self.share_membership();
-            self.ask_peers();
+            self.poll_peers();
         } else if self.routing.is_unmanaged() {
             self.begin_unmanaged();
         } else if let Some(Value::HostPort(Some(address))) = self.config.settings.get("replicaof") {

@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kv_consensus::{PsyncReply, Source};
 use kv_core::directive::OutputLimit;
 use smallvec::SmallVec;
 
@@ -309,34 +310,33 @@ impl Server {
         }
         self.log.record();
         let deadline = self.clock.instant + self.tunables.resync_wait;
-        let verdict = self.log.history().resync(replid, offset);
+        let source = match &self.replication.link {
+            None => Source::Own,
+            Some(link) if link.client().is_some() => Source::Upstream,
+            Some(_) => Source::Disconnected,
+        };
+        let answer = self.log.history().lineage().answer(replid, offset, source);
         let now = self.clock.instant;
         let Some(peer) = self.clients.get(key).map(|client| client.peer) else { return };
         let Some(feed) = self.clients.make_replica(key, now) else { return };
-        match verdict {
-            ResyncVerdict::Continue(position) => {
+        match answer {
+            PsyncReply::Continue => {
                 feed.state = FeedState::Online;
-                feed.position = position;
-                feed.acked = position;
+                feed.position = offset;
+                feed.acked = offset;
                 feed.acked_at = self.clock.instant;
                 self.stats.sync_partial_ok += 1;
                 let reply = format!("CONTINUE {}", self.log.history().replid);
                 self.reply(key).simple(&reply);
-                notice!("Partial resynchronization request from {peer} accepted, offset {position}.");
+                notice!("Partial resynchronization request from {peer} accepted, offset {offset}.");
             }
-            // A replica that has switched upstreams may be ahead of this node, which will catch up shortly.
-            ResyncVerdict::Ahead(offset) if self.replication.link.is_some() => {
-                if !matches!(feed.state, FeedState::Ahead { .. }) {
-                    feed.state = FeedState::Ahead { replid: replid.to_owned(), offset, deadline };
-                }
+            PsyncReply::Defer => {
+                feed.state = FeedState::Ahead { replid: replid.to_owned(), offset, deadline }
             }
-            _ if self.replication.link.is_some()
-                && self.replication.link.as_ref().is_some_and(|link| link.client().is_none()) =>
-            {
-                // This node's own data may be about to be replaced or extended. The replica will retry.
+            PsyncReply::Retry => {
                 self.reply(key).error("NOMASTERLINK Can't SYNC while not connected with my master");
             }
-            _ if feed.libraries_only || feed.stream_only => {
+            PsyncReply::Full if feed.libraries_only || feed.stream_only => {
                 let with_libraries = feed.libraries_only;
                 let mut aux = self.snapshot_aux();
                 if !with_libraries {
@@ -355,7 +355,7 @@ impl Server {
                 self.feeder().snapshot_sent(key, FeedState::Online);
                 notice!("A snapshot without keys was sent to {peer}");
             }
-            _ => {
+            PsyncReply::Full => {
                 feed.state = FeedState::WaitingForSnapshot { since: now };
                 self.stats.sync_full += 1;
                 if replid != "?" {

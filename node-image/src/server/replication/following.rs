@@ -296,9 +296,12 @@ impl Server {
             }
             Outcome::Failed(text) => self.on_attach_failed(text),
             Outcome::Continue { stream, leftover, replid, previous } => {
-                let switch = previous
-                    .filter(|(id, _)| *id == self.log.history().replid)
-                    .map_or(self.log.offset(), |(_, switch)| switch);
+                let switch = self
+                    .log
+                    .history()
+                    .lineage()
+                    .branch_offset(previous.as_ref())
+                    .unwrap_or(self.log.offset());
                 if replid != self.log.history().replid {
                     self.log.rename(replid, switch);
                     self.feeder().drop_replicas();
@@ -375,7 +378,7 @@ impl Server {
         self.clients.forget_offsets();
         self.log.set_stream_db(stream_db);
         self.stats.full_syncs += 1;
-        self.replication.freshness = super::staleness::Freshness::default();
+        self.replication.freshness = Default::default();
         self.routing.restore_write_epoch(write_epoch);
         self.restart_aof();
         if std::mem::take(&mut self.replication.is_away) {
@@ -411,7 +414,7 @@ impl Server {
             link.down_since = None;
             link.heard = self.clock.instant;
         }
-        self.shard.lease.begin_catching_up(&mut self.routing, &self.replication);
+        self.replication.begin_catching_up(&mut self.routing);
         self.send_ack();
         self.complete_failover();
     }
@@ -472,7 +475,7 @@ impl Server {
     /// Replicates from the upstream in the shard configuration, using its address from the cluster map if
     /// known.
     pub(crate) fn follow_configured_parent(&mut self) {
-        let Some(parent) = self.shard.lease.upstream(&self.routing) else { return };
+        let Some(parent) = self.shard.consensus.upstream(self.routing.standing()) else { return };
         let address = self.routing.addresses(parent).into_iter().next().unwrap_or_default();
         match &mut self.replication.link {
             Some(link) if link.parent == Some(parent) => {

@@ -47,7 +47,7 @@ pub(crate) struct Replication {
     /// The old data was freed for a full resync that has not completed yet.
     is_away: bool,
     /// Tracks how stale this replica's data is.
-    freshness: staleness::Freshness,
+    freshness: kv_consensus::Freshness,
     /// The snapshot in progress for replicas.
     sync_job: Option<SyncJob>,
     /// Throttles writes while a full resync approaches the replica output limit.
@@ -78,7 +78,7 @@ impl Replication {
             origin: kv_core::continuity::CopyOrigin::default(),
             failover: None,
             is_away: false,
-            freshness: staleness::Freshness::default(),
+            freshness: Default::default(),
             sync_job: None,
             slowdown: Slowdown::default(),
             last_ping: clock.instant,
@@ -115,11 +115,6 @@ impl Replication {
     #[inline]
     pub(crate) fn is_away(&self) -> bool {
         self.is_away
-    }
-
-    #[inline]
-    pub(super) fn freshness(&self) -> &staleness::Freshness {
-        &self.freshness
     }
 
     #[inline]

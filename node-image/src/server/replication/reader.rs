@@ -262,7 +262,7 @@ impl Server {
     /// never acknowledges writes without an archive.
     fn config_for_reader(&mut self, purpose: Purpose) -> Result<&ShardConfig, Refusal> {
         self.watch_lease();
-        let leads = self.routing.state() == NodeState::Master && self.shard.lease.lapsed_ms().is_none();
+        let leads = self.routing.state() == NodeState::Master && !self.shard.consensus.lease.is_lapsed();
         let is_loaded = purpose == Purpose::Backup && self.routing.data() == DataState::Live;
         let has_data = |config: &&ShardConfig| {
             config
@@ -280,7 +280,7 @@ impl Server {
         let durability = &self.gate.durability;
         let confirmed = self.replication.reader.confirmed_offset(
             &self.clients,
-            (durability.report(&self.routing).map(|report| report.durable), durability.barrier()),
+            (durability.report(&self.routing).map(|report| report.durable), durability.progress.barrier()),
             &self.log,
             &self.routing,
             self.clock,

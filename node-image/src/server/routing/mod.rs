@@ -390,7 +390,7 @@ impl Routing {
     /// Whether this node may serve replicas, which requires knowing that its own data is valid.
     #[must_use]
     pub fn may_feed(&self) -> bool {
-        matches!(self.state(), NodeState::Master | NodeState::Replica) && self.data == DataState::Live
+        kv_consensus::may_feed(self.state(), self.data)
     }
 
     /// Whether the current configuration makes this node the upstream of `child`.

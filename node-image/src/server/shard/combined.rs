@@ -4,15 +4,17 @@
 use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
+use kv_consensus::PeerHealth;
+use kv_core::control::NodeReport;
 use kv_core::control::SingleServerUse;
 use kv_core::key_groups::advice::{Observation, Occasion, Record, ScriptRecord, SplitScope, Way};
 use kv_data::command::row::Handling;
 
-use super::lease::Lease;
 use super::moves::Moves;
 use crate::command::table::details;
 use crate::command::{Args, CommandSpec, Flags};
 use crate::keyspace::Keyspace;
+use crate::peers::clock_ms;
 use crate::server::{Client, Clients, Clock, Kind, Routing, Server};
 
 /// How long a combination is reported after its last use on a single shard.
@@ -170,8 +172,11 @@ impl Routing {
 
 impl Combined {
     /// Called on promotion. Inherits the previous master's record of cross-slot use.
-    pub(in crate::server) fn inherit_across_slots(&self, lease: &Lease, now: Instant) {
-        let told = lease.reported_across_slots_ms().map(Duration::from_millis);
+    pub(in crate::server) fn inherit_across_slots(&self, peers: &PeerHealth, now: Instant) {
+        let ago_ms = |(report, sent): &(NodeReport, u64)| {
+            Some(report.single_server?.across_slots_ms?.saturating_add(clock_ms().saturating_sub(*sent)))
+        };
+        let told = peers.reports().filter_map(ago_ms).min().map(Duration::from_millis);
         let last = told.and_then(|ago| now.checked_sub(ago));
         self.note_unlisted(last);
     }

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use kv_consensus::PeerHealth;
 use kv_core::control::NodeState;
 use kv_core::id::{Epoch, NodeId};
 use kv_core::shard::ClusterMap;
 
-use super::lease::Lease;
 use crate::outside::{Address, connect};
-use crate::sentinel::Sentinel;
 use crate::server::{Event, Routing, Server};
 use crate::warning;
 
@@ -49,11 +48,11 @@ impl Herald {
 
 /// The partial map to announce to other shards. Returns `None` if the map already contains the current
 /// configuration, since it then came from an operator, which has notified all nodes.
-fn unannounced(routing: &Routing, sentinel: &Sentinel, lease: &Lease) -> Option<ClusterMap> {
+fn unannounced(routing: &Routing, peers: &PeerHealth) -> Option<ClusterMap> {
     let (config, map) = routing.config().zip(routing.map())?;
     map.shards.iter().find(|known| known.shard == config.shard && known.epoch < config.epoch)?;
     let members = || config.members.iter().map(|member| member.id);
-    let failed = |id: &NodeId| sentinel.hearing(routing, lease, *id).is_some_and(|hearing| hearing.failed);
+    let failed = |id: &NodeId| *id != routing.id() && peers.liveness(*id).is_some_and(|peer| peer.failed);
     let mut shown = config.clone();
     // Hide these slots, as the operator's map still does: the next master might not know that they belong
     // to its shard.
@@ -72,9 +71,8 @@ impl Server {
     /// Called periodically to start an announcement round when one is due.
     pub(in crate::server) fn tend_herald(&mut self) {
         let serves =
-            self.routing.state() == NodeState::Master && !self.shard.isolated && self.may_originate();
-        let Some(part) =
-            serves.then(|| unannounced(&self.routing, &self.sentinel, &self.shard.lease)).flatten()
+            self.routing.state() == NodeState::Master && !self.shard.isolated() && self.may_originate();
+        let Some(part) = serves.then(|| unannounced(&self.routing, &self.shard.consensus.peers)).flatten()
         else {
             self.shard.herald.since = None;
             return;

@@ -8,21 +8,22 @@ mod herald;
 pub(crate) mod lease;
 pub(super) mod migrate;
 pub(crate) mod moves;
-mod opinion;
 mod role;
 mod terms;
 
+use kv_consensus::Consensus;
 use kv_core::terms::TermHistory;
 
+use crate::peers::{Peers, clock_ms};
 use crate::persist::terms::TermLog;
 
 /// This node's lease and its interactions with other shards.
 #[derive(Default)]
 pub(crate) struct Shard {
-    /// The lease, and the reports of the other nodes in the shard.
-    pub(crate) lease: lease::Lease,
-    /// This master has been without a lease for too long.
-    isolated: bool,
+    /// The lease, the reports of the other nodes in the shard, and the election timers.
+    pub(crate) consensus: Consensus,
+    pollers: Peers,
+    elections: lease::Elections,
     pub(super) herald: herald::Herald,
     terms: TermLog,
     /// Counts of the keys that conflict with proposed key groups.
@@ -37,15 +38,16 @@ pub(crate) struct Shard {
 
 impl Shard {
     pub(super) fn new() -> Self {
-        Self { lease: lease::Lease::new(), ..Self::default() }
+        Self { consensus: Consensus::new(clock_ms()), ..Self::default() }
     }
 
     pub(crate) fn terms(&self) -> &TermHistory {
         self.terms.history()
     }
 
+    /// Whether this master has been without a lease for too long.
     #[inline]
     pub(crate) fn isolated(&self) -> bool {
-        self.isolated
+        self.consensus.lease.is_isolated()
     }
 }

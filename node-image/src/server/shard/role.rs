@@ -80,7 +80,7 @@ impl Server {
             self.drop_link();
             self.settle_moves();
             self.retry_held();
-            self.ask_peers();
+            self.poll_peers();
         }
     }
 
@@ -102,7 +102,7 @@ impl Server {
                 self.replication.forget_discarded();
                 let is_restart = self.routing.data() != DataState::Live;
                 self.routing.set_data(DataState::Live);
-                self.shard.combined.inherit_across_slots(&self.shard.lease, self.clock.instant);
+                self.shard.combined.inherit_across_slots(&self.shard.consensus.peers, self.clock.instant);
                 self.begin_epoch();
                 self.replication.lead_active_site(
                     &mut self.keyspace,
@@ -148,13 +148,7 @@ impl Server {
         self.invalidate_foreign_keys();
         self.execution.outdate_bus();
         self.renew_lease(was_master, before);
-        self.gate.durability.begin_settling(
-            &mut self.clients,
-            &self.log,
-            &self.routing,
-            &self.shard.lease,
-            was_master,
-        );
+        self.gate.durability.on_config(&mut self.clients, &self.routing, self.log.offset(), was_master);
         self.settle_moves();
         if role != Some(Role::Master) {
             let is_behind_service = self
@@ -185,7 +179,7 @@ impl Server {
         let barrier = format!("{BARRIER}{uid}:{epoch}");
         self.log.append_signal(&self.routing, &[b"REPLCONF", b"GETACK", barrier.as_bytes()]);
         self.log.note_data();
-        self.gate.durability.note_own_barrier(&self.log, &self.routing);
+        self.gate.durability.progress.on_barrier(epoch, self.log.offset());
         self.routing.advance_write_epoch(&mut self.log, epoch);
     }
 
@@ -201,7 +195,7 @@ impl Server {
         self.execution.outdate_bus();
         self.settle_moves();
         self.retry_held();
-        self.ask_peers();
+        self.poll_peers();
         self.tend_sentinel();
     }
 
@@ -209,7 +203,7 @@ impl Server {
     #[must_use]
     pub fn can_serve(&self) -> bool {
         let has_role = !matches!(self.routing.state(), NodeState::Blank | NodeState::Joining);
-        (has_role || !self.routing.is_managed()) && !self.shard.isolated && self.storage.loading().is_none()
+        (has_role || !self.routing.is_managed()) && !self.shard.isolated() && self.storage.loading().is_none()
     }
 
     /// Builds the node report. Returns `None` on an unmanaged node.
@@ -217,7 +211,8 @@ impl Server {
     pub fn report(&self) -> Option<NodeReport> {
         let identity = self.routing.identity()?;
         let (loads, commands) = self.counters.loads_report(&self.routing);
-        let (serving_since_ms, election) = self.shard.lease.election_report();
+        let (bound, requested) =
+            self.query_consensus(|consensus, cx| (consensus.bound(cx), consensus.candidacy.requested(cx)));
         Some(NodeReport {
             id: self.routing.id(),
             name: identity.name.clone(),
@@ -246,8 +241,8 @@ impl Server {
                 .get(PauseReason::Client)
                 .is_some_and(|pause| self.clock.millis_since(pause.since) > LONG_PAUSE_MS),
             leaving: matches!(self.ending, Ending::Leaving { .. }),
-            asked_to_lead: self.shard.lease.asked_to_lead(&self.routing),
-            asked_to_yield: self.shard.lease.asked_to_yield(&self.routing),
+            asked_to_lead: requested == Some(Role::Replica),
+            asked_to_yield: requested == Some(Role::Master),
             map_digest: self.routing.map_digest().to_owned(),
             config_digest: self.config_digest.clone(),
             users_digest: Some(self.accounts.digest().to_owned()),
@@ -256,13 +251,9 @@ impl Server {
             uptime_ms: self.clock.millis_since(self.started.instant),
             sentinel_port: self.sentinel.port,
             clock_ms: clock_ms(),
-            bound: self
-                .shard
-                .lease
-                .bound_to_master(self.replication.link(), &self.routing, &self.shared.heartbeats)
-                .is_some(),
-            isolated: self.shard.isolated,
-            peers: self.sentinel.opinions(&self.routing, &self.shard.lease),
+            bound: bound.is_some(),
+            isolated: self.shard.isolated(),
+            peers: self.shard.consensus.peers.opinions(self.routing.standing()),
             durability: self.gate.durability.report(&self.routing),
             discarded: self.replication.discarded(),
             source: self.source_report(),
@@ -273,8 +264,8 @@ impl Server {
             usage: self.usage(),
             loads,
             commands,
-            serving_since_ms,
-            election,
+            serving_since_ms: self.shard.elections.serving_since,
+            election: self.shard.elections.last.clone(),
             disk_error: self
                 .storage
                 .disk_error(&self.log, &self.tunables)

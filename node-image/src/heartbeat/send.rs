@@ -15,7 +15,7 @@ use crate::peers::{Target, clock_ms};
 use crate::warning;
 
 /// Reply timeout. It is generous because a busy node cannot accept a new connection.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retry delay after a node rejects a heartbeat, as older releases do.
 const AFTER_REFUSAL: Duration = Duration::from_secs(5);
@@ -25,17 +25,17 @@ const GRACE: Duration = Duration::from_secs(2);
 
 impl Heartbeats {
     /// Replaces the set of nodes to send heartbeats to. Fails if a thread cannot be spawned.
-    pub fn ask(self: &Arc<Self>, targets: &BTreeMap<NodeId, Target>) -> io::Result<()> {
+    pub fn send_to(self: &Arc<Self>, targets: &BTreeMap<NodeId, Target>) -> io::Result<()> {
         let mut known = self.known();
-        known.heard.retain(|id, _| targets.contains_key(id));
+        known.state.retain(|id| targets.contains_key(id));
         known.targets.clone_from(targets);
         self.retargeted.notify_all();
         for &id in targets.keys() {
-            if !known.asked.contains(&id) {
+            if !known.senders.contains(&id) {
                 let heartbeats = Arc::clone(self);
                 let builder = thread::Builder::new().name("kv-heartbeat".into()).stack_size(256 * 1024);
-                builder.spawn(move || heartbeats.ask_on(id))?;
-                known.asked.insert(id);
+                builder.spawn(move || heartbeats.send_loop(id))?;
+                known.senders.insert(id);
             }
         }
         Ok(())
@@ -46,21 +46,21 @@ impl Heartbeats {
         let mut known = self.known();
         let target = known.targets.get(&id).cloned();
         if target.is_none() {
-            known.asked.remove(&id);
+            known.senders.remove(&id);
         }
         target
     }
 
-    fn ask_on(&self, id: NodeId) {
+    fn send_loop(&self, id: NodeId) {
         let mut open = None;
         let mut replaced_since = None;
         while let Some(target) = self.target(id) {
-            let (state, asked_ms) = (self.activity.state(), clock_ms());
+            let (state, sent_ms) = (self.activity.state(), clock_ms());
             let mut pause = target.interval;
             let mut is_successor_alive = false;
             match send(&mut open, &target, state.is_alive()) {
                 Ok(heartbeat) if heartbeat.id == id => {
-                    self.hear(&heartbeat, target.epoch, asked_ms);
+                    self.on_reply(&heartbeat, target.epoch, sent_ms);
                     is_successor_alive = heartbeat.alive
                         && heartbeat
                             .config
@@ -71,7 +71,7 @@ impl Heartbeats {
             }
             match state {
                 // Unless its successor is alive, this node may have the last copy of some writes.
-                State::Overdue(busy) if is_successor_alive && self.is_replaced() => {
+                State::Overdue(busy) if is_successor_alive && self.known().state.is_replaced() => {
                     if replaced_since.get_or_insert_with(Instant::now).elapsed() >= GRACE {
                         end_process(&busy);
                     }
@@ -97,7 +97,7 @@ fn send(
         Some(present) => open.insert(present),
         None => {
             let fresh = connect(&target.address, target.timeout)?;
-            fresh.set_timeout(PATIENCE).map_err(OutsideError::Unsent)?;
+            fresh.set_timeout(TIMEOUT).map_err(OutsideError::Unsent)?;
             open.insert((target.address.clone(), fresh))
         }
     };
