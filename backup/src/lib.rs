@@ -1,5 +1,7 @@
 //! Backs up a cluster to an object store, with point-in-time recovery to any second.
 //!
+//! This crate must not know Kubernetes or the planner, and must keep working while the operator is down.
+//!
 //! [`kv_protocol::backup`] decides what makes up a recovery point (a "moment" in identifiers). This crate does
 //! the I/O:
 //!

@@ -1,5 +1,7 @@
 //! The kvcluster node.
 //!
+//! This crate must not know Kubernetes or the spec. Decisions about leases and elections belong in `kv-consensus`.
+//!
 //! A single data thread owns the keyspace and runs an epoll event loop. It reads from all ready sockets,
 //! parses requests without copying them, executes them, and writes to each connection once per tick. Slow
 //! work, such as syncs, handshakes with the upstream, and HTTP, runs on other threads that send their results

@@ -1,5 +1,7 @@
 //! The CPU and memory limits that cgroups impose on this process. This crate is internal to kvcluster.
 //!
+//! It must not know how the limits are used.
+//!
 //! Source: "Control Group v2" and "CFS Bandwidth Control" (v1) of the kernel's documentation.
 
 mod memory;

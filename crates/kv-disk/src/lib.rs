@@ -1,6 +1,8 @@
 //! The value log, in which a node stores values on disk. It has no notion of keys: the caller keeps a
 //! [`Locator`] for each record.
 //!
+//! This crate must not know value types or the keyspace.
+//!
 //! Records are immutable and are appended to segments. They stay in memory until a background thread has
 //! synced them, so a failed write loses nothing. Records are reference-counted by the caller. A segment is
 //! deleted once none of its records is referenced, no [`Pin`] predates the last release, and the AOF does not

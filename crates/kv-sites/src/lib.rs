@@ -2,6 +2,8 @@
 //! the local site. It needs no persistent state, because masters reject anything that does not follow on from
 //! their data.
 //!
+//! This crate must not know backups, the planner or Kubernetes.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `standby` | the replicator of a primary or standby site |

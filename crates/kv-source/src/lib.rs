@@ -1,5 +1,7 @@
 //! Examines the source of a migration without changing it. All I/O is blocking.
 //!
+//! This crate must not know the keyspace or the target cluster, so that the CLI can use it too.
+//!
 //! | module | contents |
 //! |---|---|
 //! | `connection`, `access` | pipelined requests, authentication and TLS |

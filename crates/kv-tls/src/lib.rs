@@ -1,6 +1,8 @@
 //! TLS support shared by the operator, nodes and proxies, including their common parser for certificates,
 //! keys and passwords. This crate opens no files or sockets.
 //!
+//! It must not know RESP, shards or where certificates are stored.
+//!
 //! All nodes in a cluster serve the same certificate. The operator and nodes authenticate each other by
 //! pinning this certificate rather than by checking its issuer. Other certificates from the same CA therefore
 //! cannot impersonate a node, and an expired certificate does not interrupt replication or failover.

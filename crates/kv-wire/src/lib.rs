@@ -1,5 +1,7 @@
 //! Networking code shared by the node, proxy and operator. This crate is not cluster-aware.
 //!
+//! It must not know commands, slots or the keyspace.
+//!
 //! [`Token`] is a zero-copy parser for RESP2 and RESP3 replies. On top of it, [`Scanner`] finds the end of a
 //! reply that arrives in pieces, and [`Value`] represents a complete reply. [`request`] and [`Command`]
 //! encode requests. The server side of the protocol is in `kv_data::resp`.
