@@ -6,7 +6,7 @@ use kv_types::slot::SlotSet;
 use serde::{Deserialize, Serialize};
 
 use super::lineage::Lineage;
-use super::{Loss, Places, Position, Status};
+use super::{Loss, Places, Position, Stage, Status};
 use crate::backup::stream::Head;
 
 /// How many of the latest restarts a shard remembers.
@@ -104,6 +104,12 @@ impl Restarts {
         });
         let shared = standby.slots.clone().intersection(&source.slots);
         let unverified = recent.fold(shared, |slots, place| slots.without(&place.slots));
+        // A site whose shards all restart from before its forced promotion is promoted again, with the older data.
+        let promoted_with = |stage: &Stage| stage.force().and_then(|forced| forced.synced_ms);
+        let is_older = |stage: &Stage| promoted_with(stage) < promoted_with(&record.stage);
+        if record.synced_ms.is_none() && source.stage().is_some_and(is_older) && !unverified.is_empty() {
+            return Some(Loss { shard: source.shard, slots: unverified });
+        }
         let unknown = self.lineage.as_ref().map(|lineage| lineage.unknown(&record.places, synced_ms));
         self.restarts.iter().filter(|restart| restart.time_ms > synced_ms).find_map(|restart| {
             let newer = unknown.iter().flat_map(Places::iter).filter(|it| !restart.has_loaded(&it.position));

@@ -574,3 +574,17 @@ fn a_former_primary_keeps_the_slots_that_its_successor_lost_before_the_resync() 
         assert_eq!(restarts.loss(&source, &standby).is_some(), is_lost, "{record:?} at {time_ms}");
     }
 }
+
+#[test]
+fn a_former_primary_keeps_its_data_if_the_other_site_is_promoted_again_from_older_files() {
+    let site = |role, synced_ms| {
+        let forced = Some(Forced { epoch: 2, synced_ms: Some(synced_ms), ..Forced::default() });
+        let stage = Stage { epoch: 2, role, forced, ..Stage::default() };
+        let discarded = (role == Standby).then_some(Discarded { epoch: 2, ..Discarded::default() });
+        let record = Some(Record { stage, discarded, ..Record::default() });
+        Status { record, slots: SlotSet::all(), ..Status::default() }
+    };
+    let is_lost =
+        |synced_ms| Restarts::default().loss(&site(Primary, synced_ms), &site(Standby, 20)).is_some();
+    assert_eq!([10, 20].map(is_lost), [true, false]);
+}

@@ -445,7 +445,7 @@ impl Record {
     #[must_use]
     pub fn predates_promotion(&self, stage: &Stage) -> bool {
         let forced = stage.force().filter(|_| stage.role == SiteRole::Primary);
-        forced.is_some_and(|forced| self.synced_ms < forced.synced_ms)
+        self.stage.rank() < stage.rank() && forced.is_some_and(|forced| self.synced_ms < forced.synced_ms)
     }
 
     /// Adds to the set of slots that must not be copied.
