@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kv_archive::{
     Address, CopySettings, Goal, Location, Method, MigrationPhase, MigrationReport, WriteCounters,
 };
-use kv_core::continuity::CopyOrigin;
+use kv_protocol::continuity::CopyOrigin;
 use kv_source::{Connection, Extras, Survey, Topology};
 
 use crate::error::{Error, Result};

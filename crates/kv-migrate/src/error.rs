@@ -3,8 +3,8 @@
 use std::io;
 
 use kv_archive::Address;
-use kv_core::continuity::Discontinuity;
 use kv_data::rdb::RdbError;
+use kv_protocol::continuity::Discontinuity;
 use kv_source::{MAX_ELEMENT, quoted};
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;

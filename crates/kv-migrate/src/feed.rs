@@ -8,9 +8,9 @@ use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::INCOMPLETE_REPLID;
-use kv_core::slot::SlotSet;
 use kv_data::command::Args;
+use kv_protocol::backup::orders::INCOMPLETE_REPLID;
+use kv_types::slot::SlotSet;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kv_client::{Connection, Nodes, TIMEOUT};
-use kv_core::control::{DataState, LinkState, NodeReport};
-use kv_core::id::NodeId;
-use kv_core::pulse::ReportExtension;
-use kv_core::shard::ShardConfig;
+use kv_protocol::control::{DataState, LinkState, NodeReport};
+use kv_protocol::pulse::ReportExtension;
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::NodeId;
 use kv_wire::Command;
 use tokio::time::{sleep, timeout};
 

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use kv_core::continuity::{CopyOrigin, Decision, SourceState, copy_id, has_complete_copy};
-use kv_core::control::NodeReport;
+use kv_protocol::continuity::{CopyOrigin, Decision, SourceState, copy_id, has_complete_copy};
+use kv_protocol::control::NodeReport;
 use kv_source::{Survey, Topology};
 
 use crate::error::{Error, Result};

@@ -353,7 +353,7 @@ impl<'a> Supervisor<'a> {
 #[cfg(test)]
 mod tests {
     use kv_archive::Location;
-    use kv_core::slot::even_share;
+    use kv_types::slot::even_share;
 
     use super::*;
 

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kv_archive::{Address, CopySettings, Method, MigrationPhase};
-use kv_core::continuity::CopyOrigin;
-use kv_core::slot::{SLOT_COUNT, SlotSet};
 use kv_data::command::glob::glob_match;
+use kv_protocol::continuity::CopyOrigin;
 use kv_source::{ChangeSource, Connection, Info, Master, Survey, Topology};
+use kv_types::slot::{SLOT_COUNT, SlotSet};
 
 use crate::error::{Error, Result};
 use crate::feed::Feed;

@@ -1,12 +1,12 @@
 //! Read access to the new cluster, which nodes grant the control user until the cutover.
 
 use kv_archive::Address;
-use kv_core::backup::orders::is_migration;
-use kv_core::control::{NodeReport, USER};
-use kv_core::id::NodeId;
-use kv_core::slot::SlotSet;
+use kv_protocol::backup::orders::is_migration;
+use kv_protocol::control::{NodeReport, USER};
 use kv_source::{Access, Connection};
 use kv_tls::Mode;
+use kv_types::id::NodeId;
+use kv_types::slot::SlotSet;
 
 use crate::Context;
 use crate::error::{Error, Result};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kv_core::backup::orders::Problem;
+use kv_protocol::backup::orders::Problem;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;
 
@@ -28,8 +28,8 @@ impl From<kv_client::Error> for Error {
     }
 }
 
-impl From<kv_core::sites::Hindrance> for Error {
-    fn from(hindrance: kv_core::sites::Hindrance) -> Self {
+impl From<kv_protocol::sites::Hindrance> for Error {
+    fn from(hindrance: kv_protocol::sites::Hindrance) -> Self {
         Self::Sites(hindrance.problem())
     }
 }

@@ -32,7 +32,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kv_client::Nodes;
-use kv_core::sites::{LinkSettings, Mode, PeerObservations, PeerSettings, SiteReport};
+use kv_protocol::sites::{LinkSettings, Mode, PeerObservations, PeerSettings, SiteReport};
 use tokio::sync::{RwLock, Semaphore, watch};
 
 use self::peer::Peer;
@@ -51,7 +51,7 @@ struct Link {
     /// A chunked merge keeps its permit until it ends, because the peer buffers writes for it meanwhile.
     chunked_merges: Arc<Semaphore>,
     copied_slots: AtomicU64,
-    /// The last measured [clock skew](kv_core::sites::clock_skew_ms).
+    /// The last measured [clock skew](kv_protocol::sites::clock_skew_ms).
     clock_skew_ms: AtomicI64,
     /// Locked for reading by each copy that is replacing keys at a standby.
     writing_copies: RwLock<()>,

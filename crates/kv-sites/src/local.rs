@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_client::{Connection, Master, Nodes, TIMEOUT};
-use kv_core::backup::orders::Problem;
-use kv_core::sites::{Loss, Order, Sizes};
-use kv_core::users::Table;
+use kv_protocol::backup::orders::Problem;
+use kv_protocol::sites::{Loss, Order, Sizes};
+use kv_protocol::users::Table;
 use kv_wire::{Command, Reply};
 use serde::Serialize;
 use tokio::time::sleep;

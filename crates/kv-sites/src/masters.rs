@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 
 use futures::future::join_all;
 use kv_client::Nodes;
-use kv_core::sites::{Status, clock_skew_ms};
-use kv_core::slot::SlotSet;
-use kv_core::users::Table;
 use kv_crdt::protocol::State;
+use kv_protocol::sites::{Status, clock_skew_ms};
+use kv_protocol::users::Table;
+use kv_types::slot::SlotSet;
 use serde::de::DeserializeOwned;
 use tokio::task::{AbortHandle, JoinSet};
 

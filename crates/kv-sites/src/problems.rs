@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::Problem;
+use kv_protocol::backup::orders::Problem;
 
 use crate::error::Error;
 use crate::lock;

@@ -146,7 +146,7 @@ impl Router {
 #[cfg(test)]
 mod tests {
     use kv_archive::{CopySettings, Exclude, Location};
-    use kv_core::slot::even_share;
+    use kv_types::slot::even_share;
 
     use super::*;
 

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::Problem;
-use kv_core::slot::{Slot, SlotSet};
+use kv_protocol::backup::orders::Problem;
+use kv_types::slot::{Slot, SlotSet};
 
 /// Initial and maximum retry delay. The delay doubles after each failure.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));

@@ -4,11 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use kv_core::control::digest;
-use kv_core::sites::{Hindrance, Status, check_peer};
-use kv_core::slot::SlotSet;
 use kv_crdt::Origin;
 use kv_crdt::protocol::State;
+use kv_protocol::sites::{Hindrance, Status, check_peer};
+use kv_types::digest::digest;
+use kv_types::slot::SlotSet;
 
 use crate::masters::is_whole;
 
@@ -139,9 +139,9 @@ pub(super) fn check_specs(own: &[State], peer: &[State]) -> Result<(), Hindrance
 
 #[cfg(test)]
 mod tests {
-    use kv_core::id::ClusterUid;
-    use kv_core::sites::{Status, Wish};
-    use kv_core::slot::even_share;
+    use kv_protocol::sites::{Status, Wish};
+    use kv_types::id::ClusterUid;
+    use kv_types::slot::even_share;
 
     use super::*;
 

@@ -3,10 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
 use kv_crdt::protocol::State;
 use kv_crdt::{Update, Wire};
+use kv_types::slot::{Slot, SlotSet};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::sleep;
 

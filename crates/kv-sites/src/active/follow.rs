@@ -11,9 +11,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use kv_core::sites::PIECE;
-use kv_core::slot::SlotSet;
 use kv_crdt::protocol::{Omission, State};
+use kv_protocol::sites::PIECE;
+use kv_types::slot::SlotSet;
 use kv_wire::Command;
 use tokio::time::sleep;
 

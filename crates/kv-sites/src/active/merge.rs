@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::slot::{Slot, SlotSet};
 
 use super::chunked::ChunkedMerge;
 use super::command;

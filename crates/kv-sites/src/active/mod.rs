@@ -28,9 +28,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use kv_client::Nodes;
-use kv_core::sites::{PeerObservations, PeerReport, SiteReport};
 use kv_crdt::protocol::{self, Heard, State};
 use kv_data::rdb::payload::dump_libraries;
+use kv_protocol::sites::{PeerObservations, PeerReport, SiteReport};
 use kv_wire::Command;
 use tokio::sync::watch;
 use tokio::time::sleep;

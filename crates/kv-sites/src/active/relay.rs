@@ -6,8 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::SlotSet;
 use kv_crdt::Origin;
+use kv_types::slot::SlotSet;
 
 use super::checks::Progress;
 
@@ -56,7 +56,7 @@ pub(super) fn direct_origins<'a>(
 
 #[cfg(test)]
 mod tests {
-    use kv_core::slot::even_share;
+    use kv_types::slot::even_share;
 
     use super::super::checks::Reached;
     use super::*;

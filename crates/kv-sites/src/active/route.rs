@@ -1,8 +1,8 @@
 //! Routes the updates in a peer's stream to the local masters. Does no I/O.
 
-use kv_core::slot::SlotSet;
 use kv_crdt::protocol::COMMAND;
 use kv_crdt::{Context, Origin, Route, Update, Wire};
+use kv_types::slot::SlotSet;
 
 use crate::units::Units;
 
@@ -59,9 +59,9 @@ pub(super) fn sort(
 
 #[cfg(test)]
 mod tests {
-    use kv_core::slot::even_share;
     use kv_crdt::{Delta, Dot, Span};
     use kv_data::resp::encode;
+    use kv_types::slot::even_share;
 
     use super::*;
 

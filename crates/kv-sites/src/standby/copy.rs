@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
-use kv_core::backup::stream::SnapshotStart;
-use kv_core::sites::{Batch, Hindrance, PIECE, Places, Position, Sizes, Status};
-use kv_core::slot::{Slot, SlotSet};
+use kv_protocol::backup::stream::SnapshotStart;
+use kv_protocol::sites::{Batch, Hindrance, PIECE, Places, Position, Sizes, Status};
+use kv_types::slot::{Slot, SlotSet};
 use tokio::task::{block_in_place, spawn_blocking};
 use tokio::time::sleep;
 

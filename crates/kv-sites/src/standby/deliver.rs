@@ -5,8 +5,8 @@ use std::io;
 use std::time::Instant;
 
 use futures::future::join_all;
-use kv_core::sites::{Batch, PIECE};
-use kv_core::slot::SlotSet;
+use kv_protocol::sites::{Batch, PIECE};
+use kv_types::slot::SlotSet;
 use tokio::task::block_in_place;
 
 use super::follow::Follower;

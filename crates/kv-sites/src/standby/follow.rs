@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use kv_core::sites::{PIECE, SiteRole, Stage, Status};
-use kv_core::slot::SlotSet;
+use kv_protocol::sites::{PIECE, SiteRole, Stage, Status};
+use kv_types::slot::SlotSet;
 use tokio::time::sleep;
 
 use super::route::Router;

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::sites::{Reach, Status, has_all, is_whole, synced_ms};
+use kv_protocol::sites::{Reach, Status, has_all, is_whole, synced_ms};
 
 use crate::samples::Samples;
 use crate::unix_ms;

@@ -1,5 +1,5 @@
 //! The cross-site replicator of a primary or standby site. Several times per second, it polls the masters of
-//! both sites and passes the decisions of [`kv_core::sites`] to the local masters. At a standby site, it also
+//! both sites and passes the decisions of [`kv_protocol::sites`] to the local masters. At a standby site, it also
 //! runs one follower per shard of the primary.
 //!
 //! | module | contents |
@@ -26,7 +26,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use kv_core::sites::{
+use kv_protocol::sites::{
     Discarded, PeerData, PeerObservations, SiteReport, SiteRole, Stage, Status, check_peer, decide,
     groups_to_adopt, hindrance, is_peer_away, is_whole, new_loss, noted_loss, stage_of, synced_ms,
 };

@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::sites::{Batch, Hindrance, PIECE, Place, Places, Position, Status};
-use kv_core::slot::{Slot, SlotSet};
 use kv_data::command::replicated::Change;
 use kv_data::command::row::Row;
 use kv_data::command::{Args, KeySpec};
 use kv_data::resp::encode;
 use kv_data::transfer::{effects, push_select};
+use kv_protocol::sites::{Batch, Hindrance, PIECE, Place, Places, Position, Status};
+use kv_types::slot::{Slot, SlotSet};
 
 use crate::units::{Unit, Units};
 

@@ -1,8 +1,8 @@
 use std::collections::BTreeMap;
 
-use kv_core::backup::stream::Head;
-use kv_core::sites::{Loss, Places, Record};
-use kv_core::slot::{even_share, key_slot};
+use kv_protocol::backup::stream::Head;
+use kv_protocol::sites::{Loss, Places, Record};
+use kv_types::slot::{even_share, key_slot};
 
 use super::*;
 

@@ -10,11 +10,11 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::Slot;
 use kv_data::rdb::RdbErrorKind;
 use kv_data::resp::encode;
 use kv_data::transfer::{CHUNK, Chunk, push_select, read_chunks};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::Slot;
 
 const HEADER: u64 = 16;
 

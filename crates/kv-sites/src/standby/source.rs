@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use kv_core::sites::{PIECE, Status};
+use kv_protocol::sites::{PIECE, Status};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{JoinHandle, block_in_place};
 use tokio::time::sleep;

@@ -1,6 +1,6 @@
 //! Sends batches of any size to a standby master, and deletes its old keys, with requests of bounded size.
 //!
-//! | request, in addition to those in [`kv_core::sites`] | effect |
+//! | request, in addition to those in [`kv_protocol::sites`] | effect |
 //! |---|---|
 //! | `KV SITE STAGE uid shard id offset bytes` | Buffers a part of a batch's commands |
 //! | `KV SITE COMMIT uid shard batch id length` | Like `APPLY`, with the buffered commands |
@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::sites::{Batch, PIECE, Position, SizedBatch, Status};
+use kv_protocol::sites::{Batch, PIECE, Position, SizedBatch, Status};
 use tokio::time::sleep;
 
 use crate::error::{Error, Result};
