@@ -33,7 +33,7 @@ pub(crate) fn run(context: &Context, settings: &CopySettings, origins: &mut Orig
         let phase =
             if order.goal == Goal::Copy { MigrationPhase::Following } else { MigrationPhase::Verified };
         let mut next = MigrationReport { phase, ..MigrationReport::default() };
-        if let Err(error) = watcher.look(context, settings, &mut next) {
+        if let Err(error) = watcher.observe(context, settings, &mut next) {
             next.problem = Some(error.to_string());
             // A source that only the masters can reach is not checked. They still verify their own data.
             if !watcher.surveys.is_empty() || began.elapsed() < UNREACHABLE_AFTER {
@@ -53,7 +53,7 @@ impl Watcher {
         self.topology.masters.iter().map(|master| &master.address)
     }
 
-    fn look(
+    fn observe(
         &mut self,
         context: &Context,
         settings: &CopySettings,
@@ -97,10 +97,10 @@ impl Watcher {
         }
         report.warnings.extend(extras.unsupported_commands().map(|commands| commands.to_string()));
         report.obstacles = extras.obstacles.iter().map(ToString::to_string).collect();
-        self.look_at_masters(context, &extras, bytes, origins, report)
+        self.observe_masters(context, &extras, bytes, origins, report)
     }
 
-    fn look_at_masters(
+    fn observe_masters(
         &mut self,
         context: &Context,
         extras: &Extras,

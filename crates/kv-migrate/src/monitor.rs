@@ -36,7 +36,7 @@ struct Probe {
 
 impl Probe {
     /// Returns the node's report, and its free capacity in bytes.
-    async fn ask(&mut self, nodes: &Nodes, config: &ShardConfig, id: NodeId) -> Option<(NodeReport, u64)> {
+    async fn query(&mut self, nodes: &Nodes, config: &ShardConfig, id: NodeId) -> Option<(NodeReport, u64)> {
         if id != config.master && self.retry_at.is_some_and(|at| Instant::now() < at) {
             return None;
         }

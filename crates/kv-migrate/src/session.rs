@@ -252,20 +252,20 @@ impl Session {
     }
 
     /// Makes idempotent requests on the server's shared connection, which may have been closed while it was idle.
-    pub fn ask<T>(
+    pub fn query<T>(
         &self,
         server: &Server,
-        mut ask: impl FnMut(&mut Connection) -> kv_source::Result<T>,
+        mut query: impl FnMut(&mut Connection) -> kv_source::Result<T>,
     ) -> Result<T> {
         let mut shared = lock(&server.shared);
         let master = server.master();
         let current = shared.as_mut().filter(|(to, _)| *to == master).map(|(_, connection)| connection);
-        if let Some(Ok(answer)) = current.map(&mut ask) {
+        if let Some(Ok(answer)) = current.map(&mut query) {
             return Ok(answer);
         }
         *shared = None;
         let mut connection = self.connect(server)?;
-        let answer = ask(&mut connection)?;
+        let answer = query(&mut connection)?;
         *shared = Some((master, connection));
         Ok(answer)
     }

@@ -39,7 +39,7 @@ impl LocalMaster {
         self.nodes.command_of("KV SITE", word, self.master.shard)
     }
 
-    async fn tell(&mut self, command: &Command, limit: Duration) -> Result<()> {
+    async fn send(&mut self, command: &Command, limit: Duration) -> Result<()> {
         Ok(self.master.call_within(&self.nodes, command, limit, |_, _| Ok(())).await?)
     }
 
@@ -52,26 +52,26 @@ impl LocalMaster {
     }
 
     pub(crate) async fn enter(&mut self, order: &Order) -> Result<()> {
-        self.tell(self.command("ENTER").bytes(&json(order)), TIMEOUT).await
+        self.send(self.command("ENTER").bytes(&json(order)), TIMEOUT).await
     }
 
     pub(crate) async fn note_synced(&mut self, epoch: u64, time_ms: u64) -> Result<()> {
-        self.tell(self.command("SYNCED").arg(epoch).arg(time_ms), TIMEOUT).await
+        self.send(self.command("SYNCED").arg(epoch).arg(time_ms), TIMEOUT).await
     }
 
     pub(crate) async fn note_loss(&mut self, epoch: u64, loss: &Loss) -> Result<()> {
-        self.tell(self.command("LOST").arg(epoch).bytes(&json(loss)), TIMEOUT).await
+        self.send(self.command("LOST").arg(epoch).bytes(&json(loss)), TIMEOUT).await
     }
 
     pub(crate) async fn replace_libraries(&mut self, epoch: u64, payload: &[u8]) -> Result<()> {
-        self.tell(self.command("LIBRARIES").arg(epoch).bytes(payload), TIMEOUT).await
+        self.send(self.command("LIBRARIES").arg(epoch).bytes(payload), TIMEOUT).await
     }
 
     /// Sends `users` to the master, except those defined in the local spec. The operator distributes them to
     /// all nodes.
     pub(crate) async fn merge_users(&mut self, users: &Table) -> Result<()> {
         let own: Table = self.master.query(&self.nodes, &Command::new("KV USERS")).await?;
-        self.tell(Command::new("KV USERS").bytes(&json(&users.beside_spec_of(&own))), TIMEOUT).await
+        self.send(Command::new("KV USERS").bytes(&json(&users.beside_spec_of(&own))), TIMEOUT).await
     }
 
     /// Applies a batch. It may have been applied even if this fails; check the master's status to find out.

@@ -78,7 +78,7 @@ impl LocalMasters {
     }
 
     /// Returns the state of every master that replies.
-    pub(crate) async fn ask<T: MasterState>(&mut self, problems: &Problems) -> Vec<T> {
+    pub(crate) async fn query<T: MasterState>(&mut self, problems: &Problems) -> Vec<T> {
         let shards = self.nodes.shards();
         self.all.retain(|shard, _| shards.contains(shard));
         shards.into_iter().for_each(|shard| _ = self.of(shard));
@@ -107,17 +107,17 @@ impl PeerMasters {
     }
 
     /// Returns the state of every master that replies.
-    pub(crate) async fn ask<T: MasterState>(&mut self) -> Vec<T> {
+    pub(crate) async fn query<T: MasterState>(&mut self) -> Vec<T> {
         let (link, shards) = (&self.link, self.link.peer.shards());
         self.all.retain(|shard, _| shards.contains(shard));
         for shard in shards {
             self.all.entry(shard).or_insert_with(|| PeerMaster::new(Arc::clone(link), shard));
         }
-        let asked_ms = unix_ms();
+        let requested_ms = unix_ms();
         let answers: Vec<Result<T>> = join_all(self.all.values_mut().map(PeerMaster::status)).await;
         let (all, failure) = gather(answers, || link.peer.unreachable("its masters do not serve all slots"));
         let clocks = all.iter().map(|master| master.status().now_ms);
-        if let Some(skew) = clock_skew_ms(clocks, &(asked_ms..=unix_ms())) {
+        if let Some(skew) = clock_skew_ms(clocks, &(requested_ms..=unix_ms())) {
             link.clock_skew_ms.store(skew, Ordering::Relaxed);
         }
         // Do not report a failure until the initial master discovery has finished.
@@ -135,14 +135,14 @@ impl PeerMasters {
         peer: &[T],
     ) -> Result<()> {
         self.users_digests.retain(|digest| peer.iter().any(|master| master.status().users_digest == *digest));
-        for told in peer.iter().map(T::status) {
-            let is_new = !self.users_digests.contains(&told.users_digest);
-            let Some(source) = self.all.get_mut(&told.shard).filter(|_| is_new) else { continue };
+        for status in peer.iter().map(T::status) {
+            let is_new = !self.users_digests.contains(&status.users_digest);
+            let Some(source) = self.all.get_mut(&status.shard).filter(|_| is_new) else { continue };
             let users: Table = source.users().await?;
             for master in own {
                 masters.of(master.status().shard).merge_users(&users).await?;
             }
-            self.users_digests.insert(told.users_digest.clone());
+            self.users_digests.insert(status.users_digest.clone());
         }
         Ok(())
     }

@@ -210,7 +210,7 @@ impl Peer {
         serde_json::from_slice(json).map_err(|_| self.unreachable("its reply cannot be parsed"))
     }
 
-    async fn ask_masters(&self, address: &Address, client: &Client) -> Result<()> {
+    async fn query_masters(&self, address: &Address, client: &Client) -> Result<()> {
         let reply = client.call(&Command::new("SITESYNC MASTERS").finish(), TIMEOUT).await;
         let masters: Masters =
             self.parse(reply.map_err(|error| self.explain(address, &error))?.value().bytes())?;
@@ -224,11 +224,11 @@ impl Peer {
     /// Tries the address from the spec, then previously discovered nodes. If all fail, returns the error for
     /// the spec's address.
     async fn search(&self) -> Result<(Address, Client)> {
-        let ask = async |address: Address| {
+        let query = async |address: Address| {
             let client = self.connect(&address).await?;
-            self.ask_masters(&address, &client).await.map(|()| (address, client))
+            self.query_masters(&address, &client).await.map(|()| (address, client))
         };
-        let failure = match ask((self.settings.host.clone(), self.settings.port)).await {
+        let failure = match query((self.settings.host.clone(), self.settings.port)).await {
             Ok(found) => return Ok(found),
             Err(failure) => failure,
         };
@@ -237,7 +237,7 @@ impl Peer {
         fastrand::shuffle(&mut others);
         others.truncate(MAX_QUERIES);
         let mut answers = FuturesUnordered::new();
-        others.into_iter().for_each(|address| answers.push(ask(address)));
+        others.into_iter().for_each(|address| answers.push(query(address)));
         while let Some(answer) = answers.next().await {
             if answer.is_ok() {
                 return answer;
@@ -251,7 +251,7 @@ impl Peer {
         let mut line: Option<(Address, Client)> = None;
         loop {
             let is_known = match &line {
-                Some((address, client)) => self.ask_masters(address, client).await.is_ok(),
+                Some((address, client)) => self.query_masters(address, client).await.is_ok(),
                 None => false,
             };
             if !is_known {
@@ -346,7 +346,7 @@ impl PeerMaster {
         Ok(replies.first().map(|reply| reply.value().bytes().to_vec()).unwrap_or_default())
     }
 
-    async fn ask<T: DeserializeOwned>(&mut self, command: Command, limit: Duration) -> Result<T> {
+    async fn query<T: DeserializeOwned>(&mut self, command: Command, limit: Duration) -> Result<T> {
         let json = self.call(command, limit).await?;
         self.link.peer.parse(&json)
     }
@@ -423,12 +423,12 @@ impl PeerMaster {
         Ok(pieces)
     }
 
-    /// Decodes a reply into its JSON header and its decompressed payload of at most `most` bytes.
-    fn unpack<T: DeserializeOwned>(&self, reply: &Reply, most: usize) -> Result<(T, Vec<u8>)> {
+    /// Decodes a reply into its JSON header and its decompressed payload of at most `max` bytes.
+    fn unpack<T: DeserializeOwned>(&self, reply: &Reply, max: usize) -> Result<(T, Vec<u8>)> {
         let (peer, value) = (&self.link.peer, reply.value());
         let packed = value.at(1).bytes();
         // Allocating the maximum size would be wasteful for most replies.
-        let room = unpacked_length(reply).min(most);
+        let room = unpacked_length(reply).min(max);
         let bytes = zstd::bulk::decompress(packed, room).map_err(|why| peer.unreachable(why))?;
         Ok((peer.parse(value.at(0).bytes())?, bytes))
     }
@@ -475,9 +475,9 @@ impl PeerMaster {
     /// The header of a reply, and its slot copies or chunk.
     pub(crate) fn unpack_copies<T: DeserializeOwned>(&self, reply: &Reply) -> Result<(T, Vec<u8>)> {
         if unpacked_length(reply) > MAX_REPLY_BYTES {
-            let most = MAX_REPLY_BYTES >> 20;
+            let max = MAX_REPLY_BYTES >> 20;
             return Err(self.link.peer.unreachable(format_args!(
-                "a slot copy is larger than {most} MB; update spec.image at all sites"
+                "a slot copy is larger than {max} MB; update spec.image at all sites"
             )));
         }
         self.unpack(reply, MAX_REPLY_BYTES)

@@ -26,18 +26,18 @@ fn is_alive(connection: &mut Connection) -> bool {
 
 impl Pool {
     /// Makes requests on a connection to `address`, which is kept if they succeed.
-    pub fn ask<T>(
+    pub fn query<T>(
         &mut self,
         address: &Address,
         access: &Access,
-        ask: impl FnOnce(&mut Connection) -> Result<T>,
+        query: impl FnOnce(&mut Connection) -> Result<T>,
     ) -> Result<T> {
         self.0.retain(|_, (_, opened)| opened.elapsed() < MAX_AGE);
         let (mut connection, opened) = match self.0.remove(address).take_if(|(idle, _)| is_alive(idle)) {
             Some(idle) => idle,
             None => (Connection::open(address, access)?, Instant::now()),
         };
-        let answer = ask(&mut connection)?;
+        let answer = query(&mut connection)?;
         self.0.insert(address.clone(), (connection, opened));
         Ok(answer)
     }

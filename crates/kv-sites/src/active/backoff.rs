@@ -39,12 +39,12 @@ impl Backoff {
         self.0.retain(|slot, _| behind.iter().any(|slots| slots.contains(*slot)));
     }
 
-    /// Picks up to `most` slots to merge next. Also returns the index of their set in `behind`.
-    pub(super) fn choose(&self, behind: &[SlotSet], most: usize, now: Instant) -> Option<(usize, Vec<Slot>)> {
+    /// Picks up to `max` slots to merge next. Also returns the index of their set in `behind`.
+    pub(super) fn choose(&self, behind: &[SlotSet], max: usize, now: Instant) -> Option<(usize, Vec<Slot>)> {
         let first = |is_wanted: &dyn Fn(Option<&Failure>) -> bool| {
             behind.iter().enumerate().filter(|(_, slots)| !slots.is_empty()).find_map(|(index, slots)| {
                 let wanted: Vec<_> =
-                    slots.iter().filter(|slot| is_wanted(self.0.get(slot))).take(most).collect();
+                    slots.iter().filter(|slot| is_wanted(self.0.get(slot))).take(max).collect();
                 (!wanted.is_empty()).then_some((index, wanted))
             })
         };

@@ -16,7 +16,7 @@ use crate::masters::is_whole;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Reached {
     /// When the sample was requested, by the local clock.
-    pub asked: Instant,
+    pub requested_at: Instant,
     /// The time according to the peer's clock.
     pub now_ms: u64,
 }
@@ -54,7 +54,10 @@ pub(super) fn reached<'a>(own: &[State], followers: impl Iterator<Item = &'a Pro
         let one = progress.reached?;
         let other = least.unwrap_or(one);
         slots = slots.union(&progress.slots);
-        least = Some(Reached { asked: one.asked.min(other.asked), now_ms: one.now_ms.min(other.now_ms) });
+        least = Some(Reached {
+            requested_at: one.requested_at.min(other.requested_at),
+            now_ms: one.now_ms.min(other.now_ms),
+        });
     }
     least.filter(|_| slots == SlotSet::all())
 }
@@ -154,17 +157,17 @@ mod tests {
 
     #[test]
     fn a_site_is_heard_once_all_its_slots_are_and_until_an_own_master_changes() {
-        let (own, asked) = ([master("eu", "us")], Instant::now());
+        let (own, requested_at) = ([master("eu", "us")], Instant::now());
         let follower = |shard, now_ms| Progress {
             origin: None,
-            reached: Some(Reached { asked, now_ms }),
+            reached: Some(Reached { requested_at, now_ms }),
             slots: even_share(shard, 2),
             terms: [(0, "t".to_owned())].into(),
             behind: 0,
         };
         let followers = [follower(0, 70), follower(1, 60), Progress::default()];
         let both = reached(&own, followers.iter());
-        assert_eq!(both, Some(Reached { asked, now_ms: 60 }));
+        assert_eq!(both, Some(Reached { requested_at, now_ms: 60 }));
         assert_eq!(reached(&own, followers.iter().skip(1)), None);
         assert_eq!(reached(&[State { term: "u".into(), ..own[0].clone() }], followers.iter()), None);
     }

@@ -73,10 +73,10 @@ impl ChunkedMerge {
         if is_first {
             local.offer(command(local, "BEGIN", state).arg(self.id).arg(self.slot), 0, |_, _| Ok(())).await?;
         }
-        let (mut ask, mut requests) = (command(local, "REQUEST", state), Vec::new());
-        ask.arg(self.id);
+        let (mut query, mut requests) = (command(local, "REQUEST", state), Vec::new());
+        query.arg(self.id);
         for _ in 0..self.depth.max(1) {
-            requests.push(local.offer(&ask, 0, |_, reply| Ok(reply.value().bytes().to_vec())).await?);
+            requests.push(local.offer(&query, 0, |_, reply| Ok(reply.value().bytes().to_vec())).await?);
         }
         let mut largest = 0;
         for reply in peer.chunks(&state.status.wish.site, self.id, &requests).await? {

@@ -216,7 +216,7 @@ impl Follower {
             let omission =
                 run.omitted.as_ref().map(|it| Omission { boundary: applied, origins: it.origins() });
             let reader = (run.site.as_str(), omission.as_ref().filter(|it| !it.origins.is_empty()));
-            let (asked, mut offset, mut length) = (Instant::now(), applied + units.waiting(), 0);
+            let (requested_at, mut offset, mut length) = (Instant::now(), applied + units.waiting(), 0);
             let pieces = self.master.read::<State>(Some(reader), (&replid, offset), kept, confirmed).await?;
             for (state, bytes) in pieces {
                 if !run.is_source(&state) || !state.status.head.continues(&replid, offset) {
@@ -239,19 +239,9 @@ impl Follower {
                     (state.status.head.confirmed, bytes.len(), offset + bytes.len() as u64);
                 applied = offset - units.waiting();
                 self.position = Some((replid.clone(), kept, applied));
-                samples.push((state.status.head.end, Reached { asked, now_ms: state.status.now_ms }));
+                samples.push((state.status.head.end, Reached { requested_at, now_ms: state.status.now_ms }));
             }
-            if let Some((_, offset)) = self.trail.take(|(at, offset)| {
-                applied
-                    .checked_sub(*offset)
-                    .is_some_and(|bytes| bytes >= TRAIL_BYTES || at.elapsed() >= TRAIL)
-            }) {
-                kept = offset;
-                self.position = Some((replid.clone(), kept, applied));
-            }
-            if self.trail.newest().is_none_or(|(_, offset)| *offset < applied) {
-                self.trail.push((Instant::now(), applied));
-            }
+            kept = self.advance_trail(&replid, kept, applied);
 
             let again = compared.filter(|at| at.elapsed() >= COMPARE_INTERVAL).map(|_| 0);
             if let Some(first) = next_context.or(again).filter(|_| contexts.is_none()) {
@@ -299,6 +289,20 @@ impl Follower {
             }
         }
         Ok(())
+    }
+
+    /// Records that the stream is applied up to `applied`. Returns the offset from which the source must now keep it.
+    fn advance_trail(&mut self, replid: &str, mut kept: u64, applied: u64) -> u64 {
+        if let Some((_, offset)) = self.trail.take(|(at, offset)| {
+            applied.checked_sub(*offset).is_some_and(|bytes| bytes >= TRAIL_BYTES || at.elapsed() >= TRAIL)
+        }) {
+            kept = offset;
+            self.position = Some((replid.to_owned(), kept, applied));
+        }
+        if self.trail.newest().is_none_or(|(_, offset)| *offset < applied) {
+            self.trail.push((Instant::now(), applied));
+        }
+        kept
     }
 
     fn show(&self, run: &Run, terms: &BTreeMap<u16, String>, behind: usize, reached: Option<Reached>) {
@@ -378,7 +382,7 @@ impl Follower {
         loop {
             match self.send(own, batches).await {
                 Ok(behind) if behind.iter().all(|(_, slots)| slots.is_empty()) => return Ok(true),
-                Ok(_) if began.elapsed() < relay::MOST_WAIT => sleep(PAUSES.0).await,
+                Ok(_) if began.elapsed() < relay::MAX_WAIT => sleep(PAUSES.0).await,
                 Err(error) if !is_unsupported(&error) => return Err(error),
                 _ => return Ok(false),
             }

@@ -125,17 +125,17 @@ impl Follower {
         let (master, mut wanted) = (self.own.of(state.status.shard), Vec::new());
         let mut slots = slots.to_vec();
         if let Some(large) = &mut run.large {
-            let mut ask = command(master, "LARGE", state);
-            ask.bytes(&json(&slots.iter().copied().collect::<SlotSet>()));
+            let mut query = command(master, "LARGE", state);
+            query.bytes(&json(&slots.iter().copied().collect::<SlotSet>()));
             let found: SlotSet =
-                master.offer(&ask, 0, |link, reply| link.parse(reply.value().bytes())).await?;
+                master.offer(&query, 0, |link, reply| link.parse(reply.value().bytes())).await?;
             slots.retain(|slot| !found.contains(*slot));
             *large = found.union(large);
         }
         for part in slots.chunks(run.width) {
-            let mut ask = command(master, "WANTED", state);
-            ask.bytes(&json(&part.iter().copied().collect::<SlotSet>()));
-            wanted.push(master.offer(&ask, 0, |_, reply| Ok(reply.value().bytes().to_vec())).await?);
+            let mut query = command(master, "WANTED", state);
+            query.bytes(&json(&part.iter().copied().collect::<SlotSet>()));
+            wanted.push(master.offer(&query, 0, |_, reply| Ok(reply.value().bytes().to_vec())).await?);
         }
         let (mut widest, mut longest) = (0, 0);
         let word = if run.large.is_some() { "COPYSMALL" } else { "COPY" };

@@ -139,7 +139,7 @@ async fn poll_local(
     publish: &watch::Sender<Arc<[State]>>,
     sources: &[Arc<Source>],
 ) {
-    let (problems, mut told) = (Problems::default(), Instant::now());
+    let (problems, mut sent_at) = (Problems::default(), Instant::now());
     // The newest point reached for each peer. Lag is measured from there.
     let mut newest = BTreeMap::new();
     let (mut is_lossless, mut uncertain_merge_ms) = (false, None);
@@ -156,10 +156,12 @@ async fn poll_local(
             let (name, progress) = (source.name(), lock(&source.progress));
             let now = checks::reached(&own, progress.values())
                 .filter(|_| checks::were_offered(&own, &lock(&source.offered)));
-            newest.extend(now.map(|now| (name, now.asked)));
+            newest.extend(now.map(|now| (name, now.requested_at)));
             heard.sites.extend(now.map(|now| (name.clone(), now.now_ms)));
             let report = PeerReport {
-                lag_ms: newest.get(name).map(|asked: &Instant| asked.elapsed().as_millis() as u64),
+                lag_ms: newest
+                    .get(name)
+                    .map(|requested_at: &Instant| requested_at.elapsed().as_millis() as u64),
                 slots_to_copy: progress.values().map(|one| one.behind).sum(),
                 problem: source.link.problems.first(),
             };
@@ -177,15 +179,15 @@ async fn poll_local(
         }
         // Notify waiting masters immediately, so that a site reported as in sync accepts all writes.
         let is_awaited = heard.sites.len() == sources.len() && own.iter().any(|master| master.awaits_peers);
-        if is_awaited || told.elapsed() >= PROGRESS_INTERVAL {
-            told = Instant::now();
+        if is_awaited || sent_at.elapsed() >= PROGRESS_INTERVAL {
+            sent_at = Instant::now();
             let are_upgraded = checks::are_upgraded(sources.iter().map(|source| source.is_upgraded()));
             let all_evict = sources.iter().all(|source| source.may_evict.load(Relaxed));
             let clocks =
                 sources.iter().map(|source| unix_ms().saturating_add_signed(source.link.clock_skew().1));
             let progress =
                 protocol::Progress { heard, are_upgraded, all_evict, earliest_clock_ms: clocks.min() };
-            let replies = tell(&mut masters, &own, &progress).await;
+            let replies = send_progress(&mut masters, &own, &progress).await;
             uncertain_merge_ms = replies.iter().flatten().copied().fold(uncertain_merge_ms, Option::max);
             problems.note(Component::Orders, replies.iter().find_map(|reply| reply.as_ref().err()));
         }
@@ -224,12 +226,12 @@ async fn convert(masters: &mut LocalMasters, own: &[State], are_peers_empty: boo
 }
 
 /// Sends the replication progress. Each master replies with the time of its last merge that needed purged tombstones.
-async fn tell(
+async fn send_progress(
     masters: &mut LocalMasters,
     own: &[State],
     heard: &protocol::Progress,
 ) -> Vec<Result<Option<u64>>> {
-    let telling = masters.all.iter_mut().filter_map(|(shard, master)| {
+    let sending = masters.all.iter_mut().filter_map(|(shard, master)| {
         let mut command =
             command(master, "HEARD", own.iter().find(|one| one.status.shard == *shard && one.is_active)?);
         command.bytes(&json(heard));
@@ -238,7 +240,7 @@ async fn tell(
             master.offer(&command, 0, |_, reply| Ok(serde_json::from_slice(reply.value().bytes()).ok())).await
         })
     });
-    join_all(telling).await
+    join_all(sending).await
 }
 
 /// Polls a peer site, manages its followers, and imports its users and libraries.

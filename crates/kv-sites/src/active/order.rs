@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 /// How long to wait for a failing site. After a network partition, sites do not all become reachable at the
 /// same time.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum wait for any site. Its new writes may depend on the very writes that are missing.
 const LONGEST: Duration = Duration::from_secs(300);
@@ -24,7 +24,7 @@ pub(super) struct Preferred {
 pub(super) fn may_merge(preferred: &[Preferred], since: Instant, now: Instant) -> bool {
     preferred
         .iter()
-        .all(|site| site.reached >= Some(since) || now >= since + if site.fails { PATIENCE } else { LONGEST })
+        .all(|site| site.reached >= Some(since) || now >= since + if site.fails { TIMEOUT } else { LONGEST })
 }
 
 #[cfg(test)]
@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn a_gap_waits_for_the_sites_that_keep_all_but_not_for_ever() {
-        let [before, since, later] = [0, 1, 3].map(|times| Instant::now() + times * PATIENCE);
+        let [before, since, later] = [0, 1, 3].map(|times| Instant::now() + times * TIMEOUT);
         let may = |reached, fails, now| may_merge(&[Preferred { reached, fails }], since, now);
         assert!(may_merge(&[], since, since) && may(Some(since), false, since));
         assert!(!may(None, false, later) && !may(Some(before), false, later));

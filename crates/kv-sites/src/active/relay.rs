@@ -12,10 +12,10 @@ use kv_types::slot::SlotSet;
 use super::checks::Progress;
 
 /// A shard's writes count as arriving directly if its replication lag is below this.
-const MOST_LAG: Duration = Duration::from_secs(3);
+const MAX_LAG: Duration = Duration::from_secs(3);
 
 /// How long a write may wait for the writes that it depends on.
-pub(super) const MOST_WAIT: Duration = Duration::from_secs(2);
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// How long a peer relays all writes after such a wait has timed out.
 pub(super) const RELAY_TIME: Duration = Duration::from_secs(60);
@@ -48,7 +48,8 @@ pub(super) fn direct_origins<'a>(
     slots: &SlotSet,
     now: Instant,
 ) -> Vec<Origin> {
-    let is_recent = |shard: &Progress| shard.reached.is_some_and(|reached| now < reached.asked + MOST_LAG);
+    let is_recent =
+        |shard: &Progress| shard.reached.is_some_and(|reached| now < reached.requested_at + MAX_LAG);
     let direct =
         shards.filter(|shard| shard.behind == 0 && is_recent(shard) && !shard.slots.is_disjoint(slots));
     direct.filter_map(|shard| shard.origin).collect()
@@ -63,10 +64,10 @@ mod tests {
 
     #[test]
     fn only_shards_that_are_in_sync_count_as_direct() {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let shard = |origin, index, behind| Progress {
             behind,
-            reached: Some(Reached { asked, now_ms: 0 }),
+            reached: Some(Reached { requested_at, now_ms: 0 }),
             slots: even_share(index, 2),
             origin: Some(origin),
             ..Progress::default()
@@ -74,7 +75,7 @@ mod tests {
         let shards = [shard(1, 0, 0), shard(2, 0, 5), shard(3, 1, 0)];
         let omitted =
             |now| Omitted { own: vec![9], direct: direct_origins(shards.iter(), &even_share(0, 2), now) };
-        let (before, after) = (omitted(asked), omitted(asked + MOST_LAG));
+        let (before, after) = (omitted(requested_at), omitted(requested_at + MAX_LAG));
         assert_eq!((before.origins(), after.origins()), (vec![9, 1], vec![9]));
         assert!(before.is_outdated_by(&after) && !after.is_outdated_by(&before));
     }

@@ -40,13 +40,13 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of standby shards that one copy writes to concurrently.
 const WRITERS: usize = 4;
 
-/// Groups slots into transactions of at most `most_slots`. Large slots come last, each by itself and in order of
+/// Groups slots into transactions of at most `max_slots`. Large slots come last, each by itself and in order of
 /// size, so that the slots that shrink make room for them.
-fn transactions(spool: &SlotSpool, slots: &SlotSet, most_slots: u64) -> Vec<Vec<Slot>> {
+fn transactions(spool: &SlotSpool, slots: &SlotSet, max_slots: u64) -> Vec<Vec<Slot>> {
     let (mut large, small): (Vec<_>, Vec<_>) = slots.iter().partition(|slot| spool.bytes(*slot) > LARGE);
     let (mut all, mut bytes) = (Vec::<Vec<Slot>>::new(), 0);
     for slot in small {
-        match all.last_mut().filter(|last| bytes < PIECE as u64 && (last.len() as u64) < most_slots) {
+        match all.last_mut().filter(|last| bytes < PIECE as u64 && (last.len() as u64) < max_slots) {
             Some(last) => last.push(slot),
             None => {
                 all.push(vec![slot]);
@@ -147,7 +147,7 @@ impl Follower {
     /// Copies slots. `kept` is the offset from which other slots are still replicating, if there are any.
     pub(super) async fn copy(&mut self, slots: &SlotSet, kept: Option<u64>) -> Result<()> {
         let (before, standby) =
-            (self.source.master.status::<Status>().await?, self.ask_targets(slots).await?);
+            (self.source.master.status::<Status>().await?, self.query_targets(slots).await?);
         self.check_restarts(&before, &standby).await?;
         let sizes = self.source.master.sizes().await?;
         let (scratch, began) = (self.link.scratch.clone(), Instant::now());
@@ -186,10 +186,10 @@ impl Follower {
         for (shard, master) in &mut self.targets {
             if let Some(status) = standby.iter().find(|status| status.shard == *shard) {
                 let (slots, places) = (status.slots.clone().intersection(slots), places(status));
-                let most_slots = OLD_KEYS * status.slots.len() as u64 / status.keys.max(1);
+                let max_slots = OLD_KEYS * status.slots.len() as u64 / status.keys.max(1);
                 let (sizes, purges) = (sizes.as_ref(), status.keys > MAX_OLD_KEYS);
                 let writer = Writer { link, master, spool, sizes, model: &model, places, purges };
-                writers.push(writer.write(transactions(spool, &slots, most_slots)));
+                writers.push(writer.write(transactions(spool, &slots, max_slots)));
             }
         }
         let outcomes: Vec<_> = stream::iter(writers).buffer_unordered(WRITERS).collect().await;

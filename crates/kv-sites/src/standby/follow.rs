@@ -93,7 +93,7 @@ impl Follower {
             None => self.source.status().await?,
         };
         let standby =
-            if self.is_source(&source) { self.ask_targets(&source.slots).await? } else { Vec::new() };
+            if self.is_source(&source) { self.query_targets(&source.slots).await? } else { Vec::new() };
         // `Rounds` reports the cause if it is relevant to users.
         if standby.is_empty()
             || source.groups.migrating_to().is_some()
@@ -160,7 +160,7 @@ impl Follower {
 
     /// Queries the standby masters that own any of `slots`. If one fails, all of them wait, because the
     /// source would otherwise discard data that the failed master still needs.
-    pub(super) async fn ask_targets(&mut self, slots: &SlotSet) -> Result<Vec<Status>> {
+    pub(super) async fn query_targets(&mut self, slots: &SlotSet) -> Result<Vec<Status>> {
         let (nodes, map) = (&self.link.nodes, self.link.nodes.map());
         let configs =
             map.iter().flat_map(|map| &map.shards).filter(|config| !config.slots.is_disjoint(slots));

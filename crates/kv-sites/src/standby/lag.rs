@@ -15,7 +15,7 @@ struct Sample {
     ends: Vec<Reach>,
     /// The sample time according to the primary's clock.
     time_ms: u64,
-    asked: Instant,
+    requested_at: Instant,
 }
 
 #[derive(Default)]
@@ -28,20 +28,20 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    /// Records a sample of the primary, whose masters were queried at `asked`.
-    pub(super) fn sample(&mut self, primary: &[Status], asked: Instant) {
+    /// Records a sample of the primary, whose masters were queried at `requested_at`.
+    pub(super) fn sample(&mut self, primary: &[Status], requested_at: Instant) {
         let Some(time_ms) = primary.iter().map(|master| master.now_ms).min().filter(|_| is_whole(primary))
         else {
             return;
         };
         let ends = primary.iter().map(|master| master.reach(master.head.end)).collect();
-        self.samples.push(Sample { ends, time_ms, asked });
+        self.samples.push(Sample { ends, time_ms, requested_at });
     }
 
     /// Advances to the newest sample that the standby has reached.
     pub(super) fn compare(&mut self, standby: &[Status]) {
         if let Some(sample) = self.samples.take(|sample| has_all(standby, &sample.ends)) {
-            (self.reached, self.news) = (Some(sample.asked), Some(sample.time_ms));
+            (self.reached, self.news) = (Some(sample.requested_at), Some(sample.time_ms));
         } else if synced_ms(standby).is_none() {
             // A shard may have lost its data since the last sample was reached.
             self.news = None;

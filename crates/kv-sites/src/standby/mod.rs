@@ -94,15 +94,15 @@ pub(super) async fn run(link: Arc<Link>, reports: Reports) {
 
 impl Rounds {
     async fn round(&mut self) {
-        let (link, asked) = (Arc::clone(&self.link), Instant::now());
+        let (link, requested_at) = (Arc::clone(&self.link), Instant::now());
         // Query the local masters last, so that their state includes everything replicated in the meantime.
         let peer: Vec<Status> = self.peer.query().await;
         let own: Vec<Status> = self.own.query(&link.problems).await;
         let name = &link.peer.settings.name;
         link.problems.note(Component::Sites, hindrance(&own, &peer, name).map(Error::from).as_ref());
 
-        self.away = is_peer_away(&own, &peer, name).then(|| self.away.unwrap_or(asked));
-        let away_ms = self.away.map_or(0, |since| asked.duration_since(since).as_millis() as u64);
+        self.away = is_peer_away(&own, &peer, name).then(|| self.away.unwrap_or(requested_at));
+        let away_ms = self.away.map_or(0, |since| requested_at.duration_since(since).as_millis() as u64);
         // A downloaded copy can finish without the primary, so a forced promotion waits for it.
         let away_ms = if link.writing_copies.try_write().is_ok() { away_ms } else { 0 };
         let mut orders: BTreeMap<_, _> = decide(&own, &peer, name, away_ms).into_iter().collect();
@@ -111,7 +111,7 @@ impl Rounds {
         let is_demoted =
             |site: &[Status]| site.iter().filter_map(Status::stage).any(|one| one.role == SiteRole::Demoted);
         let is_switching = !entered.is_empty() || is_demoted(&own) || is_demoted(&peer);
-        self.switching = is_switching.then(|| self.switching.unwrap_or(asked));
+        self.switching = is_switching.then(|| self.switching.unwrap_or(requested_at));
         link.problems.note(Component::Orders, entered.into_iter().find_map(Result::err).as_ref());
 
         // During a promotion, shards that have not been promoted yet may still need to copy slots.
@@ -129,7 +129,7 @@ impl Rounds {
         };
         let mut outcome = Ok(());
         if let Some(stage) = followed.filter(is_source) {
-            self.lag.sample(&peer, asked);
+            self.lag.sample(&peer, requested_at);
             self.lag.compare(&own);
             outcome = match new_loss(&own, &peer) {
                 Some(_) => self.note_loss(stage, &own).await,
