@@ -215,13 +215,13 @@ impl Absent {
         Self { evicted: self.evicted.clone(), forgotten: self.forgotten.clone(), tombstones }.since(seen)
     }
 
-    /// Like [`Absent::since`], but all except the last `most` tombstones count as purged.
+    /// Like [`Absent::since`], but all except the last `max` tombstones count as purged.
     #[doc(hidden)]
     #[must_use]
-    pub fn latest_since(&self, seen: &Context, most: usize) -> Self {
+    pub fn latest_since(&self, seen: &Context, max: usize) -> Self {
         let mut missed = self.tombstones.iter().rev().copied().filter(|it| !seen.covers(it.dot()));
         let (mut tombstones, mut forgotten) =
-            (Vec::from_iter(missed.by_ref().take(most)), self.forgotten.clone());
+            (Vec::from_iter(missed.by_ref().take(max)), self.forgotten.clone());
         tombstones.reverse();
         missed.for_each(|it| forgotten.add(it.dot()));
         Self { evicted: self.evicted.clone(), forgotten, tombstones }.since(seen)

@@ -41,7 +41,7 @@ pub struct Tombstone {
 }
 
 /// Searching more of a slot's tombstones for each key that arrives would take too long.
-const MOST_SEARCHED: usize = 4096;
+const MAX_SEARCHED: usize = 4096;
 
 /// Marks a tombstone that is purged before the others. The flag is not encoded.
 const MINOR: u64 = 1 << 63;
@@ -199,7 +199,7 @@ impl Absent {
             (|context: &Context| context.last_dots().iter().any(|it| *it > dot), hash_of(db, key));
         is_later(&self.evicted)
             && (is_later(&self.forgotten)
-                || self.tombstones.len() > MOST_SEARCHED
+                || self.tombstones.len() > MAX_SEARCHED
                 || self.tombstones.iter().any(|it| it.key == key && it.dot() > dot))
     }
 
@@ -207,7 +207,7 @@ impl Absent {
     #[doc(hidden)]
     #[must_use]
     pub fn was_deleted_last(&self, db: usize, key: &[u8]) -> bool {
-        let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MOST_SEARCHED));
+        let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MAX_SEARCHED));
         let (changed, emptied) = (Cause::Changed.hash(key), Cause::Emptied.hash(key));
         let mut of_key = recent.filter(|it| [key, changed, emptied].contains(&it.key)).peekable();
         // The evicted writes can be older than a concurrent deletion, so their dots do not say which came last.
@@ -223,7 +223,7 @@ impl Absent {
     #[doc(hidden)]
     #[must_use]
     pub fn expired_last(&self, db: usize, key: &[u8]) -> Option<u64> {
-        let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MOST_SEARCHED));
+        let (key, recent) = (hash_of(db, key), self.tombstones.iter().rev().take(MAX_SEARCHED));
         let of_key = recent.filter(|it| it.key == key || it.key == Cause::Expired.hash(key));
         of_key.max_by_key(|it| it.dot()).filter(|it| it.key != key).map(|it| it.dot().time)
     }
@@ -233,7 +233,7 @@ impl Absent {
     #[must_use]
     pub fn has_expired_after(&self, time: u64, db: usize, key: &[u8]) -> bool {
         let [deleted, _, _, expired, .., flushed, all_flushed] = hashes_of(db, key);
-        let later = || self.tombstones.iter().rev().take(MOST_SEARCHED).filter(|it| it.dot().time > time);
+        let later = || self.tombstones.iter().rev().take(MAX_SEARCHED).filter(|it| it.dot().time > time);
         later().any(|it| it.key == expired)
             && !later().any(|it| [deleted, flushed, all_flushed].contains(&it.key))
     }
@@ -244,7 +244,7 @@ impl Absent {
     #[must_use]
     pub fn dropped_before(&self, time: u64, db: usize, key: &[u8]) -> Option<Cause> {
         let ([deleted, changed, _, expired, ..], recent) = (hashes_of(db, key), self.tombstones.iter().rev());
-        let of_key = recent.take(MOST_SEARCHED).filter(|it| [deleted, changed, expired].contains(&it.key));
+        let of_key = recent.take(MAX_SEARCHED).filter(|it| [deleted, changed, expired].contains(&it.key));
         let last = of_key.clone().filter(|it| it.dot().time < time).max_by_key(|it| it.dot())?;
         let may_be_evicted =
             last.dot().time <= self.forgotten.latest() || of_key.into_iter().any(|it| it.key == changed);
@@ -255,7 +255,7 @@ impl Absent {
     #[doc(hidden)]
     #[must_use]
     pub fn unsearched_until(&self) -> u64 {
-        let skipped = self.tombstones.iter().nth_back(MOST_SEARCHED);
+        let skipped = self.tombstones.iter().nth_back(MAX_SEARCHED);
         self.forgotten.latest().max(skipped.map_or(0, |it| it.dot().time))
     }
 
@@ -362,11 +362,11 @@ pub struct Doubt {
 /// Pairs each key hash with the tombstones of the same dot that may be [ages](Absent::add_age), sorted by hash and dot.
 fn companions(tombstones: &[Tombstone]) -> Vec<(u32, Tombstone)> {
     /// One write leaves only a few tombstones.
-    const MOST_PER_DOT: usize = 8;
+    const MAX_PER_DOT: usize = 8;
     let (mut sorted, mut pairs) = (tombstones.to_vec(), Vec::new());
     sorted.sort_unstable_by_key(|it| (it.dot(), it.key));
     sorted.dedup_by_key(|it| (it.dot(), it.key));
-    for same in sorted.chunk_by(|a, b| a.dot() == b.dot()).filter(|same| same.len() <= MOST_PER_DOT) {
+    for same in sorted.chunk_by(|a, b| a.dot() == b.dot()).filter(|same| same.len() <= MAX_PER_DOT) {
         for age in same.iter().filter(|it| it.key <= OLDEST_MS) {
             pairs.extend(same.iter().filter(|it| it.key != age.key).map(|it| (it.key, *age)));
         }

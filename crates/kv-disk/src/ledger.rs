@@ -78,8 +78,8 @@ impl Ledger {
 
     /// The segment and the offset for the next record, if a segment is open and has room.
     pub(crate) fn end(&self) -> Option<(u32, u64)> {
-        let most = (self.live / SEGMENT_PART).clamp(SEGMENT_MIN, SEGMENT_MAX);
-        Some((self.open?, self.accounts.get(&self.open?)?.len)).filter(|(_, len)| *len < most)
+        let max = (self.live / SEGMENT_PART).clamp(SEGMENT_MIN, SEGMENT_MAX);
+        Some((self.open?, self.accounts.get(&self.open?)?.len)).filter(|(_, len)| *len < max)
     }
 
     /// Opens a new segment with a header of `head` bytes. Returns `None` if all segment numbers are in use.
@@ -202,9 +202,9 @@ impl Ledger {
     }
 
     /// Returns the segments to compact, in ascending order, or none if there is little garbage. Unless only
-    /// one is returned, they hold at most `most` records in total, because partly copying a segment frees
+    /// one is returned, they hold at most `max` records in total, because partly copying a segment frees
     /// nothing.
-    pub(crate) fn victims(&self, most: usize) -> Vec<u32> {
+    pub(crate) fn victims(&self, max: usize) -> Vec<u32> {
         let may_go = |(number, account): &(&u32, &Account)| {
             account.live > 0 && self.can_copy(account) && self.open != Some(**number)
         };
@@ -218,7 +218,7 @@ impl Ledger {
         let (mut victims, mut copied, mut records) = (Vec::new(), 0, 0);
         for (number, account) in sparse {
             records += account.references;
-            let is_enough = copied > self.live / COPIED_PART || (records > most && copied > 0);
+            let is_enough = copied > self.live / COPIED_PART || (records > max && copied > 0);
             if garbage <= self.live / GARBAGE_PART / 2 || is_enough {
                 break;
             }

@@ -203,11 +203,11 @@ impl Store {
         self.0.lock().ledger.keep_nothing();
     }
 
-    /// Returns the segments to compact, in ascending order. They hold at most `most` records in total, unless
+    /// Returns the segments to compact, in ascending order. They hold at most `max` records in total, unless
     /// a single segment holds more.
     #[must_use]
-    pub fn victims(&self, most: usize) -> Vec<u32> {
-        self.0.lock().ledger.victims(most)
+    pub fn victims(&self, max: usize) -> Vec<u32> {
+        self.0.lock().ledger.victims(max)
     }
 
     /// Excludes from [`Store::victims`] the segments that have a live record of more than `bytes`.

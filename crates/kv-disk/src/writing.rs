@@ -12,7 +12,7 @@ use crate::store::{Shared, State};
 pub(crate) const CHUNK: usize = 256 * 1024;
 
 /// A partly filled buffer is flushed after this delay.
-const PATIENCE: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Delay before retrying a failed operation.
 const RETRY: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ impl Chunk {
 }
 
 pub(crate) fn run(shared: &Shared) {
-    let (mut tended, mut retried) = (Instant::now(), Instant::now());
+    let (mut maintained, mut retried) = (Instant::now(), Instant::now());
     while let Some(chunks) = next_chunks(shared) {
         if !chunks.is_empty() {
             let outcome = write(&chunks);
@@ -42,9 +42,9 @@ pub(crate) fn run(shared: &Shared) {
                 std::thread::sleep(RETRY);
             }
         }
-        if tended.elapsed() >= PATIENCE {
+        if maintained.elapsed() >= TIMEOUT {
             delete_dead(shared);
-            tended = Instant::now();
+            maintained = Instant::now();
         }
         if retried.elapsed() >= RETRY {
             shared.read_damaged();
@@ -57,7 +57,7 @@ pub(crate) fn run(shared: &Shared) {
 fn next_chunks(shared: &Shared) -> Option<Vec<Arc<Chunk>>> {
     let is_idle =
         |state: &mut State| state.full.is_empty() && state.awaited <= state.synced && !state.is_closed;
-    let waited = shared.changed.wait_timeout_while(shared.lock(), PATIENCE, is_idle);
+    let waited = shared.changed.wait_timeout_while(shared.lock(), TIMEOUT, is_idle);
     let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
     if state.full.is_empty() {
         state.seal();

@@ -92,8 +92,8 @@ pub(super) fn renew(
         if nodes.is_empty() {
             return Step::Wait(Reason::NoAgreement { changes, missing: silent_members(view, config) });
         }
-        let ask = Action::Prepare { epoch, nodes, consent: Consent::Renewal(config.epoch) };
-        return Step::Do(ask, Reason::Agreeing(changes));
+        let prepare = Action::Prepare { epoch, nodes, consent: Consent::Renewal(config.epoch) };
+        return Step::Do(prepare, Reason::Agreeing(changes));
     }
     new.epoch = epoch;
     let concerned = |id: NodeId| config.member(id).is_some() || new.member(id).is_some();

@@ -63,9 +63,9 @@ fn claims(view: &View<'_>, all: &[View<'_>], twice: &SlotSet, free: &SlotSet) ->
     let comes_later = |other: &View<'_>| is_lost(other) && other.index > view.index;
     // A forced failover should not wait for all voters of the other shards, so their masters' reports are
     // enough.
-    let is_told = |other: &View<'_>| view.forced == Some(config.epoch) && serves(other);
+    let is_overridden_by = |other: &View<'_>| view.forced == Some(config.epoch) && serves(other);
     if !config.left.is_disjoint(free) {
-        let is_known = |other: &&View<'_>| is_sure(other) || comes_later(other) || is_told(other);
+        let is_known = |other: &&View<'_>| is_sure(other) || comes_later(other) || is_overridden_by(other);
         let doubtful: Vec<_> = others().filter(|other| !is_known(other)).collect();
         if doubtful.is_empty() {
             claims.free = free.clone();
@@ -82,7 +82,7 @@ fn claims(view: &View<'_>, all: &[View<'_>], twice: &SlotSet, free: &SlotSet) ->
         if slots.is_disjoint(&config.slots) || !is_sure(other) && comes_later(other) {
             continue;
         }
-        if is_sure(other) || comes_first(other) || is_told(other) {
+        if is_sure(other) || comes_first(other) || is_overridden_by(other) {
             claims.elsewhere = claims.elsewhere.union(slots);
         } else {
             claims.unheard.extend(voters::unheard(other));

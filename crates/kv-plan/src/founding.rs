@@ -46,9 +46,8 @@ pub(super) fn found(view: &View<'_>, all: &[View<'_>], free: &Free) -> Step {
     let others = || all.iter().filter(|other| other.index != view.index);
     // A shard that was never bootstrapped has no slots, even if its nodes are unresponsive.
     let unsure = others().filter(|other| other.config.is_none() && !(view.is_new && other.is_new));
-    let most = if matches!(founded, Step::Do(..)) { NAMED } else { 0 };
-    let nodes: Vec<_> =
-        unsure.flat_map(unheard_founders).chain(doubtful.iter().cloned()).take(most).collect();
+    let max = if matches!(founded, Step::Do(..)) { NAMED } else { 0 };
+    let nodes: Vec<_> = unsure.flat_map(unheard_founders).chain(doubtful.iter().cloned()).take(max).collect();
     match founded {
         Step::Do(..) if !nodes.is_empty() => Step::Wait(Reason::WaitingForNodes { nodes }),
         Step::Do(..)

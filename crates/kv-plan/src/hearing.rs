@@ -50,9 +50,9 @@ fn silence(view: &View<'_>, seen: &Seen<'_>) -> Option<String> {
             "is busy with a long-running command and is only sending heartbeats to {hearing}"
         ));
     }
-    let told = opinions(view, seen).find_map(|(_, opinion)| opinion.trouble);
+    let reported = opinions(view, seen).find_map(|(_, opinion)| opinion.trouble);
     let machine = if seen.node.site.machine_silent { "; its Kubernetes node is not Ready" } else { "" };
-    seen.node.site.trouble.or(told).map(|trouble| format!("{trouble}{machine}"))
+    seen.node.site.trouble.or(reported).map(|trouble| format!("{trouble}{machine}"))
 }
 
 /// The nodes that answered the last probe, each with its view of `seen`. Busy nodes are skipped because their

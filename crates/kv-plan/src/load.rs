@@ -74,12 +74,12 @@ fn pieces(
     for view in views {
         let config = view.config?;
         let given = config.given.iter().map(|given| &given.slots);
-        let told = given.clone().fold(config.slots.clone(), SlotSet::union);
-        if told.is_empty() {
+        let reported = given.clone().fold(config.slots.clone(), SlotSet::union);
+        if reported.is_empty() {
             continue;
         }
         let elsewhere = given.filter(|slots| taken(slots)).fold(SlotSet::default(), SlotSet::union);
-        for mut piece in Side::of(view)?.loads(measure)?.of(&told) {
+        for mut piece in Side::of(view)?.loads(measure)?.of(&reported) {
             // Slots being migrated count towards their target shard.
             while let Some(last) = piece.slots.last() {
                 let owns = |(_, own): &(&u16, &SlotSet)| own.contains(*last);

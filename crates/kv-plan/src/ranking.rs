@@ -81,7 +81,7 @@ fn rank(voters: &Voters<'_, '_>, seen: &Seen<'_>, report: &NodeReport) -> impl O
     let stays = !seen.leaving() && !report.asked_to_yield && seen.has_stable_host();
     let current = seen.node.template == Template::Current;
     let wanted = voters.view.wants(ordinal);
-    let asked = voters.view.is_asked(seen);
+    let is_requested = voters.view.is_requested_master(seen);
     let external = (is_exposed(seen), is_reached(seen));
     let preferred = voters.view.prefers(seen);
     // Any node can get the rest of the source's stream, so its offset does not matter much.
@@ -89,5 +89,17 @@ fn rank(voters: &Voters<'_, '_>, seen: &Seen<'_>, report: &NodeReport) -> impl O
     let data = (has_data, epoch, first, report.data);
     // Between otherwise equal candidates, prefer the one whose election has already started.
     let begun = voters.view.known_epoch().is_for(ordinal);
-    (data, healthy, stays, wanted, asked, current, external, preferred, offset, begun, Reverse(ordinal))
+    (
+        data,
+        healthy,
+        stays,
+        wanted,
+        is_requested,
+        current,
+        external,
+        preferred,
+        offset,
+        begun,
+        Reverse(ordinal),
+    )
 }

@@ -60,9 +60,9 @@ pub(super) fn schedule<'a>(views: &[View<'a>], wanted: &[Move], hindered: bool) 
             None => _ = stages.busy.insert(to),
         }
     }
-    let most = usize::from(spec.max_concurrent_moves);
+    let max = usize::from(spec.max_concurrent_moves);
     for next in wanted.iter().filter(|_| !hindered) {
-        if stages.list.len() < most {
+        if stages.list.len() < max {
             stages.add(Stage::Copying(next.clone().batch(usize::from(spec.batch_slots))));
         }
     }

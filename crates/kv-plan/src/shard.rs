@@ -31,7 +31,7 @@ pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
         durable,
         follows,
         ready_nodes: u16::try_from(ready).unwrap_or(u16::MAX),
-        wish: view.config.and_then(|config| switchover::wish_end(view, config)),
+        wish: view.config.and_then(|config| switchover::request_outcome(view, config)),
         new_nodes: u16::try_from(new).unwrap_or(u16::MAX),
     }
 }

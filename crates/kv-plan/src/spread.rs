@@ -79,7 +79,7 @@ fn is_quiet(view: &View<'_>) -> bool {
     };
     view.index < view.spec.shards
         && master_of(view).is_some()
-        && view.wish.is_none()
+        && view.switchover_request.is_none()
         && view.nodes.len() == usize::from(view.nodes_wanted())
         && view.nodes.iter().all(stays)
 }

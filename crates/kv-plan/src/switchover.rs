@@ -120,9 +120,9 @@ fn departure(
     } else {
         // A user's request comes first if it can be fulfilled now. Otherwise, reasons that can be acted on
         // immediately go ahead of it.
-        let asked = wanted(view, config);
+        let requested = wanted(view, config);
         let can = |may: &dyn Fn(&Seen<'_>) -> bool| successor(view, config, report, None, may).is_some();
-        let ready = asked.filter(|asked| can(&|seen| is(Some(asked), seen)));
+        let ready = requested.filter(|requested| can(&|seen| is(Some(requested), seen)));
         let departure = |seen: &Seen<'_>| {
             let successor = seen.node.name.clone();
             Departure::Asked { master: name.clone(), successor }
@@ -135,7 +135,7 @@ fn departure(
                 goes.then(|| Departure::Draining { master: name.clone() })
             })
             .or_else(|| rollout::departure(view, config, master, report))
-            .or_else(|| asked.map(departure))
+            .or_else(|| requested.map(departure))
             .or_else(|| {
                 let goes = is_away(view, master) && can(&|seen| may_come_home(view, seen, report));
                 goes.then(|| Departure::Homing { master: name.clone() })
@@ -173,17 +173,17 @@ fn wanted<'v, 'a>(view: &'v View<'a>, config: &ShardConfig) -> Option<&'v Seen<'
         member.is_some_and(|member| member.id != config.master)
     };
     let may = |seen: &&Seen<'_>| is_replica(seen) && !seen.leaving() && view.wants(seen.node.ordinal);
-    view.nodes.iter().filter(|seen| view.is_asked(seen)).find(may)
+    view.nodes.iter().filter(|seen| view.is_requested_master(seen)).find(may)
 }
 
 /// The outcome of a user's request for a specific master. `None` if there is no request or it is still
 /// pending.
-pub(super) fn wish_end(view: &View<'_>, config: &ShardConfig) -> Option<WishEnd> {
-    let wish = view.wish?;
-    let master = view.name_of(config, config.master) == wish;
+pub(super) fn request_outcome(view: &View<'_>, config: &ShardConfig) -> Option<WishEnd> {
+    let target = view.switchover_request?;
+    let master = view.name_of(config, config.master) == target;
     let leads = master && view.node(config.master).is_some_and(|seen| view.leads(seen));
-    let member = config.members.iter().any(|member| member.name == wish);
-    match (leads, member || view.named(wish).is_some()) {
+    let member = config.members.iter().any(|member| member.name == target);
+    match (leads, member || view.named(target).is_some()) {
         (true, _) => Some(WishEnd::Fulfilled),
         (false, false) => Some(WishEnd::NoMember),
         (false, true) => None,

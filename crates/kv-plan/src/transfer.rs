@@ -148,16 +148,16 @@ impl Side<'_, '_> {
     fn import(&self, from: u16, slots: &SlotSet) -> Step {
         let failed = self.importing().and_then(|import| import.error.clone());
         let reason = Reason::Importing { slots: slots.clone(), from, failed };
-        Step::Do(self.ask_import(from, slots.clone()), reason)
+        Step::Do(self.request_import(from, slots.clone()), reason)
     }
 
     /// Asks the master to cancel an import.
     fn give_up(&self, import: &ImportReport) -> Step {
         let reason = Reason::GivingUpImport { slots: import.slots.clone(), from: import.from };
-        Step::Do(self.ask_import(import.from, SlotSet::default()), reason)
+        Step::Do(self.request_import(import.from, SlotSet::default()), reason)
     }
 
-    fn ask_import(&self, from: u16, slots: SlotSet) -> Action {
+    fn request_import(&self, from: u16, slots: SlotSet) -> Action {
         Action::Import { master: self.report.id, epoch: self.config.epoch, from, slots }
     }
 }

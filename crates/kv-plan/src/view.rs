@@ -19,7 +19,7 @@ pub(super) struct View<'a> {
     /// The last vote of the witness.
     pub witness: Option<Vote>,
     /// The node that a user has requested as master.
-    pub wish: Option<&'a str>,
+    pub switchover_request: Option<&'a str>,
     /// The epoch for which a user has authorized a forced failover.
     pub forced: Option<Epoch>,
     /// Whether the provider has yet to act on the latest workload.
@@ -111,7 +111,7 @@ impl<'a> View<'a> {
             index,
             workload_nodes: shard.and_then(|shard| shard.workload_nodes),
             witness: shard.and_then(|shard| shard.witness),
-            wish: shard.and_then(|shard| shard.wish.as_deref()),
+            switchover_request: shard.and_then(|shard| shard.wish.as_deref()),
             forced: shard.and_then(|shard| shard.forced),
             is_settling: shard.is_some_and(|shard| shard.is_settling),
             is_new: shard.is_some_and(|shard| shard.is_new && shard.witness.is_none()) && config.is_none(),
@@ -220,8 +220,8 @@ impl<'a> View<'a> {
 
     /// Whether this node was requested as master. A request on the cluster resource takes precedence over
     /// `CLUSTER FAILOVER` on a node.
-    pub fn is_asked(&self, seen: &Seen<'_>) -> bool {
-        match self.wish {
+    pub fn is_requested_master(&self, seen: &Seen<'_>) -> bool {
+        match self.switchover_request {
             Some(name) => seen.node.name == name,
             None => seen.report.is_some_and(|report| report.asked_to_lead),
         }

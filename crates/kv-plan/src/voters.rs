@@ -113,8 +113,8 @@ impl<'v, 'a> Voters<'v, 'a> {
 /// A node that persisted its promise but cannot write data may still be elected if it has the newest data. It
 /// then switches over to a node that can write, so nothing is lost.
 fn failed_to_promise(view: &View<'_>, config: &ShardConfig, report: &NodeReport) -> bool {
-    let asked = view.known_epoch();
-    report.disk_error.is_some() && asked > config.epoch && report.promised < asked
+    let known_epoch = view.known_epoch();
+    report.disk_error.is_some() && known_epoch > config.epoch && report.promised < known_epoch
 }
 
 /// Whether a majority has the shard's newest config, so that every later election knows of it.

@@ -66,9 +66,9 @@ impl Pulse {
             swap(&mut self.across_slots_ms, ago_ms);
         }
         self.replicas.resize(report.replicas.len(), (0, 0));
-        for (told, replica) in self.replicas.iter_mut().zip(&mut report.replicas) {
-            swap(&mut told.0, &mut replica.offset);
-            swap(&mut told.1, &mut replica.ack_age_ms);
+        for (reported, replica) in self.replicas.iter_mut().zip(&mut report.replicas) {
+            swap(&mut reported.0, &mut replica.offset);
+            swap(&mut reported.1, &mut replica.ack_age_ms);
         }
     }
 }

@@ -23,10 +23,10 @@ pub const MOST_USERS: usize = 10_000;
 pub const MOST_BYTES: usize = 4 << 20;
 
 /// Maximum number of old passwords per user that remain valid during the grace period.
-const MOST_REPLACED: usize = 64;
+const MAX_REPLACED: usize = 64;
 
 /// Maximum number of tombstones for deleted users.
-const MOST_DELETED: usize = 10_000;
+const MAX_DELETED: usize = 10_000;
 
 /// How long a deleted user's tombstone is kept, in milliseconds (one week).
 const REMEMBERED_MS: u64 = 7 * DAY_MS;
@@ -145,7 +145,7 @@ impl Given {
             .filter(|(since, _)| since.saturating_add(grace_ms) > now_ms)
             .collect();
         replaced.sort_unstable_by(|one, other| other.cmp(one));
-        let replaced = replaced.into_iter().take(MOST_REPLACED).map(|(since, hash)| (hash, Some(since)));
+        let replaced = replaced.into_iter().take(MAX_REPLACED).map(|(since, hash)| (hash, Some(since)));
         valid.iter().map(|hash| (hash.clone(), None)).chain(replaced).collect()
     }
 
@@ -214,7 +214,7 @@ impl Table {
     /// If there would be too many users, or their rules would be too long. The table is left unchanged.
     pub fn change(&mut self, name: &str, rules: Option<String>, now_ms: u64) -> Result<(), Full> {
         if let Some(rules) = &rules {
-            if self.users.len() >= MOST_USERS + 2 * MOST_DELETED && !self.users.contains_key(name) {
+            if self.users.len() >= MOST_USERS + 2 * MAX_DELETED && !self.users.contains_key(name) {
                 return Err(Full::Deleted);
             }
             let (others, bytes) = self.size_without(name);
@@ -315,7 +315,7 @@ impl Table {
         deleted.sort_unstable();
         let older = |age_ms: u64| deleted.partition_point(|stamp| stamp.saturating_add(age_ms) < now_ms);
         let old = if older(REMEMBERED_MS + DAY_MS) > 0 { older(REMEMBERED_MS) } else { 0 };
-        let surplus = if deleted.len() > MOST_DELETED { deleted.len() - MOST_DELETED / 2 } else { 0 };
+        let surplus = if deleted.len() > MAX_DELETED { deleted.len() - MAX_DELETED / 2 } else { 0 };
         let last = old.max(surplus).checked_sub(1).and_then(|last| deleted.get(last));
         if let Some(&last) = last {
             self.forgotten = self.forgotten.max(last);

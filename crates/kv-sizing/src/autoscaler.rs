@@ -71,7 +71,7 @@ impl Situation<'_> {
     }
 
     /// The highest memory limit that a node may get.
-    pub(super) fn most_memory(&self) -> u64 {
+    pub(super) fn max_memory(&self) -> u64 {
         self.policy.memory.map_or(self.size.memory, |bounds| bounds.max)
     }
 

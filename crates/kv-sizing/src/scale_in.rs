@@ -29,8 +29,8 @@ pub(super) fn plan(now: &Situation<'_>, history: &History) -> Option<Step> {
 /// Applies a lowered maximum count, unless the data would no longer fit within the target.
 fn within_maximums(now: &Situation<'_>, load: &Load) -> Size {
     let lowered = |size: Size, dimension| {
-        let most = now.policy.bounds(dimension).map_or(u64::MAX, |bounds| bounds.max);
-        let next = size.with(dimension, size.get(dimension).min(most));
+        let max = now.policy.bounds(dimension).map_or(u64::MAX, |bounds| bounds.max);
+        let next = size.with(dimension, size.get(dimension).min(max));
         let fits = match load.contents {
             _ if dimension == Dimension::ReplicasPerShard => true,
             Contents::Cache(_) => true,
@@ -68,7 +68,7 @@ fn smallest(now: &Situation<'_>, load: &Load, history: &History) -> Option<Size>
     let shards = now.policy.shards.filter(|_| may_shrink(Dimension::Shards));
     if let Some((bounds, cpu)) = shards.zip(expected(&history.needed_cpu)) {
         let memory =
-            if is_past(now.record.shrank_at(Dimension::Memory)) { now.most_memory() } else { size.memory };
+            if is_past(now.record.shrank_at(Dimension::Memory)) { now.max_memory() } else { size.memory };
         let for_data = (bytes / (now.capacity(memory) * now.memory_target())).ceil() as u64;
         let needed = for_data
             .max((cpu / (now.cpu_target() * SHARD_CPU_MARGIN)).ceil() as u64)
@@ -97,8 +97,8 @@ fn least_shards_for_volumes(now: &Situation<'_>, load: &Load) -> u64 {
     match load.contents {
         Contents::Tiered { bytes, capacity } => (bytes / (capacity * now.memory_target())).ceil() as u64,
         Contents::Data | Contents::Cache(_) if now.size.volume > 0 => {
-            let most = now.policy.max_volume.unwrap_or(0).max(now.size.volume);
-            (super::volume::peak_usage(load.total_bytes) / most as f64).ceil() as u64
+            let max = now.policy.max_volume.unwrap_or(0).max(now.size.volume);
+            (super::volume::peak_usage(load.total_bytes) / max as f64).ceil() as u64
         }
         Contents::Data | Contents::Cache(_) => 0,
     }

@@ -21,8 +21,8 @@ const START_SECONDS: f64 = 60.0;
 const BURST_MS: u64 = 2000;
 
 /// A forecast is at most this multiple of the current data, since a burst of writes may end at any time.
-const MOST_MEMORY_FORECAST: f64 = 4.0;
-const MOST_SHARD_FORECAST: f64 = 2.0;
+const MAX_MEMORY_FORECAST: f64 = 4.0;
+const MAX_SHARD_FORECAST: f64 = 2.0;
 
 /// A cache is doubled if that would turn this share of its lookups into hits.
 const WORTHWHILE_GAIN: f64 = 0.05;
@@ -60,8 +60,8 @@ pub(super) fn plan(now: &Situation<'_>, history: &History) -> Result<Option<Step
 /// `None` if that is only because an earlier step is still in progress.
 fn permitted(now: &Situation<'_>, needed: Size, cause: Cause) -> Result<Size, Option<Obstacle>> {
     let limit = |size: Size, dimension| {
-        let most = now.policy.bounds(dimension).map_or(0, |bounds| bounds.max);
-        size.with(dimension, needed.get(dimension).min(most).max(now.size.get(dimension)))
+        let max = now.policy.bounds(dimension).map_or(0, |bounds| bounds.max);
+        size.with(dimension, needed.get(dimension).min(max).max(now.size.get(dimension)))
     };
     let mut to =
         [Dimension::Shards, Dimension::ReplicasPerShard, Dimension::Memory].into_iter().fold(now.size, limit);
@@ -119,21 +119,21 @@ fn for_data(now: &Situation<'_>, load: &Load, history: &History) -> Option<Need>
     let (fullest, growth) = (load.fullest_bytes, history.total_bytes.growth(GROWTH_MS));
     let fast_growth = growth.max(history.total_bytes.growth(BURST_MS));
     let soon =
-        (fullest + fast_growth / load.shards as f64 * RESIZE_SECONDS).min(fullest * MOST_MEMORY_FORECAST);
+        (fullest + fast_growth / load.shards as f64 * RESIZE_SECONDS).min(fullest * MAX_MEMORY_FORECAST);
     let needs_memory = outgrows(fullest, soon, now.capacity(now.size.memory));
 
     // Doubling the shards moves half of the data.
-    let (demand, most) = (now.demand(load), now.capacity(now.most_memory().max(now.size.memory)));
+    let (demand, max) = (now.demand(load), now.capacity(now.max_memory().max(now.size.memory)));
     let seconds = START_SECONDS + load.total_bytes / 2.0 / now.migration_rate;
-    let later = (demand + growth * seconds).min(demand * MOST_SHARD_FORECAST);
-    let needs_shards = outgrows(demand, later, most * now.size.shards as f64);
+    let later = (demand + growth * seconds).min(demand * MAX_SHARD_FORECAST);
+    let needs_shards = outgrows(demand, later, max * now.size.shards as f64);
 
     let mut size = now.size;
     if needs_memory {
-        size.memory = now.limit_for(soon).min(now.most_memory()).max(size.memory);
+        size.memory = now.limit_for(soon).min(now.max_memory()).max(size.memory);
     }
     if needs_shards {
-        size.shards = (later / (most * target)).ceil() as u64;
+        size.shards = (later / (max * target)).ceil() as u64;
     }
     let cause = Cause::Data { utilization: fullest / now.capacity(now.size.memory), growth: fast_growth };
     // A forecast alone is no reason to report that the cluster cannot grow.
@@ -148,7 +148,7 @@ fn for_hits(now: &Situation<'_>, load: &Load, history: &History) -> Option<Need>
     let is_full = load.fullest_bytes > now.capacity(now.size.memory) * NEARLY_FULL;
     (is_full && gain >= WORTHWHILE_GAIN).then(|| {
         let Size { memory, shards, .. } = now.size;
-        let doubled = memory.saturating_mul(2).min(now.most_memory()).max(memory);
+        let doubled = memory.saturating_mul(2).min(now.max_memory()).max(memory);
         // Shards are added only when the memory can grow no further, so that each step's effect is measured.
         let shards = if doubled > memory { shards } else { shards * 2 };
         (Size { memory: doubled, shards, ..now.size }, Cause::HitRate { gain })
@@ -158,7 +158,7 @@ fn for_hits(now: &Situation<'_>, load: &Load, history: &History) -> Option<Need>
 /// Adds shards for tiered data that fills volumes which cannot grow.
 fn for_tiered_data(now: &Situation<'_>, load: &Load) -> Option<Need> {
     let Contents::Tiered { bytes, capacity } = load.contents else { return None };
-    let can_expand = now.policy.max_volume.is_some_and(|most| most > now.size.volume);
+    let can_expand = now.policy.max_volume.is_some_and(|max| max > now.size.volume);
     let utilization = bytes / load.shards as f64 / capacity;
     let is_full = now.is_settled && capacity > 0.0 && utilization > threshold(now.memory_target());
     (is_full && !can_expand && now.policy.shards.is_some()).then(|| {

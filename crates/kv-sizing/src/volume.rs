@@ -21,7 +21,7 @@ const LASTING_SECONDS: f64 = 6.0 * 3600.0;
 const LEAST_FACTOR: f64 = 1.5;
 
 /// A forecast is at most this multiple of the space needed now, since an import may end at any time.
-const MOST_FORECAST: f64 = 4.0;
+const MAX_FORECAST: f64 = 4.0;
 
 /// The period over which the growth of the data is measured. The size of the AOF is no guide, because it falls at
 /// every rewrite.
@@ -63,7 +63,7 @@ pub struct DataSize {
 #[must_use]
 pub fn refusal_of_removal(data: DataSize, maxmemory: Option<u64>) -> Option<String> {
     // A full node without tiering exceeds its limit only slightly.
-    let exceeds_memory = maxmemory.is_some_and(|most| data.bytes > most.saturating_add(most / 20));
+    let exceeds_memory = maxmemory.is_some_and(|max| data.bytes > max.saturating_add(max / 20));
     (data.is_tiered || exceeds_memory).then(|| {
         format!(
             "spec.storage.volume cannot be removed yet: the largest shard has {}Mi of data, and maxmemory is {}Mi. The \
@@ -98,7 +98,7 @@ impl DiskUsage {
                 Self { needed: needed.max(2.0 * data), for_data: 2.0 * data, ceiling: f64::INFINITY }
             }
             (false, 0) => Self { needed, for_data: peak_usage(data), ceiling: f64::INFINITY },
-            (false, most) => Self { needed, for_data: peak_usage(data), ceiling: peak_usage(most as f64) },
+            (false, max) => Self { needed, for_data: peak_usage(data), ceiling: peak_usage(max as f64) },
         }
     }
 }
@@ -123,7 +123,7 @@ impl VolumeGrowth {
         self.0.add(now_ms, nodes.iter().map(|node| node.for_data).fold(0.0, f64::max), GROWTH_MS);
         let (needed, growth, present) = (fullest.needed, self.0.growth(GROWTH_MS), size.volume as f64);
         let after = |seconds: f64| {
-            (needed + growth * seconds).min(fullest.ceiling).min(needed * MOST_FORECAST).max(needed)
+            (needed + growth * seconds).min(fullest.ceiling).min(needed * MAX_FORECAST).max(needed)
         };
         let fills_soon = after(WARNING_SECONDS) > present;
         if needed <= present * NEARLY_FULL && !fills_soon {

@@ -230,7 +230,7 @@ fn may_be_root(root: &X509Certificate<'_>, between: usize, now: UnixTime) -> boo
     let valid = root.validity().not_before.timestamp()..=root.validity().not_after.timestamp();
     let is_ca = match root.basic_constraints() {
         Ok(Some(limits)) => {
-            limits.value.ca && limits.value.path_len_constraint.is_none_or(|most| between <= most as usize)
+            limits.value.ca && limits.value.path_len_constraint.is_none_or(|max| between <= max as usize)
         }
         _ => root.version() == X509Version::V1 && root.subject().as_raw() == root.issuer().as_raw(),
     };

@@ -69,17 +69,17 @@ const PARTS: u64 = 32;
 const STRETCH: Slot = 256;
 
 /// Loads are capped at this value so that sums do not overflow.
-const MOST: u64 = u64::MAX >> 16;
+const MAX: u64 = u64::MAX >> 16;
 
 impl SlotLoads {
     /// Aggregates per-slot loads into runs.
     #[must_use]
     pub fn new(load: impl Fn(Slot) -> u64) -> Self {
-        let most = (0..SLOT_COUNT).map(&load).fold(0, u64::saturating_add) / PARTS;
+        let max = (0..SLOT_COUNT).map(&load).fold(0, u64::saturating_add) / PARTS;
         let (mut runs, mut run, mut idle) = (Vec::new(), Run::default(), 0);
         for slot in 0..SLOT_COUNT {
             let more = load(slot);
-            let ends = run.1 > 0 && run.1.saturating_add(more) > most;
+            let ends = run.1 > 0 && run.1.saturating_add(more) > max;
             if ends || more > 0 && run.1 == 0 && idle >= STRETCH {
                 runs.push(std::mem::take(&mut run));
             }
@@ -130,8 +130,8 @@ impl SlotLoads {
 impl Piece {
     /// Adds the per-slot base cost to the piece's load.
     fn counted(mut self, measure: Measure) -> Self {
-        self.load = self.load.min(MOST) + measure.of_slot() * self.slots.len() as u64;
-        self.largest = self.largest.min(MOST) + measure.of_slot();
+        self.load = self.load.min(MAX) + measure.of_slot() * self.slots.len() as u64;
+        self.largest = self.largest.min(MAX) + measure.of_slot();
         self
     }
 
@@ -182,13 +182,13 @@ impl Holder {
         over.max(self.lacks()) > self.share / self.measure.tolerance()
     }
 
-    /// Removes slots whose total load is at most `most`, even if a piece's load is concentrated in a few of
+    /// Removes slots whose total load is at most `max`, even if a piece's load is concentrated in a few of
     /// its slots.
     ///
-    /// The highest slots go first, to keep the rest contiguous. Slots whose individual load may exceed `most`
+    /// The highest slots go first, to keep the rest contiguous. Slots whose individual load may exceed `max`
     /// are skipped. The pieces must be sorted; see [`Holder::sort`].
-    fn give(&mut self, most: u64) -> Vec<Piece> {
-        let (mut left, mut kept, mut given) = (most, Vec::new(), Vec::new());
+    fn give(&mut self, max: u64) -> Vec<Piece> {
+        let (mut left, mut kept, mut given) = (max, Vec::new(), Vec::new());
         while let Some(mut piece) = self.pieces.pop() {
             if piece.load <= left {
                 left -= piece.load;
@@ -196,7 +196,7 @@ impl Holder {
                 continue;
             }
             let count = usize::try_from(left / piece.largest.max(1)).unwrap_or(usize::MAX);
-            let fits = piece.largest <= most;
+            let fits = piece.largest <= max;
             if count > 0 {
                 given.push(piece.split_off(count));
             }
@@ -229,7 +229,7 @@ pub fn is_level(
     shards: u16,
     weights: &Weights,
 ) -> bool {
-    let load = |(load, slots): (u64, usize)| load.min(MOST) + measure.of_slot() * slots as u64;
+    let load = |(load, slots): (u64, usize)| load.min(MAX) + measure.of_slot() * slots as u64;
     let total = loads.values().copied().map(load).sum();
     let is_near = |(shard, share): (u16, u64)| {
         let load = loads.get(&shard).copied().map_or(0, load);
@@ -290,13 +290,13 @@ fn empty(mut from: Holder, holders: &mut [Holder], moves: &mut Vec<Move>) {
 
 /// Moves slots from the most overloaded to the most underloaded shards until all are within tolerance.
 fn level(holders: &mut [Holder], moves: &mut Vec<Move>) {
-    let most_of = |holders: &[Holder], amount: fn(&Holder) -> u64| {
+    let max_of = |holders: &[Holder], amount: fn(&Holder) -> u64| {
         let amounts = holders.iter().map(amount).enumerate().filter(|(_, amount)| *amount > 0);
         amounts.max_by_key(|&(place, amount)| (amount, Reverse(place))).map(|(place, _)| place)
     };
     while holders.iter().any(Holder::is_far) {
-        let source = most_of(holders, |holder| if holder.stuck { 0 } else { holder.over() });
-        let (Some(from), Some(to)) = (source, most_of(holders, Holder::lacks)) else { return };
+        let source = max_of(holders, |holder| if holder.stuck { 0 } else { holder.over() });
+        let (Some(from), Some(to)) = (source, max_of(holders, Holder::lacks)) else { return };
         let Ok([source, target]) = holders.get_disjoint_mut([from, to]) else { return };
         let given = source.give(source.over().min(target.lacks()));
         if given.is_empty() {
@@ -336,7 +336,7 @@ mod tests {
         }
 
         /// The loads as nodes report them.
-        fn told(&self) -> BTreeMap<u16, Vec<Piece>> {
+        fn reported(&self) -> BTreeMap<u16, Vec<Piece>> {
             let bytes =
                 |slots: &SlotSet, slot| if slots.contains(slot) { self.bytes[usize::from(slot)] } else { 0 };
             let loads = |slots: &SlotSet| SlotLoads::new(|slot| bytes(slots, slot)).of(slots);
@@ -399,9 +399,9 @@ mod tests {
         let loads = SlotLoads::new(bytes);
         let text = serde_json::to_string(&loads).unwrap();
         assert_eq!(text, "[[6999,7000000,1000],[7000,1073741824,1073741824],[16383,9383000,1000]]");
-        let told = loads.of(&SlotSet::from_iter([1, 7000, 16383]));
-        let told: Vec<_> = told.into_iter().map(|piece| (piece.slots, piece.load)).collect();
-        assert_eq!(told, [(vec![1], 7_000_000), (vec![7000], 1 << 30), (vec![16383], 9_383_000)]);
+        let reported = loads.of(&SlotSet::from_iter([1, 7000, 16383]));
+        let reported: Vec<_> = reported.into_iter().map(|piece| (piece.slots, piece.load)).collect();
+        assert_eq!(reported, [(vec![1], 7_000_000), (vec![7000], 1 << 30), (vec![16383], 9_383_000)]);
     }
 
     #[test]
@@ -483,7 +483,7 @@ mod tests {
             mut data in any_data(), shards in 1u16..12, weights in any_weights(), batch in 500usize..5000,
         ) {
             let (mut gave, mut took, mut rounds) = (Vec::new(), Vec::new(), 0);
-            while let Some(next) = moves(Measure::Bytes, data.told(), shards, &weights).into_iter().next() {
+            while let Some(next) = moves(Measure::Bytes, data.reported(), shards, &weights).into_iter().next() {
                 let next = next.batch(batch);
                 data.apply(&next);
                 if next.from < shards {

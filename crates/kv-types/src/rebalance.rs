@@ -172,12 +172,12 @@ impl Move {
         bytes.saturating_mul(self.slots.len() as u64) / (slots as u64).max(1)
     }
 
-    /// The first batch of a migration, with at most `most` slots. It takes the highest slots, so that the
+    /// The first batch of a migration, with at most `max` slots. It takes the highest slots, so that the
     /// source's remaining slots stay contiguous.
     #[must_use]
-    pub fn batch(mut self, most: usize) -> Self {
-        if self.slots.len() > most {
-            self.slots = self.slots.split_highest(most);
+    pub fn batch(mut self, max: usize) -> Self {
+        if self.slots.len() > max {
+            self.slots = self.slots.split_highest(max);
         }
         self
     }

@@ -69,7 +69,7 @@ fn dial_from(to: &SocketAddr, from: Option<IpAddr>, time: Duration) -> io::Resul
 ///
 /// # Errors
 /// On an I/O error or EOF. `InvalidData` if `Scanner::scan_within` rejects the reply.
-pub fn read_reply(input: &mut impl BufRead, most_bytes: usize) -> io::Result<Reply> {
+pub fn read_reply(input: &mut impl BufRead, max_bytes: usize) -> io::Result<Reply> {
     let (mut bytes, mut scanner) = (Vec::new(), Scanner::default());
     loop {
         let before = bytes.len();
@@ -79,7 +79,7 @@ pub fn read_reply(input: &mut impl BufRead, most_bytes: usize) -> io::Result<Rep
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         }
-        let end = scanner.scan_within(&bytes, most_bytes)?;
+        let end = scanner.scan_within(&bytes, max_bytes)?;
         bytes.truncate(end.unwrap_or(bytes.len()));
         input.consume(bytes.len() - before);
         if end.is_some() {

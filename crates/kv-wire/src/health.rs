@@ -20,10 +20,10 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Maximum concurrent connections. At the limit the oldest is closed, so idle connections cannot block a
 /// probe.
-const MOST_CONNECTIONS: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 
 /// Maximum request size in bytes, including headers.
-const MOST_REQUEST: usize = 8 * 1024;
+const MAX_REQUEST: usize = 8 * 1024;
 
 /// Timeout for receiving a request.
 const READ_WITHIN: Duration = Duration::from_secs(2);
@@ -60,7 +60,7 @@ pub async fn serve<F: Future<Output = Page> + Send + 'static>(
             Ok((stream, _)) => {
                 failing = false;
                 open.retain(|task| !task.is_finished());
-                if open.len() >= MOST_CONNECTIONS
+                if open.len() >= MAX_CONNECTIONS
                     && let Some(oldest) = open.pop_front()
                 {
                     oldest.abort();
@@ -83,9 +83,9 @@ pub async fn serve<F: Future<Output = Page> + Send + 'static>(
 /// Serves one request. Errors just close the connection, because hyper has already responded to a malformed
 /// request.
 async fn converse<F: Future<Output = Page>>(mut stream: TcpStream, answer: impl Fn(String) -> F) {
-    let asked = Notify::new();
+    let requested = Notify::new();
     let service = service_fn(|request: Request<Incoming>| {
-        asked.notify_one();
+        requested.notify_one();
         let is_get = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
         let page = is_get.then(|| answer(request.uri().path().to_owned()));
         async move {
@@ -101,10 +101,10 @@ async fn converse<F: Future<Output = Page>>(mut stream: TcpStream, answer: impl 
         .half_close(true)
         .title_case_headers(true)
         .auto_date_header(false)
-        .max_buf_size(MOST_REQUEST)
+        .max_buf_size(MAX_REQUEST)
         .serve_connection(TokioIo::new(&mut stream), service);
     let late = async {
-        if timeout(READ_WITHIN, asked.notified()).await.is_ok() {
+        if timeout(READ_WITHIN, requested.notified()).await.is_ok() {
             sleep(ANSWER_WITHIN).await;
         }
     };
@@ -143,7 +143,7 @@ mod tests {
         stream
     }
 
-    fn ask(address: SocketAddr, request: &str) -> String {
+    fn query(address: SocketAddr, request: &str) -> String {
         let mut stream = connect(address);
         stream.write_all(request.as_bytes()).unwrap();
         let mut reply = String::new();
@@ -154,21 +154,21 @@ mod tests {
     #[test]
     fn what_is_asked_is_answered_and_the_connection_closed() {
         let address = server();
-        let reply = ask(address, "GET /a?x=1 HTTP/1.1\r\nHost: x\r\n\r\n");
+        let reply = query(address, "GET /a?x=1 HTTP/1.1\r\nHost: x\r\n\r\n");
         assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
         assert!(reply.contains("\r\nContent-Length: 3\r\n") && reply.ends_with("\r\n\r\n/a\n"), "{reply}");
-        assert!(ask(address, "GET /b HTTP/1.0\r\n\r\n").starts_with("HTTP/1.0 404 "));
-        let head = ask(address, "HEAD /a HTTP/1.1\r\n\r\n");
+        assert!(query(address, "GET /b HTTP/1.0\r\n\r\n").starts_with("HTTP/1.0 404 "));
+        let head = query(address, "HEAD /a HTTP/1.1\r\n\r\n");
         assert!(head.starts_with("HTTP/1.1 200 ") && head.ends_with("\r\n\r\n"), "{head}");
-        assert!(ask(address, "OPTIONS /a HTTP/1.0\r\n\r\n").starts_with("HTTP/1.0 200 "));
-        assert!(ask(address, "POST /a HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 405 "));
+        assert!(query(address, "OPTIONS /a HTTP/1.0\r\n\r\n").starts_with("HTTP/1.0 200 "));
+        assert!(query(address, "POST /a HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 405 "));
     }
 
     #[test]
     fn many_that_say_nothing_hold_up_nobody_and_are_closed() {
         let address = server();
-        let mut silent: Vec<_> = (0..3 * MOST_CONNECTIONS).map(|_| connect(address)).collect();
-        assert!(ask(address, "GET /a HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 200 "));
+        let mut silent: Vec<_> = (0..3 * MAX_CONNECTIONS).map(|_| connect(address)).collect();
+        assert!(query(address, "GET /a HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 200 "));
         for stream in &mut silent {
             assert!(matches!(stream.read(&mut [0]), Ok(0) | Err(_)), "it is answered");
         }
@@ -184,12 +184,12 @@ mod tests {
         while stream.write_all(&piece).is_ok() {
             assert!(Instant::now() < until, "it is read for ever");
         }
-        assert!(ask(address, "GET /a HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 200 "));
+        assert!(query(address, "GET /a HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 200 "));
     }
 
     #[test]
     fn the_largest_request_gets_an_answer_that_says_so() {
-        let reply = ask(server(), &format!("GET /a HTTP/1.1\r\nX: {}", "x".repeat(MOST_REQUEST)));
+        let reply = query(server(), &format!("GET /a HTTP/1.1\r\nX: {}", "x".repeat(MAX_REQUEST)));
         assert!(reply.starts_with("HTTP/1.1 431 "), "{reply}");
     }
 }

@@ -3,7 +3,7 @@
 use crate::token::{BadReply, Token, count, is_line};
 
 /// The longest status or error that [`Scanner::scan_within`] accepts.
-pub(crate) const MOST_LINE: usize = 64 << 10;
+pub(crate) const MAX_LINE: usize = 64 << 10;
 
 /// Scan progress for an incomplete reply. Uses constant memory regardless of the reply's length or depth.
 #[derive(Debug, Default)]
@@ -60,15 +60,15 @@ impl Scanner {
     /// Like [`Scanner::scan`], but bounds the reply size for an untrusted server.
     ///
     /// # Errors
-    /// Also fails as soon as the reply is known to exceed `most_bytes`, or 64 KiB for a status or error.
-    pub(crate) fn scan_within(&mut self, bytes: &[u8], most_bytes: usize) -> Result<Option<usize>, BadReply> {
-        let most = if is_line(bytes) { most_bytes.min(MOST_LINE) } else { most_bytes };
-        let length = self.scan(bytes.get(..most).unwrap_or(bytes))?;
+    /// Also fails as soon as the reply is known to exceed `max_bytes`, or 64 KiB for a status or error.
+    pub(crate) fn scan_within(&mut self, bytes: &[u8], max_bytes: usize) -> Result<Option<usize>, BadReply> {
+        let max = if is_line(bytes) { max_bytes.min(MAX_LINE) } else { max_bytes };
+        let length = self.scan(bytes.get(..max).unwrap_or(bytes))?;
         let announced = match bytes.get(self.at..) {
             Some([b'$' | b'=' | b'!', header @ ..]) => count(header).map_or(0, |(length, _)| length),
             _ => 0,
         };
-        if length.is_none() && bytes.len().max(self.at + announced) >= most {
+        if length.is_none() && bytes.len().max(self.at + announced) >= max {
             return Err(BadReply::TooLarge);
         }
         Ok(length)

@@ -52,11 +52,11 @@ fn generate(rng: &mut Rng, depth: usize, out: &mut Vec<u8>) -> Value<'static> {
 }
 
 /// Scans `bytes` as if they arrived in random pieces.
-fn scan_in_pieces(rng: &mut Rng, bytes: &[u8], most: usize) -> Result<Option<usize>, BadReply> {
+fn scan_in_pieces(rng: &mut Rng, bytes: &[u8], max: usize) -> Result<Option<usize>, BadReply> {
     let (mut scanner, mut arrived) = (Scanner::default(), 0);
     loop {
         arrived = bytes.len().min(arrived + rng.usize(..8));
-        match scanner.scan_within(&bytes[..arrived], most) {
+        match scanner.scan_within(&bytes[..arrived], max) {
             Ok(None) if arrived < bytes.len() => {}
             outcome => return outcome,
         }
@@ -109,9 +109,9 @@ fn damaged_replies_never_panic_and_any_split_gives_the_same_result() {
             let byte = if rng.u8(..8) == 0 { rng.u8(..) } else { *rng.choice(SIGNS).unwrap() };
             bytes.splice(at..at + rng.usize(..2), vec![byte; rng.choice([1, 1, 1, 18]).unwrap()]);
         }
-        let most = if rng.bool() { usize::MAX } else { rng.usize(1..100) };
-        let whole = Scanner::default().scan_within(&bytes, most);
-        assert_eq!(scan_in_pieces(rng, &bytes, most), whole, "seed {seed}");
+        let max = if rng.bool() { usize::MAX } else { rng.usize(1..100) };
+        let whole = Scanner::default().scan_within(&bytes, max);
+        assert_eq!(scan_in_pieces(rng, &bytes, max), whole, "seed {seed}");
         let mut rest = bytes.as_slice();
         if Value::take(&mut rest).is_ok() {
             assert_eq!(Scanner::default().scan(&bytes), Ok(Some(bytes.len() - rest.len())), "seed {seed}");

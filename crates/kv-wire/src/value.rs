@@ -3,7 +3,7 @@
 use crate::token::{BadReply, Token};
 
 /// Maximum nesting depth, well above that of any command's reply.
-const MOST_DEPTH: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 /// The raw bytes of one complete reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl<'a> Value<'a> {
     /// # Errors
     /// If the reply is incomplete, malformed, or nested more than 16 levels deep.
     pub fn take(input: &mut &'a [u8]) -> Result<Self, BadReply> {
-        Self::nested(input, MOST_DEPTH)
+        Self::nested(input, MAX_DEPTH)
     }
 
     fn nested(input: &mut &'a [u8], depth: usize) -> Result<Self, BadReply> {

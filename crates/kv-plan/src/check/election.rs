@@ -20,9 +20,9 @@ pub(super) fn check_founding(facts: &Facts<'_>, config: &ShardConfig, rules: &mu
     let there = facts.shard.map(|shard| shard.nodes.as_slice()).unwrap_or_default();
     let there: Vec<_> = there.iter().filter(|node| !is_new || node.report.is_some()).collect();
     rules.must(there.len() == facts.heard().count(), "bootstrap requires that every existing node responds");
-    let most = facts.heard().map(|(_, report)| (report.data, report.write_epoch, report.offset)).max();
+    let max = facts.heard().map(|(_, report)| (report.data, report.write_epoch, report.offset)).max();
     let master = facts.heard_from(config.master).map(|(_, r)| (r.data, r.write_epoch, r.offset));
-    rules.must(master == most, "the node with the most data must be the first master");
+    rules.must(master == max, "the node with the most data must be the first master");
     let earlier = facts.shard.and_then(|shard| shard.witness).filter(|vote| vote.master != config.master);
     let may_serve = earlier.is_some_and(|vote| {
         facts.heard_from(vote.master).is_some_and(|(_, report)| report.promised <= vote.epoch)

@@ -80,13 +80,13 @@ impl<'a> Facts<'a> {
             || self.is_crowded(node)
             || node.template != Template::Current
             || node.site.draining
-            || self.somebody_else_is_asked(node)
+            || self.is_another_requested(node)
             || self.is_not_preferred(node)
     }
 
     /// Maximum number of nodes in the shard. A single-node, in-memory shard may have a temporary second node
     /// to take over its data, and any shard may have a temporary node while volumes are replaced.
-    pub fn most_nodes(&self) -> usize {
+    pub fn max_nodes(&self) -> usize {
         let alone = self.spec.replicas_per_shard == 0 && !self.spec.durable;
         usize::from(self.spec.nodes_per_shard())
             + usize::from(alone || self.spec.volumes != Default::default())
@@ -137,12 +137,12 @@ impl<'a> Facts<'a> {
         })
     }
 
-    pub fn somebody_else_is_asked(&self, master: &NodeObserved) -> bool {
-        let wished =
+    pub fn is_another_requested(&self, master: &NodeObserved) -> bool {
+        let is_switchover_target =
             self.shard.and_then(|shard| shard.wish.as_ref()).is_some_and(|name| *name != master.name);
-        let asked =
+        let is_requested =
             |(node, report): (&NodeObserved, &NodeReport)| node.name != master.name && report.asked_to_lead;
-        wished || self.heard().any(asked)
+        is_switchover_target || self.heard().any(is_requested)
     }
 
     /// Whether exactly the specified nodes exist, none is terminating, and all are in sync with the newest
@@ -151,7 +151,7 @@ impl<'a> Facts<'a> {
         let (Some(config), Some(shard)) = (self.newest, self.shard) else { return false };
         let well = |node: &NodeObserved| {
             let report = self.heard().find(|(other, _)| other.name == node.name).map(|(_, report)| report);
-            let stays = node.presence != Presence::Leaving && usize::from(node.ordinal) < self.most_nodes();
+            let stays = node.presence != Presence::Leaving && usize::from(node.ordinal) < self.max_nodes();
             let in_sync = report.is_some_and(|report| {
                 let streams = report.link.as_ref().is_some_and(|link| link.state == LinkState::Streaming);
                 let acts = match report.state {
@@ -163,7 +163,7 @@ impl<'a> Facts<'a> {
             });
             stays && in_sync
         };
-        (usize::from(self.spec.nodes_per_shard())..=self.most_nodes()).contains(&shard.nodes.len())
+        (usize::from(self.spec.nodes_per_shard())..=self.max_nodes()).contains(&shard.nodes.len())
             && config.members.len() == shard.nodes.len()
             && shard.nodes.iter().all(well)
     }

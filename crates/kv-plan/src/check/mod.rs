@@ -252,9 +252,9 @@ fn check_source(
             let same = |other: &NodeReport| other.replid == master.replid && other.write_epoch > Epoch(0);
             let written = facts.heard().any(|(_, other)| same(other));
             let complete = master.source.as_ref().is_some_and(|source| source.complete);
-            let asked = facts.spec.source.is_none() && facts.serving().is_some() && complete;
+            let is_requested = facts.spec.source.is_none() && facts.serving().is_some() && complete;
             rules.must(
-                asked || written,
+                is_requested || written,
                 "replication from a source must continue until all its data has arrived",
             );
             let alone = !written && !(0..facts.spec.shards).all(|shard| has_all(facts, shard));

@@ -23,14 +23,14 @@ pub(super) struct Node<'a> {
     /// Whether a rolling update is due to replace the node.
     pub is_outdated: bool,
     /// Whether the node has been queried for its key groups.
-    is_asked: bool,
+    is_queried: bool,
     /// `None` if the node has not been queried yet or does not support groups.
     pub groups: Option<&'a Report>,
 }
 
 impl Node<'_> {
     pub fn is_old(&self) -> bool {
-        self.is_asked && self.groups.is_none()
+        self.is_queried && self.groups.is_none()
     }
 
     pub fn cannot_migrate_keys(&self) -> bool {
@@ -61,7 +61,7 @@ impl<'a> Nodes<'a> {
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes).filter_map(|node| {
             let report = node.report.as_ref().filter(|report| report.uid == observed.uid)?;
             let answer = answers.get(&report.id);
-            let (is_asked, groups) = (answer.is_some(), answer.and_then(Option::as_ref));
+            let (is_queried, groups) = (answer.is_some(), answer.and_then(Option::as_ref));
             let answers = node.silent_ms < SILENT_MS;
             Some((
                 report.id,
@@ -70,7 +70,7 @@ impl<'a> Nodes<'a> {
                     report,
                     answers,
                     is_outdated: node.template != Template::Current,
-                    is_asked,
+                    is_queried,
                     groups,
                 },
             ))
@@ -108,7 +108,7 @@ impl<'a> Nodes<'a> {
     pub fn newest(&self, first: impl FnOnce() -> State) -> Option<State> {
         let has_slots = |node: &&Node<'_>| node.report.config.as_ref().is_some_and(|it| !it.slots.is_empty());
         let mut with_slots = self.all.values().filter(has_slots).peekable();
-        if with_slots.peek().is_some() && !with_slots.any(|node| node.is_asked) {
+        if with_slots.peek().is_some() && !with_slots.any(|node| node.is_queried) {
             return None;
         }
         let Some(version) = self.states().map(|state| state.version).max() else {
@@ -156,7 +156,7 @@ impl<'a> Nodes<'a> {
                 node.state().is_some_and(|own| own.gives_way_to(next, node.report.config.is_some()))
             };
             let order = Order::new(state.filter(takes).cloned(), counts.get(id).cloned());
-            let is_due = !node.is_asked || node.groups.is_some_and(|groups| groups.regrouping);
+            let is_due = !node.is_queried || node.groups.is_some_and(|groups| groups.regrouping);
             (is_due || order != Order::default()).then_some((*id, order))
         };
         self.all.iter().filter(|(_, node)| node.answers).filter_map(order).collect()

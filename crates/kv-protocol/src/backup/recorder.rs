@@ -12,7 +12,7 @@ use crate::users::Table;
 
 /// Maximum number of recovery points waiting for snapshots or confirmation. The same limit applies to those
 /// waiting for upload.
-const MOST_WAITING: usize = 3600;
+const MAX_WAITING: usize = 3600;
 
 /// Maximum number of gaps listed in a segment index.
 const GAPS: usize = 32;
@@ -184,12 +184,12 @@ impl Recorder {
     /// Records marks taken at the same instant. Returns whether they can become a recovery point: they must
     /// cover all slots, match the tracked replication IDs, and be later than the previous marks.
     pub fn mark(&mut self, time_ms: u64, marks: &[(u16, Mark)]) -> bool {
-        let is_fit = time_ms > self.marked_ms && is_whole(marks) && self.index.moments.len() < MOST_WAITING;
+        let is_fit = time_ms > self.marked_ms && is_whole(marks) && self.index.moments.len() < MAX_WAITING;
         let Some(waiting) = self.waiting_for(time_ms, marks).filter(|_| is_fit) else {
             return false;
         };
         self.marked_ms = time_ms;
-        if self.waiting.len() == MOST_WAITING {
+        if self.waiting.len() == MAX_WAITING {
             self.waiting.pop_front();
         }
         self.waiting.push_back(waiting);

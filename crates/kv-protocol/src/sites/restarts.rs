@@ -10,7 +10,7 @@ use super::{Loss, Places, Position, Stage, Status};
 use crate::backup::stream::Head;
 
 /// How many of the latest restarts a shard remembers.
-const MOST_RESTARTS: usize = 32;
+const MAX_RESTARTS: usize = 32;
 
 /// The state in which a shard's master started without live data.
 #[doc(hidden)]
@@ -73,7 +73,7 @@ impl Restarts {
             None => self.restarts.push(restart),
         }
         self.restarts.sort_by_key(|restart| restart.time_ms);
-        self.restarts.drain(..self.restarts.len().saturating_sub(MOST_RESTARTS));
+        self.restarts.drain(..self.restarts.len().saturating_sub(MAX_RESTARTS));
     }
 
     /// Records the master's stream and the slots whose keys it has. Returns whether the lineage has changed.

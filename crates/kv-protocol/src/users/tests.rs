@@ -125,7 +125,7 @@ fn many_replaced_passwords_end_before_their_time() {
         table.give(&[wanted("app", "", &[&format!("{n:03}")])], HOUR_MS, n);
     }
     let given = table.users["app"].given.as_ref().unwrap();
-    assert_eq!(given.passwords.len(), MOST_REPLACED + 1);
+    assert_eq!(given.passwords.len(), MAX_REPLACED + 1);
     assert!(given.passwords.contains_key("199") && given.passwords.contains_key("135"));
 }
 
@@ -205,7 +205,7 @@ fn a_user_that_was_deleted_and_forgotten_does_not_return_with_an_old_volume() {
 #[test]
 fn deleted_users_do_not_pile_up_without_an_operator() {
     let mut table = Table::default();
-    for n in 0..MOST_USERS + 2 * MOST_DELETED {
+    for n in 0..MOST_USERS + 2 * MAX_DELETED {
         table.users.insert(n.to_string(), User { stamp: n as u64, rules: None, given: None });
     }
     assert_eq!(table.change("new", Some("on".into()), 1), Err(Full::Deleted));
@@ -229,7 +229,7 @@ fn a_table_does_not_grow_without_end() {
 
     table.users.values_mut().for_each(|user| user.rules = None);
     table.forget(0);
-    assert_eq!(table.users.len(), MOST_DELETED / 2);
+    assert_eq!(table.users.len(), MAX_DELETED / 2);
     assert!(table.users.contains_key("9999") && !table.users.contains_key("100"), "the oldest go first");
 }
 

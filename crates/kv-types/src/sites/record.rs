@@ -9,7 +9,7 @@ use crate::key_groups::KeyGroups;
 use crate::slot::SlotSet;
 
 /// Maximum number of imports that a record tracks separately.
-const MOST_IMPORTS: usize = 8;
+const MAX_IMPORTS: usize = 8;
 
 /// The value of [`Position::groups`] for slots that have migrated within the standby. It equals no digest, so no
 /// release resumes replication from such a position.
@@ -424,7 +424,7 @@ impl Record {
         } else {
             next.imports.push((slots.clone(), local.end.offset));
         }
-        if next.imports.len() > MOST_IMPORTS {
+        if next.imports.len() > MAX_IMPORTS {
             let (oldest, _) = next.imports.remove(0);
             next.imports.iter_mut().take(1).for_each(|(slots, _)| *slots = oldest.clone().union(slots));
         }

@@ -8,8 +8,8 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 use super::*;
 use crate::Value;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const PLAIN: Options = Options { tls: None, timeout: PATIENCE, most_bytes: 16 << 20 };
+const TIMEOUT: Duration = Duration::from_secs(60);
+const PLAIN: Options = Options { tls: None, timeout: TIMEOUT, most_bytes: 16 << 20 };
 
 /// A connected client and the server's socket.
 async fn connected() -> (Client, TcpStream) {
@@ -49,7 +49,7 @@ fn replies_are_read_however_they_are_cut() {
 
 #[tokio::test]
 async fn what_is_no_reply_or_too_long_ends_the_connection() {
-    let long = "+".to_owned() + &"x".repeat(crate::scanner::MOST_LINE + 1);
+    let long = "+".to_owned() + &"x".repeat(crate::scanner::MAX_LINE + 1);
     for (bytes, why) in [
         ("?\r\n", "Redis protocol"),
         ("$x\r\n", "Redis protocol"),
@@ -58,7 +58,7 @@ async fn what_is_no_reply_or_too_long_ends_the_connection() {
         (&long, "too large"),
     ] {
         let (client, mut server) = connected().await;
-        let (_, reply) = tokio::join!(server.write_all(bytes.as_bytes()), client.call(b"x", PATIENCE));
+        let (_, reply) = tokio::join!(server.write_all(bytes.as_bytes()), client.call(b"x", TIMEOUT));
         assert!(
             matches!(&reply, Err(Error::Ended(end)) if end.to_string().contains(why)),
             "{bytes:.20}: {reply:?}"
@@ -66,7 +66,7 @@ async fn what_is_no_reply_or_too_long_ends_the_connection() {
     }
     let (client, mut server) = connected().await;
     server.write_all(b"+nobody asked\r\n").await.unwrap();
-    timeout(PATIENCE, client.ended()).await.unwrap();
+    timeout(TIMEOUT, client.ended()).await.unwrap();
 }
 
 #[tokio::test]
@@ -84,8 +84,7 @@ async fn everybody_gets_the_reply_to_what_they_asked() {
         std::future::pending::<()>().await;
     });
     let client = &client;
-    let calls =
-        (0..20).map(|n| async move { (n, client.call(format!("{n:08}").as_bytes(), PATIENCE).await) });
+    let calls = (0..20).map(|n| async move { (n, client.call(format!("{n:08}").as_bytes(), TIMEOUT).await) });
     for (n, reply) in futures::future::join_all(calls).await {
         assert_eq!(reply.unwrap().value().text(), format!("{n:08}"));
     }
@@ -94,21 +93,21 @@ async fn everybody_gets_the_reply_to_what_they_asked() {
 #[tokio::test]
 async fn who_gives_up_a_reply_disturbs_nobody_and_who_gives_up_writing_ends_the_connection() {
     let (client, mut server) = connected().await;
-    assert!(client.call(b"first", PATIENCE).now_or_never().is_none());
+    assert!(client.call(b"first", TIMEOUT).now_or_never().is_none());
     assert!(matches!(client.call(b"second", Duration::ZERO).await, Err(Error::ReplyTimeout(_))));
     server.write_all(b"+first\r\n+second\r\n+third\r\n").await.unwrap();
-    assert_eq!(client.call(b"third", PATIENCE).await.unwrap().value(), Value::Text(b"third"));
+    assert_eq!(client.call(b"third", TIMEOUT).await.unwrap().value(), Value::Text(b"third"));
     // The other end does not read, so the request cannot be written completely.
-    assert!(client.call(&vec![b'x'; 64 << 20], PATIENCE).now_or_never().is_none());
+    assert!(client.call(&vec![b'x'; 64 << 20], TIMEOUT).now_or_never().is_none());
     client.ended().await;
-    assert!(matches!(client.call(b"fourth", PATIENCE).await, Err(Error::Ended(_))));
+    assert!(matches!(client.call(b"fourth", TIMEOUT).await, Err(Error::Ended(_))));
 }
 
 #[tokio::test]
 async fn the_end_is_told_to_all_who_wait() {
     let (client, server) = connected().await;
     drop(server);
-    let ((), reply) = tokio::join!(client.ended(), client.call(b"x", PATIENCE));
+    let ((), reply) = tokio::join!(client.ended(), client.call(b"x", TIMEOUT));
     assert!(matches!(reply, Err(Error::Ended(_))), "{reply:?}");
 }
 
@@ -117,7 +116,7 @@ async fn a_refused_login_leaves_the_connection_usable() {
     let (client, mut server) = connected().await;
     for (answer, refusal) in [("-WRONGPASS no\r\n", Some("WRONGPASS no")), ("+OK\r\n", None)] {
         let (_, outcome) =
-            tokio::join!(server.write_all(answer.as_bytes()), client.log_in("u", b"p", PATIENCE));
+            tokio::join!(server.write_all(answer.as_bytes()), client.log_in("u", b"p", TIMEOUT));
         assert_eq!(outcome.err().map(|error| error.to_string()).as_deref(), refusal);
         let mut asked = [0; 28];
         server.read_exact(&mut asked).await.unwrap();
@@ -141,8 +140,8 @@ async fn more_than_the_system_buffers_passes_by_tls_in_both_directions() {
     });
     let client = Client::connect(address, options).await.unwrap();
     assert!(client.is_secured());
-    assert!(client.call(&request, PATIENCE).await.unwrap().value().at(0).bytes() == word);
-    timeout(PATIENCE, client.ended()).await.unwrap();
+    assert!(client.call(&request, TIMEOUT).await.unwrap().value().at(0).bytes() == word);
+    timeout(TIMEOUT, client.ended()).await.unwrap();
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use crate::key_groups::{KeyGroup, KeyGroups, LONGEST};
 use crate::slot::{Slot, hash_tag};
 
 /// Maximum number of entries in a record.
-const MOST_ENTRIES: usize = 128;
+const MAX_ENTRIES: usize = 128;
 
 /// How long after its last use an entry may be replaced.
 const REPLACED: Duration = Duration::from_secs(600);
@@ -307,7 +307,7 @@ impl Record {
             known.keys.iter_mut().zip(keys).for_each(|(head, key)| head.add(key));
             return Some(index);
         }
-        if self.entries.len() == MOST_ENTRIES && !self.evict(occasion) {
+        if self.entries.len() == MAX_ENTRIES && !self.evict(occasion) {
             self.note_unlisted(last_refusal);
             return None;
         }

@@ -11,7 +11,7 @@ use crate::key_groups::KeyGroups;
 use crate::slot::hash_tag;
 
 /// Maximum number of prefixes, and of pairs. The least recently recorded entry is replaced.
-const MOST_ENTRIES: usize = 256;
+const MAX_ENTRIES: usize = 256;
 
 /// How long an entry is reported after its last use.
 const REMEMBERED: Duration = Duration::from_secs(24 * 3600);
@@ -102,7 +102,7 @@ fn first_segment(key: &[u8]) -> &[u8] {
 
 fn remember<T: Ord + Clone>(entries: &mut BTreeMap<T, Instant>, entry: T, now: Instant) {
     entries.insert(entry, now);
-    if entries.len() > MOST_ENTRIES
+    if entries.len() > MAX_ENTRIES
         && let Some(oldest) = entries.iter().min_by_key(|(_, last)| **last).map(|(it, _)| it.clone())
     {
         entries.remove(&oldest);
