@@ -1,6 +1,6 @@
 //! A fleet of thousands of simulated, dataless nodes in one process, for measuring the operator's resource
 //! use at scale. Each node listens on its own loopback address, and implements the control protocol with the
-//! types and rules of `kv-core`.
+//! types and rules of `kv-protocol`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{self, BufRead, BufReader, Write};
