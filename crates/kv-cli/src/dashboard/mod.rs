@@ -35,7 +35,7 @@ mod proxy;
 mod questions;
 mod sampling;
 mod scan;
-mod slow;
+mod slowlog;
 
 pub(super) use board::{Board, Process, Seen};
 pub(super) use change::Change;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::{Map, Value, json};
 
 use super::scan::Scan;
-use super::{Seen, clients, keys, proxy, slow};
+use super::{Seen, clients, keys, proxy, slowlog};
 use crate::Failure;
 use crate::client::{Link, Reply};
 
@@ -116,8 +116,8 @@ impl Topic {
     ) -> Result<Value, Failure> {
         match self {
             Self::Load => load(link).await,
-            Self::Slow if is_proxy => slow::of_proxy(link).await,
-            Self::Slow => slow::of_node(link, &mut progress.slow).await,
+            Self::Slow if is_proxy => slowlog::of_proxy(link).await,
+            Self::Slow => slowlog::of_node(link, &mut progress.slow).await,
             Self::Clients => Ok(clients::summarize(&ask(link, &["CLIENT", "LIST"]).await?.text(), is_proxy)),
             Self::Slots => keys::slots(link).await,
             Self::BusySlots => keys::busy_slots(link, &hot_keys.names()).await,
