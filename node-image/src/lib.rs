@@ -35,10 +35,6 @@ mod service;
 pub mod source;
 mod unmanaged;
 
-#[cfg(test)]
-#[path = "../../crates/kv-data/src/testing/mod.rs"]
-mod testing;
-
 pub use kv_data::{keyspace, resp};
 #[doc(hidden)]
 pub use kv_data::{types, value};

@@ -22,5 +22,6 @@ pub mod types;
 
 pub use kv_value::{resp, value};
 
-#[cfg(test)]
-mod testing;
+#[cfg(any(test, feature = "test-type"))]
+#[doc(hidden)]
+pub mod testing;

@@ -18,14 +18,8 @@ pub mod save;
 pub mod snapshot;
 pub mod watched;
 
-#[cfg(test)]
-#[path = "../../kv-data/src/testing/mod.rs"]
-mod testing;
-
 pub use blank::Blank;
 use kv_data::rdb;
-#[cfg(test)]
-use kv_data::{keyspace, value};
 
 /// Warns if a snapshot contained data that is not supported.
 pub fn warn_of_modules(aux: &rdb::AuxFields) {

@@ -1,4 +1,5 @@
-//! Helpers for the unit tests of this crate and of kv-node.
+//! Helpers for the unit tests of this crate, kv-persist and kv-node.
+#![allow(clippy::unwrap_used)]
 
-pub(crate) mod content;
-pub(crate) mod redis;
+pub mod content;
+pub mod redis;

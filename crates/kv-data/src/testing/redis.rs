@@ -57,7 +57,6 @@ impl Redis {
     }
 
     /// Shuts the server down gracefully.
-    #[allow(dead_code, reason = "only used by kv-node's tests")]
     pub fn stop(mut self) {
         self.stream.get_mut().write_all(b"SHUTDOWN NOSAVE\r\n").unwrap();
         self.child.wait().unwrap();

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use kv_data::command::{Args, COMMANDS, Ctx, Effects, Settings};
 use kv_data::keyspace::{ExpiryMode, Tracking};
 use kv_data::resp::{Protocol, Reply};
+use kv_data::testing::content::content;
 
 use crate::aof::*;
-use crate::testing::content::content;
 
 const OPTIONS: LoadOptions = LoadOptions { databases: 2, tracking: Tracking::Off, truncate: true };
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use kv_data::keyspace::{At, Expire, Tracking};
 use kv_data::rdb::Format;
+use kv_data::testing::redis::Redis;
 use kv_data::value::Value;
 use kv_runtime::outside::request as resp;
 
 use crate::aof::*;
-use crate::testing::redis::Redis;
 
 const AT: At = At { db: 0, now: 0 };
 const OPTIONS: LoadOptions = LoadOptions { databases: 2, tracking: Tracking::Off, truncate: true };

@@ -148,7 +148,7 @@ fn content(keyspace: &Keyspace) -> BTreeMap<String, (u64, Vec<Vec<u8>>)> {
         let mut parts = match entry.value.resident().unwrap() {
             ValueRef::Hash(hash) => fields(hash),
             ValueRef::Module(_) => vec![dump(entry.value.resident().unwrap())],
-            value => vec![crate::testing::content::shown(&value.to_value()).into_bytes()],
+            value => vec![kv_data::testing::content::shown(&value.to_value()).into_bytes()],
         };
         parts.sort_unstable();
         (format!("{db} {}", entry.key.escape_ascii()), (entry.expire_at, parts))
