@@ -19,7 +19,7 @@ use mio::Waker;
 use crate::outside::{Address, Connection, connect};
 
 /// Maximum number of bytes queued for one node. Further messages are dropped.
-const MOST: usize = 32 * 1024 * 1024;
+const MAX: usize = 32 * 1024 * 1024;
 
 /// Approximate size of a write batch, in bytes.
 const TOGETHER: usize = 256 * 1024;
@@ -109,7 +109,7 @@ impl Bus {
     pub fn send(&mut self, command: &[u8], only: Option<NodeId>) -> io::Result<()> {
         let command: Arc<[u8]> = command.into();
         for (_, line) in self.lines.iter_mut().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
-            if line.progress.waiting.load(Ordering::Relaxed) + command.len() > MOST {
+            if line.progress.waiting.load(Ordering::Relaxed) + command.len() > MAX {
                 continue;
             }
             let thread = match &line.thread {
@@ -129,11 +129,10 @@ impl Bus {
     }
 
     /// Asks each node to confirm all messages sent so far. Returns the receipt number.
-    pub(crate) fn ask_for_receipt(&mut self, waker: &Arc<Waker>) -> u64 {
+    pub(crate) fn request_receipt(&mut self, waker: &Arc<Waker>) -> u64 {
         self.last_receipt += 1;
         for Line { thread, progress, .. } in self.lines.values() {
-            if let Some(thread) = thread.as_ref().filter(|_| progress.waiting.load(Ordering::Relaxed) < MOST)
-            {
+            if let Some(thread) = thread.as_ref().filter(|_| progress.waiting.load(Ordering::Relaxed) < MAX) {
                 progress.waiting.fetch_add(PING.len(), Ordering::Relaxed);
                 let _ = thread.send(Item::Receipt(self.last_receipt, Arc::clone(waker)));
             }
@@ -164,7 +163,7 @@ impl Line {
 fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
     let mut connection: Option<Connection> = None;
     while let Ok(first) = items.recv() {
-        let (mut bytes, mut taken, mut asked) = (Vec::new(), 0, None);
+        let (mut bytes, mut taken, mut requested) = (Vec::new(), 0, None);
         for item in std::iter::once(first).chain(items.try_iter()) {
             match item {
                 Item::Command(command) => {
@@ -172,7 +171,7 @@ fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
                     taken += command.len();
                 }
                 Item::Receipt(receipt, waker) => {
-                    asked = Some((receipt, waker));
+                    requested = Some((receipt, waker));
                     taken += PING.len();
                 }
             }
@@ -180,13 +179,14 @@ fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
                 break;
             }
         }
-        if asked.is_some() {
+        if requested.is_some() {
             bytes.extend_from_slice(PING);
         }
         connection = connection.filter(is_open).or_else(|| connect(address, TIMEOUT).ok());
-        connection.take_if(|line| line.send(&bytes).is_err() || (asked.is_some() && line.reply().is_err()));
+        connection
+            .take_if(|line| line.send(&bytes).is_err() || (requested.is_some() && line.reply().is_err()));
         progress.waiting.fetch_sub(taken, Ordering::Relaxed);
-        if let Some((receipt, waker)) = asked {
+        if let Some((receipt, waker)) = requested {
             if connection.is_some() {
                 progress.receipt.store(receipt, Ordering::Relaxed);
             }

@@ -14,7 +14,7 @@ use crate::service::is_supervised;
 
 /// Maximum time that the parent process waits. Loading a large dataset takes longer, but service managers do
 /// not wait forever.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Which side of the fork the current process is on.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ pub fn begin(settings: &Settings) -> io::Result<Side> {
 
 /// Waits until the node is ready or has exited. In the latter case, returns its exit code.
 fn await_node(mut node: UnixStream, id: i32) -> io::Result<ExitCode> {
-    node.set_read_timeout(Some(PATIENCE))?;
+    node.set_read_timeout(Some(TIMEOUT))?;
     match node.read_exact(&mut [0]) {
         Ok(()) => Ok(ExitCode::SUCCESS),
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(ExitCode::SUCCESS),

@@ -13,10 +13,16 @@ pub mod command;
 #[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
 mod compat;
 pub mod config;
-pub mod courier;
+/// Sends keys to other servers for `MIGRATE`.
+pub mod courier {
+    #[expect(deprecated)]
+    pub use crate::compat::deprecated::Login;
+    pub use crate::migrate_sender::{MigrateSender as Courier, Parcel, Receipt};
+}
 pub mod daemon;
 pub mod health;
 mod heartbeat;
+mod migrate_sender;
 pub mod names;
 pub mod peers;
 pub mod persist;

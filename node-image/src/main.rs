@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     complete_tables();
     let args: Result<Vec<_>, _> = std::env::args_os().skip(1).map(OsString::into_string).collect();
     match args.map_err(ConfigError::Argument).and_then(|args| config::parse(&args)) {
-        Ok(CommandLine::Version) => tell(&format!(
+        Ok(CommandLine::Version) => print(&format!(
             "kv-node server v={} sha={} malloc=kv-heap bits={} build=kv-{}\n",
             kv_core::REDIS_VERSION,
             kv_core::commit::get().as_in_redis(),
@@ -63,7 +63,7 @@ fn main() -> ExitCode {
                     directive.name, directive.default, directive.help
                 );
             }
-            tell(&text)
+            print(&text)
         }
         Ok(CommandLine::Run(config)) => run(*config),
         Err(error) => fail(&error),
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
 }
 
 /// Writes to standard output. It is not an error if the reader stops early, as `head` does.
-fn tell(text: &str) -> ExitCode {
+fn print(text: &str) -> ExitCode {
     let mut out = io::stdout();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => fail(&error),

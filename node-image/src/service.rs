@@ -26,7 +26,7 @@ pub(crate) fn write_pid(settings: &Settings) {
 /// Tells systemd that the node is ready for clients.
 pub(crate) fn begin(settings: &Settings) {
     if let Some(socket) = supervisor(settings)
-        && let Err(error) = tell(socket.as_bytes())
+        && let Err(error) = notify(socket.as_bytes())
     {
         warning!("Cannot notify systemd that the node is ready: {error}");
     }
@@ -41,8 +41,8 @@ pub fn is_supervised(settings: &Settings) -> bool {
 
 /// The service manager's notification socket.
 fn supervisor(settings: &Settings) -> Option<OsString> {
-    let asked = ["systemd", "auto"].contains(&settings.text("supervised"));
-    std::env::var_os("NOTIFY_SOCKET").filter(|socket| asked && !socket.is_empty())
+    let is_enabled = ["systemd", "auto"].contains(&settings.text("supervised"));
+    std::env::var_os("NOTIFY_SOCKET").filter(|socket| is_enabled && !socket.is_empty())
 }
 
 /// Removes the PID file at shutdown.
@@ -54,7 +54,7 @@ pub(crate) fn end(settings: &Settings) {
 }
 
 /// Sends an `sd_notify(3)` message. A name that starts with `@` is an abstract socket.
-fn tell(socket: &[u8]) -> io::Result<()> {
+fn notify(socket: &[u8]) -> io::Result<()> {
     let address = match socket.strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(Path::new(std::ffi::OsStr::from_bytes(socket)))?,

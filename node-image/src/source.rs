@@ -59,7 +59,7 @@ pub struct News {
     pub seen: Result<Seen, String>,
 }
 
-enum Ask {
+enum Request {
     Move(Box<Watched>),
     CutOver(Writers),
     GoOn,
@@ -69,41 +69,41 @@ enum Ask {
 /// Handle to the monitoring thread. When it is dropped, the thread unpauses the source and exits.
 #[derive(Debug)]
 pub struct Watch {
-    sender: Sender<Ask>,
+    sender: Sender<Request>,
 }
 
 impl Watch {
-    /// Starts monitoring. The thread calls `tell` with each result.
+    /// Starts monitoring. The thread calls `notify` with each result.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start(watched: Watched, tell: impl Fn(News) + Send + 'static) -> io::Result<Self> {
-        let (sender, asks) = mpsc::channel();
+    pub fn start(watched: Watched, notify: impl Fn(News) + Send + 'static) -> io::Result<Self> {
+        let (sender, requests) = mpsc::channel();
         let thread = Thread { watched, connection: None, held: false };
         thread::Builder::new().name("kv-source".into()).stack_size(256 * 1024).spawn(move || {
-            thread.run(&asks, &tell);
+            thread.run(&requests, &notify);
         })?;
         Ok(Self { sender })
     }
 
     /// Updates the source's address or credentials.
     pub fn go(&self, watched: Watched) {
-        let _ = self.sender.send(Ask::Move(Box::new(watched)));
+        let _ = self.sender.send(Request::Move(Box::new(watched)));
     }
 
     /// Determines the source's final offset. `writers` says how its writes are stopped.
     pub fn cut_over(&self, writers: Writers) {
-        let _ = self.sender.send(Ask::CutOver(writers));
+        let _ = self.sender.send(Request::CutOver(writers));
     }
 
     /// Aborts the cutover and unpauses the source.
     pub fn go_on(&self) {
-        let _ = self.sender.send(Ask::GoOn);
+        let _ = self.sender.send(Request::GoOn);
     }
 
     /// Signals that the cutover has completed.
     pub fn end(self) {
-        let _ = self.sender.send(Ask::End);
+        let _ = self.sender.send(Request::End);
     }
 }
 
@@ -115,18 +115,20 @@ struct Thread {
 }
 
 impl Thread {
-    fn run(mut self, asks: &Receiver<Ask>, tell: &dyn Fn(News)) {
+    fn run(mut self, requests: &Receiver<Request>, notify: &dyn Fn(News)) {
         loop {
-            tell(News { final_look: false, seen: self.look() });
-            match asks.recv_timeout(INTERVAL) {
+            notify(News { final_look: false, seen: self.observe() });
+            match requests.recv_timeout(INTERVAL) {
                 Err(RecvTimeoutError::Timeout) => {}
-                Ok(Ask::Move(watched)) => {
+                Ok(Request::Move(watched)) => {
                     self.let_go();
                     (self.watched, self.connection) = (*watched, None);
                 }
-                Ok(Ask::CutOver(writers)) => tell(News { final_look: true, seen: self.cut_over(writers) }),
-                Ok(Ask::GoOn) => self.let_go(),
-                Ok(Ask::End) => {
+                Ok(Request::CutOver(writers)) => {
+                    notify(News { final_look: true, seen: self.cut_over(writers) })
+                }
+                Ok(Request::GoOn) => self.let_go(),
+                Ok(Request::End) => {
                     if self.held {
                         let _ = self.hold(KEPT);
                     }
@@ -141,7 +143,7 @@ impl Thread {
         match writers {
             Writers::Pause => {
                 // Check first, to avoid pausing clients for a cutover that would fail anyway.
-                self.look()?;
+                self.observe()?;
                 self.hold(HELD).map_err(|error| {
                     format!(
                         "writes to the source cannot be paused (CLIENT PAUSE ... WRITE, Redis 6.2 and \
@@ -150,12 +152,12 @@ impl Thread {
                     )
                 })?;
                 self.held = true;
-                self.look()
+                self.observe()
             }
             Writers::Stopped => {
-                let before = self.look()?;
+                let before = self.observe()?;
                 thread::sleep(QUIET);
-                let seen = self.look()?;
+                let seen = self.observe()?;
                 match seen.offset.abs_diff(before.offset) {
                     0 => Ok(seen),
                     bytes => Err(format!(
@@ -169,16 +171,16 @@ impl Thread {
 
     fn let_go(&mut self) {
         if std::mem::take(&mut self.held) {
-            let _ = self.ask(&["CLIENT", "UNPAUSE"]);
+            let _ = self.query(&["CLIENT", "UNPAUSE"]);
         }
     }
 
     fn hold(&mut self, time: Duration) -> Result<(), OutsideError> {
-        self.ask(&["CLIENT", "PAUSE", &time.as_millis().to_string(), "WRITE"]).map(drop)
+        self.query(&["CLIENT", "PAUSE", &time.as_millis().to_string(), "WRITE"]).map(drop)
     }
 
-    fn look(&mut self) -> Result<Seen, String> {
-        let answer = self.ask(&["INFO", "replication"]).map_err(|error| match error {
+    fn observe(&mut self) -> Result<Seen, String> {
+        let answer = self.query(&["INFO", "replication"]).map_err(|error| match error {
             OutsideError::Refused(answer) => {
                 format!("the source did not report its replication offset (INFO): {answer}")
             }
@@ -191,11 +193,11 @@ impl Thread {
 
     /// Fails if the source is a cluster node whose slots differ from this shard's.
     fn check_slots(&mut self) -> Result<(), String> {
-        let info = self.ask(&["INFO", "cluster"]).map_err(|error| error.to_string())?;
+        let info = self.query(&["INFO", "cluster"]).map_err(|error| error.to_string())?;
         if !String::from_utf8_lossy(&info).contains("cluster_enabled:1") {
             return Ok(());
         }
-        let nodes = self.ask(&["CLUSTER", "NODES"]);
+        let nodes = self.query(&["CLUSTER", "NODES"]);
         let nodes = nodes.map_err(|error| {
             format!("the source did not report which slots it serves (CLUSTER NODES): {error}")
         })?;
@@ -210,7 +212,7 @@ impl Thread {
         ))
     }
 
-    fn ask(&mut self, words: &[&str]) -> Result<Vec<u8>, OutsideError> {
+    fn query(&mut self, words: &[&str]) -> Result<Vec<u8>, OutsideError> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
             none => none.insert(connect(&self.watched.address, TIMEOUT)?),

@@ -27,7 +27,7 @@ const AHEAD: usize = 2 * 1024 * 1024;
 const COMPRESSED_AHEAD: usize = 32 * 1024 * 1024;
 
 /// Queue size above which clients are throttled.
-const MOST_AHEAD: usize = 64 * 1024 * 1024;
+const MAX_AHEAD: usize = 64 * 1024 * 1024;
 
 /// Minimum and maximum delay per tick while clients are throttled.
 const HOLD_BACK: [Duration; 2] = [Duration::from_micros(500), Duration::from_millis(2)];
@@ -141,11 +141,11 @@ impl BackgroundSave {
     /// Blocks briefly if the write queue is far too long, which slows its growth when
     /// clients outpace the disk. Must be called once per tick.
     pub fn hold_back(&self) {
-        let beyond = self.unwritten() as f64 / MOST_AHEAD as f64 - 1.0;
+        let beyond = self.unwritten() as f64 / MAX_AHEAD as f64 - 1.0;
         if beyond > 0.0 {
-            let [least, most] = HOLD_BACK;
+            let [least, max] = HOLD_BACK;
             // The delay reaches its maximum at 50% over the limit.
-            std::thread::sleep(least + (most - least).mul_f64((beyond * 2.0).min(1.0)));
+            std::thread::sleep(least + (max - least).mul_f64((beyond * 2.0).min(1.0)));
         }
     }
 

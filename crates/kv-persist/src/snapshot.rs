@@ -41,7 +41,7 @@ const DELIVERY: usize = 512 * 1024;
 
 /// While this many values are waiting to be serialised incrementally, values below [`LONG`] bytes are serialised at
 /// once.
-const MOST_WAITING: usize = 64;
+const MAX_WAITING: usize = 64;
 
 /// How many bytes of output may be queued in memory, given the memory used by the data and the container's limit.
 fn buffer_limit(data: usize, container: Option<usize>) -> usize {
@@ -424,7 +424,7 @@ impl Walk {
                 is_lost = true;
                 return None;
             };
-            let may_wait = parts.len() < MOST_WAITING || entry.value.memory() >= LONG;
+            let may_wait = parts.len() < MAX_WAITING || entry.value.memory() >= LONG;
             let mode = if may_wait { mode } else { ReadMode::Whole };
             let Some((value, tap)) = IncrementalValue::of(writer, (db, number), entry, mode, buffers) else {
                 writer.write_entry(number, entry);

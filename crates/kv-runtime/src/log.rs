@@ -22,7 +22,7 @@ pub use self::sink::Sink;
 pub use crate::compat::open;
 
 /// At exit, flushing gives up if no line could be written for this long.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Log severity. Each variant is documented with its marker character in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -155,7 +155,7 @@ pub fn write(level: Level, text: &str) {
     CHANGED.notify_all();
 }
 
-/// Waits until all queued lines are written, or until the writer makes no progress for [`PATIENCE`]. Call
+/// Waits until all queued lines are written, or until the writer makes no progress for [`TIMEOUT`]. Call
 /// this before the process exits.
 pub fn flush() {
     let mut log = log();
@@ -172,7 +172,7 @@ pub fn flush() {
         let before = log.queue.written();
         let stands = |log: &mut Log| log.queue.written() == before;
         let (next, waited) =
-            CHANGED.wait_timeout_while(log, PATIENCE, stands).unwrap_or_else(PoisonError::into_inner);
+            CHANGED.wait_timeout_while(log, TIMEOUT, stands).unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {
             return;
         }

@@ -13,7 +13,7 @@ use crate::raw::{Fault, Frame, Item, Name, Outcome, add};
 use crate::values::push_reply;
 
 /// Maximum total size of a command's arguments, the same as for clients.
-const MOST_BYTES: usize = 1 << 30;
+const MAX_BYTES: usize = 1 << 30;
 
 /// Number of Lua instructions charged per command. Commands can be slow, so this makes the time limit get
 /// checked more often.
@@ -92,7 +92,7 @@ fn run(frame: &mut Frame<'_>, limits: &Limits, purpose: Purpose) -> Result<bool,
             _ => return push_error(frame, "ERR Command arguments must be strings or integers"),
         }
     }
-    if bytes > MOST_BYTES {
+    if bytes > MAX_BYTES {
         return push_error(frame, "ERR the total size of the command's arguments exceeds 1 GB");
     }
     let mut start = 0;

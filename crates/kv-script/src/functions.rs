@@ -15,7 +15,7 @@ use mlua::{Table, Value};
 use crate::header::{ScriptFlags, named, of_library};
 use crate::machine::{Machine, Program};
 use crate::problem::{Chunk, failure};
-use crate::{Call, Given, MOST_BYTES, Ready, Terms};
+use crate::{Call, Given, MAX_BYTES, Ready, Terms};
 pub use kv_data::rdb::Text;
 
 /// A function registered by a library.
@@ -193,7 +193,7 @@ impl Functions {
             return refuse(format!("Function {} already exists", taken.name));
         }
         let library = Library { text: Arc::clone(&text), functions };
-        if self.bytes - old + library.bytes() > MOST_BYTES {
+        if self.bytes - old + library.bytes() > MAX_BYTES {
             return refuse(
                 "the size limit for loaded functions has been reached: remove libraries with FUNCTION \
                  DELETE"

@@ -31,13 +31,13 @@ pub(super) struct Settings {
 }
 
 /// Maximum table nesting depth. Each level consumes stack space.
-const MOST_DEPTH: usize = 1000;
+const MAX_DEPTH: usize = 1000;
 
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            encode_depth: MOST_DEPTH,
-            decode_depth: MOST_DEPTH,
+            encode_depth: MAX_DEPTH,
+            decode_depth: MAX_DEPTH,
             odd_numbers: false,
             sparse_as_objects: false,
             sparse_ratio: 2,
@@ -66,10 +66,10 @@ pub(super) fn library(
         read::decode(frame, &text(frame, 0)?, used.get().decode_depth, &watch)
     })?;
     set(lua, library, "encode_max_depth", settings, |frame, settings| {
-        count(frame, 0, &mut settings.encode_depth, MOST_DEPTH)
+        count(frame, 0, &mut settings.encode_depth, MAX_DEPTH)
     })?;
     set(lua, library, "decode_max_depth", settings, |frame, settings| {
-        count(frame, 0, &mut settings.decode_depth, MOST_DEPTH)
+        count(frame, 0, &mut settings.decode_depth, MAX_DEPTH)
     })?;
     set(lua, library, "encode_invalid_numbers", settings, |frame, settings| {
         truth(frame, &mut settings.odd_numbers)
@@ -103,9 +103,9 @@ fn set(
 }
 
 /// Updates a numeric setting from the optional argument at `index`, and pushes its value.
-fn count(frame: &mut Frame<'_>, index: usize, setting: &mut usize, most: usize) -> Outcome {
+fn count(frame: &mut Frame<'_>, index: usize, setting: &mut usize, max: usize) -> Outcome {
     let given = frame.number(index).filter(|number| *number >= 0.0);
-    *setting = given.map_or(*setting, |number| most.min(number as usize));
+    *setting = given.map_or(*setting, |number| max.min(number as usize));
     frame.push_number(*setting as f64)
 }
 

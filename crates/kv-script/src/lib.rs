@@ -36,7 +36,7 @@ use sha1::{Digest as _, Sha1};
 pub use functions::{Functions, Library, Policy, Text};
 pub use header::ScriptFlags;
 pub use host::{Host, Ready};
-pub use limits::{MOST_MEMORY, asked_to_end, forget_signals, heed_signals};
+pub use limits::{MOST_MEMORY, forget_signals, heed_signals, shutdown_reason};
 use machine::{Machine, Program};
 use problem::Chunk;
 
@@ -45,7 +45,7 @@ use problem::Chunk;
 const PASSING: usize = 500;
 
 /// Maximum total size of cached scripts. The same limit applies to functions.
-const MOST_BYTES: usize = 64 << 20;
+const MAX_BYTES: usize = 64 << 20;
 
 /// Checks that there is memory to compile and keep `source`.
 pub fn check_compilation(source: &[u8]) -> Result<(), kv_data::resp::Shortfall> {
@@ -238,8 +238,8 @@ impl Scripts {
             ));
         }
         let (body, flags) = header::of_script(text)?;
-        while !keep && self.bytes + text.len() > MOST_BYTES && self.evict() {}
-        if self.bytes.saturating_add(text.len()) > MOST_BYTES {
+        while !keep && self.bytes + text.len() > MAX_BYTES && self.evict() {}
+        if self.bytes.saturating_add(text.len()) > MAX_BYTES {
             return Err(CommandError::text("ERR the script cache is full: clear it with SCRIPT FLUSH"));
         }
         check_compilation(text)?;

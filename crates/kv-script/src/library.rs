@@ -29,7 +29,7 @@ pub(super) fn host(lua: &Lua, limits: &Rc<Limits>, json: &json::Chosen) -> mlua:
 }
 
 /// Maximum length of a log message, as in Redis.
-const MOST_LOGGED: usize = 1024;
+const MAX_LOGGED: usize = 1024;
 
 fn version_number() -> u32 {
     kv_types::REDIS_VERSION.split('.').fold(0, |number, part| number << 8 | part.parse::<u32>().unwrap_or(0))
@@ -55,7 +55,7 @@ fn redis(lua: &Lua, library: &Table) -> mlua::Result<()> {
         };
         let words = (1..frame.count()).filter_map(|index| text(frame, index).ok());
         let start =
-            |word: &[u8]| String::from_utf8_lossy(word.get(..MOST_LOGGED).unwrap_or(word)).into_owned();
+            |word: &[u8]| String::from_utf8_lossy(word.get(..MAX_LOGGED).unwrap_or(word)).into_owned();
         // The prefix lets diagnostic reports omit these messages, which may contain user data.
         let text = words.map(|word| start(&word)).collect::<Vec<_>>().join(" ");
         kv_runtime::log::write(level, &format!("Script log: {text}"));

@@ -21,7 +21,7 @@ pub const MOST_MEMORY: usize = 256 << 20;
 const MIN_HEADROOM: usize = 2 << 20;
 
 /// Maximum number of return values, limited by the Lua stack.
-pub(super) const MOST_RESULTS: usize = 7_900;
+pub(super) const MAX_RESULTS: usize = 7_900;
 
 /// Number of instructions between time checks. Slow instructions count as several.
 const INSTRUCTIONS: u32 = 20_000;
@@ -30,39 +30,39 @@ const INSTRUCTIONS: u32 = 20_000;
 const VALUES: usize = 2_000;
 
 /// Set when a termination signal arrives. The event loop cannot handle signals while a script is running.
-static ASKED_TO_END: OnceLock<Arc<AtomicBool>> = OnceLock::new();
+static SHUTDOWN_SIGNAL: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
 /// Registers handlers so that SIGTERM and SIGINT also stop a script that has exceeded its time limit.
 pub fn heed_signals() {
-    ASKED_TO_END.get_or_init(|| {
-        let asked = Arc::default();
+    SHUTDOWN_SIGNAL.get_or_init(|| {
+        let signaled = Arc::default();
         for signal in [SIGTERM, SIGINT] {
-            if let Err(error) = signal_hook::flag::register(signal, Arc::clone(&asked)) {
+            if let Err(error) = signal_hook::flag::register(signal, Arc::clone(&signaled)) {
                 warning!("Cannot register the signal handler that stops scripts: {error}");
             }
         }
-        asked
+        signaled
     });
 }
 
 /// Called when a requested shutdown is aborted.
 pub fn forget_signals() {
-    if let Some(asked) = ASKED_TO_END.get() {
-        asked.store(false, Ordering::Relaxed);
+    if let Some(signaled) = SHUTDOWN_SIGNAL.get() {
+        signaled.store(false, Ordering::Relaxed);
     }
 }
 
 /// Returns the reason for stopping a long-running script if a termination signal has arrived.
-pub fn asked_to_end() -> Option<&'static str> {
-    let is_asked = ASKED_TO_END.get().is_some_and(|asked| asked.load(Ordering::Relaxed));
-    is_asked.then_some("the script ran for too long, and was stopped because the server is shutting down")
+pub fn shutdown_reason() -> Option<&'static str> {
+    let is_signaled = SHUTDOWN_SIGNAL.get().is_some_and(|signaled| signaled.load(Ordering::Relaxed));
+    is_signaled.then_some("the script ran for too long, and was stopped because the server is shutting down")
 }
 
 /// The start time of a run, its time limit (waived once it writes), and the error for exceeding that limit.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Span {
     pub began: Instant,
-    pub most: Option<Duration>,
+    pub max: Option<Duration>,
     pub why: &'static str,
 }
 
@@ -93,10 +93,10 @@ impl Limits {
     pub(super) fn new(lua: &Lua) -> mlua::Result<Rc<Self>> {
         lua.set_memory_limit(MOST_MEMORY)?;
         let limits = Rc::new(Self { lua: Some(lua.weak()), ..Self::default() });
-        let looks = Rc::clone(&limits);
+        let shared = Rc::clone(&limits);
         let often = HookTriggers::new().every_nth_instruction(INSTRUCTIONS);
         lua.set_global_hook(often, move |_, _| {
-            looks.check().map_or(Ok(VmState::Continue), |why| Err(mlua::Error::runtime(why)))
+            shared.check().map_or(Ok(VmState::Continue), |why| Err(mlua::Error::runtime(why)))
         })?;
         Ok(limits)
     }
@@ -135,11 +135,11 @@ impl Limits {
     /// Checks the time limit and yields to the host. Returns a reason if the script must be stopped.
     #[cold]
     fn check(&self) -> Option<&'static str> {
-        let Span { began, most, why } = self.span.get()?;
+        let Span { began, max, why } = self.span.get()?;
         if !self.is_over() {
             let ran = began.elapsed();
-            let late = match most.is_some_and(|most| ran >= most) {
-                true if self.host.with(|host| host.has_written()) == Some(true) => asked_to_end(),
+            let late = match max.is_some_and(|max| ran >= max) {
+                true if self.host.with(|host| host.has_written()) == Some(true) => shutdown_reason(),
                 true => Some(why),
                 false => None,
             };
@@ -151,8 +151,8 @@ impl Limits {
     /// Called by a library for each value. `bytes` is the size of its result so far.
     #[inline]
     pub(super) fn spend(&self, bytes: usize) -> Outcome {
-        let most = self.headroom.get().map_or(MOST_MEMORY, |headroom| headroom / 2);
-        if bytes > most { Err(Fault::Memory) } else { self.count(1) }
+        let max = self.headroom.get().map_or(MOST_MEMORY, |headroom| headroom / 2);
+        if bytes > max { Err(Fault::Memory) } else { self.count(1) }
     }
 
     /// Called by a library before it traverses a table. Charges for every slot, including empty ones.

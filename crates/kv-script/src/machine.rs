@@ -61,8 +61,8 @@ impl Machine {
         let json = json::Chosen::default();
         let host = library::host(&lua, &limits, &json)?;
         host.raw_set("text", lua.create_function(|_, raised: Value| Ok(text_of(&raised)))?)?;
-        let looks = Rc::clone(&limits);
-        host.raw_set("is_over", lua.create_function(move |_, (): ()| Ok(looks.is_over()))?)?;
+        let shared = Rc::clone(&limits);
+        host.raw_set("is_over", lua.create_function(move |_, (): ()| Ok(shared.is_over()))?)?;
         let programs = lua.create_table()?;
         let (seen, clear): (Table, Function) =
             lua.load(include_str!("prelude.lua")).set_name("=redis").call(&host)?;
@@ -103,8 +103,8 @@ impl Machine {
         let library = compile(&self.lua, text, Chunk::of(&self.lua).0, place)
             .map_err(|error| fail("compiling function", message(&error)))?;
         let began = Instant::now();
-        let most = until.map(|until| until.saturating_duration_since(began));
-        self.limits.set(Some(Span { began, most, why: "FUNCTION LOAD timeout" }));
+        let max = until.map(|until| until.saturating_duration_since(began));
+        self.limits.set(Some(Span { began, max, why: "FUNCTION LOAD timeout" }));
         let outcome = register.call::<(bool, Value)>(library);
         self.limits.set(None);
         if outcome.is_err() {
@@ -170,7 +170,7 @@ impl Machine {
         self.json.set(json::Settings::default());
         self.limits.speaks.set(Protocol::Resp2);
         let (began, memory_before) = (Instant::now(), self.runner.memory());
-        self.limits.set(Some(Span { began, most: terms.most, why: TOO_LONG }));
+        self.limits.set(Some(Span { began, max: terms.most, why: TOO_LONG }));
         self.limits.fit_container(began);
         let give =
             |frame: &mut Frame<'_>| push_strings(frame, keys).and_then(|()| push_strings(frame, arguments));
@@ -194,15 +194,15 @@ impl Machine {
 
     /// Turns the result of a program into the reply for the client.
     fn reply(&self, value: Item<'_>, terms: Terms, out: &mut Vec<u8>) -> CommandResult {
-        let most = terms.most_output.min(MOST_MEMORY);
-        let reply = Reply::new(out, terms.protocol).limited(most).budgeted(budget::check, true);
+        let max = terms.most_output.min(MOST_MEMORY);
+        let reply = Reply::new(out, terms.protocol).limited(max).budgeted(budget::check, true);
         let chose_resp3 = self.limits.speaks.get() == Protocol::Resp3;
         let mut writer = Writer { reply, chose_resp3, tables: self.runner.memory() / TABLE };
         writer.value(value, 0);
         writer.reply.status()?;
         // A client with a lower output limit is disconnected instead.
-        if most == MOST_MEMORY && out.len() > most {
-            return Err(CommandError::text(format!("ERR the script's reply exceeds {most} bytes")));
+        if max == MOST_MEMORY && out.len() > max {
+            return Err(CommandError::text(format!("ERR the script's reply exceeds {max} bytes")));
         }
         Ok(())
     }

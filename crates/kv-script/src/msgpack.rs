@@ -6,7 +6,7 @@ use mlua::Lua;
 use rmp::{Marker, encode};
 
 use super::arguments::{List, position, text};
-use super::limits::{Limits, MOST_RESULTS};
+use super::limits::{Limits, MAX_RESULTS};
 use super::raw::{Fault, Frame, Item, Outcome, Table, add};
 
 /// Tables that are nested more deeply than this are written as nil.
@@ -98,7 +98,7 @@ fn unpack(frame: &mut Frame<'_>, limit: usize, from: usize, limits: &Limits) -> 
     };
     let mut reader = Reader { rest, limits };
     while !reader.rest.is_empty() && frame.pushed() < limit {
-        if frame.pushed() >= MOST_RESULTS {
+        if frame.pushed() >= MAX_RESULTS {
             return Err("too many results to unpack".into());
         }
         reader.value(frame, 0)?;

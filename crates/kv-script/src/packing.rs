@@ -6,7 +6,7 @@ use std::rc::Rc;
 use mlua::{Lua, Table};
 
 use super::arguments::{number, text};
-use super::limits::{Limits, MOST_RESULTS};
+use super::limits::{Limits, MAX_RESULTS};
 use super::raw::{Fault, Frame, Outcome, add};
 
 /// The size of the widest integer in bytes.
@@ -206,7 +206,7 @@ fn unpack(frame: &mut Frame<'_>, limits: &Limits) -> Outcome {
     for part in Format::new(&format) {
         limits.spend(0)?;
         let part = part?;
-        if frame.pushed() >= MOST_RESULTS {
+        if frame.pushed() >= MAX_RESULTS {
             return Err("too many results to unpack".into());
         }
         at = at.saturating_add(part.gap(at));

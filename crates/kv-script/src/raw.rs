@@ -353,9 +353,9 @@ impl<'a> Frame<'a> {
     #[inline]
     pub(super) fn push_table(&mut self, items: usize) -> Outcome {
         /// For larger arrays, Lua raises an error other than out-of-memory.
-        const MOST: usize = 1 << 26;
+        const MAX: usize = 1 << 26;
         // SAFETY: the state is alive.
-        self.replace(0, |state| unsafe { kv_push_table(state, items.min(MOST) as c_int) })
+        self.replace(0, |state| unsafe { kv_push_table(state, items.min(MAX) as c_int) })
     }
 
     /// Replaces the top `count` values with an array that contains them.

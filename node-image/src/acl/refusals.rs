@@ -9,7 +9,7 @@ const SAME_WITHIN_MS: u64 = 60_000;
 /// Number of recent entries that are searched for a duplicate.
 const COMPARED: usize = 10;
 /// Maximum stored length of an object name or username, since both are client-controlled.
-const MOST_BYTES: usize = 4096;
+const MAX_BYTES: usize = 4096;
 
 /// The context in which a request was denied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Refused {
     /// Creates a denial, truncating overlong names.
     #[must_use]
     pub fn new(reason: Reason, context: Context, object: &[u8], user: &[u8]) -> Self {
-        let kept = |name: &[u8]| name.get(..MOST_BYTES).unwrap_or(name).to_vec();
+        let kept = |name: &[u8]| name.get(..MAX_BYTES).unwrap_or(name).to_vec();
         Self { reason, context, object: kept(object), user: kept(user) }
     }
 }
@@ -83,9 +83,9 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Records a denial, merging it into a recent identical entry if there is one. Keeps up to `most`
+    /// Records a denial, merging it into a recent identical entry if there is one. Keeps up to `max`
     /// entries.
-    pub fn note(&mut self, refused: Refused, client: String, now_ms: u64, most: usize) {
+    pub fn note(&mut self, refused: Refused, client: String, now_ms: u64, max: usize) {
         if let Some(count) = self.counts.get_mut(refused.reason as usize) {
             *count += 1;
         }
@@ -95,7 +95,7 @@ impl Refusals {
         let known = self.entries.iter().take(COMPARED).position(is_same);
         let entry = match known.and_then(|place| self.entries.remove(place)) {
             Some(known) => Refusal { count: known.count + 1, last_ms: now_ms, client, ..known },
-            None if most == 0 => return self.entries.clear(),
+            None if max == 0 => return self.entries.clear(),
             None => {
                 self.next_id += 1;
                 let id = self.next_id - 1;
@@ -103,7 +103,7 @@ impl Refusals {
             }
         };
         self.entries.push_front(entry);
-        self.entries.truncate(most);
+        self.entries.truncate(max);
     }
 
     /// Resets the counters but keeps the entries.

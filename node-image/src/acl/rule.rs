@@ -218,8 +218,8 @@ fn databases(list: &[u8]) -> Result<BTreeSet<usize>, Problem> {
             IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => Problem::Database,
             _ => Problem::Syntax,
         })?;
-        let most = i64::from(i32::MAX);
-        usize::try_from(number).ok().filter(|_| number <= most).ok_or(Problem::Database)
+        let max = i64::from(i32::MAX);
+        usize::try_from(number).ok().filter(|_| number <= max).ok_or(Problem::Database)
     };
     list.split(|byte| *byte == b',').map(one).collect()
 }

@@ -9,10 +9,10 @@ use super::rule::{Problem, RuleError, has_space};
 use super::{AclError, LineError, User};
 
 /// Maximum combined size of a user's name and rules in `ACL SETUSER`, in bytes.
-const MOST_BYTES: usize = 256 << 10;
+const MAX_BYTES: usize = 256 << 10;
 
 /// Maximum length of a new username in `ACL SETUSER`. A cluster also retains the names of deleted users.
-const MOST_NAME: usize = 256;
+const MAX_NAME: usize = 256;
 
 /// Why a user cannot be created or changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +27,7 @@ pub enum UserError {
     #[error("Error in ACL rule {0}")]
     Rule(#[from] RuleError),
     /// The name or the rules are too long.
-    #[error("A username is limited to {MOST_NAME} bytes, and a user's rules to {} kB", MOST_BYTES >> 10)]
+    #[error("A username is limited to {MAX_NAME} bytes, and a user's rules to {} kB", MAX_BYTES >> 10)]
     Long,
     /// There are too many users.
     #[error("The limit of {MOST_USERS} users has been reached: delete some with ACL DELUSER")]
@@ -123,16 +123,16 @@ impl Users {
     /// # Errors
     /// Fails if the name or a rule is invalid, or if a limit is exceeded.
     pub fn changed(&self, name: &str, rules: &[&[u8]]) -> Result<User, UserError> {
-        if rules.iter().map(|rule| rule.len() + 1).sum::<usize>() > MOST_BYTES {
+        if rules.iter().map(|rule| rule.len() + 1).sum::<usize>() > MAX_BYTES {
             return Err(UserError::Long);
         }
         let user = match self.get(name.as_bytes()) {
             Some(user) => user.changed(rules, self.channels)?,
-            None if name.len() > MOST_NAME => return Err(UserError::Long),
+            None if name.len() > MAX_NAME => return Err(UserError::Long),
             None if self.others.len() + 1 >= MOST_USERS => return Err(UserError::Many),
             None => Self::create(name, rules, self.channels)?,
         };
-        if user.line().len() > MOST_BYTES { Err(UserError::Long) } else { Ok(user) }
+        if user.line().len() > MAX_BYTES { Err(UserError::Long) } else { Ok(user) }
     }
 
     /// Creates a user from a complete list of rules, such as [`User::definition`] or [`User::words`] returns.

@@ -92,7 +92,7 @@ const HELP: &[&str] = &[
 ];
 
 /// Maximum GENPASS password size, in bits.
-const MOST_BITS: usize = 4096;
+const MAX_BITS: usize = 4096;
 
 /// The minimum argument count has already been checked against the subcommand table.
 fn run(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
@@ -210,14 +210,14 @@ fn describe(reply: &mut Reply<'_>, users: &Users, name: &[u8]) {
 fn dry_run(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let missing = |what: &str, index| failed(format!("{what} '{}' not found", shown(args.at(index))));
     let user = server.users.get(args.at(2)).ok_or_else(|| missing("User", 2))?;
-    let asked = Args::new(args.from(3));
-    let spec = as_asked(names::table().lookup(asked.at(0)).ok_or_else(|| missing("Command", 3))?, asked);
-    if spec.flags.contains(Flags::CONTAINER) && asked.len() > 1 {
+    let command = Args::new(args.from(3));
+    let spec = as_asked(names::table().lookup(command.at(0)).ok_or_else(|| missing("Command", 3))?, command);
+    if spec.flags.contains(Flags::CONTAINER) && command.len() > 1 {
         return Err(missing("Command", 3));
     }
-    spec.check(asked)?;
+    spec.check(command)?;
     let Some(client) = server.clients.get(key) else { return Ok(()) };
-    let request = request_of(&server.settings, client, spec, asked);
+    let request = request_of(&server.settings, client, spec, command);
     match user.check(&request).map_err(|denial| denial.details(user.name(), &request)) {
         Ok(()) => server.reply(key).ok(),
         Err(why) => server.reply(key).bulk(why.as_bytes()),
@@ -227,9 +227,9 @@ fn dry_run(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
 
 fn password(args: Args<'_>) -> Result<String, CommandError> {
     let bits = if args.len() > 2 { args.integer(2)? } else { 256 };
-    let bits = usize::try_from(bits).ok().filter(|bits| (1..=MOST_BITS).contains(bits)).ok_or_else(|| {
+    let bits = usize::try_from(bits).ok().filter(|bits| (1..=MAX_BITS).contains(bits)).ok_or_else(|| {
         failed(format!(
-            "ACL GENPASS argument must be the number of bits for the output password, a positive number up to {MOST_BITS}"
+            "ACL GENPASS argument must be the number of bits for the output password, a positive number up to {MAX_BITS}"
         ))
     })?;
     let mut random = vec![0_u8; bits.div_ceil(4)];

@@ -193,7 +193,7 @@ fn bgrewriteaof(server: &mut Server, key: ClientKey, _: Args<'_>) -> CommandResu
         server.log.file_mut().schedule_rewrite();
         false
     } else {
-        server.ask_for_rewrite().map_err(|error| CommandError::text(format!("ERR {error}")))?
+        server.request_rewrite().map_err(|error| CommandError::text(format!("ERR {error}")))?
     };
     let how = if begun { "started" } else { "scheduled" };
     server.reply(key).simple(format!("Background append only file rewriting {how}"));

@@ -202,7 +202,7 @@ fn cluster(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult
         }
         (b"count-failure-reports", 3) => {
             let id = node_of(&nodes(server, key), args)?.member.id;
-            let reports = server.unmanaged.vigil.failure_reports(&server.routing, id);
+            let reports = server.unmanaged.peer_monitor.failure_reports(&server.routing, id);
             server.reply(key).count(reports);
         }
         (b"links", 2) => view::links(server, key),

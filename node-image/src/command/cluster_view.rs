@@ -43,7 +43,7 @@ pub(super) struct Node<'a> {
 pub(super) fn nodes(server: &Server, key: ClientKey) -> Vec<Node<'_>> {
     let side = server.clients.side(key);
     let down = |id: NodeId| server.routing.map().is_some_and(|map| map.down.contains(&id));
-    let (liveness, me) = (server.unmanaged.vigil.liveness(), server.routing.id());
+    let (liveness, me) = (server.unmanaged.peer_monitor.liveness(), server.routing.id());
     let is_loading = server.is_loading();
     let nodes =
         server.routing.shards().flat_map(|config| config.members.iter().map(move |member| (config, member)));
@@ -176,8 +176,8 @@ pub(super) fn info_text(server: &Server, key: ClientKey) -> String {
     // Assigned slots are served even while others are unassigned, but setup scripts rely on `ok` to mean that
     // all slots are assigned.
     let complete = assigned == usize::from(SLOT_COUNT) || !server.tunables.full_coverage;
-    let is_up = if server.unmanaged.vigil.is_strict() {
-        !server.unmanaged.vigil.is_cluster_down()
+    let is_up = if server.unmanaged.peer_monitor.is_strict() {
+        !server.unmanaged.peer_monitor.is_cluster_down()
     } else {
         complete && size > 0
     };
@@ -323,7 +323,7 @@ fn describe(reply: &mut Reply<'_>, node: &Node<'_>, server: &Server) {
     let offset = if node.member.id == server.routing.id() {
         server.log.offset()
     } else {
-        server.unmanaged.vigil.liveness().status(node.member.id).map_or(0, |status| status.offset)
+        server.unmanaged.peer_monitor.liveness().status(node.member.id).map_or(0, |status| status.offset)
     };
     let is_loading = node.member.id == server.routing.id() && server.storage.loading().is_some();
     let health = match node.down || address.is_none() {

@@ -68,7 +68,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
                 .map(|count| server.reply(key).bulk(&count));
         }
         b"combined" if args.len() == 2 => {
-            return tell_combined(
+            return reply_combined(
                 &mut server.clients.reply(&server.tunables, key),
                 &server.shard.combined.combinations(&server.routing, server.clock.instant),
             );
@@ -79,7 +79,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return report.map(|report| server.reply(key).bulk(&report));
         }
         b"damage" if args.len() == 2 => {
-            return tell_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
+            return reply_damage(&mut server.clients.reply(&server.tunables, key), &server.storage);
         }
         b"load" if args.len() == 2 => {
             let sample = serde_json::to_vec(&sample(server)).unwrap_or_default();
@@ -99,7 +99,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         }
         b"users" if args.len() == 3 => users(server, args),
         b"users" if args.len() == 2 || (args.len() == 4 && args.is(2, "check")) => {
-            return tell_users(&mut server.clients.reply(&server.tunables, key), &server.accounts, args);
+            return reply_users(&mut server.clients.reply(&server.tunables, key), &server.accounts, args);
         }
         _ => {
             return Err(CommandError::text(
@@ -177,7 +177,7 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
             server.clock,
         );
         server.take_role(was_master, failover);
-        server.tend_sentinel();
+        server.tick_sentinel();
     }
     Ok(())
 }
@@ -377,7 +377,7 @@ fn groups(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult 
 }
 
 /// `KV COMBINED`: replies with the key prefixes that clients have used together.
-fn tell_combined(reply: &mut Reply<'_>, list: &[Observation]) -> CommandResult {
+fn reply_combined(reply: &mut Reply<'_>, list: &[Observation]) -> CommandResult {
     let text = serde_json::to_vec(list).map_err(|error| CommandError::text(format!("ERR {error}")))?;
     reply.bulk(&text);
     Ok(())
@@ -400,7 +400,7 @@ fn exchange_advice(
 
 /// `KV DAMAGE`: replies with a description of the damaged files that were set aside at startup, or an empty
 /// string if there were none.
-fn tell_damage(reply: &mut Reply<'_>, storage: &Storage) -> CommandResult {
+fn reply_damage(reply: &mut Reply<'_>, storage: &Storage) -> CommandResult {
     let text = storage.damage().unwrap_or_default();
     reply.bulk(text.as_bytes());
     Ok(())
@@ -420,7 +420,7 @@ fn users(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
 
 /// `KV USERS`: replies with this node's user table. `KV USERS CHECK table`: replies with the errors in the
 /// table's rules.
-fn tell_users(reply: &mut Reply<'_>, accounts: &Accounts, args: Args<'_>) -> CommandResult {
+fn reply_users(reply: &mut Reply<'_>, accounts: &Accounts, args: Args<'_>) -> CommandResult {
     let text = match args.get(3) {
         None => serde_json::to_vec(accounts.table()),
         Some(text) => serde_json::to_vec(&Accounts::check_users(&table(text)?)),

@@ -17,7 +17,7 @@ kv_data::commands! { ServerHandler, Server;
 }
 
 /// Maximum sleep or restart delay, in seconds.
-const MOST_SECONDS: f64 = 86_400.0;
+const MAX_SECONDS: f64 = 86_400.0;
 
 fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     if !server.config.enables(&server.clients, "enable-debug-command", key) {
@@ -35,13 +35,13 @@ fn debug(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     }
     match name.as_slice() {
         b"sleep" if args.len() == 3 => {
-            let seconds = args.float(2)?.clamp(0.0, MOST_SECONDS);
+            let seconds = args.float(2)?.clamp(0.0, MAX_SECONDS);
             std::thread::sleep(Duration::from_secs_f64(seconds)); // blocking the data thread is the whole point
         }
         b"reload" => reload(server, args)?,
         b"restart" if args.len() <= 3 => {
             let delay = if args.len() == 3 { u64::try_from(args.integer(2)?).unwrap_or(0) } else { 0 };
-            let delay = Duration::from_millis(delay).min(Duration::from_secs_f64(MOST_SECONDS));
+            let delay = Duration::from_millis(delay).min(Duration::from_secs_f64(MAX_SECONDS));
             // Persist the current directives, so that the restarted node finds the saved data and keeps the
             // current password.
             if server.config.file.is_some() || server.routing.is_managed() {

@@ -207,7 +207,7 @@ fn replconf(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResul
                 }
                 server.answer_waits();
                 server.end_if_drained();
-                server.tend_failover();
+                server.tick_failover();
                 return Ok(()); // an ACK gets no reply
             }
             b"version" => feed.dialect = crate::persist::rdb::Dialect::Valkey,

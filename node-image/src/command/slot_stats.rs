@@ -15,7 +15,7 @@ use crate::server::{ClientKey, Server};
 #[derive(Debug)]
 enum Filter {
     Range(Slot, Slot),
-    Order { by: Measure, most: usize, ascending: bool },
+    Order { by: Measure, max: usize, ascending: bool },
 }
 
 /// Computes a metric for a slot.
@@ -69,9 +69,9 @@ fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<Filter, CommandError> {
     while index < args.len() {
         if args.is(index, "LIMIT") && index + 1 < args.len() && limit.is_none() {
             index += 1;
-            let most = args.integer(index).ok().and_then(|most| usize::try_from(most).ok());
-            let most = most.filter(|most| (1..=usize::from(SLOT_COUNT)).contains(most));
-            limit = Some(most.ok_or(CommandError::text(
+            let max = args.integer(index).ok().and_then(|max| usize::try_from(max).ok());
+            let max = max.filter(|max| (1..=usize::from(SLOT_COUNT)).contains(max));
+            limit = Some(max.ok_or(CommandError::text(
                 "ERR Limit has to lie in between 1 and 16384 (maximum number of slots).",
             ))?);
         } else if (args.is(index, "ASC") || args.is(index, "DESC")) && ascending.is_none() {
@@ -81,8 +81,8 @@ fn parse(args: Args<'_>, metrics: &[&Metric]) -> Result<Filter, CommandError> {
         }
         index += 1;
     }
-    let most = limit.unwrap_or(usize::from(SLOT_COUNT));
-    Ok(Filter::Order { by, most, ascending: ascending.unwrap_or(false) })
+    let max = limit.unwrap_or(usize::from(SLOT_COUNT));
+    Ok(Filter::Order { by, max, ascending: ascending.unwrap_or(false) })
 }
 
 /// Replies to CLUSTER SLOT-STATS.
@@ -94,13 +94,13 @@ pub(super) fn reply(server: &mut Server, key: ClientKey, args: Args<'_>) -> Comm
     let sizes = server.keyspace.slot_sizes();
     match parse(args, &metrics)? {
         Filter::Range(first, last) => slots.retain(|slot| (first..=last).contains(slot)),
-        Filter::Order { by, most, ascending } => {
+        Filter::Order { by, max, ascending } => {
             if ascending {
                 slots.sort_by_cached_key(|slot| by(server, &sizes, *slot));
             } else {
                 slots.sort_by_cached_key(|slot| Reverse(by(server, &sizes, *slot)));
             }
-            slots.truncate(most);
+            slots.truncate(max);
         }
     }
     let numbers = |slot: &Slot| metrics.iter().map(|(_, of, _)| of(server, &sizes, *slot)).collect();

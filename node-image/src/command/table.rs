@@ -216,11 +216,11 @@ mod tests {
 
     #[test]
     fn a_subcommand_is_found_by_its_second_word() {
-        let asked = |words: &[&[u8]]| as_asked(lookup(words[0]).unwrap(), Args::new(words)).full_name;
-        assert_eq!(asked(&[b"CONFIG", b"Get", b"x"]), "config|get");
-        assert_eq!(asked(&[b"CONFIG", b"nonesuch"]), "config");
-        assert_eq!(asked(&[b"CONFIG", &[b'x'; 1000]]), "config");
-        assert_eq!(asked(&[b"GET", b"get"]), "get");
+        let resolved = |words: &[&[u8]]| as_asked(lookup(words[0]).unwrap(), Args::new(words)).full_name;
+        assert_eq!(resolved(&[b"CONFIG", b"Get", b"x"]), "config|get");
+        assert_eq!(resolved(&[b"CONFIG", b"nonesuch"]), "config");
+        assert_eq!(resolved(&[b"CONFIG", &[b'x'; 1000]]), "config");
+        assert_eq!(resolved(&[b"GET", b"get"]), "get");
         for spec in NODE.all().chain(SENTINEL.all()) {
             for it in subcommands_of(spec) {
                 let word = it.full_name.strip_prefix(spec.name).unwrap().strip_prefix('|').unwrap();

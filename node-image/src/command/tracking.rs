@@ -7,26 +7,26 @@ use crate::server::{Client, ClientKey, Clients, Server};
 
 /// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix]... [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub(super) fn tracking(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
-    let mut wishes = Wishes::default();
+    let mut options = Wishes::default();
     let (mut broadcast, mut opt_in, mut opt_out) = (false, false, false);
     let mut index = 3;
     while index < args.len() {
         match (args.at(index).to_ascii_lowercase().as_slice(), args.get(index + 1)) {
-            (b"redirect", Some(_)) if wishes.redirect.is_some() => {
+            (b"redirect", Some(_)) if options.redirect.is_some() => {
                 return Err(CommandError::text("ERR A client can only redirect to a single other client"));
             }
             (b"redirect", Some(_)) => {
                 index += 1;
-                wishes.redirect = Some(receiver(server, args.integer(index)?)?);
+                options.redirect = Some(receiver(server, args.integer(index)?)?);
             }
             (b"prefix", Some(prefix)) => {
                 index += 1;
-                wishes.prefixes.push(prefix);
+                options.prefixes.push(prefix);
             }
             (b"bcast", _) => broadcast = true,
             (b"optin", _) => opt_in = true,
             (b"optout", _) => opt_out = true,
-            (b"noloop", _) => wishes.no_loop = true,
+            (b"noloop", _) => options.no_loop = true,
             _ => return Err(CommandError::Syntax),
         }
         index += 1;
@@ -37,11 +37,11 @@ pub(super) fn tracking(server: &mut Server, key: ClientKey, args: Args<'_>) -> C
         return Err(CommandError::Syntax);
     } else if !server.clients.get(key).is_some_and(Client::takes_invalidations) {
         return Err(CommandError::text("ERR only clients on the data port can track keys"));
-    } else if !broadcast && !wishes.prefixes.is_empty() {
+    } else if !broadcast && !options.prefixes.is_empty() {
         return Err(CommandError::text("ERR PREFIX option requires BCAST mode to be enabled"));
     } else {
-        wishes.mode = mode(tracker(server, key).map(|tracker| tracker.mode), broadcast, opt_in, opt_out)?;
-        server.begin_tracking(key, &wishes)?;
+        options.mode = mode(tracker(server, key).map(|tracker| tracker.mode), broadcast, opt_in, opt_out)?;
+        server.begin_tracking(key, &options)?;
     }
     server.reply(key).ok();
     Ok(())

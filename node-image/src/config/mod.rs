@@ -28,7 +28,7 @@ pub enum CommandLine {
 }
 
 /// Upper limit for `cluster-databases`, the same as for `databases`. Every database uses memory from startup.
-const MOST_DATABASES: u64 = 1_000_000;
+const MAX_DATABASES: u64 = 1_000_000;
 
 /// All directives of a node, and where they come from.
 #[derive(Clone, Debug)]
@@ -201,7 +201,7 @@ impl Config {
                      the node",
                 );
             }
-            if self.settings.number("cluster-databases") > MOST_DATABASES {
+            if self.settings.number("cluster-databases") > MAX_DATABASES {
                 return refuse("cluster-databases is too high: set it to 1000000 or less");
             }
         }

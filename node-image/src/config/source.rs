@@ -20,9 +20,9 @@ const MAX_INCLUDES: usize = 16;
 /// cores are shared with other workloads, so the default is 1.
 static IO_THREADS: LazyLock<usize> = LazyLock::new(|| {
     /// With more I/O threads than this, the data thread is the bottleneck.
-    const MOST: usize = 8;
+    const MAX: usize = 8;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    kv_cgroup::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MOST))
+    kv_cgroup::cpu_limit(Path::new("/")).map_or(1, |limit| limit.min(cores).clamp(1, MAX))
 });
 
 /// Directives in the order in which they were read.

@@ -159,7 +159,7 @@ impl Tunables {
                 .filter(|(replicas, lag)| *replicas > 0 && *lag > 0),
             replica_read_only: settings.bool("replica-read-only"),
             serve_stale: settings.bool("replica-serve-stale-data"),
-            max_staleness: Some(settings.number("replica-max-staleness")).filter(|most| *most > 0),
+            max_staleness: Some(settings.number("replica-max-staleness")).filter(|max| *max > 0),
             dirty_reads: settings.bool("kv-dirty-reads"),
             replica_reads: settings.bool("kv-replica-reads"),
             cluster_enabled: settings.bool("cluster-enabled"),

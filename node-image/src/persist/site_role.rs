@@ -41,10 +41,10 @@ impl KnownRole {
         // A failover can roll back a demotion, and pairing the sites again creates a new record.
         let may_be_obsolete = record.is_some_and(|record| record.life != self.life)
             || self.read_only.as_ref().is_some_and(|stage| stage.role == SiteRole::Demoted);
-        let is_wished_primary = self.wish.as_ref().is_some_and(|wish| wish.primary == wish.site);
+        let is_configured_primary = self.wish.as_ref().is_some_and(|wish| wish.primary == wish.site);
         // Epochs start over when sites are paired again, and a higher epoch from before would block a promotion.
         let is_standby = record.is_some_and(|record| record.stage.role == SiteRole::Standby);
-        if !self.overrides(record) || is_standby || (may_be_obsolete && is_wished_primary) {
+        if !self.overrides(record) || is_standby || (may_be_obsolete && is_configured_primary) {
             let stage = record.map(|record| &record.stage).filter(|_| self.wish.is_some());
             self.read_only = stage.filter(|stage| stage.role != SiteRole::Primary).cloned();
             self.life = record.filter(|_| self.read_only.is_some()).map_or(0, |record| record.life);

@@ -71,7 +71,7 @@ pub struct NodeStateFile {
     /// Why the state cannot be written at the moment.
     error: Option<String>,
     /// When [`NodeStateFile::tend`] should next retry.
-    tend_at: Option<Instant>,
+    retry_at: Option<Instant>,
     /// Kept open, because closing a file releases its lock.
     _locks: Vec<File>,
 }
@@ -184,7 +184,7 @@ impl NodeStateFile {
             }
             Err(source) => return Err(StateError::Read { path, source }),
         };
-        Ok(Self { path, file, state, groups, error: None, tend_at: None, _locks: locks })
+        Ok(Self { path, file, state, groups, error: None, retry_at: None, _locks: locks })
     }
 
     /// Why the state file cannot be written, or `None` if the last write succeeded.
@@ -195,7 +195,7 @@ impl NodeStateFile {
 
     /// Called periodically to retry a failed write.
     pub fn tend(&mut self, now: Instant) {
-        if self.tend_at.is_none_or(|at| now < at) {
+        if self.retry_at.is_none_or(|at| now < at) {
             return;
         }
         let state = self.state.clone();
@@ -258,7 +258,7 @@ impl NodeStateFile {
         let written = text_of(state, groups).and_then(|text| self.file.write(&text));
         let outcome = written.map_err(|source| StateError::Write { path: self.path.clone(), source });
         self.error = outcome.as_ref().err().map(ToString::to_string);
-        self.tend_at = self.error.is_some().then(|| Instant::now() + RETRY);
+        self.retry_at = self.error.is_some().then(|| Instant::now() + RETRY);
         outcome
     }
 }

@@ -62,10 +62,10 @@ pub(crate) fn restore(
     let mut texts: BTreeMap<String, String> =
         serde_json::from_slice(checksum::open(&bytes).ok_or_else(damaged)?)?;
     let room = free().map_or(u64::MAX, |free| (free / 100 * SHARE).max(1));
-    if let Some(most) = texts.get_mut(MAXMEMORY)
-        && directive::parse_memory(most).is_some_and(|most| most > room)
+    if let Some(max) = texts.get_mut(MAXMEMORY)
+        && directive::parse_memory(max).is_some_and(|max| max > room)
     {
-        *most = room.to_string();
+        *max = room.to_string();
     }
     let parse = |name: &str| {
         let directive = directive::lookup(name)?;

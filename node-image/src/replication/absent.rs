@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use kv_core::id::NodeId;
 
 /// How long to wait for a replica, excluding the time it needs to load its data.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A loading speed that even a slow host achieves.
 const BYTES_A_SECOND: u64 = 16 * 1024 * 1024;
@@ -38,9 +38,9 @@ impl Absent {
         data: u64,
         is_wanted: impl Fn(NodeId, u64) -> bool,
     ) -> Option<u64> {
-        let patience = PATIENCE + Duration::from_secs(data / BYTES_A_SECOND);
+        let timeout = TIMEOUT + Duration::from_secs(data / BYTES_A_SECOND);
         self.0.retain(|fed| {
-            now.saturating_duration_since(fed.seen) < patience && is_wanted(fed.node, fed.position)
+            now.saturating_duration_since(fed.seen) < timeout && is_wanted(fed.node, fed.position)
         });
         self.0.iter().filter(|fed| fed.seen != now).map(|fed| fed.position).min()
     }

@@ -343,7 +343,7 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     let wanted = if history.is_empty() { "-1".to_owned() } else { (offset + 1).to_string() };
     let mut psync = vec!["PSYNC", if history.is_empty() { "?" } else { history }, &wanted];
     psync.extend(target.failover.then_some("FAILOVER"));
-    let reply = link.ask(&psync)?;
+    let reply = link.query(&psync)?;
     let rejected = || {
         shared.rejection.get_or_init(|| PsyncRejection::parse(&reply));
         unexpected("PSYNC", &reply)
@@ -430,7 +430,7 @@ const VALKEY: &str = "9.0.0";
 pub const LINEAGE: &str = "kv-lineage";
 
 /// Maximum number of ancestors that a node records in its lineage.
-const MOST_ANCESTORS: usize = 64;
+const MAX_ANCESTORS: usize = 64;
 
 struct Handshake {
     connection: Connection,
@@ -440,7 +440,7 @@ impl Handshake {
     /// Sends AUTH, PING and REPLCONF. Returns the upstream's previous replication ID and offset, if reported.
     fn introduce(&mut self, target: &Target) -> io::Result<Option<(String, u64)>> {
         if let Some(login) = &target.parent.login {
-            let reply = self.ask(&login.words())?;
+            let reply = self.query(&login.words())?;
             if reply != "+OK" {
                 return Err(io::Error::other(format!(
                     "Unable to AUTH to PRIMARY: {}",
@@ -448,22 +448,22 @@ impl Handshake {
                 )));
             }
         }
-        let reply = self.ask(&["PING"])?;
+        let reply = self.query(&["PING"])?;
         // A user that is allowed to replicate may lack permission to PING. An upstream whose own replication
         // link or disk has failed rejects PING, but may still accept PSYNC.
         if !["+", "-NOPERM", "-MASTERDOWN", "-MISCONF"].iter().any(|start| reply.starts_with(start)) {
             return Err(unexpected("PING", &reply));
         }
         // An old master may not support these options, so error replies are ignored.
-        self.ask(&["REPLCONF", "listening-port", &target.port.to_string()])?;
+        self.query(&["REPLCONF", "listening-port", &target.port.to_string()])?;
         if !target.announce_ip.is_empty() {
-            self.ask(&["REPLCONF", "ip-address", &target.announce_ip])?;
+            self.query(&["REPLCONF", "ip-address", &target.announce_ip])?;
         }
-        self.ask(&["REPLCONF", "capa", "eof", "capa", "psync2", "capa", "kv-staging"])?;
+        self.query(&["REPLCONF", "capa", "eof", "capa", "psync2", "capa", "kv-staging"])?;
         // Valkey silently aborts a snapshot that a replica of unknown version might be unable to read.
-        self.ask(&["REPLCONF", "version", VALKEY])?;
+        self.query(&["REPLCONF", "version", VALKEY])?;
         let Some(Peer { uid, shard, id, epoch, parent }) = &target.peer else { return Ok(None) };
-        let reply = self.ask(&[
+        let reply = self.query(&[
             "REPLCONF",
             "kv-peer",
             &uid.0,
@@ -488,9 +488,9 @@ impl Handshake {
     /// Returns the run IDs of the upstream and its ancestors, nearest first. Empty if the upstream does not
     /// support the request.
     fn lineage(&mut self) -> io::Result<Vec<String>> {
-        let reply = self.ask(&["REPLCONF", LINEAGE, "?"])?;
+        let reply = self.query(&["REPLCONF", LINEAGE, "?"])?;
         let runs = reply.strip_prefix("+OK ").unwrap_or_default().split_ascii_whitespace();
-        Ok(runs.take(MOST_ANCESTORS).map(str::to_owned).collect())
+        Ok(runs.take(MAX_ANCESTORS).map(str::to_owned).collect())
     }
 
     /// Returns `None` if the upstream does not allow `INFO`.
@@ -502,7 +502,7 @@ impl Handshake {
         }
     }
 
-    fn ask(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<String> {
+    fn query(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<String> {
         self.send(words)?;
         self.line()
     }

@@ -280,10 +280,10 @@ fn reset(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let matches =
         view.iter().flat_map(View::names).filter(|name| glob_match(args.at(2), name.as_bytes())).count();
     if matches > 0 {
-        server.tell_of_master("+reset-master");
+        server.announce_master("+reset-master");
         server.sentinel.reset();
         server.shard.consensus.peers.reset();
-        server.tend_sentinel();
+        server.tick_sentinel();
     }
     server.reply(key).count(matches);
     Ok(())

@@ -73,27 +73,27 @@ impl Server {
 
     /// Checks the shard and publishes any changes. The current state is compared with the last published
     /// state, so no change can be missed.
-    pub(crate) fn tend_sentinel(&mut self) {
+    pub(crate) fn tick_sentinel(&mut self) {
         self.note_members();
-        Side::ALL.into_iter().for_each(|side| self.tell_changes(side));
-        self.tell_opinions();
+        Side::ALL.into_iter().for_each(|side| self.announce_changes(side));
+        self.announce_opinions();
     }
 
     /// Called when this node begins an election.
-    pub(crate) fn tell_election(&mut self) {
-        self.tell_of_master("+try-failover");
+    pub(crate) fn announce_election(&mut self) {
+        self.announce_master("+try-failover");
     }
 
     /// Called when an election that this node began cannot continue.
-    pub(crate) fn tell_no_election(&mut self) {
-        self.tell_of_master("-failover-abort-not-elected");
+    pub(crate) fn announce_no_election(&mut self) {
+        self.announce_master("-failover-abort-not-elected");
     }
 
-    pub(super) fn tell_of_master(&mut self, channel: &str) {
-        self.tell_of(channel, Subject::Master);
+    pub(super) fn announce_master(&mut self, channel: &str) {
+        self.announce_about(channel, Subject::Master);
     }
 
-    fn tell_of(&mut self, channel: &str, subject: Subject) {
+    fn announce_about(&mut self, channel: &str, subject: Subject) {
         for side in Side::ALL {
             let view = self.sentinel.shard_view(&self.routing, &self.shard.consensus.peers, side, None);
             let texts: Vec<_> =
@@ -103,7 +103,7 @@ impl Server {
     }
 
     /// Publishes the differences between the current configuration and the last published one.
-    fn tell_changes(&mut self, side: Side) {
+    fn announce_changes(&mut self, side: Side) {
         let Some(view) = self.sentinel.shard_view(&self.routing, &self.shard.consensus.peers, side, None)
         else {
             return;
@@ -124,7 +124,7 @@ impl Server {
             events.push(("+new-epoch", shown.epoch.to_string()));
         }
         for view in view.per_name() {
-            tell_change(&view, before.as_ref(), &shown, self.routing.id(), &mut events);
+            push_change(&view, before.as_ref(), &shown, self.routing.id(), &mut events);
         }
         events.iter().for_each(|(channel, message)| self.announce(side, channel, message));
         if side == Side::Internal && before.is_none_or(|before| before.master != shown.master) {
@@ -136,7 +136,7 @@ impl Server {
     }
 
     /// Publishes changes in which nodes are considered down by this node (SDOWN) and by a quorum (ODOWN).
-    fn tell_opinions(&mut self) {
+    fn announce_opinions(&mut self) {
         let Some(view) =
             self.sentinel.shard_view(&self.routing, &self.shard.consensus.peers, Side::Internal, None)
         else {
@@ -174,12 +174,12 @@ impl Server {
             });
         }
         self.sentinel.odown_since = is_odown.then(|| was_odown.unwrap_or(now));
-        events.into_iter().for_each(|(channel, subject)| self.tell_of(channel, subject));
+        events.into_iter().for_each(|(channel, subject)| self.announce_about(channel, subject));
     }
 }
 
 /// Adds the events for a new config or for new addresses. `me` is this node.
-fn tell_change(view: &View<'_>, before: Option<&Shown>, now: &Shown, me: NodeId, events: &mut Vec<Event>) {
+fn push_change(view: &View<'_>, before: Option<&Shown>, now: &Shown, me: NodeId, events: &mut Vec<Event>) {
     let name = view.name;
     let (host, port) = &now.address;
     match before {

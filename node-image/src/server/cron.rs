@@ -43,7 +43,7 @@ impl Server {
         if self.storage.is_tiered() {
             self.step_tiering();
         }
-        self.tend_sync();
+        self.tick_sync();
         self.step_persistence();
         if self.storage.eviction.is_running() {
             self.make_room(None);
@@ -79,31 +79,31 @@ impl Server {
         self.execution.trim_buffers(&mut self.log);
         self.clients.trim_spares();
         self.accept(); // connections left pending when file descriptors ran out
-        self.tend_tls();
-        self.process.tend_oom_score(&self.config, self.replication.link());
-        self.tend_fault();
-        self.tend_link();
-        self.replication.tend_adoption(&self.config, &self.keyspace, &self.routing, self.clock);
-        self.tend_site();
-        self.tend_active_site();
+        self.tick_tls();
+        self.process.tick_oom_score(&self.config, self.replication.link());
+        self.tick_fault();
+        self.tick_link();
+        self.replication.tick_adoption(&self.config, &self.keyspace, &self.routing, self.clock);
+        self.tick_site();
+        self.tick_active_site();
         self.feeder().drop_silent_replicas();
-        self.tend_clients();
+        self.tick_clients();
         self.connections.close_misdirected(&mut self.clients, self.clock.instant);
         self.answer_waits();
         self.tick_lease();
-        self.tend_usage();
-        self.tend_memory();
+        self.tick_usage();
+        self.tick_memory();
         let memory = (self.footprint().counted(), self.storage.is_tiered());
-        hit_rates::tend(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
-        self.tend_herald();
-        self.tend_sentinel();
+        hit_rates::tick(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
+        self.tick_herald();
+        self.tick_sentinel();
         self.expire_held();
-        self.tend_failover();
-        self.tend_moves();
-        self.tend_migrations();
-        self.tend_unmanaged();
-        self.tend_tiering();
-        self.tend_persistence();
+        self.tick_failover();
+        self.tick_moves();
+        self.tick_migrations();
+        self.tick_unmanaged();
+        self.tick_tiering();
+        self.tick_persistence();
         self.accounts.save_if_due(&self.config, self.clock.instant);
         self.routing.tend(self.clock.instant);
         match self.ending {
@@ -117,9 +117,9 @@ impl Server {
 
     /// Checks the next batch of clients, since there may be too many for one tick. Each client is checked at
     /// least once per second.
-    fn tend_clients(&mut self) {
+    fn tick_clients(&mut self) {
         for key in self.clients.sweep(self.tunables.hz) {
-            self.tend_client(key);
+            self.tick_client(key);
         }
     }
 
@@ -128,7 +128,7 @@ impl Server {
     ///   time
     /// - has been idle for longer than `timeout`
     /// - has exceeded the soft output buffer limit for too long
-    fn tend_client(&mut self, key: ClientKey) {
+    fn tick_client(&mut self, key: ClientKey) {
         let now = self.clock.instant;
         let Some(client) = self.clients.get_mut(key) else { return };
         let since = |past| now.saturating_duration_since(past);

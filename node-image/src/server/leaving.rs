@@ -58,8 +58,8 @@ pub(in crate::server) struct Handover {
 /// State of a pending shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leave {
-    asked: Instant,
-    patience: Patience,
+    requested: Instant,
+    timeouts: Patience,
     /// The node's current responsibility in its shard, and when that responsibility started.
     duty: (Duty, Instant),
     /// The offset that a replica has been asked to acknowledge, and when. `None` before the first request.
@@ -74,14 +74,14 @@ pub struct Leave {
 }
 
 impl Leave {
-    pub(in crate::server) fn new(asked: Instant, duty: Duty, patience: Patience) -> Self {
+    pub(in crate::server) fn new(requested: Instant, duty: Duty, timeouts: Patience) -> Self {
         Self {
-            asked,
-            patience,
-            duty: (duty, asked),
+            requested,
+            timeouts,
+            duty: (duty, requested),
             awaited: None,
             acknowledged: 0,
-            catching_up: asked,
+            catching_up: requested,
             has_stopped_writes: false,
             is_forced: false,
         }
@@ -120,7 +120,7 @@ impl Leave {
             self.awaited = Some((offset, now));
         }
         let is_overdue = self.awaited.is_some_and(|(_, since)| now >= since + UNCONFIRMED);
-        let is_half_over = now - self.asked >= self.deadline().saturating_duration_since(now);
+        let is_half_over = now - self.requested >= self.deadline().saturating_duration_since(now);
         self.has_stopped_writes |= is_overdue || is_half_over || self.duty() == Duty::Alone;
         keeps_up && !self.has_stopped_writes
     }
@@ -131,12 +131,12 @@ impl Leave {
     }
 
     fn deadline(&self) -> Instant {
-        let ((duty, since), Patience { handover, grace, linger }) = (self.duty, self.patience);
-        let latest = self.asked + grace.max(handover);
+        let ((duty, since), Patience { handover, grace, linger }) = (self.duty, self.timeouts);
+        let latest = self.requested + grace.max(handover);
         match duty {
             Duty::Lead => (since.max(self.catching_up) + handover).min(latest),
             Duty::Fill => latest,
-            Duty::Alone => (since + ALONE).max(self.asked + linger).min(latest),
+            Duty::Alone => (since + ALONE).max(self.requested + linger).min(latest),
             Duty::None => since + linger.max(LEAST),
         }
     }
@@ -200,9 +200,9 @@ mod tests {
     const ELSEWHERE: Patience = Patience { linger: Duration::ZERO, ..KUBERNETES };
 
     /// Returns the time in milliseconds until the node exits. `duties` lists each duty with its start time.
-    fn ends_after(patience: Patience, duties: &[(u64, Duty)]) -> u64 {
+    fn ends_after(timeouts: Patience, duties: &[(u64, Duty)]) -> u64 {
         let start = Instant::now();
-        let mut leave = Leave::new(start, duties[0].1, patience);
+        let mut leave = Leave::new(start, duties[0].1, timeouts);
         let over = (0..60_000).step_by(100).find(|millis| {
             let now = start + Duration::from_millis(*millis);
             leave.set_duty(now, duties.iter().rfind(|(from, _)| from <= millis).unwrap().1);

@@ -43,7 +43,7 @@
 //! - `gate`: `may_originate`, `may_remove_keys`, `may_signal`, `memory_refusal`, `resume`, `retry_held`
 //! - `execution`: `check_session`, `dispatch`, `execute_silently`, `registrar`, `replicate`,
 //!   `replicate_as_it_came`, `replicate_beat`, `replicate_expired`, `replicate_removal`, `run_command`,
-//!   `set_expiry_mode`, `tell_event`, `tells_events`
+//!   `set_expiry_mode`, `notify_event`, `notifies_events`
 //! - `waiting`: `answer_waits`, `release_waits`, `review_waiting`, `serve_waiting`
 //! - `connections`: `evict_clients`, `execute_input`, `fill_input`, `interrupt_requests`, `reclaim_memory`,
 //!   `reclaim_memory_for`
@@ -122,9 +122,9 @@ use crate::command::Settings;
 pub use crate::compat::pauses::{ClientPause, Pause};
 pub use crate::config::Timing;
 use crate::config::{Config, Tunables};
-use crate::courier::Receipt;
 use crate::health::Shared;
 use crate::keyspace::Keyspace;
+use crate::migrate_sender::Receipt;
 use crate::peers::Answer;
 use crate::propose::Proposed;
 use crate::replication::Outcome;

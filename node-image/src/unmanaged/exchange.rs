@@ -122,7 +122,7 @@ struct Board {
 #[derive(Debug, Default)]
 pub struct Exchange {
     board: Arc<Board>,
-    asking: BTreeMap<Whom, (Address, Sender<Address>)>,
+    pollers: BTreeMap<Whom, (Address, Sender<Address>)>,
 }
 
 impl Exchange {
@@ -133,7 +133,7 @@ impl Exchange {
     }
 
     /// Replaces the set of targets and the message to send. Each target gets the message in its next
-    /// exchange, or immediately if `urgent` is set. `tell` is called with each result, on the gossip threads.
+    /// exchange, or immediately if `urgent` is set. `notify` is called with each result, on the gossip threads.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
@@ -142,46 +142,52 @@ impl Exchange {
         addresses: BTreeMap<Whom, Address>,
         letter: &Letter,
         urgent: bool,
-        tell: impl Fn(Heard) + Clone + Send + 'static,
+        notify: impl Fn(Heard) + Clone + Send + 'static,
     ) -> io::Result<()> {
         let texts =
             Texts { digest: letter.digest.clone(), whole: letter.text(), brief: letter.brief().text() };
         *self.board.texts.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(texts);
-        self.asking.retain(|whom, _| addresses.contains_key(whom));
+        self.pollers.retain(|whom, _| addresses.contains_key(whom));
         for (whom, address) in addresses {
-            if let Some((present, thread)) = self.asking.get_mut(&whom) {
+            if let Some((present, thread)) = self.pollers.get_mut(&whom) {
                 if (urgent || *present != address) && thread.send(address.clone()).is_ok() {
                     *present = address;
                 }
                 continue;
             }
             let (sender, receiver) = mpsc::channel();
-            let (board, tell) = (Arc::clone(&self.board), tell.clone());
-            let (asked, first) = (whom.clone(), address.clone());
+            let (board, notify) = (Arc::clone(&self.board), notify.clone());
+            let (peer, first) = (whom.clone(), address.clone());
             thread::Builder::new().name("kv-exchange".into()).stack_size(256 * 1024).spawn(move || {
-                ask_on(&asked, first, &board, &receiver, &tell);
+                poll_peer(&peer, first, &board, &receiver, &notify);
             })?;
-            self.asking.insert(whom, (address, sender));
+            self.pollers.insert(whom, (address, sender));
         }
         Ok(())
     }
 
     /// Triggers an immediate exchange with one node.
     pub(super) fn hurry(&self, id: NodeId) {
-        if let Some((address, thread)) = self.asking.get(&Whom::Node(id)) {
+        if let Some((address, thread)) = self.pollers.get(&Whom::Node(id)) {
             _ = thread.send(address.clone()); // a thread exits only when its sender is dropped
         }
     }
 }
 
-fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Address>, tell: &dyn Fn(Heard)) {
+fn poll_peer(
+    whom: &Whom,
+    mut address: Address,
+    board: &Board,
+    news: &Receiver<Address>,
+    notify: &dyn Fn(Heard),
+) {
     let mut connection = None;
     // Digest of the records that the peer is known to have.
     let mut known = String::new();
     loop {
         let texts = Arc::clone(&board.texts.lock().unwrap_or_else(PoisonError::into_inner));
         let letter = if known == texts.digest { &texts.brief } else { &texts.whole };
-        let text = ask(&mut connection, whom, &address, letter);
+        let text = query(&mut connection, whom, &address, letter);
         let bytes = text.as_ref().ok().map(|text| (letter.len(), text.len()));
         let answer = text.and_then(|text| Ok(serde_json::from_slice::<Letter>(&text)?));
         let local = connection.as_ref().map(|connection| connection.local);
@@ -189,7 +195,7 @@ fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Addr
             Ok(letter) => known.clone_from(&letter.digest),
             Err(_) => (connection, known) = (None, String::new()),
         }
-        tell(Heard { whom: whom.clone(), local: local.map(|local| local.ip()), answer, bytes });
+        notify(Heard { whom: whom.clone(), local: local.map(|local| local.ip()), answer, bytes });
         let haste = Duration::from_millis(board.haste_ms.load(Ordering::Relaxed));
         let mut next = match news.recv_timeout(INTERVAL.saturating_sub(haste)) {
             Ok(next) => Some(next),
@@ -205,7 +211,7 @@ fn ask_on(whom: &Whom, mut address: Address, board: &Board, news: &Receiver<Addr
     }
 }
 
-fn ask(
+fn query(
     connection: &mut Option<Connection>,
     whom: &Whom,
     address: &Address,

@@ -9,7 +9,7 @@
 //!
 //! | Used for | Calls |
 //! |---|---|
-//! | the event loop | `begin_unmanaged`, `retune_unmanaged`, `tend_unmanaged`, `on_heard`, `peer_login` |
+//! | the event loop | `begin_unmanaged`, `retune_unmanaged`, `tick_unmanaged`, `on_heard`, `peer_login` |
 //! | `CLUSTER` and `DEBUG` | [`run_command`], `answer_setslot`, `stall_moves`, `keep_slots` |
 //! | command admission | `may_be_replaced`, `is_strict`, `is_cluster_down`, `refusal_while_down`, `route_open` |
 //! | client-visible state | `liveness`, `links`, `failure_reports`, `is_loading`, and the accessors in `routing.rs` |
@@ -27,9 +27,9 @@ mod commands;
 pub mod exchange;
 mod moves;
 mod neighbours;
+mod peer_monitor;
 mod routing;
 mod switchover;
-mod vigil;
 
 pub(crate) use commands::run as run_command;
 pub(crate) use routing::{Found, StoredRoster};
@@ -38,7 +38,7 @@ pub(crate) use routing::{Found, StoredRoster};
 #[derive(Debug, Default)]
 pub(crate) struct Unmanaged {
     pub(crate) neighbours: neighbours::Neighbours,
-    pub(crate) vigil: vigil::Vigil,
+    pub(crate) peer_monitor: peer_monitor::PeerMonitor,
     pub(crate) switchover: switchover::Switchover,
     pub(crate) orders: moves::Orders,
 }

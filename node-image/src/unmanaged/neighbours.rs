@@ -10,9 +10,9 @@ use kv_core::slot::SlotSet;
 
 use super::echoes::Echoes;
 use super::exchange::{Exchange, Heard, Letter, Whom};
+use super::peer_monitor::PeerMonitor;
 use super::roster::{MOST_NODES, NodeRecord, Roster};
 use super::switchover::Switchover;
-use super::vigil::Vigil;
 use crate::command::{CommandError, CommandResult};
 use crate::config::{Config, Tunables};
 use crate::outside::{Address, Login};
@@ -89,7 +89,7 @@ impl Neighbours {
     }
 }
 
-impl Vigil {
+impl PeerMonitor {
     /// Time since a peer was last heard from.
     pub(super) fn silence_of(&self, id: NodeId, clock: Clock) -> Duration {
         let heard = self.liveness().heard_ms(id);
@@ -182,8 +182,8 @@ impl Server {
             _ => Letter::new(roster),
         };
         let mailbox = self.mailbox();
-        let tell = move |heard| mailbox.send(Event::Heard(heard));
-        if let Err(error) = self.unmanaged.neighbours.exchange.tell(addresses, &letter, urgent, tell) {
+        let notify = move |heard| mailbox.send(Event::Heard(heard));
+        if let Err(error) = self.unmanaged.neighbours.exchange.tell(addresses, &letter, urgent, notify) {
             warning!("Cannot start a thread to connect to another cluster node: {error}");
         }
         if is_new && !urgent {
@@ -211,7 +211,8 @@ impl Server {
     /// without changing anything if the roster cannot be written.
     pub(super) fn reset_cluster(&mut self, hard: bool) -> CommandResult {
         self.routing.reset_roster(hard)?;
-        (self.unmanaged.neighbours, self.unmanaged.vigil) = (Neighbours::default(), Vigil::default());
+        (self.unmanaged.neighbours, self.unmanaged.peer_monitor) =
+            (Neighbours::default(), PeerMonitor::default());
         self.unmanaged.switchover = Switchover::default();
         self.after_revision();
         self.delete_copy();
@@ -289,7 +290,7 @@ impl Server {
         }
         if let Whom::Node(id) = whom {
             let own = answer.as_ref().ok().filter(|letter| letter.from == id);
-            self.unmanaged.vigil.liveness.note(id, own.and_then(|letter| letter.status.clone()));
+            self.unmanaged.peer_monitor.liveness.note(id, own.and_then(|letter| letter.status.clone()));
             let linked = &mut self.unmanaged.neighbours.linked;
             match own.is_some() {
                 true => _ = linked.entry(id).or_insert(self.clock.unix_ms),
@@ -339,7 +340,7 @@ impl Server {
     }
 
     fn learn(&mut self, letter: &Letter, local: Option<IpAddr>, meets: bool) {
-        self.unmanaged.vigil.liveness.hear(letter.from, (self.clock.instant, self.clock.unix_ms));
+        self.unmanaged.peer_monitor.liveness.hear(letter.from, (self.clock.instant, self.clock.unix_ms));
         self.unmanaged.neighbours.echoes.hear(self.routing.id(), letter);
         self.learn_records(letter, local, meets);
         self.answer_waits();
@@ -384,7 +385,7 @@ impl Server {
 
     /// Called periodically. Detects unresponsive nodes, expires unanswered handshakes, deletes the keys in
     /// lost slots and persists the roster.
-    pub(crate) fn tend_unmanaged(&mut self) {
+    pub(crate) fn tick_unmanaged(&mut self) {
         self.end_late_request();
         if self.unmanaged.neighbours.unheard_until.take_if(|until| self.clock.instant >= *until).is_some() {
             self.retry_held();
@@ -394,7 +395,7 @@ impl Server {
         let now = self.clock.instant;
         self.unmanaged.neighbours.exchange.pace(self.config.node_timeout());
         self.unmanaged.neighbours.linked.retain(|id, _| roster.records().contains_key(id));
-        let down = self.unmanaged.vigil.find_down(&self.config, &self.routing, self.clock);
+        let down = self.unmanaged.peer_monitor.find_down(&self.config, &self.routing, self.clock);
         if down != self.unmanaged.neighbours.down {
             self.unmanaged.neighbours.down = down;
             self.routing.show_roster(&self.unmanaged.neighbours.down);

@@ -22,7 +22,7 @@ const CHANGE_MARGIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Switchover {
     /// When this replica's switchover request expires.
-    asks_until: Option<Instant>,
+    requests_until: Option<Instant>,
     /// The last request that this master accepted, as replica ID and request number. Each request is
     /// attempted only once.
     heeded: Option<(NodeId, u64)>,
@@ -48,7 +48,7 @@ impl Switchover {
     /// request must still be pending.
     pub(crate) fn may_take_over(&self, routing: &Routing, now: Instant) -> bool {
         let asks = |own: NodeRecord| own.asks.is_some() && own.asks.map(|(master, _)| master) == own.master;
-        let in_time = self.asks_until.is_some_and(|until| now < until);
+        let in_time = self.requests_until.is_some_and(|until| now < until);
         routing.roster().is_none_or(|roster| in_time && asks(roster.own()))
     }
 }
@@ -82,7 +82,7 @@ impl Server {
         let is_offered = |run_id: &String| offer(run_id, self.routing.id()).as_bytes() == word;
         if word != b"*" && self.routing.is_unmanaged() && parent.is_some_and(is_offered) {
             notice!("The master is shutting down and has asked this node to take over");
-            if let Err(error) = self.ask_master() {
+            if let Err(error) = self.request_handover() {
                 warning!("Cannot take over from the master: {error}");
             }
         }
@@ -90,7 +90,7 @@ impl Server {
 
     /// Unmanaged `CLUSTER FAILOVER`: asks the master for a lossless switchover. Fails if this replica is not
     /// connected to its master, or if the request cannot be persisted.
-    pub(super) fn ask_master(&mut self) -> CommandResult {
+    pub(super) fn request_handover(&mut self) -> CommandResult {
         if self.replication.link().is_none_or(|link| link.client().is_none()) {
             return Err(CommandError::text(
                 "ERR Master is down or failed, please use CLUSTER FAILOVER FORCE or TAKEOVER: any data \
@@ -98,15 +98,17 @@ impl Server {
             ));
         }
         self.revise(|roster| roster.ask(true))?;
-        self.unmanaged.switchover.asks_until = Some(self.clock.instant + self.config.switchover_timeout());
+        self.unmanaged.switchover.requests_until =
+            Some(self.clock.instant + self.config.switchover_timeout());
         Ok(())
     }
 
     /// Unmanaged `CLUSTER FAILOVER FORCE`: requests votes from the masters, and takes over once it has a majority.
     /// Fails if too few masters are reachable, or if the vote request cannot be persisted.
-    pub(super) fn ask_voters(&mut self) -> CommandResult {
+    pub(super) fn request_votes(&mut self) -> CommandResult {
         let voters = self.routing.roster().map(Roster::voters).unwrap_or_default();
-        let heard = voters.iter().filter(|id| !self.unmanaged.vigil.liveness().silent().contains(id)).count();
+        let heard =
+            voters.iter().filter(|id| !self.unmanaged.peer_monitor.liveness().silent().contains(id)).count();
         if heard < majority(voters.len()) {
             return Err(CommandError::text(format!(
                 "ERR FORCE needs the votes of a majority of the masters with slots, but this replica can \
@@ -115,7 +117,8 @@ impl Server {
             )));
         }
         self.revise(Roster::bid)?;
-        self.unmanaged.switchover.asks_until = Some(self.clock.instant + self.config.switchover_timeout());
+        self.unmanaged.switchover.requests_until =
+            Some(self.clock.instant + self.config.switchover_timeout());
         Ok(())
     }
 
@@ -144,12 +147,12 @@ impl Server {
 
     /// Withdraws this replica's request once it has expired.
     pub(super) fn end_late_request(&mut self) {
-        if self.unmanaged.switchover.asks_until.is_some_and(|until| self.clock.instant >= until) {
+        if self.unmanaged.switchover.requests_until.is_some_and(|until| self.clock.instant >= until) {
             if self.routing.roster().is_some_and(|roster| roster.own().bids.is_some()) {
                 warning!("CLUSTER FAILOVER FORCE timed out: not enough masters voted for this replica");
             }
             match self.revise(|roster| roster.ask(false)) {
-                Ok(()) => self.unmanaged.switchover.asks_until = None,
+                Ok(()) => self.unmanaged.switchover.requests_until = None,
                 Err(error) => crate::verbose!("{error}"),
             }
         }

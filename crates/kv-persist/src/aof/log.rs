@@ -32,17 +32,17 @@ const FORGET: Duration = Duration::from_secs(30);
 
 /// Number of unsynced bytes that triggers an early sync under [`FsyncPolicy::EverySec`]. Otherwise, other
 /// syncs on the same disk, such as the one that persists a promise, would have to wait for all those bytes.
-const MOST_UNSYNCED: u64 = 32 << 20;
+const MAX_UNSYNCED: u64 = 32 << 20;
 
 /// Maximum time to postpone writes during a sync. Writing to the file would block until the sync completes.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Postponed bytes are buffered in chunks of this size, each with its own checksum.
 const PIECE: usize = 1 << 20;
 
 /// Maximum number of postponed bytes to write per flush after a sync, in addition to the amount newly
 /// appended. Writing them all in one go would block for as long as the sync took.
-const MOST_AT_ONCE: usize = 4 * PIECE;
+const MAX_AT_ONCE: usize = 4 * PIECE;
 
 /// An amount of data that is small enough to sync quickly.
 const LITTLE: u64 = 4 << 20;
@@ -250,7 +250,7 @@ impl Log {
             self.put_aside();
         } else {
             let always = self.policy == FsyncPolicy::Always;
-            let written = self.write(if always { usize::MAX } else { MOST_AT_ONCE + self.buffer.len() });
+            let written = self.write(if always { usize::MAX } else { MAX_AT_ONCE + self.buffer.len() });
             self.behind = matches!(written, Ok(false)).then(|| self.behind.unwrap_or(now));
             // Sync whatever was written, even if writing the rest failed.
             let outcome = self.sync_by_policy(now).and(written);
@@ -291,7 +291,7 @@ impl Log {
             return false;
         }
         let since = *self.put_off_since.get_or_insert(now);
-        let patient = now.saturating_duration_since(since) < PATIENCE;
+        let patient = now.saturating_duration_since(since) < TIMEOUT;
         self.delayed += u64::from(!patient);
         patient
     }
@@ -316,10 +316,10 @@ impl Log {
         self.summed = self.buffer.len();
     }
 
-    /// Writes up to roughly `most` bytes of postponed chunks, followed by the buffer if no chunks remain.
+    /// Writes up to roughly `max` bytes of postponed chunks, followed by the buffer if no chunks remain.
     /// Returns whether everything was written.
-    fn write(&mut self, most: usize) -> Result<bool, AofError> {
-        if !self.write_postponed(most)? {
+    fn write(&mut self, max: usize) -> Result<bool, AofError> {
+        if !self.write_postponed(max)? {
             self.put_aside();
             return Ok(false);
         }
@@ -327,11 +327,11 @@ impl Log {
         self.write_buffer().map(|()| true)
     }
 
-    /// Writes up to roughly `most` bytes of postponed chunks. Returns whether none remain.
-    fn write_postponed(&mut self, most: usize) -> Result<bool, AofError> {
+    /// Writes up to roughly `max` bytes of postponed chunks. Returns whether none remain.
+    fn write_postponed(&mut self, max: usize) -> Result<bool, AofError> {
         let before = self.len;
         while let Some(mut piece) = self.aside.pop_front() {
-            if self.len - before >= most as u64 {
+            if self.len - before >= max as u64 {
                 self.aside.push_front(piece);
                 return Ok(false);
             }
@@ -352,7 +352,7 @@ impl Log {
         self.summed = buffer.len();
         self.buffer = buffer;
         // Release the excess capacity left by a large transaction, because it is not accounted for anywhere.
-        self.buffer.shrink_to(MOST_AT_ONCE);
+        self.buffer.shrink_to(MAX_AT_ONCE);
         outcome
     }
 
@@ -399,13 +399,13 @@ impl Log {
         let after = |since: Instant, wait| now.saturating_duration_since(since) >= wait;
         let due = match self.behind {
             // Postponed writes are still being flushed, and another sync would block them again.
-            Some(since) => after(since, PATIENCE),
+            Some(since) => after(since, TIMEOUT),
             None => self.settles(now) || self.last_sync.is_none_or(|last| after(last, SECOND)),
         };
         match self.policy {
             FsyncPolicy::Always => self.sync(),
             FsyncPolicy::No if !self.settles(now) => Ok(()),
-            _ if self.dirty > 0 && (due || self.dirty >= MOST_UNSYNCED) => self.sync_elsewhere(now),
+            _ if self.dirty > 0 && (due || self.dirty >= MAX_UNSYNCED) => self.sync_elsewhere(now),
             _ => Ok(()),
         }
     }
@@ -598,7 +598,7 @@ mod tests {
         log.flush(start).unwrap();
         log.append(b"b");
         for (after, text, delayed) in
-            [(SECOND, &["a"][..], 0), (PATIENCE, &["a"], 0), (PATIENCE * 2, &["a", "b"], 1)]
+            [(SECOND, &["a"][..], 0), (TIMEOUT, &["a"], 0), (TIMEOUT * 2, &["a", "b"], 1)]
         {
             log.flush(start + after).unwrap();
             assert_eq!((disk.text(), log.take_delayed()), (sealed(text), delayed), "{after:?}");
@@ -629,7 +629,7 @@ mod tests {
             assert!(Instant::now() < deadline, "{} bytes are left", log.buffered());
             log.flush(start).unwrap();
             let grown = disk.text().len() - len;
-            assert!(grown <= MOST_AT_ONCE + 2 * PIECE, "{grown} bytes at once");
+            assert!(grown <= MAX_AT_ONCE + 2 * PIECE, "{grown} bytes at once");
             (parts, len) = (parts + usize::from(grown > 0), len + grown);
         }
         assert!(parts > 1, "in {parts} parts");

@@ -118,10 +118,10 @@ impl Aof {
     /// Called at shutdown. Completes the rewrite if only disk I/O remains, or if a restart would otherwise
     /// load data that has since been replaced. On failure, the old files are kept.
     pub fn finish_rewrite(&mut self, keyspace: &mut Keyspace) {
-        const LOOK: Duration = Duration::from_millis(1);
+        const POLL_INTERVAL: Duration = Duration::from_millis(1);
         while self.is_rewriting() && !(self.walking() && self.is_listed()) {
             if self.poll(keyspace, usize::MAX).is_none() {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
     }

@@ -153,18 +153,18 @@ fn a_long_string_is_saved_in_parts_as_it_was() {
             let expected = content(&keyspace);
             let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
             let mut finisher = rdb::Finisher::new(rdb::Format::default());
-            let (mut output, mut most, mut done, mut step) = (Vec::new(), 0, false, 0);
+            let (mut output, mut max, mut done, mut step) = (Vec::new(), 0, false, 0);
             while !done {
                 if step == steps {
                     change(&mut keyspace);
                 }
                 done = walker.step(&mut keyspace, 1).unwrap();
                 let piece = walker.take_output();
-                most = most.max(piece.len());
+                max = max.max(piece.len());
                 output.append(&mut finisher.finish(piece, false));
                 step += 1;
             }
-            assert!(step > 60 && most < 256 * 1024, "{most} bytes in one of {step} steps");
+            assert!(step > 60 && max < 256 * 1024, "{max} bytes in one of {step} steps");
             output.extend(finisher.end());
             let loaded = rdb::load_snapshot(output.as_slice(), Keyspace::new(2)).unwrap();
             assert!(content(&loaded.keyspace) == expected, "change {number} at step {steps}");
@@ -424,15 +424,15 @@ mod collections {
             let mut keyspace = Keyspace::new(1);
             put(&mut keyspace, (kind, 0), 0..20_000, 0);
             let mut walker = Walker::new(&mut keyspace, &rdb::AuxFields::default());
-            let (mut most, mut steps) = (0, 0);
+            let (mut max, mut steps) = (0, 0);
             // A write to the collection serialises only the elements that it modifies.
             put(&mut keyspace, (kind, 0), 7..8, 1);
-            most = most.max(walker.take_output().len());
+            max = max.max(walker.take_output().len());
             while !walker.step(&mut keyspace, 1).unwrap() {
-                most = most.max(walker.take_output().len());
+                max = max.max(walker.take_output().len());
                 steps += 1;
             }
-            assert!(most < 64 * 1024 && steps > 20, "type {kind}: {most} bytes in one of {steps} steps");
+            assert!(max < 64 * 1024 && steps > 20, "type {kind}: {max} bytes in one of {steps} steps");
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 /// Maximum size of the queue, in bytes.
-const MOST: usize = 1 << 20;
+const MAX: usize = 1 << 20;
 
 /// Unwritten lines, oldest first.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Queue {
     /// loss is reported, so that the report appears exactly where the gap is.
     pub fn push(&mut self, line: String) {
         let cost = cost(&line);
-        if self.dropped > 0 || self.bytes + cost > MOST {
+        if self.dropped > 0 || self.bytes + cost > MAX {
             self.dropped += 1;
             return;
         }
@@ -42,7 +42,7 @@ impl Queue {
     /// Returns the number of dropped lines if it is time to report them. Reporting waits until the queue is
     /// half empty, to avoid a report every few lines.
     pub fn take_dropped(&mut self) -> Option<u64> {
-        let reports = self.dropped > 0 && self.bytes <= MOST / 2;
+        let reports = self.dropped > 0 && self.bytes <= MAX / 2;
         reports.then(|| std::mem::take(&mut self.dropped))
     }
 
@@ -77,7 +77,7 @@ mod tests {
         let mut queue = Queue::new();
         let line = |n: usize| format!("{n:0100}");
         (0..100_000).for_each(|n| queue.push(line(n)));
-        assert!(queue.bytes <= MOST && queue.bytes > MOST - 200);
+        assert!(queue.bytes <= MAX && queue.bytes > MAX - 200);
         let kept = queue.lines.len();
         assert_eq!(queue.take_dropped(), None, "there is no room");
         for n in 0..kept / 2 + 1 {
@@ -97,7 +97,7 @@ mod tests {
     #[test]
     fn a_line_that_never_fits_is_reported_too() {
         let mut queue = Queue::new();
-        queue.push("x".repeat(MOST));
+        queue.push("x".repeat(MAX));
         assert_eq!((queue.pop(), queue.end(), queue.take_dropped()), (None, 1, Some(1)));
     }
 }

@@ -5,15 +5,15 @@
 pub struct SpareBuffers {
     buffers: Vec<Vec<u8>>,
     bytes: usize,
-    most: usize,
+    max: usize,
     /// Number of buffers at the front that have not been used since the last trim.
     unused: usize,
 }
 
 impl SpareBuffers {
-    /// Keeps up to `most` bytes.
-    pub fn new(most: usize) -> Self {
-        Self { most, ..Self::default() }
+    /// Keeps up to `max` bytes.
+    pub fn new(max: usize) -> Self {
+        Self { max, ..Self::default() }
     }
 
     pub fn bytes(&self) -> usize {
@@ -38,7 +38,7 @@ impl SpareBuffers {
     /// Clears a buffer and returns it to the pool, unless the pool is full.
     #[inline]
     pub fn put(&mut self, mut buffer: Vec<u8>) {
-        if self.bytes + buffer.capacity() <= self.most {
+        if self.bytes + buffer.capacity() <= self.max {
             buffer.clear();
             self.bytes += buffer.capacity();
             self.buffers.push(buffer);
@@ -46,9 +46,9 @@ impl SpareBuffers {
     }
 
     /// Sets the size limit, and frees any excess buffers.
-    pub fn limit(&mut self, most: usize) {
-        self.most = most;
-        while self.bytes > most {
+    pub fn limit(&mut self, max: usize) {
+        self.max = max;
+        while self.bytes > max {
             self.take();
         }
     }

@@ -79,8 +79,8 @@ impl Reading {
     /// How many bytes of spare buffers the backlog and the AOF may each keep.
     pub fn room_for_spares(&self) -> u64 {
         let below_maxmemory = (self.maxmemory > 0).then(|| self.maxmemory.saturating_sub(self.resident));
-        let most = if self.is_calm || self.is_tight() { 0 } else { 64 * MB };
-        self.free.into_iter().chain(below_maxmemory).map(|room| room / 8).fold(most, u64::min)
+        let max = if self.is_calm || self.is_tight() { 0 } else { 64 * MB };
+        self.free.into_iter().chain(below_maxmemory).map(|room| room / 8).fold(max, u64::min)
     }
 
     /// Whether the container is too full for a snapshot to use more memory.
@@ -102,8 +102,8 @@ impl Reading {
     /// Whether the buffers of a running snapshot could get the process OOM-killed. `before` is the free memory before
     /// the snapshot started. A node that was almost full already may use half of that, or it could never replicate.
     pub fn is_too_full_for_snapshot(&self, before: Option<u64>) -> bool {
-        let most = before.map_or(u64::MAX, |before| before / 2).min(16 * MB);
-        self.free.is_some_and(|free| free < (self.reserve(free) / 3).min(most))
+        let max = before.map_or(u64::MAX, |before| before / 2).min(16 * MB);
+        self.free.is_some_and(|free| free < (self.reserve(free) / 3).min(max))
     }
 
     /// Whether the container or host is too full to add any data, even if keys could be evicted or the data comes from
@@ -125,7 +125,7 @@ pub struct Waste {
     holes: i64,
     uncounted: i64,
     /// Peak counted memory since the container or host became nearly full.
-    most: u64,
+    max: u64,
     /// The amount deducted from `maxmemory` to compensate for persistent waste.
     excess: u64,
 }
@@ -179,14 +179,14 @@ impl Waste {
         let by_waste = (self.excess > 0 && now.allocated > 0).then(|| now.maxmemory - self.excess);
         let maxmemory = if now.maxmemory == 0 { u64::MAX } else { now.maxmemory };
         let little = now.free_and_reserve().filter(|(free, reserve)| *free < 4 * reserve);
-        self.most = if little.is_some() { self.most.max(counted) } else { 0 };
+        self.max = if little.is_some() { self.max.max(counted) } else { 0 };
         let by_free_memory = little.map(|(free, reserve)| {
             // Eviction turns counted memory into reclaimable waste, and defragmentation turns that into free
             // memory, so this sum is invariant.
             let room = counted + self.reclaimable(now) + free + for_replicas;
             // Losing more than half of the data's memory indicates a malfunction, which should not evict
             // every key.
-            room.saturating_sub(reserve).max(self.most / 2)
+            room.saturating_sub(reserve).max(self.max / 2)
         });
         by_waste.into_iter().chain(by_free_memory).min().filter(|ceiling| *ceiling < maxmemory)
     }

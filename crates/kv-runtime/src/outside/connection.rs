@@ -11,10 +11,10 @@ use serde::de::DeserializeOwned;
 use super::OutsideError;
 
 /// Maximum length of a line that the upstream sends before the replication stream.
-const MOST_LINE: u64 = 64 * 1024;
+const MAX_LINE: u64 = 64 * 1024;
 
 /// Maximum reply size.
-const MOST_BYTES: usize = 4 * 1024 * 1024;
+const MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// Encodes a command in RESP.
 #[must_use]
@@ -88,7 +88,7 @@ impl Connection {
     /// # Errors
     /// Fails on a connection error or an error reply. Other reply types are treated as errors.
     pub fn reply(&mut self) -> Result<Vec<u8>, OutsideError> {
-        let reply = read_reply(&mut self.reader, MOST_BYTES).map_err(OutsideError::Unanswered)?.0;
+        let reply = read_reply(&mut self.reader, MAX_BYTES).map_err(OutsideError::Unanswered)?.0;
         match Token::take(&mut reply.as_slice()) {
             Ok(Token::Simple(text) | Token::Bulk(text)) => Ok(text.to_vec()),
             Ok(Token::Nil) => Err(OutsideError::Unanswered(io::Error::other("unexpected null reply"))),
@@ -106,7 +106,7 @@ impl Connection {
     #[doc(hidden)]
     pub fn line(&mut self) -> io::Result<String> {
         let mut line = Vec::new();
-        (&mut self.reader).take(MOST_LINE).read_until(b'\n', &mut line)?;
+        (&mut self.reader).take(MAX_LINE).read_until(b'\n', &mut line)?;
         if line.last() != Some(&b'\n') {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -133,16 +133,16 @@ mod tests {
         let serve = move || {
             let mut stream = listener.accept().unwrap().0;
             stream.write_all(answers.as_bytes()).unwrap();
-            let mut asked = Vec::new();
-            stream.read_to_end(&mut asked).unwrap();
-            asked
+            let mut requests = Vec::new();
+            stream.read_to_end(&mut requests).unwrap();
+            requests
         };
         (Address { hosts, ..Address::default() }, thread::spawn(serve))
     }
 
     #[test]
     fn a_connection_logs_in_and_outlives_a_refusal() {
-        let (address, asked) = server("+OK\r\n-ERR no\r\n:1\r\n*2\r\n+a\r\n+b\r\n$4\r\na\r\nb\r\n");
+        let (address, requests) = server("+OK\r\n-ERR no\r\n:1\r\n*2\r\n+a\r\n+b\r\n$4\r\na\r\nb\r\n");
         let login = Some(Login { user: Some(b"u".to_vec()), password: b"p\xff".to_vec() });
         let mut connection = connect(&Address { login, ..address }, TIMEOUT).unwrap();
         for refusal in ["-ERR no", ":1", "*2"] {
@@ -151,7 +151,9 @@ mod tests {
         }
         assert_eq!(connection.call(&["PING"]).unwrap(), b"a\r\nb");
         drop(connection);
-        assert!(asked.join().unwrap().starts_with(b"*3\r\n$4\r\nAUTH\r\n$1\r\nu\r\n$2\r\np\xff\r\n*1\r\n"));
+        assert!(
+            requests.join().unwrap().starts_with(b"*3\r\n$4\r\nAUTH\r\n$1\r\nu\r\n$2\r\np\xff\r\n*1\r\n")
+        );
     }
 
     #[test]

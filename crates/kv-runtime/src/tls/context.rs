@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use super::certificates::{Auth, Identity, Pem, TlsError};
 
 /// Maximum size of the session resumption cache, which is allocated up front.
-const MOST_SESSIONS: usize = 20_480;
+const MAX_SESSIONS: usize = 20_480;
 
 /// The TLS directives.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,8 +64,8 @@ impl Setup {
     pub fn new(settings: &Settings) -> Option<Self> {
         let sessions = match usize::try_from(settings.number("tls-session-cache-size")) {
             _ if !settings.bool("tls-session-caching") => 0,
-            Ok(size @ 1..MOST_SESSIONS) => size,
-            _ => MOST_SESSIONS,
+            Ok(size @ 1..MAX_SESSIONS) => size,
+            _ => MAX_SESSIONS,
         };
         let setup = Self {
             file: settings.text("kv-tls-file").to_owned(),

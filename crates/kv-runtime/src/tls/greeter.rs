@@ -45,17 +45,17 @@ pub struct Guest {
 pub struct Greeter(UnboundedSender<Guest>);
 
 impl Greeter {
-    /// Spawns the thread. Once `most` handshakes are in progress, a new handshake aborts the oldest.
+    /// Spawns the thread. Once `max` handshakes are in progress, a new handshake aborts the oldest.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start(most: usize) -> io::Result<Self> {
+    pub fn start(max: usize) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (sender, mut guests) = unbounded_channel::<Guest>();
         let serve = async move {
             let mut greeted = VecDeque::new();
             while let Some(guest) = guests.recv().await {
-                make_room(&mut greeted, most);
+                make_room(&mut greeted, max);
                 let peer = guest.peer;
                 let greeting = async move {
                     greet(guest).await.map_err(|error| verbose!("TLS handshake with {peer} failed: {error}"))
@@ -86,12 +86,12 @@ pub fn is_of_cluster(mut hello: &[u8]) -> Option<bool> {
 }
 
 /// Aborts the oldest unfinished handshake if the limit has been reached.
-fn make_room(greeted: &mut VecDeque<AbortHandle>, most: usize) {
+fn make_room(greeted: &mut VecDeque<AbortHandle>, max: usize) {
     while greeted.pop_front_if(|greeting| greeting.is_finished()).is_some() {}
-    if greeted.len() >= most {
+    if greeted.len() >= max {
         greeted.retain(|greeting| !greeting.is_finished());
     }
-    if greeted.len() >= most
+    if greeted.len() >= max
         && let Some(oldest) = greeted.pop_front()
     {
         oldest.abort();

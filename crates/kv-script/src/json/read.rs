@@ -26,13 +26,13 @@ struct Reader<'a> {
     /// The remaining input length at the start of the last token, or at the error within it.
     mark: usize,
     unescaped: Vec<u8>,
-    most_depth: usize,
+    max_depth: usize,
     limits: &'a Limits,
 }
 
-/// Decodes `text` and pushes the result. Nesting is limited to `most_depth` levels.
-pub(super) fn decode(frame: &mut Frame<'_>, text: &[u8], most_depth: usize, limits: &Limits) -> Outcome {
-    let mut reader = Reader { text, rest: text, mark: 0, unescaped: Vec::new(), most_depth, limits };
+/// Decodes `text` and pushes the result. Nesting is limited to `max_depth` levels.
+pub(super) fn decode(frame: &mut Frame<'_>, text: &[u8], max_depth: usize, limits: &Limits) -> Outcome {
+    let mut reader = Reader { text, rest: text, mark: 0, unescaped: Vec::new(), max_depth, limits };
     let first = reader.token();
     reader.value(frame, first, 0)?;
     match reader.token() {
@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
             Token::Number(number) => frame.push_number(number),
             Token::Boolean(truth) => frame.push_boolean(truth),
             Token::Null => frame.push_null(),
-            Token::Sign(b'[' | b'{') if depth >= self.most_depth => Err(self.too_deep(depth + 1)),
+            Token::Sign(b'[' | b'{') if depth >= self.max_depth => Err(self.too_deep(depth + 1)),
             Token::Sign(b'[') => self.list(frame, depth + 1),
             Token::Sign(b'{') => self.object(frame, depth + 1),
             other => Err(self.expected("value", other)),

@@ -6,10 +6,10 @@ use kv_data::resp::Protocol;
 
 use crate::{Called, Scripts, Terms};
 
-fn eval(text: &str, most: Duration, most_output: usize) -> Result<Vec<u8>, String> {
+fn eval(text: &str, max: Duration, most_output: usize) -> Result<Vec<u8>, String> {
     let mut scripts = Scripts::new().unwrap();
     let digest = scripts.load(text.as_bytes(), false).unwrap();
-    let terms = Terms { most: Some(most), protocol: Protocol::Resp2, most_output };
+    let terms = Terms { most: Some(max), protocol: Protocol::Resp2, most_output };
     let ok = || Called { reply: b"+OK\r\n".to_vec(), wrote: false };
     let reply = scripts.run(&digest, (&[], &[]), terms, &mut |_, _| Ok(ok()));
     reply.map_err(|error| error.to_string())

@@ -148,7 +148,7 @@ pub(super) fn event_loop(server: &Server, text: &mut String) {
     line!(text, "eventloop_duration_aof_sum:{}", turns.aof.as_micros());
     line!(text, "eventloop_duration_cron_sum:{}", turns.cron.as_micros());
     line!(text, "eventloop_duration_max:{}", turns.longest.as_micros());
-    line!(text, "eventloop_cmd_per_cycle_max:{}", turns.most_commands);
+    line!(text, "eventloop_cmd_per_cycle_max:{}", turns.max_commands);
     // I/O threads read and write independently, so no jobs are ever queued for them.
     line!(text, "io_threaded_reads_pending:0");
     line!(text, "io_threaded_writes_pending:0");

@@ -452,8 +452,8 @@ impl Client {
         match tunables.maxmemory_clients {
             0 => hard,
             _ if self.account() != Account::Evictable => hard,
-            most if hard == 0 => most,
-            most => most.min(hard),
+            max if hard == 0 => max,
+            max => max.min(hard),
         }
     }
 
@@ -461,7 +461,7 @@ impl Client {
     pub fn reply(&mut self, tunables: &Tunables) -> Reply<'_> {
         let limit = match self.most_output(tunables) {
             0 => usize::MAX,
-            most => usize::try_from(most).unwrap_or(usize::MAX).saturating_add(self.written),
+            max => usize::try_from(max).unwrap_or(usize::MAX).saturating_add(self.written),
         };
         Reply::new(&mut self.output, self.protocol).limited(limit.min(self.most_reply))
     }

@@ -8,7 +8,7 @@ pub(crate) struct Fetching {
     /// that no client waits forever.
     pub(in crate::server) requests: u8,
     /// The chunks being fetched may refer to further chunks, so the requests are examined once more.
-    pub(in crate::server) looks_again: bool,
+    pub(in crate::server) checks_again: bool,
 }
 
 impl Fetching {

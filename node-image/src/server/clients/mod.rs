@@ -233,8 +233,8 @@ impl Clients {
     pub fn hold_queued(&mut self, durable: u64, dirty: bool, now: Instant, waiting: &mut Vec<ClientKey>) {
         for key in &self.queue {
             let Some(client) = self.slab.get_mut(key.0) else { continue };
-            let told = if dirty { 0 } else { client.read_offset };
-            let offset = client.write_offset.max(told);
+            let revealed = if dirty { 0 } else { client.read_offset };
+            let offset = client.write_offset.max(revealed);
             let waits = client.held.as_ref().is_some_and(|held| held.waits());
             if matches!(client.kind, Kind::Normal) && !client.user.is_peer() && (waits || offset > durable) {
                 client.hold(offset, now);

@@ -82,7 +82,7 @@ pub(in crate::server) const WRITE_BUDGET: usize = 1024 * 1024;
 
 /// Writes above this size are reported as soon as they complete. Smaller writes are reported along with the
 /// next read.
-pub(in crate::server) const UNTOLD: usize = 16 * 1024;
+pub(in crate::server) const UNREPORTED: usize = 16 * 1024;
 
 /// The data thread's record of a socket that an I/O thread serves.
 #[derive(Debug)]
@@ -121,8 +121,8 @@ impl Lent {
     /// How many of `bytes` can be handed to the thread now. The data is copied, so the window shrinks under
     /// memory pressure.
     pub(in crate::server) fn accepts(&self, bytes: usize, now: std::time::Instant) -> usize {
-        let headroom = if bytes > UNTOLD { crate::memory::budget::headroom(now) } else { None };
-        let window = headroom.map_or(WRITE_BUDGET, |free| (free / 128).clamp(UNTOLD, WRITE_BUDGET));
+        let headroom = if bytes > UNREPORTED { crate::memory::budget::headroom(now) } else { None };
+        let window = headroom.map_or(WRITE_BUDGET, |free| (free / 128).clamp(UNREPORTED, WRITE_BUDGET));
         if self.returns { 0 } else { bytes.min(window.saturating_sub(self.in_flight)) }
     }
 

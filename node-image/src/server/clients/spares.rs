@@ -6,7 +6,7 @@ use crate::memory::{SpareBuffers, budget};
 /// Buffers up to this size may be given to any client.
 const SMALL: usize = 64 * 1024;
 /// Maximum number of small buffers.
-const MOST_SMALL: usize = 64;
+const MAX_SMALL: usize = 64;
 /// Maximum total size of large buffers. A small memory limit lowers it.
 const LARGE_BYTES: usize = 32 * 1024 * 1024;
 
@@ -33,7 +33,7 @@ impl Spares {
     /// Returns an empty buffer to the pool, unless the pool is full.
     pub(in crate::server) fn put(&mut self, buffer: Vec<u8>) {
         if buffer.capacity() <= SMALL {
-            self.small.extend((self.small.len() < MOST_SMALL).then_some(buffer));
+            self.small.extend((self.small.len() < MAX_SMALL).then_some(buffer));
         } else {
             self.large
                 .limit(budget::container_limit().map_or(LARGE_BYTES, |limit| LARGE_BYTES.min(limit / 64)));

@@ -123,8 +123,8 @@ pub(in crate::server) fn send(
     let kind = if speaks.unwrap_or(client.protocol) == Protocol::Resp3 { b'>' } else { b'*' };
     let body = frame.get(1..).unwrap_or_default();
     let waiting = client.pending() + client.session.as_ref().map_or(0, |session| session.own_messages.len());
-    let most = client.most_output(tunables);
-    if most > 0 && waiting as u64 > most {
+    let max = client.most_output(tunables);
+    if max > 0 && waiting as u64 > max {
         return;
     }
     // A message from another node cannot be rejected, so disconnect the subscriber rather than drop the message

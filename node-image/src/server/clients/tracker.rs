@@ -65,13 +65,13 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Applies the options of `CLIENT TRACKING ON`. The prefixes may use up to `most` bytes. `listen` is
+    /// Applies the options of `CLIENT TRACKING ON`. The prefixes may use up to `max` bytes. `listen` is
     /// called with each new prefix and returns the copy to store. Fails without changing anything if the
     /// prefixes overlap or are too large.
     pub(in crate::server) fn adopt(
         &mut self,
-        wishes: &Wishes<'_>,
-        most: usize,
+        options: &Wishes<'_>,
+        max: usize,
         listen: impl FnMut(Arc<[u8]>) -> Arc<[u8]>,
     ) -> Result<(), CommandError> {
         let overlaps = |one: &[u8], kind: &str, other: &[u8]| {
@@ -81,7 +81,7 @@ impl Tracker {
             ))
         };
         let (mut new, mut bytes) = (BTreeSet::new(), self.bytes);
-        for prefix in &wishes.prefixes {
+        for prefix in &options.prefixes {
             if let Some(other) = overlap(&self.prefixes, prefix) {
                 return Err(overlaps(prefix, "an existing", other));
             }
@@ -89,16 +89,16 @@ impl Tracker {
                 return Err(overlaps(other, "another provided", prefix));
             }
             bytes += prefix.len() + OVERHEAD;
-            if bytes > most {
+            if bytes > max {
                 return Err(CommandError::text("ERR the prefixes are larger than client-query-buffer-limit"));
             }
             new.insert(Arc::from(*prefix));
         }
-        if wishes.mode == Mode::Broadcast && new.is_empty() {
+        if options.mode == Mode::Broadcast && new.is_empty() {
             new.insert(Arc::default());
         }
         self.prefixes.extend(new.into_iter().map(listen));
-        (self.mode, self.redirect, self.no_loop) = (wishes.mode, wishes.redirect, wishes.no_loop);
+        (self.mode, self.redirect, self.no_loop) = (options.mode, options.redirect, options.no_loop);
         (self.bytes, self.is_broken) = (bytes, false);
         Ok(())
     }

@@ -48,7 +48,7 @@ pub(in crate::server) fn allow_clients(wanted: usize, tls: bool) -> usize {
     let files = if tls { files.saturating_add(files / (GREETED - 1) + 1) } else { files };
     let limit = getrlimit(Resource::Nofile);
     let Some(current) = limit.current.filter(|current| *current < files) else { return wanted };
-    let current_after = limit.maximum.map_or(files, |most| most.min(files)).max(current);
+    let current_after = limit.maximum.map_or(files, |max| max.min(files)).max(current);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(current_after), maximum: limit.maximum });
     let allowed = if raised.is_ok() { current_after } else { current };
     if allowed >= files {

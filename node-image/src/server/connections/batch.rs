@@ -211,11 +211,11 @@ impl Server {
         let limits = client
             .copy_limits(is_active_site)
             .map_or_else(|| client.request_limits(&self.tunables), |(_, limits)| limits);
-        let most = if client.user == User::Nobody { 1 } else { BATCH };
+        let max = if client.user == User::Nobody { 1 } else { BATCH };
         let (table, usual) = (client.table(), !client.sentinel);
         // The client stores a request between reads only while that request is incomplete.
         let mut begun = Some(std::mem::take(&mut client.request)).filter(|_| client.parser.has_begun());
-        for count in 0..most {
+        for count in 0..max {
             if batch.requests.len() == count {
                 batch.requests.push(Parsing::default());
             }
@@ -243,7 +243,7 @@ impl Server {
                 false => table.lookup(name).filter(|_| !batch.recent.is_blind),
             });
         }
-        (most, Stop::Full)
+        (max, Stop::Full)
     }
 }
 

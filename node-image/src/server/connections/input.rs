@@ -109,8 +109,8 @@ impl Client {
     /// because each further read involves two threads.
     pub(super) fn may_read(&self) -> usize {
         let waits = self.blocked.is_some() || (self.stopped || self.is_full()) && !self.reads_ahead();
-        let most = self.input.len().min(LARGE_CHUNK).max(self.next_read());
-        if waits || self.doomed || self.closing { 0 } else { most }
+        let max = self.input.len().min(LARGE_CHUNK).max(self.next_read());
+        if waits || self.doomed || self.closing { 0 } else { max }
     }
 }
 
@@ -168,7 +168,7 @@ impl Server {
         let mut group = std::mem::take(&mut self.connections.gathered);
         let mut end = 0;
         let began = self.is_walking().then(Instant::now);
-        let most = if began.is_some() { SLICE_CLIENTS } else { usize::MAX };
+        let max = if began.is_some() { SLICE_CLIENTS } else { usize::MAX };
         let mut ready = std::mem::take(&mut self.clients.ready);
         if began.is_some() {
             let turn = |key| self.clients.get(key).map_or(0, |client| client.turn);
@@ -182,7 +182,7 @@ impl Server {
             // Buffered input may execute immediately, and no request may run while input from several clients is still
             // being collected into a batch.
             let has_input = self.clients.get(key).is_some_and(|client| !client.input.is_empty());
-            if is_parent || has_input || end + READ_CHUNK > GATHERED || group.len() >= most {
+            if is_parent || has_input || end + READ_CHUNK > GATHERED || group.len() >= max {
                 self.execute_group(&mut buffer, &mut group);
                 end = 0;
                 if began.is_some_and(|began| began.elapsed() > SLICE) {
@@ -195,12 +195,12 @@ impl Server {
             if !self.is_to_be_read(key) {
                 continue;
             }
-            let most = self
+            let max = self
                 .clients
                 .get(key)
                 .map_or(0, |client| client.chunk(began.is_some()))
                 .min(buffer.len() - end);
-            let room = buffer.get_mut(end..end + most).unwrap_or_default();
+            let room = buffer.get_mut(end..end + max).unwrap_or_default();
             if let Some(count) = self.read_behind_begun(key, room) {
                 group.push((key, end..end + count));
                 end = (end + count).next_multiple_of(LINE);
@@ -339,10 +339,10 @@ impl Server {
     pub(in crate::server) fn fill_input(&mut self, key: ClientKey) -> bool {
         let Some(client) = self.clients.get_mut(key) else { return false };
         client.reserve_argument();
-        let (before, most) = (client.input.len(), client.next_read());
-        let count = if most > READ_CHUNK {
+        let (before, max) = (client.input.len(), client.next_read());
+        let count = if max > READ_CHUNK {
             let mut input = std::mem::take(&mut client.input);
-            input.resize(before + most, 0);
+            input.resize(before + max, 0);
             let count = self.read_some(key, input.get_mut(before..).unwrap_or_default());
             input.truncate(before + count.unwrap_or(0));
             if let Some(client) = self.clients.get_mut(key) {
@@ -367,10 +367,10 @@ impl Server {
     /// Closes a client whose request is too large.
     pub(super) fn bound_input(&mut self, key: ClientKey) {
         let Some(client) = self.clients.get(key) else { return };
-        let most = client
+        let max = client
             .copy_limits(self.replication.active.is_enabled())
-            .map_or_else(|| client.most_input(&self.tunables), |(most, _)| most);
-        if client.input.len() + client.request.memory() > most {
+            .map_or_else(|| client.most_input(&self.tunables), |(max, _)| max);
+        if client.input.len() + client.request.memory() > max {
             crate::warning!("Closing client that reached max query buffer length: {}", client.peer);
             self.stats.query_limit_disconnections += 1;
             self.clients.doom(key);

@@ -117,8 +117,8 @@ impl Server {
         let Some(client) = self.clients.get_mut(key) else { return };
         let was_full = client.is_full();
         // Check before writing, because a reply that exceeded the limit has been truncated.
-        let most = client.most_output(&self.tunables);
-        if most > 0 && client.pending() as u64 > most && !client.doomed {
+        let max = client.most_output(&self.tunables);
+        if max > 0 && client.pending() as u64 > max && !client.doomed {
             return self.close_unread(key);
         }
         let sent = match (client.doomed, &client.stream) {

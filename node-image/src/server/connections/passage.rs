@@ -15,7 +15,7 @@ use crate::server::{Ending, Event, Mailbox, Server};
 use crate::{tls, verbose};
 
 /// Maximum number of forwarded connections. Further clients are redirected.
-const MOST: usize = 256;
+const MAX: usize = 256;
 
 /// Timeout for connecting to the master.
 const CONNECTING: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ impl Open {
     /// Acquires a permit for one more connection. Returns `None` at the limit.
     fn enter(self: &Arc<Self>) -> Option<Place> {
         let mut state = self.state();
-        (state.count < MOST).then(|| {
+        (state.count < MAX).then(|| {
             state.count += 1;
             Place(Arc::clone(self))
         })

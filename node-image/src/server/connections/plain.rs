@@ -47,7 +47,7 @@ impl Connections {
 
     /// Closes redirected clients that have not used any cluster command.
     pub(in crate::server) fn close_misdirected(&mut self, clients: &mut Clients, now: Instant) {
-        let is_due = |told: Instant| now.saturating_duration_since(told) >= GRACE;
+        let is_due = |redirected: Instant| now.saturating_duration_since(redirected) >= GRACE;
         let (mut lost, mut later) = (Vec::new(), Vec::new());
         for key in std::mem::take(&mut self.misdirected) {
             // The `ClientKey` may have been reused for another client.
@@ -55,7 +55,7 @@ impl Connections {
                 continue;
             };
             match client.misdirected {
-                Some(told) if is_due(told) && client.input.is_empty() => lost.push(key),
+                Some(redirected) if is_due(redirected) && client.input.is_empty() => lost.push(key),
                 Some(_) => later.push(key),
                 None => {}
             }

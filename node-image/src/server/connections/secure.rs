@@ -112,7 +112,7 @@ impl Connections {
 
 impl Server {
     /// Switches to renewed certificates. Existing connections keep the old ones.
-    pub(in crate::server) fn tend_tls(&mut self) {
+    pub(in crate::server) fn tick_tls(&mut self) {
         match self.tls.renewal.as_ref().and_then(Renewal::news) {
             None => {}
             Some(Ok(context)) => {

@@ -163,7 +163,7 @@ impl Server {
             self.stats.evicted_clients += 1;
             self.close(key);
             // Lifts the limits that the retained data has caused, before they can refuse a write.
-            self.tend_memory();
+            self.tick_memory();
         }
         let is_full =
             self.storage.is_volume_crowded() || ((1..used).contains(&maxmemory) && !self.storage.can_spill());

@@ -32,7 +32,7 @@ pub(in crate::server) struct Demand {
     /// For each slot, the average number of commands in [`PERIODS`] periods.
     rates: Vec<u64>,
     /// Slot of the command that is going through admission checks.
-    looked: Cell<Option<Slot>>,
+    checked: Cell<Option<Slot>>,
     since: Instant,
     /// The number of periods for which this node has been the master.
     served: u32,
@@ -49,7 +49,7 @@ impl Demand {
             recent: [const { Cell::new(0) }; _],
             uncounted: Cell::new(0),
             rates: vec![0; slots],
-            looked: Cell::new(None),
+            checked: Cell::new(None),
             since: now,
             served: 0,
             measured: false,
@@ -57,14 +57,14 @@ impl Demand {
     }
 
     /// Records the slot of a command that is being checked; `None` if it uses no key.
-    pub(in crate::server) fn look(&self, slot: Option<Slot>) {
-        self.looked.set(slot);
+    pub(in crate::server) fn note_checked(&self, slot: Option<Slot>) {
+        self.checked.set(slot);
     }
 
     /// Counts the checked command once it is admitted. Returns its slot if its cost should be measured.
     #[inline]
     pub(in crate::server) fn note(&self) -> Option<Slot> {
-        let slot = self.looked.take()?;
+        let slot = self.checked.take()?;
         if self.uncounted.get() == self.recent.len() {
             self.count_recent();
         }
@@ -85,7 +85,7 @@ impl Demand {
 
     /// Called periodically to update the rates. `slots` is the number of slots that this node serves as
     /// master, or `None` if it is not a master.
-    pub(in crate::server) fn tend(&mut self, slots: Option<usize>, now: Instant) {
+    pub(in crate::server) fn tick(&mut self, slots: Option<usize>, now: Instant) {
         match slots {
             // A replica's load says nothing about the master's.
             None => (self.served, _) = (0, self.rates.fill(0)),
@@ -117,14 +117,14 @@ impl Demand {
     /// Sets the rate of a migrated slot to the value reported by the source.
     pub(in crate::server) fn set(&mut self, slot: Slot, rate: u64) {
         // Cap the rate at a value that no node can reach, to keep sums from overflowing.
-        let most = u64::from(u32::MAX);
-        let rate = rate.min(most) * u64::from(PERIODS) / MINUTE;
+        let max = u64::from(u32::MAX);
+        let rate = rate.min(max) * u64::from(PERIODS) / MINUTE;
         self.rates.get_mut(usize::from(slot)).into_iter().for_each(|own| *own = rate);
     }
 
     /// Returns the rates of `slots` for the node report, or `None` if they have not been measured for long
     /// enough.
-    pub(in crate::server) fn told(&self, slots: &SlotSet) -> Option<SlotLoads> {
+    pub(in crate::server) fn loads(&self, slots: &SlotSet) -> Option<SlotLoads> {
         let of = |slot| if slots.contains(slot) { self.of(slot) } else { 0 };
         (self.served >= KNOWN).then(|| SlotLoads::new(of))
     }
@@ -139,28 +139,28 @@ mod tests {
         let start = Instant::now();
         let mut demand = Demand::new(start);
         let mut periods = (1..).map(|n| start + PERIOD * n);
-        let mut turn = |demand: &mut Demand, asks: u32| {
-            (0..asks).for_each(|_| {
-                demand.look(Some(7));
+        let mut turn = |demand: &mut Demand, requests: u32| {
+            (0..requests).for_each(|_| {
+                demand.note_checked(Some(7));
                 demand.note();
             });
-            demand.look(Some(7)); // checked but not executed
-            demand.look(None);
+            demand.note_checked(Some(7)); // checked but not executed
+            demand.note_checked(None);
             demand.note();
-            demand.tend(Some(1), periods.next().unwrap());
+            demand.tick(Some(1), periods.next().unwrap());
         };
         (1..KNOWN).for_each(|_| turn(&mut demand, 100));
-        assert_eq!(demand.told(&SlotSet::all()), None);
+        assert_eq!(demand.loads(&SlotSet::all()), None);
         turn(&mut demand, 100);
-        let told = demand.told(&SlotSet::all()).unwrap().total();
-        assert!((1130..=1200).contains(&told), "{told}");
-        assert_eq!(demand.told(&(8..100).collect()).unwrap().total(), 0);
+        let loads = demand.loads(&SlotSet::all()).unwrap().total();
+        assert!((1130..=1200).contains(&loads), "{loads}");
+        assert_eq!(demand.loads(&(8..100).collect()).unwrap().total(), 0);
         (0..2000).for_each(|_| turn(&mut demand, 0));
         assert_eq!(demand.of(7), 0);
-        demand.tend(None, start);
-        assert_eq!(demand.told(&SlotSet::all()), None, "a replica");
-        demand.tend(Some(0), start);
+        demand.tick(None, start);
+        assert_eq!(demand.loads(&SlotSet::all()), None, "a replica");
+        demand.tick(Some(0), start);
         demand.set(7, 1200);
-        assert_eq!(demand.told(&SlotSet::all()).unwrap().total(), 1200, "a new shard, which gets slots");
+        assert_eq!(demand.loads(&SlotSet::all()).unwrap().total(), 1200, "a new shard, which gets slots");
     }
 }

@@ -12,7 +12,7 @@ pub(crate) struct EstimatedHits {
 }
 
 /// Keeps the estimates current. Must be called periodically with the memory that counts towards `maxmemory`.
-pub(in crate::server) fn tend(
+pub(in crate::server) fn tick(
     keyspace: &mut Keyspace,
     tunables: &Tunables,
     (counted, is_tiered): (u64, bool),

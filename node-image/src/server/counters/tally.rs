@@ -18,7 +18,7 @@ const TIMED: u64 = 64;
 const RECENT: usize = 32;
 
 /// Maximum number of distinct error codes to track, since scripts can define their own.
-const MOST_ERRORS: usize = 128;
+const MAX_ERRORS: usize = 128;
 /// The node's built-in error codes, which are tracked even after the limit is reached.
 #[rustfmt::skip] // One entry per line would make this list too long.
 const OWN_ERRORS: &[&str] = &[
@@ -197,7 +197,7 @@ impl Tally {
             word.len() <= LONGEST_CODE && word.bytes().all(|byte| byte.is_ascii_graphic() && byte != b':')
         };
         let code = text.split_once(' ').map(|(word, _)| word).filter(is_code).unwrap_or("ERR");
-        let fits = self.errors.contains_key(code) || self.errors.len() < MOST_ERRORS;
+        let fits = self.errors.contains_key(code) || self.errors.len() < MAX_ERRORS;
         self.count_error(if fits || OWN_ERRORS.contains(&code) { code } else { OTHER_ERRORS });
     }
 
@@ -265,7 +265,7 @@ impl Tally {
             code.filter(|code| !code.is_ascii() && code.len() <= LONGEST_CODE && code.iter().all(is_printed));
         match code {
             None => self.error(&String::from_utf8_lossy(text)),
-            Some(code) if self.binary_errors.contains_key(code) || self.binary_errors.len() < MOST_ERRORS => {
+            Some(code) if self.binary_errors.contains_key(code) || self.binary_errors.len() < MAX_ERRORS => {
                 self.total_errors += 1;
                 *self.binary_errors.entry(code.to_vec()).or_default() += 1;
             }
@@ -334,8 +334,8 @@ mod tests {
         for number in 0..1000 {
             tally.error(&format!("MINE{number} went wrong"));
         }
-        assert_eq!(tally.errors().len(), MOST_ERRORS + 1);
-        assert_eq!(tally.errors()[OTHER_ERRORS], 1000 - MOST_ERRORS as u64);
+        assert_eq!(tally.errors().len(), MAX_ERRORS + 1);
+        assert_eq!(tally.errors()[OTHER_ERRORS], 1000 - MAX_ERRORS as u64);
         tally.error("OOM no memory");
         assert_eq!(tally.errors()["OOM"], 1);
         let mut tally = Tally::default();

@@ -15,7 +15,7 @@ pub(crate) struct Turns {
     /// Duration of the longest iteration.
     pub longest: Duration,
     /// Maximum number of commands in one iteration.
-    pub most_commands: u64,
+    pub max_commands: u64,
     /// Total command count at the end of the previous iteration.
     commands: u64,
 }
@@ -27,7 +27,7 @@ impl Counters {
         stats.busy += took;
         let turns = &mut self.turns;
         turns.longest = turns.longest.max(took);
-        turns.most_commands = turns.most_commands.max(stats.commands.saturating_sub(turns.commands));
+        turns.max_commands = turns.max_commands.max(stats.commands.saturating_sub(turns.commands));
         turns.commands = stats.commands;
     }
 }

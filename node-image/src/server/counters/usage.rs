@@ -155,7 +155,7 @@ impl Counters {
         let bytes = of_own(&|slot| sizes.memory(slot) as u64);
         let pinned = (sizes.is_tiered() && maxmemory > 0)
             .then(|| PinnedMemory { slots: of_own(&|slot| sizes.pinned(slot)), limit: maxmemory });
-        let commands = self.demand.told(&own);
+        let commands = self.demand.loads(&own);
         self.loads = Some(Loads { at: now, epoch: config.epoch, data_bytes, bytes, pinned, commands });
     }
 
@@ -197,14 +197,14 @@ fn foreign_bytes(keyspace: &Keyspace, routing: &Routing) -> u64 {
 
 impl Server {
     /// Called periodically to refresh the usage statistics.
-    pub(in crate::server) fn tend_usage(&mut self) {
+    pub(in crate::server) fn tick_usage(&mut self) {
         let now = self.clock.instant;
         self.counters.rates.count(&self.stats, now);
         self.stats.peak_memory = self.stats.peak_memory.max(self.footprint().used());
         self.time_excess();
         self.counters.file_system.measure(|| self.log.file().is_in_use().then(|| self.config.dir()), now);
         let config = self.routing.config().filter(|_| self.routing.state() == NodeState::Master);
-        self.counters.demand.tend(config.map(|config| config.slots.len()), now);
+        self.counters.demand.tick(config.map(|config| config.slots.len()), now);
         self.counters.measure_slots(&self.keyspace, &self.routing, self.tunables.maxmemory, now);
     }
 

@@ -14,8 +14,8 @@ use crate::memory::budget;
 use crate::server::{Client, ClientKey, Clients, Clock, Server, Tally};
 
 /// How many arguments of a command the log stores, and how many bytes of each.
-const MOST_ARGS: usize = 32;
-const MOST_BYTES: usize = 128;
+const MAX_ARGS: usize = 32;
+const MAX_BYTES: usize = 128;
 
 /// Placeholder shown instead of a secret.
 const REDACTED: &[u8] = b"(redacted)";
@@ -89,12 +89,12 @@ fn shown<'a>(spec: &CommandSpec, args: Args<'a>) -> Vec<&'a [u8]> {
 
 /// Truncates the arguments for storage in the log.
 fn shortened(args: &[&[u8]]) -> Vec<Vec<u8>> {
-    let kept = if args.len() > MOST_ARGS { MOST_ARGS - 1 } else { args.len() };
+    let kept = if args.len() > MAX_ARGS { MAX_ARGS - 1 } else { args.len() };
     let mut all: Vec<Vec<u8>> = Vec::with_capacity(kept + 1);
     for arg in args.iter().take(kept) {
-        let mut shown = arg.get(..MOST_BYTES).unwrap_or(arg).to_vec();
-        if arg.len() > MOST_BYTES {
-            shown.extend_from_slice(format!("... ({} more bytes)", arg.len() - MOST_BYTES).as_bytes());
+        let mut shown = arg.get(..MAX_BYTES).unwrap_or(arg).to_vec();
+        if arg.len() > MAX_BYTES {
+            shown.extend_from_slice(format!("... ({} more bytes)", arg.len() - MAX_BYTES).as_bytes());
         }
         all.push(shown);
     }
@@ -222,7 +222,7 @@ impl Server {
         (spec, args): (&CommandSpec, Args<'_>),
         amount: u64,
     ) {
-        let most = match excess {
+        let max = match excess {
             Excess::Time => self.tunables.slow.entries,
             Excess::Request => self.tunables.large_requests.entries,
             Excess::Reply => self.tunables.large_replies.entries,
@@ -233,7 +233,7 @@ impl Server {
             return;
         }
         let log = self.counters.log_mut(excess);
-        if most == 0 {
+        if max == 0 {
             return log.entries.clear();
         }
         log.entries.push_front(Slow {
@@ -245,7 +245,7 @@ impl Server {
             name: client.map(|client| client.name.clone()).unwrap_or_default(),
         });
         log.next_id += 1;
-        log.entries.truncate(most);
+        log.entries.truncate(max);
     }
 
     /// Records the duration of a command, and logs it if it was slow.
@@ -325,7 +325,7 @@ mod tests {
         let long = [b'x'; 130];
         let args: Vec<&[u8]> = std::iter::once(&long[..]).chain(std::iter::repeat_n(&b"y"[..], 40)).collect();
         let kept = shortened(&args);
-        assert_eq!(kept.len(), MOST_ARGS);
+        assert_eq!(kept.len(), MAX_ARGS);
         assert!(kept[0].ends_with(b"x... (2 more bytes)"));
         assert_eq!(kept[31], b"... (10 more arguments)");
         assert_eq!(shortened(&args[..32]).len(), 32);

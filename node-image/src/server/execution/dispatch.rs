@@ -125,7 +125,7 @@ impl Server {
             let client = adds_key.then(|| self.clients.get(key)).flatten();
             self.make_room(client.map(|client| Write { db: client.db, args }));
         }
-        self.counters.demand().look(None);
+        self.counters.demand().note_checked(None);
         let verdict = self.check(key, spec, args);
         let is_done = self.carry_out(key, spec, args, verdict);
         if is_done && self.keyspace.has_arrivals() {
@@ -151,16 +151,16 @@ impl Server {
             self.make_room(None);
         }
         let request = Args::new(args);
-        let asked = as_asked(spec, request);
-        let fits = check_key_names(&self.keyspace, db, asked, request)
+        let resolved = as_asked(spec, request);
+        let fits = check_key_names(&self.keyspace, db, resolved, request)
             .and_then(|()| Ok(check_arguments(&self.log, spec, request)?));
         let Err(error) = fits else { return self.dispatch(key, Some(spec), args) };
         // Other outcomes, such as a redirect or a missing permission, take precedence.
-        let verdict = match self.check(key, asked, request) {
+        let verdict = match self.check(key, resolved, request) {
             Verdict::Run | Verdict::Queue => Verdict::Refuse(error),
             other => other,
         };
-        self.carry_out(key, asked, request, verdict)
+        self.carry_out(key, resolved, request, verdict)
     }
 
     /// Acts on the admission verdict for a request. Returns false if the request is held.

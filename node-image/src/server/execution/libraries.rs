@@ -17,9 +17,9 @@ impl Server {
         key: ClientKey,
         args: Args<'_>,
     ) -> Result<Option<String>, CommandError> {
-        let most = longest_script(&self.routing, &self.shared.heartbeats, &self.tunables)
-            .map_or(LONGEST_LOAD, |most| most.min(LONGEST_LOAD));
-        let loaded = change_libraries(&mut self.functions, args, Some(Instant::now() + most))?;
+        let max = longest_script(&self.routing, &self.shared.heartbeats, &self.tunables)
+            .map_or(LONGEST_LOAD, |max| max.min(LONGEST_LOAD));
+        let loaded = change_libraries(&mut self.functions, args, Some(Instant::now() + max))?;
         let before = self.log.offset();
         self.stats.dirty += 1;
         self.replicate(Cause::Client, self.clients.get(key).map_or(0, |client| client.db), args.all());

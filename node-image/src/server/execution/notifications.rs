@@ -13,7 +13,7 @@ use crate::server::{ClientKey, Server};
 impl Server {
     /// Whether there may be listeners for events.
     #[inline]
-    pub(in crate::server) fn tells_events(&self) -> bool {
+    pub(in crate::server) fn notifies_events(&self) -> bool {
         !self.tunables.events.is_empty() && self.pubsub.has_listeners()
     }
 
@@ -21,7 +21,7 @@ impl Server {
     /// still recorded. `by` is the calling client if the command ran in a transaction or script; that
     /// client's own notifications are deferred.
     #[cold]
-    pub(super) fn tell_events(
+    pub(super) fn notify_events(
         &mut self,
         db: usize,
         spec: &'static CommandSpec,
@@ -30,21 +30,21 @@ impl Server {
     ) {
         self.keyspace.note_touched(false);
         if self.tunables.events.contains(Events::MISS) {
-            self.tell_misses(db, as_asked(spec, args), args, by);
+            self.notify_misses(db, as_asked(spec, args), args, by);
         }
         let created = self.keyspace.touched().iter().filter(|(.., change)| *change == Change::Created);
         let mut created: HashSet<_> = created.map(|(db, key, _)| (*db, key.clone())).collect();
         for (db, key, event) in self.execution.effects.take_events() {
             let (place, event) = ((db, key), events::of(event));
             if event.0 != Events::MISS && created.remove(&place) {
-                self.tell_event(db, &place.1, (Events::NEW, "new"), by);
+                self.notify_event(db, &place.1, (Events::NEW, "new"), by);
             }
-            self.tell_event(db, &place.1, event, by);
+            self.notify_event(db, &place.1, event, by);
         }
     }
 
     /// Publishes `keymiss` for each key that the command read and that did not exist beforehand.
-    fn tell_misses(&mut self, db: usize, spec: &CommandSpec, args: Args<'_>, by: Option<ClientKey>) {
+    fn notify_misses(&mut self, db: usize, spec: &CommandSpec, args: Args<'_>, by: Option<ClientKey>) {
         if !spec.flags.intersects(Flags::READONLY | Flags::LOOKUP) || spec.flags.contains(Flags::NO_KEYMISS) {
             return;
         }
@@ -59,13 +59,13 @@ impl Server {
                 None => self.keyspace.peek_entry(at, key).is_none(),
             };
             if was_missing {
-                self.tell_event(db, key, (Events::MISS, "keymiss"), by);
+                self.notify_event(db, key, (Events::MISS, "keymiss"), by);
             }
         }
     }
 
     /// Publishes a keyspace event, if its class is enabled.
-    pub(in crate::server) fn tell_event(
+    pub(in crate::server) fn notify_event(
         &mut self,
         db: usize,
         key: &[u8],

@@ -56,7 +56,7 @@ impl Server {
     }
 
     /// Replicates the deletion of expired keys and fields, and publishes the events. See
-    /// [`Server::tell_events`] for `by`.
+    /// [`Server::notify_events`] for `by`.
     #[inline]
     pub(in crate::server) fn replicate_expired(&mut self, by: Option<ClientKey>) {
         if self.keyspace.has_expired() {
@@ -73,8 +73,8 @@ impl Server {
             if !self.keyspace.is_active() {
                 self.replicate_removal(Cause::Expiry, db, &key, self.tunables.lazily.expire);
             }
-            if self.tells_events() {
-                self.tell_event(db, &key, (Events::EXPIRED, "expired"), by);
+            if self.notifies_events() {
+                self.notify_event(db, &key, (Events::EXPIRED, "expired"), by);
             }
         }
         for lapsed in self.keyspace.take_lapsed() {
@@ -83,17 +83,17 @@ impl Server {
             if lapsed.how != Lapse::Overwritten {
                 self.replicate(Cause::Expiry, lapsed.db, &lapsed.command());
             }
-            if self.tells_events() {
+            if self.notifies_events() {
                 if lapsed.how == Lapse::SetInPast {
-                    self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hset"), by);
-                    self.tell_event(lapsed.db, &lapsed.key, (Events::HASH, "hexpire"), by);
+                    self.notify_event(lapsed.db, &lapsed.key, (Events::HASH, "hset"), by);
+                    self.notify_event(lapsed.db, &lapsed.key, (Events::HASH, "hexpire"), by);
                 }
                 // Redis puts this event in the hash class, while Valkey mostly puts it in the expired class.
                 let class =
                     if self.tunables.events.contains(Events::HASH) { Events::HASH } else { Events::EXPIRED };
-                self.tell_event(lapsed.db, &lapsed.key, (class, "hexpired"), by);
+                self.notify_event(lapsed.db, &lapsed.key, (class, "hexpired"), by);
                 if lapsed.was_last {
-                    self.tell_event(lapsed.db, &lapsed.key, (Events::GENERIC, "del"), by);
+                    self.notify_event(lapsed.db, &lapsed.key, (Events::GENERIC, "del"), by);
                 }
             }
         }

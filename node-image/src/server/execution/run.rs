@@ -69,7 +69,7 @@ impl Server {
             let Some((db, loading)) = origin.loading(&self.clients) else { return Ok(None) };
             self.load_values(db, spec, args, loading)?;
         }
-        self.keyspace.note_touched(self.tells_events());
+        self.keyspace.note_touched(self.notifies_events());
         let mut settings = self.settings_for(origin);
         let is_merged = !matches!(origin, Origin::Stream { .. }) && self.keyspace.is_active();
         if is_merged && spec.flags.contains(Flags::WRITE) && spec.name.starts_with("flush") {
@@ -166,7 +166,7 @@ impl Server {
         is_merged: bool,
     ) -> u64 {
         if self.keyspace.notes_touched() {
-            self.tell_events(db, spec, args, by);
+            self.notify_events(db, spec, args, by);
         }
         let dirty = self.execution.effects.dirty();
         self.keyspace.settle_touched(dirty > 0);

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use kv_core::key_groups::advice::{Occasion, Way, example_keys, prefix};
 use kv_core::slot::Slot;
 use kv_script::{
-    Digest, Functions, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, asked_to_end,
-    heed_signals,
+    Digest, Functions, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, heed_signals,
+    shutdown_reason,
 };
 
 use super::Execution;
@@ -252,7 +252,8 @@ impl Server {
                 "OOM allow-oom flag is not set on the script, can not run it when used memory > 'maxmemory'",
             );
         }
-        let one_slot = self.unmanaged.vigil.is_strict() && !said.contains(ScriptFlags::ALLOW_CROSS_SLOT_KEYS);
+        let one_slot =
+            self.unmanaged.peer_monitor.is_strict() && !said.contains(ScriptFlags::ALLOW_CROSS_SLOT_KEYS);
         Ok(Rules { reads_only: !writes, roomy, allows_stale, one_slot })
     }
 
@@ -282,14 +283,14 @@ impl Server {
             if self.keyspace.is_active() { self.replication.active.refusal_of_script(script) } else { None };
         heed_signals();
         self.confine(key, given.0);
-        let most = longest_script(&self.routing, &self.shared.heartbeats, &self.tunables);
+        let max = longest_script(&self.routing, &self.shared.heartbeats, &self.tunables);
         let (before, errors) = (self.log.offset(), self.tally.total_errors());
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
         let most_output = match client.most_output(&self.tunables) {
             0 => usize::MAX,
-            most => usize::try_from(most).unwrap_or(usize::MAX),
+            max => usize::try_from(max).unwrap_or(usize::MAX),
         };
-        let terms = Terms { most, protocol: client.protocol, most_output };
+        let terms = Terms { most: max, protocol: client.protocol, most_output };
         let lent = Lent::take(client, &mut self.execution.scripting);
         let mut result = std::mem::take(&mut self.execution.scripting.result);
         let is_marked = client.is_proxy && !lent.was_executing;
@@ -389,7 +390,7 @@ impl Host for Run<'_> {
         if !self.server.execution.interlude.is_busy() {
             self.server.begin_busy(self.key, Busy::new(self.request, self.is_function), ran);
         }
-        asked_to_end().or_else(|| self.server.serve_while_busy(ran, self.wrote))
+        shutdown_reason().or_else(|| self.server.serve_while_busy(ran, self.wrote))
     }
 }
 
@@ -460,14 +461,14 @@ impl Run<'_> {
         if self.server.tunables.cluster_enabled && (spec.has_keys() || matches!(spec.name, "keys" | "scan")) {
             self.note_keys(spec, args);
         }
-        let (server, asked) = (&mut *self.server, as_asked(spec, args));
-        if !(may_run_in_scripts(asked) || server.execution.scripting.may_inspect && inspects(asked)) {
+        let (server, resolved) = (&mut *self.server, as_asked(spec, args));
+        if !(may_run_in_scripts(resolved) || server.execution.scripting.may_inspect && inspects(resolved)) {
             return refuse("ERR This Valkey command is not allowed from script");
         }
         if args.all().iter().any(|word| word.len() > server.settings.max_bulk) {
             return refuse("ERR string exceeds maximum allowed size (proto-max-bulk-len)");
         }
-        server.authorizer().permit(self.key, (asked, args), Moment::Script)?;
+        server.authorizer().permit(self.key, (resolved, args), Moment::Script)?;
         let writes = spec.flags.intersects(Flags::WRITE.union(Flags::MAY_REPLICATE));
         if writes && self.rules.reads_only {
             return refuse("ERR Write commands are not allowed from read-only scripts.");
@@ -480,10 +481,10 @@ impl Run<'_> {
                 &server.keyspace,
                 &server.routing,
                 self.key,
-                (asked, args),
+                (resolved, args),
                 self.wrote,
             )
-            .inspect_err(|_| note_failed_scan(server, self.first_key.as_deref(), asked, args))?;
+            .inspect_err(|_| note_failed_scan(server, self.first_key.as_deref(), resolved, args))?;
         let Some(client) = server.clients.get(self.key) else {
             return refuse("ERR the client has disconnected");
         };
@@ -554,16 +555,16 @@ impl Run<'_> {
     /// Fails if the script's writes no longer fit in memory. The alternative to stopping here is being OOM-killed, and a retry
     /// would then kill the replica too.
     fn check_write_memory(&mut self, spec: &'static CommandSpec, args: Args<'_>) -> CommandResult {
-        let (server, asked) = (&*self.server, as_asked(spec, args));
+        let (server, resolved) = (&*self.server, as_asked(spec, args));
         let total = self.written_bytes + command_bytes(args);
         if budget::is_check_due(self.written_bytes, total) {
             let db = server.clients.get(self.key).map_or(0, |client| client.db);
-            check_key_names(&server.keyspace, db, asked, args)?;
+            check_key_names(&server.keyspace, db, resolved, args)?;
             // A replica buffers all of the script's writes before it applies them.
             let replicated = server.log.offset().saturating_sub(self.start_offset) as usize;
             budget::check_incoming(replicated + argument_cost(&server.log, spec, args), 0)?;
         }
-        self.growth.check(asked, 0)?;
+        self.growth.check(resolved, 0)?;
         self.written_bytes = total;
         Ok(())
     }

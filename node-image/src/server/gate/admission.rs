@@ -130,7 +130,7 @@ impl Server {
             self.note_across_slots(client, commands);
         }
         if served_slot.is_some() {
-            self.counters.demand().look(served_slot);
+            self.counters.demand().note_checked(served_slot);
         }
         verdict
     }

@@ -42,7 +42,7 @@ impl Server {
 
     /// Ends the isolation once it expires. Messages sent in the meantime arrive late, as they would after a
     /// network partition heals.
-    pub(in crate::server) fn tend_fault(&mut self) {
+    pub(in crate::server) fn tick_fault(&mut self) {
         if self.gate.cut_off_until.is_some_and(|until| self.clock.instant >= until) {
             notice!("This node is no longer isolated");
             self.gate.cut_off_until = None;

@@ -12,7 +12,7 @@ use crate::server::{ClientKey, Clients, Mailbox};
 
 /// Maximum time a reply waits for another master. After a timeout, replies stop waiting for that master until
 /// it has caught up.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Clients whose replies are waiting for the bus to confirm delivery.
 #[derive(Debug, Default)]
@@ -53,14 +53,14 @@ impl Publishers {
         now: Instant,
     ) {
         if !self.new.is_empty() {
-            self.ask_for_receipt(clients, bus, mailbox);
+            self.request_receipt(clients, bus, mailbox);
         }
         if !self.ticks.is_empty() {
             self.release(clients, bus, now);
         }
     }
 
-    fn ask_for_receipt(&mut self, all_clients: &mut Clients, bus: &mut Bus, mailbox: &Mailbox) {
+    fn request_receipt(&mut self, all_clients: &mut Clients, bus: &mut Bus, mailbox: &Mailbox) {
         let mut new = std::mem::take(&mut self.new);
         new.sort_unstable();
         new.dedup();
@@ -70,13 +70,13 @@ impl Publishers {
                 clients.push((key, id, client.end_held_output()));
             }
         }
-        let receipt = bus.ask_for_receipt(&mailbox.waker);
+        let receipt = bus.request_receipt(&mailbox.waker);
         self.ticks.push_back(Tick { receipt, since: Instant::now(), clients });
     }
 
     fn release(&mut self, clients: &mut Clients, bus: &mut Bus, now: Instant) {
         while let Some(Tick { receipt, since, .. }) = self.ticks.front() {
-            if now.saturating_duration_since(*since) >= PATIENCE {
+            if now.saturating_duration_since(*since) >= TIMEOUT {
                 bus.give_up(*receipt);
             }
             if !bus.has_delivered(*receipt) {

@@ -189,8 +189,8 @@ impl Authorizer<'_> {
     /// Adds an entry about a client to `ACL LOG`, and counts it for `INFO`.
     pub(crate) fn log_refusal(&mut self, key: ClientKey, refused: Refused) {
         let client = self.clients.get(key).map(|client| client.describe(self.clock.instant, false));
-        let most = usize::try_from(self.config.settings.number("acllog-max-len")).unwrap_or(usize::MAX);
-        self.refusals.note(refused, client.unwrap_or_default(), self.clock.unix_ms, most);
+        let max = usize::try_from(self.config.settings.number("acllog-max-len")).unwrap_or(usize::MAX);
+        self.refusals.note(refused, client.unwrap_or_default(), self.clock.unix_ms, max);
     }
 }
 

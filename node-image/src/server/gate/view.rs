@@ -64,7 +64,7 @@ impl NodeView for Server {
 
     #[inline(always)]
     fn refusal_while_down(&self, slot: Slot, any: Flags) -> Option<CommandError> {
-        if self.unmanaged.vigil.is_cluster_down() {
+        if self.unmanaged.peer_monitor.is_cluster_down() {
             self.routing.refusal_while_down(&self.config, slot, any)
         } else {
             None

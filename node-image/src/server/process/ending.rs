@@ -335,15 +335,15 @@ impl Server {
     /// Saves a final snapshot if one was requested or save points are configured. Partially loaded data is
     /// not saved. A newly enabled AOF is completed first, because a restart would otherwise load the previous
     /// contents of its directory.
-    pub(crate) fn save_at_the_end(&mut self, asked: Option<bool>) -> Result<(), EndError> {
+    pub(crate) fn save_at_the_end(&mut self, requested: Option<bool>) -> Result<(), EndError> {
         // A snapshot that is still running must not replace a newer one.
         if let Some(job) = self.storage.persistence.take_bgsave(self.clock.instant) {
             job.end(&mut self.keyspace);
         }
-        if asked != Some(false) && self.config.has_volume() {
+        if requested != Some(false) && self.config.has_volume() {
             self.storage.hibernation.persist_at_end(&self.log, &self.storage.persistence);
         }
-        let wanted = asked.unwrap_or(!self.tunables.save_points.is_empty())
+        let wanted = requested.unwrap_or(!self.tunables.save_points.is_empty())
             || self.storage.hibernation.owes_snapshot(&self.log, &self.storage.persistence);
         let completed =
             self.log.complete_first_aof(&mut self.keyspace).inspect_err(|error| warning!("{error}"));

@@ -85,7 +85,7 @@ impl Process {
     }
 
     /// Called periodically to update the score after a role change.
-    pub(in crate::server) fn tend_oom_score(&mut self, config: &Config, upstream: Option<&ParentLink>) {
+    pub(in crate::server) fn tick_oom_score(&mut self, config: &Config, upstream: Option<&ParentLink>) {
         let score = &self.score;
         if score.original.is_some() && score.as_replica != upstream.is_some() {
             self.restore_oom_score(config, upstream);

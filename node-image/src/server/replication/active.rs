@@ -34,9 +34,9 @@ const LONGEST_WAIT_MS: u64 = 24 * 3600 * 1000;
 const SHORT_WAIT_MS: u64 = 5000;
 
 /// Divisor of `maxmemory` that gives the memory limit for removal records. Without `maxmemory`, the limit is
-/// `MOST_RESETS` bytes.
+/// `MAX_RESETS` bytes.
 const PART_FOR_RESETS: u64 = 16;
-const MOST_RESETS: u64 = 64 * 1024 * 1024;
+const MAX_RESETS: u64 = 64 * 1024 * 1024;
 
 /// Divisor of `maxmemory` that gives the memory limit for tombstones. Their age is checked every
 /// `TOMBSTONES_PERIOD_MS`.
@@ -68,7 +68,7 @@ const RETIREMENT_SLOTS: usize = 512;
 pub(crate) struct ActiveActive {
     pub(in crate::server) writer: Site,
     /// The operator has configured this site as active-active.
-    pub(super) is_wished: bool,
+    pub(super) is_configured: bool,
     pub(super) peers: Vec<String>,
     pub(super) peers_progress: PeersProgress,
     /// Whether this node has switched an empty keyspace to active-active mode, so that no data was written by an
@@ -96,9 +96,9 @@ impl ActiveActive {
         self.writer.write(ctx, (spec.keys, details), handler, args)
     }
 
-    fn take_wish(&mut self, settings: &Settings) {
+    fn load_site_settings(&mut self, settings: &Settings) {
         let [site, primary, _] = DIRECTIVES;
-        self.is_wished = settings.text(MODE_DIRECTIVE) == ACTIVE_ACTIVE;
+        self.is_configured = settings.text(MODE_DIRECTIVE) == ACTIVE_ACTIVE;
         let peers = settings.text(PEERS_DIRECTIVE).split(',').filter(|peer| !peer.is_empty());
         self.peers = peers.map(str::to_owned).collect();
         let is_primary = settings.text(primary) == settings.text(site);
@@ -111,7 +111,7 @@ impl ActiveActive {
     /// site and about to be given peers, so it qualifies only once it has keys.
     fn has_heard_all(&self, has_keys: bool) -> bool {
         match self.peers.as_slice() {
-            [] => self.is_wished && has_keys,
+            [] => self.is_configured && has_keys,
             peers => peers.iter().all(|peer| self.peers_progress.heard_ms(peer).is_some()),
         }
     }
@@ -124,7 +124,7 @@ impl ActiveActive {
 
     /// Whether the operator has configured this node as part of an active-active site.
     pub(crate) fn is_enabled(&self) -> bool {
-        self.is_wished
+        self.is_configured
     }
 
     /// Number of slots merged from another site's copy since the node started.
@@ -136,7 +136,7 @@ impl ActiveActive {
     fn has_taken_over(&mut self, routing: &Routing) -> bool {
         let has_source = routing.config().is_some_and(|config| config.source.is_some());
         self.had_source |= has_source;
-        self.had_source && !has_source && !self.is_wished
+        self.had_source && !has_source && !self.is_configured
     }
 
     fn review_caught_up(&mut self, keyspace: &Keyspace, routing: &Routing) {
@@ -228,12 +228,14 @@ impl Server {
     pub(crate) fn apply_site_directives(&mut self) {
         // Data written while the site had no peers does not depend on the new peers.
         self.mark_caught_up();
-        self.replication.active.take_wish(&self.config.settings);
+        self.replication.active.load_site_settings(&self.config.settings);
         self.replication.reader.peers.retain(|peer, _| self.replication.active.peers.contains(peer));
         self.replication.activate_keyspace(&mut self.keyspace, &self.routing, &self.storage);
         self.replication.active.review_caught_up(&self.keyspace, &self.routing);
         self.review_upgrade();
-        self.replication.site.take_wish(&self.config.settings, self.replication.active.is_wished);
+        self.replication
+            .site
+            .load_site_settings(&self.config.settings, self.replication.active.is_configured);
         self.replication.site.save_role(&self.config, &self.storage);
         self.review_waiting();
     }
@@ -256,7 +258,7 @@ impl Server {
     /// partition does not change the rules.
     pub(super) fn review_upgrade(&mut self) {
         let sites = &self.replication.active;
-        let is_assumed = sites.is_new || (sites.is_wished && sites.peers.is_empty());
+        let is_assumed = sites.is_new || (sites.is_configured && sites.peers.is_empty());
         let Some(wanted) = sites.peers_progress.are_upgraded.or(is_assumed.then_some(true)) else { return };
         if self.keyspace.is_active()
             && wanted != active::is_upgraded(&self.keyspace)
@@ -377,7 +379,7 @@ impl Server {
 
     /// Called periodically to discard removal records that no site needs, or that exceed the age or memory
     /// limit.
-    pub(in crate::server) fn tend_active_site(&mut self) {
+    pub(in crate::server) fn tick_active_site(&mut self) {
         self.replication.activate_keyspace(&mut self.keyspace, &self.routing, &self.storage);
         let has_taken_over = self.replication.active.has_taken_over(&self.routing);
         if !self.keyspace.is_active() {
@@ -426,11 +428,11 @@ impl Server {
             oldest - oldest % TOMBSTONES_PERIOD_MS,
             room.unwrap_or(usize::MAX),
         );
-        let most =
-            self.storage.memory_limit(&self.tunables).map_or(MOST_RESETS, |limit| limit / PART_FOR_RESETS);
+        let max =
+            self.storage.memory_limit(&self.tunables).map_or(MAX_RESETS, |limit| limit / PART_FOR_RESETS);
         let began = Instant::now();
         loop {
-            let is_urgent = active::resets_memory(&self.keyspace) as u64 > most;
+            let is_urgent = active::resets_memory(&self.keyspace) as u64 > max;
             let (before, time) = if is_urgent { (u64::MAX, URGENT_SWEEP_TIME) } else { (oldest, SWEEP_TIME) };
             let removed = self.upkeep(|site, ctx, slots| {
                 site.sweep_resets(ctx, slots, before, SWEEP)

@@ -95,8 +95,8 @@ impl Replication {
         now: Instant,
     ) {
         let (watched, mailbox, of) = (watched(config, routing, &source), mailbox.clone(), source.clone());
-        let tell = move |news| mailbox.send(Event::Source(of.clone(), news));
-        match Watch::start(watched.clone(), tell) {
+        let notify = move |news| mailbox.send(Event::Source(of.clone(), news));
+        match Watch::start(watched.clone(), notify) {
             Ok(watch) => {
                 let retry_at = now;
                 self.adoption = Some(Adoption {
@@ -241,7 +241,7 @@ impl Replication {
     }
 
     /// Called periodically to pick up a changed password and to abort a cutover that cannot succeed.
-    pub(in crate::server) fn tend_adoption(
+    pub(in crate::server) fn tick_adoption(
         &mut self,
         config: &Config,
         keyspace: &Keyspace,

@@ -21,11 +21,11 @@ pub struct Failover {
     /// When the switchover is cancelled, or forced.
     deadline: Option<Instant>,
     /// A replica has been chosen and asked to become master.
-    asked: bool,
+    requested: bool,
 }
 
 /// Minimum timeout for the chosen replica's reply.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Failover {
     /// The name of the state in INFO.
@@ -33,7 +33,7 @@ impl Failover {
     pub fn state_name(failover: Option<&Self>) -> &'static str {
         match failover {
             None => "no-failover",
-            Some(failover) if failover.asked => "failover-in-progress",
+            Some(failover) if failover.requested => "failover-in-progress",
             Some(_) => "waiting-for-sync",
         }
     }
@@ -41,7 +41,7 @@ impl Failover {
     /// Whether a replica has been chosen and asked to become master.
     #[must_use]
     pub fn in_progress(&self) -> bool {
-        self.asked
+        self.requested
     }
 
     /// Reads the options `[TO host port [FORCE]] [TIMEOUT milliseconds]`, in any order.
@@ -70,7 +70,7 @@ impl Failover {
             ));
         }
         let deadline = timeout.and_then(|millis| now.checked_add(Duration::from_millis(millis)));
-        Ok(Self { target, force, deadline, asked: false })
+        Ok(Self { target, force, deadline, requested: false })
     }
 }
 
@@ -134,17 +134,17 @@ impl Server {
         self.replicate_beat(&[b"REPLCONF", b"GETACK", b"*"]);
         let deadline = self.clock.instant.checked_add(time);
         self.replication.failover =
-            Some(Failover { target: Some(target), force: false, deadline, asked: false });
+            Some(Failover { target: Some(target), force: false, deadline, requested: false });
         self.pauses.begin(PauseReason::Failover, PauseScope::Stream, None, self.clock.instant);
         true
     }
 
     /// Advances the switchover, choosing a replica as soon as one has caught up.
-    pub(crate) fn tend_failover(&mut self) {
+    pub(crate) fn tick_failover(&mut self) {
         let Some(failover) = &self.replication.failover else { return };
         let now = self.clock.instant;
         let over = failover.deadline.is_some_and(|deadline| now >= deadline);
-        if failover.asked {
+        if failover.requested {
             if over {
                 self.abort_failover("The failover target did not reply in time");
             }
@@ -179,9 +179,9 @@ impl Server {
         // because the replica must not take over after it.
         let bounded = self.routing.is_unmanaged();
         if let Some(failover) = &mut self.replication.failover {
-            failover.asked = true;
+            failover.requested = true;
             if !bounded {
-                failover.deadline = now.checked_add(self.tunables.repl_timeout.max(PATIENCE));
+                failover.deadline = now.checked_add(self.tunables.repl_timeout.max(TIMEOUT));
             }
         }
         self.follow(chosen, None);
@@ -222,7 +222,7 @@ impl Server {
     fn abort_failover(&mut self, why: &str) {
         warning!("Aborting failover: {why}");
         self.pauses.end(PauseReason::Failover, self.clock.instant);
-        if self.replication.failover.take().is_some_and(|failover| failover.asked) {
+        if self.replication.failover.take().is_some_and(|failover| failover.requested) {
             self.follow_nobody();
         }
         self.retry_held();

@@ -26,7 +26,7 @@ const STUCK: Duration = Duration::from_secs(10);
 const ON_ITS_WAY: u64 = 16 * 1024 * 1024;
 
 /// Maximum backlog retained for a disconnected replica if `client-output-buffer-limit` sets no limit.
-const MOST_KEPT: u64 = 256 * 1024 * 1024;
+const MAX_KEPT: u64 = 256 * 1024 * 1024;
 
 /// Divisor of the dataset size that gives the maximum retained backlog for large datasets.
 const PART_KEPT: u64 = 16;
@@ -89,11 +89,11 @@ fn gathering_time(config: &Config, keyspace: &Keyspace) -> Duration {
     /// Estimated snapshot speed, in bytes of memory per millisecond.
     const PACE: u64 = 200_000;
     let settings = &config.settings;
-    let most = Duration::from_secs(settings.number("repl-diskless-sync-delay"));
+    let max = Duration::from_secs(settings.number("repl-diskless-sync-delay"));
     if settings.number("repl-diskless-sync-max-replicas") > 0 {
-        return most;
+        return max;
     }
-    most.min(Duration::from_millis(keyspace.used_memory() as u64 / PACE))
+    max.min(Duration::from_millis(keyspace.used_memory() as u64 / PACE))
 }
 
 /// Whether this replica alone accounts for a lot of memory, or soon will: while it stalls a snapshot,
@@ -270,8 +270,8 @@ impl Feeder<'_> {
         self.abort_sync_job();
         for key in self.clients.replicas().to_vec() {
             // A replica that has not asked for the stream yet can stay. It gets the new history.
-            let asked = self.clients.get(key).and_then(|client| client.feed());
-            if asked.is_some_and(|feed| feed.state != FeedState::Handshake) {
+            let requested = self.clients.get(key).and_then(|client| client.feed());
+            if requested.is_some_and(|feed| feed.state != FeedState::Handshake) {
                 self.clients.doom(key);
             }
         }
@@ -426,14 +426,14 @@ impl Server {
     fn needed_by_nodes(&mut self, replicas: &[ClientKey]) -> u64 {
         let now = self.clock.instant;
         let limit = self.tunables.replica_output;
-        let most = [limit.hard, limit.soft].into_iter().filter(|most| *most > 0).min().unwrap_or(MOST_KEPT);
+        let max = [limit.hard, limit.soft].into_iter().filter(|max| *max > 0).min().unwrap_or(MAX_KEPT);
         let data = self.keyspace.data_bytes() as u64;
         // The larger the dataset, the more a full resync costs and the longer a restart takes. However, a
         // replica that lags by more than the hard limit would be disconnected as soon as it returned.
         let hard = if limit.hard > 0 { limit.hard } else { u64::MAX };
-        let most = most.max(data / PART_KEPT).min(hard);
+        let max = max.max(data / PART_KEPT).min(hard);
         let end = self.log.offset();
-        let is_near = |position: u64| end.saturating_sub(position) <= most;
+        let is_near = |position: u64| end.saturating_sub(position) <= max;
         let mut needed = u64::MAX;
         let feeds = replicas.iter().filter_map(|key| self.clients.get(*key)?.feed());
         for feed in feeds.filter(|feed| feed.state == FeedState::Online) {
@@ -543,8 +543,8 @@ impl Server {
             }
         }
         let Some(since) = since else { return };
-        let most = self.config.settings.number("repl-diskless-sync-max-replicas");
-        let enough = most > 0 && sinks.len() as u64 >= most;
+        let max = self.config.settings.number("repl-diskless-sync-max-replicas");
+        let enough = max > 0 && sinks.len() as u64 >= max;
         if !enough
             && self.clock.instant.saturating_duration_since(since)
                 < gathering_time(&self.config, &self.keyspace)
@@ -601,7 +601,7 @@ impl Server {
     /// a replica is far behind, because each write would grow the replica's buffers and copy any page that
     /// the snapshot has not reached yet. Writes are also paused while a snapshot holds memory that
     /// they need, and while the disk cannot keep up with spilling.
-    pub(in crate::server) fn tend_sync(&mut self) {
+    pub(in crate::server) fn tick_sync(&mut self) {
         self.feeder().step_sync_job();
         if self.replication.reader_snapshots.step(&mut self.keyspace, self.clock.instant)
             && (self.storage.shortage.is_low(&self.log, self.clock) || self.eviction_awaits_snapshot())

@@ -77,8 +77,8 @@ fn announcements(routing: &Routing, what: &str) -> impl Iterator<Item = String> 
 }
 
 fn announced_ip(config: &Config, routing: &Routing) -> String {
-    let told = announcements(routing, "ip").map(|name| config.settings.text(&name).to_owned());
-    told.into_iter().find(|ip| !ip.is_empty()).unwrap_or_default()
+    let announced = announcements(routing, "ip").map(|name| config.settings.text(&name).to_owned());
+    announced.into_iter().find(|ip| !ip.is_empty()).unwrap_or_default()
 }
 
 impl Server {
@@ -151,10 +151,10 @@ impl Server {
     /// Reads and applies all data received from the upstream so far.
     pub(crate) fn drain_link(&mut self) {
         /// Bounds the loop in case the upstream never stops sending.
-        const MOST_READS: usize = 1024;
+        const MAX_READS: usize = 1024;
         let Some(key) = self.replication.link.as_ref().and_then(ParentLink::client) else { return };
         self.execute_input(key);
-        for _ in 0..MOST_READS {
+        for _ in 0..MAX_READS {
             if !self.fill_input(key) {
                 return;
             }
@@ -246,9 +246,10 @@ impl Server {
     }
 
     fn announced_port(&self) -> u16 {
-        let told = announcements(&self.routing, "port").map(|name| self.config.settings.number(&name));
-        let told = told.into_iter().filter_map(|port| u16::try_from(port).ok()).find(|port| *port > 0);
-        told.unwrap_or(self.connections.port_for(&self.config, "tls-replication"))
+        let announced = announcements(&self.routing, "port").map(|name| self.config.settings.number(&name));
+        let announced =
+            announced.into_iter().filter_map(|port| u16::try_from(port).ok()).find(|port| *port > 0);
+        announced.unwrap_or(self.connections.port_for(&self.config, "tls-replication"))
     }
 
     /// Handles the result of an attempt. Results of earlier attempts are dropped with their sockets.
@@ -454,7 +455,7 @@ impl Server {
 
     /// Periodic replica tasks: connects to the upstream, sends acknowledgements and detects an unresponsive
     /// upstream.
-    pub(in crate::server) fn tend_link(&mut self) {
+    pub(in crate::server) fn tick_link(&mut self) {
         self.attach_if_due();
         self.send_uses();
         let Some(link) = &self.replication.link else { return };

@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(70);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of merges that a master sends at the same time.
-const MOST_SENDERS: usize = 64;
+const MAX_SENDERS: usize = 64;
 
 #[derive(Debug)]
 struct Merge<T> {
@@ -45,21 +45,21 @@ pub(crate) struct Merges {
     /// When each interrupted merge was noticed.
     interrupted: BTreeMap<Slot, Instant>,
     /// The limit for the total [backlog](Sender::backlog) of all senders.
-    most_backlog: usize,
+    max_backlog: usize,
 }
 
 /// Returns a function that tells whether a slot needs a chunked merge. Other slots are copied whole, which takes
 /// fewer round trips.
 pub(super) fn needs_chunks(keyspace: &Keyspace) -> impl Fn(Slot) -> bool {
-    const MOST_KEYS: usize = 8192;
-    const MOST_METADATA: usize = 256 << 10;
-    let most_bytes = (keyspace.used_memory() / 1024).clamp(512 << 10, 4 << 20);
+    const MAX_KEYS: usize = 8192;
+    const MAX_METADATA: usize = 256 << 10;
+    let max_bytes = (keyspace.used_memory() / 1024).clamp(512 << 10, 4 << 20);
     let (sizes, unfinished) = (keyspace.slot_sizes(), active::unfinished_merges(keyspace));
     move |slot| {
         let visible: usize = sizes.databases(slot).map(|db| keyspace.slot_memory(db, slot)).sum();
         unfinished.contains(slot)
-            || sizes.keys(slot) > MOST_KEYS
-            || sizes.memory(slot) > most_bytes.min(visible + MOST_METADATA)
+            || sizes.keys(slot) > MAX_KEYS
+            || sizes.memory(slot) > max_bytes.min(visible + MAX_METADATA)
     }
 }
 
@@ -87,7 +87,7 @@ impl Merges {
 
     #[cold]
     fn notify_senders(&mut self, keyspace: &Keyspace, key: &[u8], update: &[u8]) {
-        let mut left = self.most_backlog;
+        let mut left = self.max_backlog;
         self.senders.retain(|(peer, slot), merge| {
             merge.state.observe(keyspace, key, update);
             let fits = left.checked_sub(merge.state.backlog()).map(|rest| left = rest).is_some();
@@ -121,10 +121,10 @@ impl Merges {
         if !state.status.slots.contains(request.slot) {
             return Err(super::peers::moved());
         }
-        if self.senders.len() >= MOST_SENDERS {
+        if self.senders.len() >= MAX_SENDERS {
             return Err(CommandError::text("TRYAGAIN too many merges are in progress"));
         }
-        self.most_backlog =
+        self.max_backlog =
             budget::process_limit().map_or(usize::MAX, |limit| limit / 16).clamp(4 << 20, 256 << 20);
         let mut sender = earlier.map_or_else(|| Sender::new(&request, directory), |merge| merge.state);
         let chunk =

@@ -24,7 +24,7 @@ use crate::server::write_log::Log;
 use crate::server::{Clients, Clock, PauseReason, PauseScope, Refusal, Routing, Server};
 
 /// Maximum backlog retained for a reader, unless the dataset is large.
-const MOST_KEPT: u64 = 64 * 1024 * 1024;
+const MAX_KEPT: u64 = 64 * 1024 * 1024;
 
 /// Divisor of the dataset size that gives the maximum retained backlog for large datasets.
 const PART_KEPT: u64 = 16;
@@ -60,7 +60,7 @@ pub(crate) struct Reader {
     /// For each peer site, the offset of the last command in the previous piece, to avoid parsing from further back.
     boundaries: BTreeMap<String, u64>,
     /// The offset up to which replicas were asked to acknowledge the stream.
-    asked: u64,
+    requested: u64,
     /// When a read first found this master without replicas.
     alone_since: Option<Instant>,
     /// ID of the last backup mark (this shard's part of a recovery point), and the offset just after the last data
@@ -213,7 +213,7 @@ impl Reader {
     /// The extra backlog for a connected reader that is fetching a single large write.
     fn burst_allowance(&mut self, purpose: Purpose, end: u64, now: Instant) -> u64 {
         const CONNECTED: Duration = Duration::from_secs(10);
-        if let Some(start) = self.last_end.replace(end).filter(|start| start + MOST_KEPT / 2 < end) {
+        if let Some(start) = self.last_end.replace(end).filter(|start| start + MAX_KEPT / 2 < end) {
             self.burst = start..end;
         }
         let burst = self.burst.clone();
@@ -242,7 +242,7 @@ impl Reader {
 
 /// The earliest offset that may be retained for readers when the stream ends at `end`.
 fn first_to_keep(end: u64, keyspace: &Keyspace) -> u64 {
-    end.saturating_sub(MOST_KEPT.max(keyspace.used_memory() as u64 / PART_KEPT))
+    end.saturating_sub(MAX_KEPT.max(keyspace.used_memory() as u64 / PART_KEPT))
 }
 
 impl Clients {
@@ -286,11 +286,11 @@ impl Server {
             self.clock,
         );
         if confirmed < self.log.offset()
-            && self.replication.reader.asked != self.log.offset()
+            && self.replication.reader.requested != self.log.offset()
             && self.may_signal()
         {
             self.log.append_signal(&self.routing, &[b"REPLCONF", b"GETACK", b"*"]);
-            self.replication.reader.asked = self.log.offset();
+            self.replication.reader.requested = self.log.offset();
         }
         let history = self.log.history();
         let (previous, start, end) = (history.previous.clone(), history.backlog.start(), history.offset());

@@ -27,7 +27,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 const IDLE_IN_PAUSE: Duration = Duration::from_secs(10);
 
 /// The snapshot is aborted if the reader is idle for this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A snapshot and the bytes that the reader has not fetched yet.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ struct ReaderSnapshot {
     bytes: VecDeque<u8>,
     /// See [`AHEAD`].
     ahead: usize,
-    asked_at: Instant,
+    requested_at: Instant,
     /// When the volume became too full for further writes.
     crowded_since: Option<Instant>,
 }
@@ -58,7 +58,7 @@ impl ReaderSnapshot {
         if let Err(why) = &self.job {
             return Err(CommandError::text(format!("ERR the snapshot was aborted: {why}")));
         }
-        self.asked_at = now;
+        self.requested_at = now;
         let first = self.bytes.as_slices().0;
         let bytes = first.get(..PIECE.min(self.ahead / 4)).unwrap_or(first).to_vec();
         self.bytes.drain(..bytes.len());
@@ -144,7 +144,7 @@ impl ReaderSnapshots {
     /// Advances the snapshot. Returns whether its buffer is too large to keep when memory is low.
     pub(super) fn step(&mut self, keyspace: &mut Keyspace, now: Instant) -> bool {
         let Some(snapshot) = &mut self.current else { return false };
-        if now.saturating_duration_since(snapshot.asked_at) > PATIENCE {
+        if now.saturating_duration_since(snapshot.requested_at) > TIMEOUT {
             self.abort(keyspace, "the reader stopped fetching it");
             self.current = None;
             return false;
@@ -161,7 +161,7 @@ impl ReaderSnapshots {
     pub(in crate::server) fn is_overdue(&mut self, now: Instant) -> bool {
         self.current.as_mut().is_some_and(|snapshot| {
             now > *snapshot.crowded_since.get_or_insert(now) + LONGEST_PAUSE
-                || now > snapshot.asked_at + IDLE_IN_PAUSE
+                || now > snapshot.requested_at + IDLE_IN_PAUSE
         })
     }
 
@@ -202,14 +202,14 @@ impl Server {
         let job = SyncJob::diskless(&mut self.keyspace, &aux, Vec::new(), String::new())
             .overflowing_to(&self.config.dir(), &self.keyspace);
         slots.into_iter().for_each(|slots| job.restrict(slots));
-        let (ahead, asked_at) = (budget::buffer_size(AHEAD), self.clock.instant);
+        let (ahead, requested_at) = (budget::buffer_size(AHEAD), self.clock.instant);
         self.replication.reader_snapshots.current = Some(Box::new(ReaderSnapshot {
             id: id.clone(),
             purpose,
             job: Ok(Some(job)),
             bytes: VecDeque::with_capacity(ahead),
             ahead,
-            asked_at,
+            requested_at,
             crowded_since: None,
         }));
         notice!("Starting a snapshot for {purpose} at offset {}", self.log.offset());

@@ -60,8 +60,8 @@ impl Replication {
 impl Server {
     /// Whether this replica's data is too old for reads.
     pub(crate) fn is_stale(&self) -> bool {
-        self.tunables.max_staleness.is_some_and(|most| {
-            self.replication.data_age_ms(&self.log, &self.routing, self.clock).is_some_and(|age| age > most)
+        self.tunables.max_staleness.is_some_and(|max| {
+            self.replication.data_age_ms(&self.log, &self.routing, self.clock).is_some_and(|age| age > max)
         })
     }
 }

@@ -14,14 +14,14 @@ use crate::server::{ClientKey, Server};
 const PREFIX: &[u8] = b"KV-USED:";
 
 /// Collected keys are flushed early once their names total this many bytes. Longer keys are not reported.
-const MOST_BYTES: usize = 64 << 10;
+const MAX_BYTES: usize = 64 << 10;
 
 /// No keys are reported while this many bytes are queued for the upstream.
-const MOST_UNSENT: usize = 4 << 20;
+const MAX_UNSENT: usize = 4 << 20;
 
 /// Maximum number of accesses counted per key between two acknowledgements. The LFU counter is logarithmic,
 /// so more would add little.
-const MOST_USES: u8 = 32;
+const MAX_USES: u8 = 32;
 
 /// Read commands that do not count as a key access, even on a master.
 const NO_USE: [&str; 7] = ["exists", "type", "ttl", "pttl", "expiretime", "pexpiretime", "object"];
@@ -68,9 +68,9 @@ impl Server {
 
     fn note_use(&mut self, db: usize, key: &[u8], count: u8) {
         let has_parent = self.replication.link.as_ref().is_some_and(|link| link.parent.is_some());
-        if has_parent && self.storage.memory_limit(&self.tunables).is_some() && key.len() <= MOST_BYTES {
+        if has_parent && self.storage.memory_limit(&self.tunables).is_some() && key.len() <= MAX_BYTES {
             self.replication.uses.add(db, key, count);
-            if self.replication.uses.bytes >= MOST_BYTES {
+            if self.replication.uses.bytes >= MAX_BYTES {
                 self.send_uses();
             }
         }
@@ -84,7 +84,7 @@ impl Server {
         let counts = std::mem::take(&mut self.replication.uses).counts;
         let link = self.replication.link.as_ref().filter(|link| link.parent.is_some());
         let client = link.and_then(ParentLink::client).and_then(|key| self.clients.get(key));
-        if client.is_some_and(|client| client.output.len() < MOST_UNSENT) {
+        if client.is_some_and(|client| client.output.len() < MAX_UNSENT) {
             let pairs: Vec<_> = counts.into_iter().map(|(name, count)| (name, count.to_string())).collect();
             let words: Vec<&[u8]> =
                 pairs.iter().flat_map(|(name, count)| [&**name, count.as_bytes()]).collect();
@@ -96,7 +96,7 @@ impl Server {
     /// forwarded to this node's upstream.
     pub(crate) fn hear_use(&mut self, name: &[u8], count: u64) {
         let Some((db, key)) = key_of(name) else { return };
-        let count = u8::try_from(count).unwrap_or(u8::MAX).min(MOST_USES);
+        let count = u8::try_from(count).unwrap_or(u8::MAX).min(MAX_USES);
         let at = At { db, now: self.clock.unix_ms };
         // Accessing an expired key would delete it, and this path would not replicate the deletion.
         if self.keyspace.peek_entry(at, key).is_none() {

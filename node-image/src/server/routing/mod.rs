@@ -545,8 +545,8 @@ impl Routing {
     #[must_use]
     pub fn newest_own(&self) -> Option<&ShardConfig> {
         let shard = self.identity.as_ref()?.shard;
-        let told = self.map.iter().flat_map(|map| &map.shards).find(|config| config.shard == shard);
-        self.config().into_iter().chain(told).max_by_key(|config| config.epoch)
+        let mapped = self.map.iter().flat_map(|map| &map.shards).find(|config| config.shard == shard);
+        self.config().into_iter().chain(mapped).max_by_key(|config| config.epoch)
     }
 
     /// Persists the unmanaged cluster's membership list (roster), including this node's ID.

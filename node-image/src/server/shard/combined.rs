@@ -176,8 +176,8 @@ impl Combined {
         let ago_ms = |(report, sent): &(NodeReport, u64)| {
             Some(report.single_server?.across_slots_ms?.saturating_add(clock_ms().saturating_sub(*sent)))
         };
-        let told = peers.reports().filter_map(ago_ms).min().map(Duration::from_millis);
-        let last = told.and_then(|ago| now.checked_sub(ago));
+        let reported = peers.reports().filter_map(ago_ms).min().map(Duration::from_millis);
+        let last = reported.and_then(|ago| now.checked_sub(ago));
         self.note_unlisted(last);
     }
 

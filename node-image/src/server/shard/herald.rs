@@ -15,7 +15,7 @@ use crate::server::{Event, Routing, Server};
 use crate::warning;
 
 /// How long to wait for an operator, which would normally notify all nodes within this time.
-const PATIENCE: Duration = Duration::from_secs(1);
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a node's reply.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -69,7 +69,7 @@ fn unannounced(routing: &Routing, peers: &PeerHealth) -> Option<ClusterMap> {
 
 impl Server {
     /// Called periodically to start an announcement round when one is due.
-    pub(in crate::server) fn tend_herald(&mut self) {
+    pub(in crate::server) fn tick_herald(&mut self) {
         let serves =
             self.routing.state() == NodeState::Master && !self.shard.isolated() && self.may_originate();
         let Some(part) = serves.then(|| unannounced(&self.routing, &self.shard.consensus.peers)).flatten()
@@ -85,7 +85,7 @@ impl Server {
             herald.notified.clear();
         }
         let since = *herald.since.get_or_insert(now);
-        if herald.runs || now.saturating_duration_since(since) < PATIENCE {
+        if herald.runs || now.saturating_duration_since(since) < OPERATOR_TIMEOUT {
             return;
         }
         let (me, notified) = (self.routing.identity().map(|own| own.shard), &self.shard.herald.notified);
@@ -109,8 +109,8 @@ impl Server {
 
 fn notify(nodes: &[(NodeId, Address)], text: &str) -> Vec<NodeId> {
     let takes = |address: &Address| {
-        let asked = connect(address, TIMEOUT).and_then(|mut node| node.call(&["KV", "LEARN", text]));
-        asked.is_ok()
+        let sent = connect(address, TIMEOUT).and_then(|mut node| node.call(&["KV", "LEARN", text]));
+        sent.is_ok()
     };
     let notify_some = |some: &[(NodeId, Address)]| -> Vec<NodeId> {
         some.iter().filter(|(_, address)| takes(address)).map(|(id, _)| *id).collect()

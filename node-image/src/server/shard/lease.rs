@@ -229,7 +229,7 @@ impl Server {
         let notify = move |outcome, election| mailbox.send(Event::Proposed(outcome, election));
         match propose::spawn(proposal, addresses, by, notify) {
             Ok(()) if is_outdated => {}
-            Ok(()) => self.tell_election(),
+            Ok(()) => self.announce_election(),
             Err(error) => {
                 self.shard.consensus.candidacy.on_election_end();
                 warning!("Cannot start a thread for an election: {error}");
@@ -246,7 +246,7 @@ impl Server {
             Proposed::Waits(text) if text == self.shard.elections.waited_for => text,
             Proposed::Waits(text) => {
                 warning!("No election: {text}");
-                self.tell_no_election();
+                self.announce_no_election();
                 text
             }
             Proposed::Acted(text) => {

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 
 use crate::command::events::Events;
 use crate::command::{Args, CommandError, CommandResult, CommandSpec, Flags};
-use crate::courier::{Courier, Parcel, Receipt};
 use crate::keyspace::{At, ExpiryMode};
 use crate::memory::budget;
+use crate::migrate_sender::{MigrateSender, Parcel, Receipt};
 use crate::outside::Login;
 use crate::persist::rdb::payload;
 use crate::resp::encode;
 use crate::server::{Blocked, Cause, ClientKey, Event, Mailbox, Server};
 
 /// Maximum number of concurrent target servers.
-const MOST_TARGETS: usize = 64;
+const MAX_TARGETS: usize = 64;
 
 /// How long an idle connection to a target is cached.
 const KEPT: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ pub(crate) struct Migrate<'a> {
 /// Keys that are being sent to other servers.
 #[derive(Debug, Default)]
 pub(crate) struct Migrations {
-    couriers: BTreeMap<(String, u16), (Courier, Instant)>,
+    senders: BTreeMap<(String, u16), (MigrateSender, Instant)>,
     under_way: BTreeMap<u64, Migration>,
     /// Keys locked against writes, by database.
     locked: BTreeMap<usize, HashSet<Box<[u8]>>>,
@@ -93,7 +93,7 @@ impl Migrations {
 
     /// Number of target servers for which MIGRATE has a cached connection.
     pub(crate) fn target_count(&self) -> usize {
-        self.couriers.len()
+        self.senders.len()
     }
 
     fn send_parcel(
@@ -103,24 +103,25 @@ impl Migrations {
         parcel: Parcel,
         now: Instant,
     ) -> CommandResult {
-        if let Some((courier, used)) = self.couriers.get_mut(&target) {
+        if let Some((sender, used)) = self.senders.get_mut(&target) {
             *used = now;
-            courier.send(parcel);
+            sender.send(parcel);
             return Ok(());
         }
-        if self.couriers.len() >= MOST_TARGETS {
+        if self.senders.len() >= MAX_TARGETS {
             return Err(CommandError::text(format!(
-                "ERR keys are already being migrated to {MOST_TARGETS} other servers; try again in {} s",
+                "ERR keys are already being migrated to {MAX_TARGETS} other servers; try again in {} s",
                 KEPT.as_secs()
             )));
         }
         let mailbox = mailbox.clone();
-        let courier = Courier::start(target.clone(), move |receipt| mailbox.send(Event::Migrated(receipt)))
-            .map_err(|error| {
-            CommandError::text(format!("ERR cannot start a thread for MIGRATE: {error}"))
-        })?;
-        courier.send(parcel);
-        self.couriers.insert(target, (courier, now));
+        let sender =
+            MigrateSender::start(target.clone(), move |receipt| mailbox.send(Event::Migrated(receipt)))
+                .map_err(|error| {
+                    CommandError::text(format!("ERR cannot start a thread for MIGRATE: {error}"))
+                })?;
+        sender.send(parcel);
+        self.senders.insert(target, (sender, now));
         Ok(())
     }
 }
@@ -245,16 +246,19 @@ impl Server {
             self.keyspace.settle_touched(true);
             self.stats.dirty += words.len() as u64 - 1;
             self.replicate(Cause::Client, db, &words);
-            if self.tells_events() {
-                words.iter().skip(1).for_each(|key| self.tell_event(db, key, (Events::GENERIC, "del"), None));
+            if self.notifies_events() {
+                words
+                    .iter()
+                    .skip(1)
+                    .for_each(|key| self.notify_event(db, key, (Events::GENERIC, "del"), None));
             }
         }
     }
 
     /// Called periodically to close idle connections.
-    pub(in crate::server) fn tend_migrations(&mut self) {
+    pub(in crate::server) fn tick_migrations(&mut self) {
         self.settle_migrations();
         let now = self.clock.instant;
-        self.shard.migrations.couriers.retain(|_, (_, used)| now.saturating_duration_since(*used) < KEPT);
+        self.shard.migrations.senders.retain(|_, (_, used)| now.saturating_duration_since(*used) < KEPT);
     }
 }

@@ -196,7 +196,7 @@ impl Server {
         self.settle_moves();
         self.retry_held();
         self.poll_peers();
-        self.tend_sentinel();
+        self.tick_sentinel();
     }
 
     /// Whether this node can serve requests for its shard's keys or redirect them to the right node.

@@ -363,13 +363,13 @@ impl Server {
     #[inline(always)]
     pub(in crate::server) fn watch_memory(&mut self) {
         if HEAP.grown() >= self.storage.compaction.due {
-            self.tend_memory();
+            self.tick_memory();
         }
     }
 
     /// See [`Compaction::check`].
     #[cold]
-    pub(in crate::server) fn tend_memory(&mut self) {
+    pub(in crate::server) fn tick_memory(&mut self) {
         let urgency = keyspace::Urgency::Immediate;
         self.storage.limit_retained(&mut self.keyspace, (&self.clients, &self.log), &self.tunables, urgency);
         self.with_compaction(Compaction::check);

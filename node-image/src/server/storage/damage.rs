@@ -23,7 +23,7 @@ use crate::server::{LoadError, Routing, Server};
 use crate::{memory, warning};
 
 /// Timeout for requests to other nodes.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why the node can neither load its files nor start without them.
 #[derive(Debug, thiserror::Error)]
@@ -188,11 +188,11 @@ impl Server {
 
     /// Collects reports from the other reachable nodes in the shard.
     pub(in crate::server) fn gather_reports(&self, config: &ShardConfig) -> Vec<NodeReport> {
-        let ask = |id| -> Option<NodeReport> {
+        let query = |id| -> Option<NodeReport> {
             self.shared.beat();
-            connect(&self.address(id), PATIENCE).ok()?.call_json(&["KV", "REPORT"]).ok()
+            connect(&self.address(id), TIMEOUT).ok()?.call_json(&["KV", "REPORT"]).ok()
         };
-        other_voters(&self.routing, config).filter_map(ask).collect()
+        other_voters(&self.routing, config).filter_map(query).collect()
     }
 }
 

@@ -13,13 +13,13 @@ use crate::server::{Cause, PauseReason, PauseScope, Server};
 
 /// Number of keys evicted per batch, beyond those needed to offset recent writes. The rest are evicted in
 /// later ticks, while writes continue.
-const MOST: usize = 256;
+const MAX: usize = 256;
 
 /// Maximum time that a command waits for eviction to offset recent writes.
 const LONGEST: Duration = Duration::from_millis(50);
 
 /// The most bytes that are freed in advance for a write. Larger values are stored outside their key's page.
-const MOST_IN_ADVANCE: usize = 1024;
+const MAX_IN_ADVANCE: usize = 1024;
 
 /// A request that is about to run, and may create the key in its first argument.
 #[derive(Clone, Copy)]
@@ -31,7 +31,7 @@ pub(in crate::server) struct Write<'a> {
 impl Write<'_> {
     /// The approximate number of bytes that the request adds to its key's page.
     fn bytes(&self) -> u64 {
-        self.args.from(1).iter().take(3).map(|word| word.len()).sum::<usize>().min(MOST_IN_ADVANCE) as u64
+        self.args.from(1).iter().take(3).map(|word| word.len()).sum::<usize>().min(MAX_IN_ADVANCE) as u64
     }
 }
 
@@ -210,7 +210,7 @@ impl Server {
                 eviction.reached = counted;
                 return;
             }
-            if count % MOST == 0 {
+            if count % MAX == 0 {
                 eviction.reached = eviction.reached.min(counted);
                 if eviction.reached == counted || began.get_or_insert_with(Instant::now).elapsed() > LONGEST {
                     break;
@@ -229,8 +229,8 @@ impl Server {
             self.stats.dirty += 1;
             self.replicate_removal(Cause::Eviction, db, key, self.tunables.lazily.eviction);
         }
-        if self.tells_events() {
-            self.tell_event(db, key, (Events::EVICTED, "evicted"), None);
+        if self.notifies_events() {
+            self.notify_event(db, key, (Events::EVICTED, "evicted"), None);
         }
     }
 
@@ -245,7 +245,7 @@ impl Server {
         self.replication.active.writer.policy = self.tunables.eviction_policy;
         self.storage.eviction.pool = crate::keyspace::Pool::default();
         let memory = (self.footprint().counted(), self.storage.is_tiered());
-        hit_rates::tend(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
+        hit_rates::tick(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
         self.storage.eviction.reached = self.footprint().counted();
         self.storage.compaction.ceiling = None; // until the next memory check
         // A lower `maxmemory` takes effect immediately, without waiting for the next write.

@@ -61,8 +61,8 @@ impl Pace {
     }
 
     /// Enables or disables active expiry. When it is disabled, expired keys are only removed on access.
-    pub(crate) fn set_enabled(&mut self, looks: bool) {
-        self.off = !looks;
+    pub(crate) fn set_enabled(&mut self, is_enabled: bool) {
+        self.off = !is_enabled;
     }
 }
 

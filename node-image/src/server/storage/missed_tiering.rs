@@ -11,7 +11,7 @@ use crate::server::Server;
 use crate::{notice, warning};
 
 /// Timeout for requests to other nodes, which may be busy moving their values to disk.
-const PATIENCE: Duration = Duration::from_secs(3);
+const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether this node has missed the switch to tiering.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,7 +38,7 @@ impl MissedTiering {
         }
         let directives = other_voters(&server.routing, config).find_map(|id| {
             server.shared.beat();
-            connect(&server.address(id), PATIENCE).ok()?.call(&["KV", "TIERING"]).ok()
+            connect(&server.address(id), TIMEOUT).ok()?.call(&["KV", "TIERING"]).ok()
         });
         let Some(directives) = directives else { return Self::No };
         if let Err(error) = tiering::import(&server.config.dir(), &directives) {

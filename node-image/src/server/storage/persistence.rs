@@ -12,7 +12,7 @@ use crate::keyspace::Keyspace;
 use crate::persist::rdb::{AuxFields, Format};
 use crate::persist::save::{self, BackgroundSave, SaveError, SaveOptions};
 use crate::server::write_log::Log;
-use crate::server::write_log::runs::{Runs, STEP_BYTES, status, told};
+use crate::server::write_log::runs::{Runs, STEP_BYTES, info_seconds, status};
 use crate::server::{Clock, Routing, Server, Stats};
 use crate::value::Unreadable;
 use crate::{notice, warning};
@@ -120,8 +120,8 @@ impl Persistence {
         let mut line = |name: &str, value: &dyn Display| _ = write!(text, "{name}:{value}\r\n");
         line("rdb_last_save_time", &self.last_save);
         line("rdb_last_bgsave_status", &status(self.save_error.is_some()));
-        line("rdb_last_bgsave_time_sec", &told(saves.last_seconds));
-        line("rdb_current_bgsave_time_sec", &told(saves.current(now)));
+        line("rdb_last_bgsave_time_sec", &info_seconds(saves.last_seconds));
+        line("rdb_current_bgsave_time_sec", &info_seconds(saves.current(now)));
         line("rdb_saves", &saves.completed);
         // Snapshots do not fork, so there is no copy-on-write memory.
         line("rdb_last_cow_size", &0);
@@ -393,7 +393,7 @@ impl Server {
     }
 
     /// Called periodically to start snapshots and rewrites that are due.
-    pub(in crate::server) fn tend_persistence(&mut self) {
+    pub(in crate::server) fn tick_persistence(&mut self) {
         if self.replication.is_away() {
             return;
         }

@@ -28,8 +28,8 @@ impl Shortage {
     const WRITTEN_PART: u64 = 128;
 
     fn holds(&self, now: Instant, offset: u64) -> bool {
-        let most = (self.free / Self::WRITTEN_PART).max(SPARE / 8);
-        self.seen.is_some_and(|(then, at)| now < then + Self::FOR && offset.saturating_sub(at) < most)
+        let max = (self.free / Self::WRITTEN_PART).max(SPARE / 8);
+        self.seen.is_some_and(|(then, at)| now < then + Self::FOR && offset.saturating_sub(at) < max)
     }
 
     /// Whether memory is so low that everything non-essential should be freed.

@@ -10,7 +10,7 @@ const CHANNEL: &[u8] = b"__redis__:invalidate";
 /// Invalidations are dropped for a connection with more pending output than this. Once it catches up, the
 /// client is told to flush its whole cache. A client that does not read therefore cannot exhaust memory,
 /// regardless of its output limit.
-const MOST_PENDING: usize = 16 * 1024 * 1024;
+const MAX_PENDING: usize = 16 * 1024 * 1024;
 
 impl Client {
     /// Whether this connection can receive invalidations. Peer and operator connections cannot.
@@ -30,7 +30,7 @@ impl Server {
         let Some(target) = self.receiver(id) else { return };
         let Some(client) = self.clients.get(target) else { return };
         let own = client.session.as_ref().map_or(0, |session| session.own_messages.len());
-        if client.pending() + own + client.deferred_messages() > MOST_PENDING {
+        if client.pending() + own + client.deferred_messages() > MAX_PENDING {
             self.tracking.behind.insert(id);
             return;
         }
@@ -74,7 +74,7 @@ impl Server {
             return Some(target);
         }
         let client = self.clients.get_mut(key)?;
-        let is_behind = client.pending() + client.deferred_messages() > MOST_PENDING;
+        let is_behind = client.pending() + client.deferred_messages() > MAX_PENDING;
         client.tracker_mut()?.is_broken = true;
         if protocol == Protocol::Resp3 && !is_behind {
             let mut frame = Vec::new();

@@ -121,15 +121,15 @@ fn own_slots(routing: &Routing) -> SlotSet {
 impl Server {
     /// `CLIENT TRACKING ON`: enables tracking for a client or updates its options. Fails if the prefixes
     /// overlap or are too large.
-    pub(crate) fn begin_tracking(&mut self, key: ClientKey, wishes: &Wishes<'_>) -> CommandResult {
+    pub(crate) fn begin_tracking(&mut self, key: ClientKey, options: &Wishes<'_>) -> CommandResult {
         let Some(client) = self.clients.get_mut(key) else { return Ok(()) };
-        let (id, most) = (client.id, self.tunables.query_buffer);
+        let (id, max) = (client.id, self.tunables.query_buffer);
         let listen = |prefix| self.tracking.prefixes.add(prefix, id);
         if let Some(tracker) = client.tracker_mut() {
-            tracker.adopt(wishes, most, listen)?;
+            tracker.adopt(options, max, listen)?;
         } else {
             let mut tracker = Box::<Tracker>::default();
-            tracker.adopt(wishes, most, listen)?;
+            tracker.adopt(options, max, listen)?;
             client.session.get_or_insert_default().tracker = Some(tracker);
         }
         if !self.tracking.is_used() {
@@ -165,12 +165,12 @@ impl Server {
         }
         for name in &changes.keys {
             self.tracking.prefixes.note(name, by);
-            self.tell_readers(name, by);
+            self.notify_readers(name, by);
         }
     }
 
     /// Sends an invalidation to a key's readers and stops tracking the key.
-    fn tell_readers(&mut self, name: &[u8], by: Option<u64>) {
+    fn notify_readers(&mut self, name: &[u8], by: Option<u64>) {
         for id in self.tracking.readers.take(name) {
             let hears = |it: &Tracker| it.mode != Mode::Broadcast && !(it.no_loop && by == Some(id));
             if self.tracking.tracker(&self.clients, id).is_some_and(hears) {
@@ -192,7 +192,7 @@ impl Server {
                 return;
             }
             let Some(name) = self.tracking.readers.next_in_turn() else { return };
-            self.tell_readers(&name, None);
+            self.notify_readers(&name, None);
         }
     }
 
@@ -237,7 +237,7 @@ impl Server {
     pub(crate) fn invalidate_foreign_keys(&mut self) {
         /// Scanning more tracked keys than this would stall the data thread, so everything is invalidated
         /// instead.
-        const MOST_SEARCHED: usize = 50_000;
+        const MAX_SEARCHED: usize = 50_000;
         if !self.tracking.is_used() {
             return;
         }
@@ -246,12 +246,12 @@ impl Server {
         if left.is_empty() {
             return;
         }
-        if self.tracking.readers.keys() > MOST_SEARCHED {
+        if self.tracking.readers.keys() > MAX_SEARCHED {
             return self.invalidate_all();
         }
         for name in self.tracking.readers.keys_where(|name| left.contains(self.keyspace.groups().slot(name)))
         {
-            self.tell_readers(&name, None);
+            self.notify_readers(&name, None);
         }
         // The keys cached by broadcast clients are unknown.
         let listens = |id: &u64| {

@@ -86,10 +86,11 @@ mod tests {
             let mut prefixes = Prefixes::default();
             all.iter().for_each(|(id, prefix)| drop(prefixes.add(Arc::clone(prefix), *id)));
             prefixes.note(&key, None);
-            let mut told: Vec<u64> = prefixes.take_written().into_iter().flat_map(|(_, ids)| ids).collect();
-            told.sort_unstable();
+            let mut notified: Vec<u64> =
+                prefixes.take_written().into_iter().flat_map(|(_, ids)| ids).collect();
+            notified.sort_unstable();
             let expected = all.iter().filter(|(_, prefix)| key.starts_with(prefix)).map(|(id, _)| *id);
-            assert_eq!(told, expected.collect::<Vec<_>>());
+            assert_eq!(notified, expected.collect::<Vec<_>>());
         }
     }
 }

@@ -68,9 +68,9 @@ impl Readers {
         ids
     }
 
-    /// Whether there are more than `most` keys; 0 means no limit.
-    pub(super) fn exceed(&self, most: usize) -> bool {
-        most > 0 && self.weight > most
+    /// Whether there are more than `max` keys; 0 means no limit.
+    pub(super) fn exceed(&self, max: usize) -> bool {
+        max > 0 && self.weight > max
     }
 
     /// The next key to evict, cycling through the keys in name order.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use kv_core::directive::{self, Value};
 use kv_core::id::Epoch;
 
-use super::runs::{Runs, STEP_BYTES, status, told};
+use super::runs::{Runs, STEP_BYTES, info_seconds, status};
 use super::{Group, Log};
 use crate::config::Config;
 use crate::keyspace::Keyspace;
@@ -293,8 +293,8 @@ impl LogFile {
         line("aof_enabled", &u8::from(self.aof.is_some()));
         line("aof_rewrite_in_progress", &u8::from(rewriting));
         line("aof_rewrite_scheduled", &u8::from(self.rewrite_scheduled));
-        line("aof_last_rewrite_time_sec", &told(rewrites.last_seconds));
-        line("aof_current_rewrite_time_sec", &told(rewrites.current(now).filter(|_| rewriting)));
+        line("aof_last_rewrite_time_sec", &info_seconds(rewrites.last_seconds));
+        line("aof_current_rewrite_time_sec", &info_seconds(rewrites.current(now).filter(|_| rewriting)));
         line("aof_last_bgrewrite_status", &status(rewrite_failed));
         line("aof_rewrites", &rewrites.completed);
         line("aof_rewrites_consecutive_failures", &rewrites.failures);
@@ -406,7 +406,7 @@ impl Server {
     }
 
     /// `BGREWRITEAOF`. Returns true if the rewrite has begun, and false if it waits for a snapshot.
-    pub(crate) fn ask_for_rewrite(&mut self) -> Result<bool, AofError> {
+    pub(crate) fn request_rewrite(&mut self) -> Result<bool, AofError> {
         self.log.file.rewrite_scheduled = true;
         self.start_rewrite()?;
         Ok(!self.log.file.rewrite_scheduled)

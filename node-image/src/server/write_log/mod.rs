@@ -192,9 +192,9 @@ impl Log {
         std::iter::once(&mut self.history.backlog.spare).chain(self.file.aof.as_mut().and_then(Aof::spare))
     }
 
-    /// Frees the buffer for a group's first command if it has grown beyond `most` bytes.
-    pub(super) fn trim_buffer(&mut self, most: usize) {
-        if self.single.capacity() > most {
+    /// Frees the buffer for a group's first command if it has grown beyond `max` bytes.
+    pub(super) fn trim_buffer(&mut self, max: usize) {
+        if self.single.capacity() > max {
             self.single = Vec::new();
         }
     }

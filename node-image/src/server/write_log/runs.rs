@@ -36,7 +36,7 @@ impl Runs {
 }
 
 /// Converts a duration for INFO, where -1 means none.
-pub(in crate::server) fn told(seconds: Option<u64>) -> i64 {
+pub(in crate::server) fn info_seconds(seconds: Option<u64>) -> i64 {
     seconds.and_then(|seconds| i64::try_from(seconds).ok()).unwrap_or(-1)
 }
 

@@ -215,9 +215,9 @@ fn take_over(server: &mut Server, args: Args<'_>) -> CommandResult {
         return Err(CommandError::text("ERR You should send CLUSTER FAILOVER to a replica"));
     }
     match () {
-        () if args.len() == 2 => server.ask_master(),
+        () if args.len() == 2 => server.request_handover(),
         () if args.is(2, "takeover") => revise(server, Roster::take_over),
-        () if args.is(2, "force") => server.ask_voters(),
+        () if args.is(2, "force") => server.request_votes(),
         () => Err(CommandError::Syntax),
     }
 }

@@ -13,7 +13,7 @@ use crate::server::{Routing, Server};
 pub(super) use source::Orders;
 
 /// Maximum number of concurrent migrations per master, in each direction.
-const MOST_RUNNING: usize = 8;
+const MAX_RUNNING: usize = 8;
 
 /// Whether an unmanaged migration may have left keys in these slots that still need to be deleted.
 fn has_strays(keyspace: &Keyspace, routing: &Routing, storage: &Storage, slots: &SlotSet) -> bool {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use kv_core::id::NodeId;
 use kv_core::slot::SlotSet;
 
-use super::{MOST_RUNNING, has_strays};
+use super::{MAX_RUNNING, has_strays};
 use crate::command::{CommandError, CommandResult};
 use crate::outside::OutsideError;
 use crate::replication::random_hex;
@@ -17,7 +17,7 @@ use crate::unmanaged::roster::{Giving, Offer, Roster, Taking};
 use crate::{notice, warning};
 
 /// Maximum number of queued migrations.
-const MOST_WAITING: usize = 1000;
+const MAX_WAITING: usize = 1000;
 
 /// How long writes stay paused while waiting for the target to catch up. Capped at twice
 /// `cluster-manual-failover-timeout`.
@@ -52,7 +52,7 @@ pub(crate) struct Orders {
 struct Running {
     offer: Offer,
     /// When the target became free to request the keys. `None` once it has requested them.
-    unasked: Option<Instant>,
+    unrequested: Option<Instant>,
     /// Why and when the export stopped or failed to start.
     broken: Option<(String, Instant)>,
 }
@@ -138,9 +138,9 @@ impl Server {
     /// `CLUSTER MIGRATESLOTS`: queues a migration for each slot set and target. Fails without adding any if
     /// the queue limit would be exceeded.
     pub(in crate::unmanaged) fn order_moves(&mut self, moves: Vec<(SlotSet, NodeId)>) -> CommandResult {
-        if self.unmanaged.orders.waiting.len() + moves.len() > MOST_WAITING {
+        if self.unmanaged.orders.waiting.len() + moves.len() > MAX_WAITING {
             let text = format!(
-                "ERR At most {MOST_WAITING} migrations can be queued: combine several ranges into one \
+                "ERR At most {MAX_WAITING} migrations can be queued: combine several ranges into one \
                      migration"
             );
             return Err(CommandError::text(text));
@@ -183,7 +183,7 @@ impl Server {
     /// stream from now on. Fails if the offer does not exist or its keys have already been requested.
     pub(in crate::unmanaged) fn export_offer(&mut self, key: ClientKey, name: &[u8]) -> CommandResult {
         let running = self.unmanaged.orders.running_mut(&String::from_utf8_lossy(name));
-        let offer = running.and_then(|running| running.unasked.take().map(|_| running.offer.clone()));
+        let offer = running.and_then(|running| running.unrequested.take().map(|_| running.offer.clone()));
         let offer = offer.ok_or(CommandError::text("ERR these slots are no longer offered for migration"))?;
         self.send_slots(key, offer.name, Partner::Node(offer.to), offer.slots, None);
         Ok(())
@@ -238,7 +238,7 @@ impl Server {
     fn next_step(&mut self, offer: &Offer) -> Step {
         let now = self.clock.instant;
         let is_silent = self.routing.map().is_some_and(|map| map.down.contains(&offer.to))
-            || self.unmanaged.vigil.silence_of(offer.to, self.clock).saturating_sub(LETTER)
+            || self.unmanaged.peer_monitor.silence_of(offer.to, self.clock).saturating_sub(LETTER)
                 > self.tunables.repl_timeout;
         let running = self.unmanaged.orders.running_mut(&offer.name);
         let (Some(roster), Some(running)) = (self.routing.roster(), running) else {
@@ -250,7 +250,7 @@ impl Server {
             (Some(Taking::Failed(theirs)), Some((own, _))) if own != theirs => {
                 return Step::Fail(format!("{own}; at the target: {theirs}"));
             }
-            (Some(Taking::Failed(theirs)), None) if running.unasked.is_none() => {
+            (Some(Taking::Failed(theirs)), None) if running.unrequested.is_none() => {
                 return Step::Fail(format!("Connection lost to target; at the target: {theirs}"));
             }
             (Some(Taking::Failed(why)), _) => return fail(why),
@@ -263,7 +263,7 @@ impl Server {
             _ if is_silent => return fail("Timed out after too long with no interaction"),
             _ => {}
         }
-        if let Some(since) = &mut running.unasked {
+        if let Some(since) = &mut running.unrequested {
             let others = roster.records().get(&offer.to).into_iter().flat_map(|record| &record.takes);
             if others.filter(|other| other.is_open()).any(|other| other.name != offer.name) {
                 *since = now;
@@ -302,12 +302,13 @@ impl Server {
         let leads = self.replication.link().is_none();
         let is_full = self.routing.roster().is_none_or(|roster| {
             // Nodes that report no status may run a release that cannot parse a record with several offers.
-            let most = if roster.others().all(|id| self.unmanaged.vigil.liveness().status(id).is_some()) {
-                MOST_RUNNING
+            let max = if roster.others().all(|id| self.unmanaged.peer_monitor.liveness().status(id).is_some())
+            {
+                MAX_RUNNING
             } else {
                 1
             };
-            roster.offers().len() >= most
+            roster.offers().len() >= max
         });
         let is_busy =
             is_full || self.unmanaged.neighbours.may_be_replaced() || self.storage.loading().is_some();
@@ -319,8 +320,8 @@ impl Server {
         let name = record.name.clone();
         let offer = Offer { name: name.clone(), to, slots: record.slots.clone(), stage: Giving::Offered };
         self.shard.moves.journal().add(record);
-        let unasked = Some(self.clock.instant);
-        self.unmanaged.orders.running.push(Running { offer: offer.clone(), unasked, broken: None });
+        let unrequested = Some(self.clock.instant);
+        self.unmanaged.orders.running.push(Running { offer: offer.clone(), unrequested, broken: None });
         if !leads {
             self.end_order(&name, MoveState::Failed, NOT_OWNED);
         } else if let Err(error) = self.revise(|roster| roster.amend(|own| own.gives.push(offer))) {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kv_core::id::NodeId;
 
-use super::{MOST_RUNNING, has_strays};
+use super::{MAX_RUNNING, has_strays};
 use crate::persist::StateError;
 use crate::server::shard::moves::Moves;
 use crate::server::{Import, MoveDirection, MoveState, Partner, Server};
@@ -47,7 +47,7 @@ impl Server {
 
     /// A slot migration offer that this node can respond to now, with the source node's ID.
     fn next_offer(&self) -> Option<(NodeId, Offer)> {
-        let roster = self.routing.roster().filter(|roster| roster.taking().count() < MOST_RUNNING)?;
+        let roster = self.routing.roster().filter(|roster| roster.taking().count() < MAX_RUNNING)?;
         let (from, offer) = roster
             .unanswered()
             .filter(|_| self.may_originate() && !self.unmanaged.neighbours.may_be_replaced())?;

@@ -26,7 +26,7 @@ use mio::{Poll, Token, Waker};
 use self::post::Post;
 use self::thread::{Haul, IoThread, Order, Orders, Serving};
 use crate::server::ClientKey;
-use crate::server::clients::socket::{Lent, UNTOLD};
+use crate::server::clients::socket::{Lent, UNREPORTED};
 use crate::tls::Socket;
 
 /// The poll token for each thread's waker.
@@ -113,14 +113,14 @@ impl IoThreads {
         let Some(worker) = self.workers.get_mut(lent.thread).filter(|_| !lent.returns) else { return };
         lent.in_flight += bytes.len();
         let read = if lent.reads { 0 } else { may_read };
-        let tell = !lent.awaited && lent.in_flight > 0 && (awaited || lent.in_flight > UNTOLD);
-        if bytes.is_empty() && read == 0 && !tell {
+        let notify = !lent.awaited && lent.in_flight > 0 && (awaited || lent.in_flight > UNREPORTED);
+        if bytes.is_empty() && read == 0 && !notify {
             return;
         }
         lent.reads |= read > 0;
-        lent.awaited |= tell;
+        lent.awaited |= notify;
         worker.orders.text.extend_from_slice(bytes);
-        worker.orders.list.push(Order::Serve(key, Serving { write: bytes.len(), read, tell }));
+        worker.orders.list.push(Order::Serve(key, Serving { write: bytes.len(), read, notify }));
     }
 
     /// Instructs an I/O thread to write the given bytes and then return the socket to the data thread.

@@ -72,7 +72,7 @@ impl Server {
         }
         let mut group = std::mem::take(&mut self.connections.gathered);
         let began = self.is_walking().then(Instant::now);
-        let most = if began.is_some() { SLICE_CLIENTS } else { usize::MAX };
+        let max = if began.is_some() { SLICE_CLIENTS } else { usize::MAX };
         while let Some(mut haul) = self.io_threads.next_haul() {
             let mut late = false;
             while !late && let Some(part) = haul.parts.pop_front() {
@@ -82,7 +82,7 @@ impl Server {
                     self.execute_group(&mut haul.buffer, &mut group);
                 }
                 self.on_part(part, &haul.buffer, &mut group);
-                if group.len() >= most {
+                if group.len() >= max {
                     self.execute_group(&mut haul.buffer, &mut group);
                     late = began.is_some_and(|began| began.elapsed() > SLICE);
                 }

@@ -45,7 +45,7 @@ pub(super) struct Serving {
     /// Maximum size of the single read that follows; 0 means do not read.
     pub(super) read: usize,
     /// Report when everything is written.
-    pub(super) tell: bool,
+    pub(super) notify: bool,
 }
 
 /// A batch of input and status reports from an I/O thread.
@@ -87,11 +87,11 @@ impl Haul {
 
     /// Reads once from a connection, up to the size that the data thread has allowed.
     fn read(&mut self, connection: &mut Connection) -> Option<News> {
-        let (start, most) = (self.end, connection.may_read);
-        let room = self.buffer.get_mut(start..start + most).unwrap_or_default();
+        let (start, max) = (self.end, connection.may_read);
+        let room = self.buffer.get_mut(start..start + max).unwrap_or_default();
         let news = match read_once(&mut connection.stream, room) {
             ReadResult::Data(count) => {
-                connection.readable = count == most || connection.hung_up;
+                connection.readable = count == max || connection.hung_up;
                 self.end = (start + count).next_multiple_of(LINE);
                 News::Input(start..start + count)
             }
@@ -141,7 +141,7 @@ struct Connection {
     hung_up: bool,
     /// Maximum size of the next read.
     may_read: usize,
-    tell: bool,
+    notify: bool,
     leaves: bool,
 }
 
@@ -206,7 +206,7 @@ impl Outbox {
         self.haul.make_room(bytes)
     }
 
-    fn tell(&mut self, key: ClientKey, connection: &mut Connection, news: News) {
+    fn notify(&mut self, key: ClientKey, connection: &mut Connection, news: News) {
         let written = std::mem::take(&mut connection.written);
         self.haul.parts.push_back(ClientReport { key, id: connection.id, written, news });
     }
@@ -267,7 +267,7 @@ impl IoThread {
             connection.readable = true;
             if hung_up(event) && !connection.hung_up {
                 connection.hung_up = true;
-                self.outbox.tell(key, connection, News::HungUp);
+                self.outbox.notify(key, connection, News::HungUp);
             }
             if connection.is_to_be_read() {
                 self.ready.push(key);
@@ -316,11 +316,11 @@ impl IoThread {
             readable,
             hung_up: false,
             may_read: 0,
-            tell: false,
+            notify: false,
             leaves: false,
         };
         if registered.is_err() {
-            self.outbox.tell(key, &mut connection, News::Ended);
+            self.outbox.notify(key, &mut connection, News::Ended);
         }
         self.connections.insert(key, connection);
     }
@@ -333,7 +333,7 @@ impl IoThread {
 
     fn serve(&mut self, key: ClientKey, piece: &[u8], serving: &Serving) {
         let Some(connection) = self.connections.get_mut(&key) else { return };
-        connection.tell |= serving.tell;
+        connection.notify |= serving.notify;
         if serving.read > 0 {
             connection.may_read = serving.read;
             if connection.is_to_be_read() {
@@ -347,7 +347,7 @@ impl IoThread {
     fn write(&mut self, key: ClientKey, piece: &[u8]) {
         let Some(connection) = self.connections.get_mut(&key) else { return };
         if connection.write(piece).is_err() {
-            self.outbox.tell(key, connection, News::Ended);
+            self.outbox.notify(key, connection, News::Ended);
         } else if !connection.rest.is_empty() {
             // Wait for a writable event.
         } else if connection.leaves {
@@ -359,8 +359,8 @@ impl IoThread {
                     news: News::GivenBack(stream),
                 });
             }
-        } else if std::mem::take(&mut connection.tell) {
-            self.outbox.tell(key, connection, News::Written);
+        } else if std::mem::take(&mut connection.notify) {
+            self.outbox.notify(key, connection, News::Written);
         }
     }
 
@@ -375,7 +375,7 @@ impl IoThread {
                 return self.ready.push(key);
             }
             if let Some(news) = self.outbox.haul.read(connection) {
-                self.outbox.tell(key, connection, news);
+                self.outbox.notify(key, connection, news);
             }
         }
     }

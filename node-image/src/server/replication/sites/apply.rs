@@ -136,7 +136,7 @@ impl Server {
     /// Whether memory is too full to accept writes from another site.
     pub(crate) fn is_full_for_sites(&mut self) -> bool {
         self.make_room(None);
-        let most = memory_limit(&self.storage, &self.tunables);
-        self.out_of_memory() && (self.footprint().counted() > most || self.storage.compaction.is_exhausted)
+        let max = memory_limit(&self.storage, &self.tunables);
+        self.out_of_memory() && (self.footprint().counted() > max || self.storage.compaction.is_exhausted)
     }
 }

@@ -64,7 +64,7 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    pub(super) fn take_wish(&mut self, settings: &Settings, is_active: bool) {
+    pub(super) fn load_site_settings(&mut self, settings: &Settings, is_active: bool) {
         let [site, primary, force] = DIRECTIVES;
         let (site, primary) = (settings.text(site).to_owned(), settings.text(primary).to_owned());
         let wish = Some(Wish { site, primary, force_epoch: settings.number(force) });

@@ -13,7 +13,7 @@ use crate::{notice, warning};
 
 impl Server {
     /// Called periodically to save the site's role, and to remove the record once `spec.sites` has been removed.
-    pub(in crate::server) fn tend_site(&mut self) {
+    pub(in crate::server) fn tick_site(&mut self) {
         self.replication.site.batches.expire(self.clock.instant);
         self.replication.site.save_role(&self.config, &self.storage);
         if self.replication.site.is_detached && self.may_originate() {

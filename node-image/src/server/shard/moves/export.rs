@@ -278,11 +278,11 @@ impl Export {
     /// Whether all keys have been sent and few enough changes are queued to pause writes. The threshold is
     /// the larger of [`LITTLE`] and `slot-migration-max-failover-repl-bytes`.
     pub(crate) fn is_nearly_sent(&self, clients: &Clients, config: &Config) -> bool {
-        let most = match config.settings.get("slot-migration-max-failover-repl-bytes") {
+        let max = match config.settings.get("slot-migration-max-failover-repl-bytes") {
             Some(Value::Integer(bytes)) => usize::try_from(*bytes).unwrap_or(usize::MAX).max(LITTLE),
             _ => LITTLE,
         };
-        self.copied && clients.get(self.client).is_some_and(|client| client.pending() <= most)
+        self.copied && clients.get(self.client).is_some_and(|client| client.pending() <= max)
     }
 }
 
@@ -589,12 +589,12 @@ impl Server {
         export.pass(&mut self.keyspace, (db, slot), &keys, args, &mut client.output);
         pace.sent(client.output.len().saturating_sub(before), self.clock.instant);
         export.throttle.note_forwarded(client.output.len().saturating_sub(before));
-        let most = match (export.to, usize::try_from(self.tunables.replica_output.hard)) {
+        let max = match (export.to, usize::try_from(self.tunables.replica_output.hard)) {
             (Partner::Node(_), Ok(limit @ 1..)) => limit.clamp(4 * MAX_WINDOW, export.limits.fail),
             _ => export.limits.fail,
         };
         let queued = export.large().map(Large::kept).or(export.begun.as_ref().map(SlotCopy::buffered));
-        if client.pending() + queued.unwrap_or(0) > most.saturating_add(export.largest) {
+        if client.pending() + queued.unwrap_or(0) > max.saturating_add(export.largest) {
             let name = export.name.clone();
             return self.drop_export(&name, "Connection lost to target: it cannot keep up with the changes");
         }
@@ -635,7 +635,7 @@ impl Server {
         }
     }
 
-    pub(super) fn tend_export(&mut self) {
+    pub(super) fn tick_export(&mut self) {
         let now = self.clock.instant;
         let Moves { exports, pace: Some(pace), .. } = &mut self.shard.moves else { return };
         pace.set(self.tunables.move_rate, now);

@@ -33,7 +33,7 @@ const SILENCE: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The import pauses while any replica lags by more than this many bytes.
-const MOST_LAG: u64 = 32 * 1024 * 1024;
+const MAX_LAG: u64 = 32 * 1024 * 1024;
 
 /// An incoming slot migration.
 #[derive(Debug)]
@@ -363,7 +363,7 @@ impl Server {
         if self.delete_keys_of(&slots, db, 0).is_some() {
             return;
         }
-        let Stage::Flushing(key, _) = stage else { return self.ask_source(id) };
+        let Stage::Flushing(key, _) = stage else { return self.request_slots(id) };
         self.shard.moves.import_mut(id).into_iter().for_each(|import| import.stage = Stage::Streaming(key));
         self.clients.get_mut(key).into_iter().for_each(|client| client.active = self.clock.instant);
         self.clients.unblock(key);
@@ -387,19 +387,20 @@ impl Server {
     }
 
     /// Sends the export request from a separate thread.
-    fn ask_source(&mut self, id: u64) {
+    fn request_slots(&mut self, id: u64) {
         let Some((address, args)) = self.export_request(id) else { return };
         let Some(import) = self.shard.moves.import_mut(id) else { return };
         import.stage = Stage::Connecting;
         let mailbox = self.mailbox();
-        let ask = move || {
+        let request = move || {
             let arrival = connect(&address, TIMEOUT).and_then(|mut source| {
                 source.call(&args)?;
                 Ok(source.into_parts())
             });
             mailbox.send(Event::Import(id, arrival));
         };
-        let started = std::thread::Builder::new().name("kv-import".into()).stack_size(256 * 1024).spawn(ask);
+        let started =
+            std::thread::Builder::new().name("kv-import".into()).stack_size(256 * 1024).spawn(request);
         if let Err(error) = started {
             self.importer().fail(id, &format!("cannot start a thread: {error}"));
         }
@@ -527,7 +528,7 @@ impl Server {
     /// Whether this node can accept more data now: it may write, and its replicas are keeping up.
     fn takes_import(&self) -> bool {
         let offset = self.log.offset();
-        let lags = |acked: u64| offset.saturating_sub(acked) > MOST_LAG;
+        let lags = |acked: u64| offset.saturating_sub(acked) > MAX_LAG;
         self.may_originate() && !self.clients.feeds().any(|(_, feed)| feed.online() && lags(feed.acked))
     }
 
@@ -540,7 +541,7 @@ impl Server {
         }
     }
 
-    pub(super) fn tend_import(&mut self) {
+    pub(super) fn tick_import(&mut self) {
         for id in self.shard.moves.import_ids() {
             let Some(&mut Import { stage: Stage::Streaming(key), .. }) = self.shard.moves.import_mut(id)
             else {

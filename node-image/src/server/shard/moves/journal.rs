@@ -148,14 +148,14 @@ impl Moves {
     /// Drops the oldest finished migrations beyond `cluster-slot-migration-log-max-len`. Running migrations
     /// are always kept.
     pub(super) fn trim_journal(&mut self, config: &Config) {
-        let most = usize::try_from(config.settings.number("cluster-slot-migration-log-max-len"));
-        let (most, journal) = (most.unwrap_or(usize::MAX), &mut self.journal.0);
-        if journal.len() > most {
+        let max = usize::try_from(config.settings.number("cluster-slot-migration-log-max-len"));
+        let (max, journal) = (max.unwrap_or(usize::MAX), &mut self.journal.0);
+        if journal.len() > max {
             let mut ended = 0;
             journal.retain(|record| {
                 let runs = matches!(record.state, State::Connecting | State::Watched);
                 ended += usize::from(!runs);
-                runs || ended <= most
+                runs || ended <= max
             });
         }
     }

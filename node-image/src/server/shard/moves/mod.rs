@@ -47,7 +47,7 @@ const SLICE: Duration = Duration::from_micros(250);
 
 /// How long requests are held while a slot is being handed over between masters. After that, they are
 /// rejected.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Argument of the `PING` that signals the end of the initial copy.
 const COPIED: &str = "copied";
@@ -168,7 +168,7 @@ impl Moves {
     /// Whether to hold a request for a slot that is being handed over. If the handover has taken too long,
     /// the request is rejected instead.
     pub(in crate::server) fn awaits_owner(&self, now: Instant) -> bool {
-        self.between_since.is_none_or(|since| now.duration_since(since) < PATIENCE)
+        self.between_since.is_none_or(|since| now.duration_since(since) < TIMEOUT)
     }
 
     /// Validates the slot ownership changes in a new configuration. Fails if it hands over slots that have
@@ -293,14 +293,14 @@ impl Server {
     }
 
     /// Periodic slot migration housekeeping.
-    pub(in crate::server) fn tend_moves(&mut self) {
+    pub(in crate::server) fn tick_moves(&mut self) {
         self.settle_moves();
-        self.tend_export();
-        self.tend_import();
+        self.tick_export();
+        self.tick_import();
         self.find_leftovers();
         self.forget_answers();
         self.shard.moves.trim_journal(&self.config);
-        let late = |since: Instant| self.clock.instant.duration_since(since) >= PATIENCE;
+        let late = |since: Instant| self.clock.instant.duration_since(since) >= TIMEOUT;
         if self.shard.moves.between_since.is_some_and(late) {
             self.retry_held(); // so that they are rejected
         }

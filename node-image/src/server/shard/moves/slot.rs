@@ -40,14 +40,14 @@ const MANY_CHANGED: usize = 256 * 1024;
 const NAME_OVERHEAD: usize = 64;
 
 /// Maximum number of keys whose restarts are counted.
-const MOST_COUNTED: usize = 10_000;
+const MAX_COUNTED: usize = 10_000;
 
 /// Number of times a key's transfer may restart before writes to its slot are paused.
-const MOST_RESTARTS: usize = 3;
+const MAX_RESTARTS: usize = 3;
 
 /// Number of large-value transfers allowed on top of the attempts for values found by the scan. This bounds
 /// the copy if a value keeps being renamed.
-const MOST_NEW_LARGE: usize = 100;
+const MAX_NEW_LARGE: usize = 100;
 
 /// Maximum number of key bytes to log.
 const LOGGED_KEY: usize = 128;
@@ -89,7 +89,7 @@ pub(super) struct SlotCopy {
     large: Option<Large>,
     /// Number of large-value transfers started.
     large_begun: usize,
-    /// Keys whose transfer was restarted by a write, up to [`MOST_COUNTED`] entries.
+    /// Keys whose transfer was restarted by a write, up to [`MAX_COUNTED`] entries.
     restarts: BTreeMap<Name, Restarts>,
     /// Keys that have changed during the scan, and the memory for their names.
     changed: BTreeSet<Name>,
@@ -237,10 +237,10 @@ impl SlotCopy {
 
     /// Starts prefetching the small cold values that the scan will reach next.
     fn read_ahead(&mut self, keyspace: &Keyspace, slot: Slot) {
-        const MOST_STEPS: usize = 256;
+        const MAX_STEPS: usize = 256;
         let (mut records, mut bytes, mut cursor) = (Vec::new(), 0, self.cursor);
-        let most = budget::buffer_size(READ_AHEAD);
-        while self.steps_ahead == 0 || (cursor != 0 && bytes < most && self.steps_ahead < MOST_STEPS) {
+        let max = budget::buffer_size(READ_AHEAD);
+        while self.steps_ahead == 0 || (cursor != 0 && bytes < max && self.steps_ahead < MAX_STEPS) {
             cursor = keyspace.scan_slot_entries(self.db, slot, cursor, |entry| {
                 let small =
                     entry.stub().map(|stub| stub.locator).filter(|locator| locator.size() <= SMALL_ON_DISK);
@@ -255,10 +255,10 @@ impl SlotCopy {
     /// Counts an attempt to send the key `last`. If the copy might never finish, returns the command
     /// responsible. Keys are processed round-robin, so all keys unaffected by writes have been sent by then.
     fn count_turn(&mut self) -> Option<&'static str> {
-        let is_endless = self.large_begun > (MOST_RESTARTS + 1) * self.left_out + MOST_NEW_LARGE;
+        let is_endless = self.large_begun > (MAX_RESTARTS + 1) * self.left_out + MAX_NEW_LARGE;
         let Some(restarts) = self.restarts.get_mut(&self.last) else { return is_endless.then_some("writes") };
         restarts.count += 1;
-        (is_endless || restarts.count > MOST_RESTARTS).then_some(restarts.command)
+        (is_endless || restarts.count > MAX_RESTARTS).then_some(restarts.command)
     }
 
     fn scan(&mut self, keyspace: &Keyspace, slot: Slot, batch: &mut Batch, out: &mut Vec<u8>) -> u64 {
@@ -454,7 +454,7 @@ impl SlotCopy {
             self.give_up(keyspace);
         }
         self.queue(db, key);
-        if self.scanned && self.restarts.len() < MOST_COUNTED {
+        if self.scanned && self.restarts.len() < MAX_COUNTED {
             self.restarts.entry((db, key.into())).or_default().command = command;
         }
     }

@@ -147,7 +147,7 @@ impl Tiering {
         }
         let (served, is_second) = (
             usize::from(std::mem::take(&mut client.fetching.requests)),
-            std::mem::take(&mut client.fetching.looks_again),
+            std::mem::take(&mut client.fetching.checks_again),
         );
         let count = if served > 0 { count.min(served) } else { count };
         if served > 0 && !is_second {
@@ -165,7 +165,7 @@ impl Tiering {
         client.fetching.left += left;
         if can_be_held {
             (client.fetching.requests, client.blocked) = (served as u8, Some(Blocked::Pause));
-            client.fetching.looks_again = leads_on && !is_second;
+            client.fetching.checks_again = leads_on && !is_second;
             return 0;
         }
         let Fetches { readers, running } = &mut self.fetches;

@@ -339,14 +339,14 @@ impl Server {
     }
 
     pub(in crate::server) fn step_tiering(&mut self) {
-        let is_look_due = self.with_tiering(|tiering, node| {
+        let is_check_due = self.with_tiering(|tiering, node| {
             if tiering.room.awaits_disk {
                 tiering.spill(node, false);
             }
-            tiering.is_look_due(node)
+            tiering.is_check_due(node)
         });
-        if is_look_due == Some(true) {
-            self.tend_volume();
+        if is_check_due == Some(true) {
+            self.tick_volume();
         }
         self.with_tiering(|tiering, node| tiering.slowdown.note(node.log.offset(), node.clock.instant));
         let (awaits_disk, is_full) =
@@ -358,7 +358,7 @@ impl Server {
     }
 
     /// Periodic work.
-    pub(in crate::server) fn tend_tiering(&mut self) {
+    pub(in crate::server) fn tick_tiering(&mut self) {
         let Some(tiering) = &mut self.storage.tiering else { return };
         if let Some(is_calm) = tiering.begin_period(self.clock.instant, self.stats.dirty) {
             let has_aof = self.log.file().is_in_use();
@@ -371,7 +371,7 @@ impl Server {
             }
             self.replace_damaged_data();
         }
-        self.tend_volume();
+        self.tick_volume();
         self.with_tiering(|tiering, node| tiering.spill(node, true));
     }
 
@@ -390,21 +390,21 @@ impl Server {
 /// Interaction with persistence and replication.
 impl Server {
     /// Starts reclaiming disk space.
-    fn tend_volume(&mut self) {
-        let Some(look) = self.with_tiering(|tiering, node| tiering.look_at_volume(node)) else { return };
-        if look.is_crowded {
+    fn tick_volume(&mut self) {
+        let Some(check) = self.with_tiering(|tiering, node| tiering.check_volume(node)) else { return };
+        if check.is_crowded {
             self.give_up_snapshots();
         } else {
             self.replication.reader_snapshots.end_pause();
         }
         let is_away = self.replication.is_away();
-        if look.needs_rewrite && !is_away {
+        if check.needs_rewrite && !is_away {
             self.log.file_mut().schedule_rewrite();
             self.time_rewrite();
         }
         let can_give_way = self.storage.persistence.walking();
         let snapshots = Snapshots { is_walking: self.is_walking(), can_give_way, is_away };
-        self.with_tiering(|tiering, node| tiering.free_space(node, &look, snapshots));
+        self.with_tiering(|tiering, node| tiering.free_space(node, &check, snapshots));
     }
 
     fn give_up_snapshots(&mut self) {

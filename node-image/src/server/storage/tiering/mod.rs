@@ -72,8 +72,8 @@ impl Node<'_> {
 impl Tiering {
     fn open(dir: &Path, mailbox: Mailbox) -> Result<Self, OpenError> {
         // Each segment needs a file descriptor.
-        let most = getrlimit(Resource::Nofile).maximum;
-        if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }) {
+        let max = getrlimit(Resource::Nofile).maximum;
+        if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: max, maximum: max }) {
             warning!("Cannot raise the open file limit for the values on disk: {error}");
         }
         let for_store = mailbox.clone();

@@ -154,14 +154,14 @@ impl Tiering {
                 return;
             }
             let allowance = if node.is_heap_crowded { 0 } else { limit / HEADROOM_PART };
-            let (most_pending, is_far) = (limit / HEADROOM_PART / 2, used > limit + allowance);
+            let (max_pending, is_far) = (limit / HEADROOM_PART / 2, used > limit + allowance);
             let mut may_write = self.is_on && !room.is_disk_full && room.write_error.is_none();
             if may_write && room.is_crowded && !is_far {
-                (room.awaits_disk, may_write) = (used > limit - most_pending, false);
-            } else if may_write && pending >= most_pending {
-                room.awaits_disk = used + reserve > limit - most_pending;
+                (room.awaits_disk, may_write) = (used > limit - max_pending, false);
+            } else if may_write && pending >= max_pending {
+                room.awaits_disk = used + reserve > limit - max_pending;
                 // Neither a script nor the upstream's stream can be paused.
-                let has_room = is_far && self.store.wait(most_pending / 2).is_ok();
+                let has_room = is_far && self.store.wait(max_pending / 2).is_ok();
                 if !has_room {
                     let _ = self.store.has_synced(self.store.appended()); // starts the write immediately
                 }

@@ -34,11 +34,11 @@ pub(super) struct Upkeep {
     /// Time of the last file system check, and the change counter at that time.
     measured: Option<(Instant, u64)>,
     /// The value of [`Tiering::written_to_volume`] that triggers an early volume check.
-    next_look: u64,
+    next_check: u64,
 }
 
 /// Result of a volume check.
-pub(super) struct Look {
+pub(super) struct VolumeCheck {
     volume: Volume,
     /// Writes may be paused until space is freed.
     may_wait: bool,
@@ -159,11 +159,11 @@ impl Tiering {
     }
 
     /// Whether so much has been written that the volume check cannot wait for the next period.
-    pub(super) fn is_look_due(&self, node: &Node<'_>) -> bool {
-        self.written_to_volume(node) >= self.upkeep.next_look
+    pub(super) fn is_check_due(&self, node: &Node<'_>) -> bool {
+        self.written_to_volume(node) >= self.upkeep.next_check
     }
 
-    pub(super) fn look_at_volume(&self, node: &Node<'_>) -> Look {
+    pub(super) fn check_volume(&self, node: &Node<'_>) -> VolumeCheck {
         let (volume, file) = (self.volume(node), node.log.file());
         let may_rewrite = file.may_rewrite(node.clock.instant);
         // Do not make writes wait for work that has failed, since a client may want to delete keys.
@@ -172,20 +172,20 @@ impl Tiering {
             || (file.is_open() && !file.is_rewriting() && !may_rewrite);
         let may_wait = self.is_on && node.keyspace.uses_disk() && !has_failed;
         let needs_rewrite = self.is_on && volume.needs_rewrite() && may_rewrite;
-        Look { volume, may_wait, is_crowded: volume.is_crowded() && may_wait, needs_rewrite }
+        VolumeCheck { volume, may_wait, is_crowded: volume.is_crowded() && may_wait, needs_rewrite }
     }
 
     /// Starts a compaction if it would reclaim space, and pauses writes while the remaining space is needed
     /// for that.
-    pub(super) fn free_space(&mut self, node: &Node<'_>, look: &Look, snapshots: Snapshots) {
-        let (volume, file) = (look.volume, node.log.file());
+    pub(super) fn free_space(&mut self, node: &Node<'_>, check: &VolumeCheck, snapshots: Snapshots) {
+        let (volume, file) = (check.volume, node.log.file());
         let memory = node.limit.map_or(0, |limit| limit / 40).max(1 << 20);
         // A snapshot pins all segments while it reads them, so compaction would only use more space. A
         // rewrite does not read segments.
         let is_read = snapshots.is_walking && !file.is_walking();
         let may_compact = volume.may_compact() && !is_read && !snapshots.is_away;
-        let will_be_freed = look.needs_rewrite || file.is_rewriting() || snapshots.is_walking;
-        self.upkeep.next_look = self.written_to_volume(node) + volume.until_next_look();
+        let will_be_freed = check.needs_rewrite || file.is_rewriting() || snapshots.is_walking;
+        self.upkeep.next_check = self.written_to_volume(node) + volume.until_next_check();
         if self.upkeep.relocation.is_none() && self.room.write_error.is_none() && may_compact {
             // Spilling cannot always free the read reserve, and copying a record takes twice its size.
             let free =
@@ -194,9 +194,9 @@ impl Tiering {
             self.upkeep.relocation = Relocation::begin(&self.store, memory as usize);
         }
         let is_under_way = will_be_freed || self.upkeep.relocation.is_some();
-        self.room.is_crowded = look.is_crowded && is_under_way;
+        self.room.is_crowded = check.is_crowded && is_under_way;
         self.slowdown.rate =
-            volume.write_rate().filter(|_| look.may_wait && is_under_way && !snapshots.can_give_way);
+            volume.write_rate().filter(|_| check.may_wait && is_under_way && !snapshots.can_give_way);
     }
 
     /// Whether enough segments are retained only for the AOF to justify a rewrite now.

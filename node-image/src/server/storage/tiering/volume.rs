@@ -14,8 +14,8 @@ const EARLY_PART: u64 = 8;
 /// A rewrite that frees less than `size / USEFUL_PART` is not worthwhile.
 const USEFUL_PART: u64 = 64;
 
-/// The volume is checked after every `size / LOOK_PART` bytes written.
-const LOOK_PART: u64 = 128;
+/// The volume is checked after every `size / CHECK_PART` bytes written.
+const CHECK_PART: u64 = 128;
 
 /// Throttling starts `size / SLOWDOWN_PART` bytes before writes would have to stop, and goes from `FASTEST`
 /// down to `SLOWEST` bytes per second.
@@ -81,8 +81,8 @@ impl Volume {
     }
 
     /// Number of bytes that may be written before the next check.
-    pub(super) fn until_next_look(self) -> u64 {
-        self.size / LOOK_PART
+    pub(super) fn until_next_check(self) -> u64 {
+        self.size / CHECK_PART
     }
 }
 

@@ -52,9 +52,9 @@ impl Tiering {
         if !warming.is_due {
             return;
         }
-        let mut asking = node.clients.replicas().to_vec();
-        asking.retain(|key| node.clients.get(*key).is_some_and(|client| client.keeps_warm));
-        (warming.is_due, warming.left) = (false, if asking.is_empty() { 0 } else { KEYS });
+        let mut subscribers = node.clients.replicas().to_vec();
+        subscribers.retain(|key| node.clients.get(*key).is_some_and(|client| client.keeps_warm));
+        (warming.is_due, warming.left) = (false, if subscribers.is_empty() { 0 } else { KEYS });
         let keys: Vec<_> = warming.keys.drain().map(|(db, key)| (db.to_string(), key)).collect();
         let pairs = keys.iter().flat_map(|(db, key)| [db.as_bytes(), key]);
         let words: Vec<&[u8]> = std::iter::once(WARM.as_bytes()).chain(pairs).collect();
@@ -63,7 +63,7 @@ impl Tiering {
             client.pending() == 0
                 && client.feed().is_some_and(|feed| feed.state == FeedState::Online && feed.position == end)
         };
-        for key in asking.into_iter().filter(|_| !keys.is_empty()) {
+        for key in subscribers.into_iter().filter(|_| !keys.is_empty()) {
             if let Some(client) = node.clients.get_mut(key).filter(has_all) {
                 encode(&mut client.output, &words);
                 node.clients.queue_write(key);

@@ -1,4 +1,4 @@
-//! Sends keys to other servers for `MIGRATE`. Each target has its own thread (a *courier*), so only the
+//! Sends keys to other servers for `MIGRATE`. Each target has its own thread, so only the
 //! requesting client waits for the network. The thread reuses its connection for later batches of keys
 //! (*parcels*).
 
@@ -7,8 +7,6 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
-#[expect(deprecated)]
-pub use crate::compat::deprecated::Login;
 use crate::outside::{self, Address, Connection, OutsideError, connect};
 
 /// A batch of keys to migrate.
@@ -44,16 +42,16 @@ pub struct Receipt {
 /// Handle to the thread that sends batches to one target. When it is dropped, the thread finishes the queued
 /// batches and exits.
 #[derive(Debug)]
-pub struct Courier(Sender<Parcel>);
+pub struct MigrateSender(Sender<Parcel>);
 
-impl Courier {
-    /// Spawns the thread, which calls `tell` with the result of each batch.
+impl MigrateSender {
+    /// Spawns the thread, which calls `notify` with the result of each batch.
     ///
     /// # Errors
     /// Fails if the thread cannot be spawned.
-    pub fn start(address: (String, u16), tell: impl Fn(Receipt) + Send + 'static) -> io::Result<Self> {
+    pub fn start(address: (String, u16), notify: impl Fn(Receipt) + Send + 'static) -> io::Result<Self> {
         let (sender, parcels) = mpsc::channel();
-        let run = move || Thread { address, line: None }.run(&parcels, &tell);
+        let run = move || Thread { address, line: None }.run(&parcels, &notify);
         thread::Builder::new().name("kv-migrate".into()).stack_size(256 * 1024).spawn(run)?;
         Ok(Self(sender))
     }
@@ -104,7 +102,7 @@ impl From<OutsideError> for Failure {
 }
 
 impl Thread {
-    fn run(mut self, parcels: &Receiver<Parcel>, tell: &dyn Fn(Receipt)) {
+    fn run(mut self, parcels: &Receiver<Parcel>, notify: &dyn Fn(Receipt)) {
         while let Ok(parcel) = parcels.recv() {
             let mut taken = Vec::new();
             let kept = self.line.is_some();
@@ -114,17 +112,17 @@ impl Thread {
                 outcome = self.carry(&parcel, &mut taken);
             }
             let error = match outcome {
-                Ok(refused) => refused.map(told),
+                Ok(refused) => refused.map(error_text),
                 Err(Failure::Stale(text) | Failure::Broken(text)) => {
                     self.line = None;
                     Some(text.to_owned())
                 }
                 Err(Failure::Refused(text)) => {
                     self.line = None;
-                    Some(told(text))
+                    Some(error_text(text))
                 }
             };
-            tell(Receipt { id: parcel.id, taken, error });
+            notify(Receipt { id: parcel.id, taken, error });
         }
     }
 
@@ -174,6 +172,6 @@ impl Thread {
     }
 }
 
-fn told(answer: String) -> String {
+fn error_text(answer: String) -> String {
     format!("ERR Target instance replied with error: {}", answer.trim_start_matches('-'))
 }

@@ -18,7 +18,7 @@ const LEAST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Failure detection state.
 #[derive(Debug, Default)]
-pub(crate) struct Vigil {
+pub(crate) struct PeerMonitor {
     pub(super) liveness: Liveness,
     /// `kv-cluster-strict`, on a node without an operator.
     is_strict: bool,
@@ -56,7 +56,7 @@ impl Routing {
     }
 }
 
-impl Vigil {
+impl PeerMonitor {
     /// Whether this node rejects the same requests as a Redis Cluster node (`kv-cluster-strict`).
     #[inline]
     pub(crate) fn is_strict(&self) -> bool {
@@ -119,20 +119,20 @@ impl Server {
         Status {
             offset: self.log.offset(),
             loading: self.is_loading(),
-            misses: self.unmanaged.vigil.liveness().silent().iter().copied().collect(),
+            misses: self.unmanaged.peer_monitor.liveness().silent().iter().copied().collect(),
         }
     }
 
     /// Re-evaluates whether the cluster is down. If it is, waiting clients get an error.
     pub(super) fn judge_cluster(&mut self) {
         let is_strict = self.routing.roster().is_some() && self.config.settings.bool("kv-cluster-strict");
-        self.unmanaged.vigil.is_strict = is_strict;
+        self.unmanaged.peer_monitor.is_strict = is_strict;
         let outage = if is_strict {
-            self.unmanaged.vigil.find_outage(&self.routing, &self.tunables, self.clock.instant)
+            self.unmanaged.peer_monitor.find_outage(&self.routing, &self.tunables, self.clock.instant)
         } else {
             None
         };
-        if std::mem::replace(&mut self.unmanaged.vigil.outage, outage) == outage {
+        if std::mem::replace(&mut self.unmanaged.peer_monitor.outage, outage) == outage {
             return;
         }
         match outage {
