@@ -42,6 +42,14 @@ fn a_blank_node_serves_nothing_until_it_has_a_config() {
 }
 
 #[test]
+fn a_removed_replica_that_is_promoted_starts_a_new_history() {
+    let (a, b) = shard();
+    accept(&b, &config(17, &a, &[])).unwrap();
+    let promoted = accept(&b, &config(18, &b, &[&a])).unwrap();
+    assert_ne!(promoted.replid, a.report().replid);
+}
+
+#[test]
 fn control_needs_its_own_user_and_that_user_can_do_nothing_else() {
     let node = Process::managed("s-0-0", &[]);
     assert_eq!(node.run::<String>(&["KV", "REPORT"]).unwrap_err().code(), Some("NOPERM"));
