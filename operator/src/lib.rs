@@ -74,7 +74,8 @@ pub mod engine {
     pub use crate::compat::status::{Publisher, StatusUpdate, resource_status};
     pub use kv_cli::hook::{BadHook, Hook};
     pub use kv_engine::{
-        Event, INVALID_SPEC, Identity, MASTER_RETURNED, PASSWORD, Prober, STALLED, look_at_proxies,
+        Event, INVALID_SPEC, Identity, MASTER_RETURNED, PASSWORD, Prober, STALLED,
+        observe_proxies as look_at_proxies,
     };
     pub mod client {
         pub use kv_engine::client::{ClientError, Grant, NodeClient, REPORT_TIMEOUT, Request};
@@ -194,7 +195,7 @@ pub mod provider {
         };
         pub mod admit {
             pub use crate::compat::admit::{admit, load, parse, restore};
-            pub use kv_local::admit::{AdmitError, annotate, now, wish};
+            pub use kv_local::admit::{AdmitError, annotate, now, request_switchover as wish};
         }
         pub mod files {
             pub use kv_local::files::{create_dir, random_hex, read, read_json, write, write_json};
@@ -247,5 +248,7 @@ pub mod tls {
 }
 
 pub mod wish {
-    pub use kv_api::annotations::switchover_request::{NobodyToAsk, annotation, leads, successor, wishes};
+    pub use kv_api::annotations::switchover_request::{
+        NoSuccessor as NobodyToAsk, annotation, leads, pending as wishes, successor,
+    };
 }

@@ -16,13 +16,13 @@ impl KvClusterSpec {
     pub fn memory_advice(&self) -> Option<String> {
         const MI: f64 = 1_048_576.0;
         let limit = &self.resources.as_ref()?.limits.get("memory")?.0;
-        let most = self.config.get("maxmemory")?.to_string();
+        let max = self.config.get("maxmemory")?.to_string();
         #[allow(clippy::cast_precision_loss, reason = "a rounded size will do")]
-        let (bytes, held) = (quantity(limit)?, parse_memory(&most)? as f64);
+        let (bytes, held) = (quantity(limit)?, parse_memory(&max)? as f64);
         let needed = held * (1.0 + BESIDE);
         (bytes < needed).then(|| {
             format!(
-                "a node may evict keys or reject writes before it reaches spec.config.maxmemory {most}, \
+                "a node may evict keys or reject writes before it reaches spec.config.maxmemory {max}, \
                  because its memory is limited to {limit} (spec.resources.limits.memory): raise the limit \
                  to {:.0}Mi, or lower maxmemory to {:.0}mb",
                 (needed / MI).ceil(),
@@ -41,9 +41,9 @@ mod tests {
         let advice = |maxmemory: &str, resources: &str| {
             cluster(&format!("config: {{{maxmemory}}}, resources: {resources}")).spec.memory_advice()
         };
-        let told = advice("maxmemory: 4gb", "{limits: {memory: 128Mi}}").unwrap();
+        let message = advice("maxmemory: 4gb", "{limits: {memory: 128Mi}}").unwrap();
         for part in ["maxmemory 4gb", "limited to 128Mi", "to 5120Mi", "to 102mb"] {
-            assert!(told.contains(part), "{part}: {told}");
+            assert!(message.contains(part), "{part}: {message}");
         }
         for (maxmemory, resources) in [
             ("maxmemory: 256mb", "{limits: {memory: 512Mi}}"),

@@ -114,9 +114,10 @@ impl BackupWork {
     /// Like [`Self::of`], but includes a cluster that is entering hibernation, which may accept writes until
     /// its nodes stop.
     pub fn until_nodes_stop(cluster: &KvCluster) -> Option<Self> {
-        let (record, asked) = (Record::of(cluster), Restore::of(cluster));
-        let standing = asked.as_ref().filter(|asked| asked.is_optional() && cluster.spec.backup.is_some());
-        let restore = restore::under_way(asked.as_ref(), record.as_ref()).or(standing).cloned();
+        let (record, requested) = (Record::of(cluster), Restore::of(cluster));
+        let standing =
+            requested.as_ref().filter(|requested| requested.is_optional() && cluster.spec.backup.is_some());
+        let restore = restore::under_way(requested.as_ref(), record.as_ref()).or(standing).cloned();
         let backup =
             cluster.spec.backup.clone().filter(|_| restore.as_ref().is_none_or(Restore::is_optional));
         let link = cluster.spec.sites.clone().map(|sites| (sites.mode, sites.peers));

@@ -154,17 +154,17 @@ impl KvClusterSpec {
 
 impl Findings {
     pub(super) fn sizing(&mut self, cluster: &KvCluster) {
-        if let Some((volume, most)) =
+        if let Some((volume, max)) =
             cluster.volume().and_then(|volume| Some((volume, volume.max_size.as_ref()?)))
         {
             self.require(
-                bytes(most).is_some() && bytes(most) >= bytes(&volume.size),
+                bytes(max).is_some() && bytes(max) >= bytes(&volume.size),
                 "spec.storage.volume.maxSize",
                 || {
                     format!(
-                        "must be a quantity of at least spec.storage.volume.size ({}), not {most:?}{}",
+                        "must be a quantity of at least spec.storage.volume.size ({}), not {max:?}{}",
                         volume.size,
-                        super::quantity::suggestion(most)
+                        super::quantity::suggestion(max)
                     )
                 },
             );

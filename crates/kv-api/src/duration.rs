@@ -29,16 +29,17 @@ pub(super) const FORMAT: &str = "a number followed by ms, s, m (minutes), h, d o
 
 /// The CEL rules for a duration field with these inclusive bounds.
 pub(super) fn rules(field: &str, min: &str, max: &str) -> Value {
-    let [least, most] = [min, max].map(|bound| duration(bound).unwrap_or_default().as_secs_f64());
+    let [min_seconds, max_seconds] =
+        [min, max].map(|bound| duration(bound).unwrap_or_default().as_secs_f64());
     let in_range = format!("duration(self) >= duration('{min}') && duration(self) <= duration('{max}')");
     // CEL's `duration` knows neither days nor weeks.
-    let in_range = if most < DAY {
+    let in_range = if max_seconds < DAY {
         format!("!self.matches('[dw]') && {in_range}")
     } else {
         format!(
             "(self.matches('[dw]') \
              ? [double(self.find('^[0-9.]+')) * (self.contains('w') ? {WEEK:?} : {DAY:?}) \
-             + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= {least:?} && s <= {most:?}) \
+             + double(duration(self.find('[^dw]*$') + '0s').getSeconds())].all(s, s >= {min_seconds:?} && s <= {max_seconds:?}) \
              : {in_range})"
         )
     };

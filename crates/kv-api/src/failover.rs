@@ -181,14 +181,14 @@ impl Findings {
     pub(super) fn failover(&mut self, spec: &KvClusterSpec) -> lease::Failover {
         let wanted = &spec.failover;
         let bounds = Duration::from_millis(500)..=Duration::from_secs(60);
-        let told = "from 500ms to 60s, such as 2s";
-        let down_after_ms = self.duration("spec.failover.downAfter", &wanted.down_after, bounds, told);
+        let allowed = "from 500ms to 60s, such as 2s";
+        let down_after_ms = self.duration("spec.failover.downAfter", &wanted.down_after, bounds, allowed);
         let lease_ms = match &wanted.lease {
             None => down_after_ms * 3 / 4,
             Some(text) => {
                 let bounds = Duration::from_millis(200)..=Duration::from_secs(60);
-                let told = "from 200ms to 60s, such as 1500ms";
-                let lease_ms = self.duration("spec.failover.lease", text, bounds, told);
+                let allowed = "from 200ms to 60s, such as 1500ms";
+                let lease_ms = self.duration("spec.failover.lease", text, bounds, allowed);
                 self.require(down_after_ms == 0 || lease_ms < down_after_ms, "spec.failover.lease", || {
                     format!("must be less than spec.failover.downAfter ({}), not {text}", wanted.down_after)
                 });
@@ -230,8 +230,8 @@ impl Findings {
         const FIELD: &str = "spec.failover.preferred";
         let (wanted, highest) = (&spec.failover, spec.replicas_per_shard);
         let bounds = Duration::from_secs(1)..=Duration::from_secs(24 * 3600);
-        let told = "from 1s to 24h, such as 1m";
-        let after = self.duration("spec.failover.failbackAfter", &wanted.failback_after, bounds, told);
+        let allowed = "from 1s to 24h, such as 1m";
+        let after = self.duration("spec.failover.failbackAfter", &wanted.failback_after, bounds, allowed);
         let fails_back = wanted.failback == Failback::WhenCaughtUp;
         self.require(!fails_back || wanted.preferred.is_some(), "spec.failover.failback", || {
             format!("WhenCaughtUp requires {FIELD}")

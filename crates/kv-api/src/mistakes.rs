@@ -8,7 +8,7 @@ use super::quantity::{bytes, suggestion};
 const SMALLEST_VOLUME: u64 = 1 << 20;
 
 /// A retention of up to this many minutes may have been meant as months.
-const MOST_MONTHS: u8 = 24;
+const MAX_MONTHS: u8 = 24;
 
 impl KvCluster {
     /// Returns a warning for each value that is probably a mistake.
@@ -35,7 +35,7 @@ fn tiny_volume(field: &str, size: &str) -> Option<String> {
 }
 
 fn retention_in_months(retention: &str) -> Option<String> {
-    let count = retention.strip_suffix('m')?.parse::<u8>().ok().filter(|count| *count <= MOST_MONTHS)?;
+    let count = retention.strip_suffix('m')?.parse::<u8>().ok().filter(|count| *count <= MAX_MONTHS)?;
     let days = u32::from(count) * 30;
     Some(format!("spec.backup.retention {retention} is in minutes: if you mean months, write {days}d"))
 }

@@ -25,7 +25,7 @@ const PROXY_RULES: &str = "+ping +info +command +cluster|slots";
 /// The spec field that the proxy user originates from.
 const FIELD: &str = "spec.proxy";
 
-const MOST_REPLICAS: u16 = 64;
+const MAX_REPLICAS: u16 = 64;
 
 /// Proxies in front of the nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -226,8 +226,8 @@ impl Findings {
     /// Checks `spec.proxy`, apart from its Service.
     pub(super) fn proxy(&mut self, spec: &KvClusterSpec) {
         let Some(proxy) = &spec.proxy else { return };
-        self.require(proxy.replicas <= MOST_REPLICAS, "spec.proxy.replicas", || {
-            format!("must be from 0 to {MOST_REPLICAS}, not {}", proxy.replicas)
+        self.require(proxy.replicas <= MAX_REPLICAS, "spec.proxy.replicas", || {
+            format!("must be from 0 to {MAX_REPLICAS}, not {}", proxy.replicas)
         });
         self.split_clients(proxy);
         let bounds = Duration::from_millis(100)..=Duration::from_hours(1);

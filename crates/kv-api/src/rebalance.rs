@@ -141,15 +141,15 @@ impl Rebalance {
 
 impl Findings {
     pub(super) fn rebalance(&mut self, wanted: &Rebalance) -> rebalance::Rebalance {
-        const MOST_MOVES: u16 = 64;
+        const MAX_MOVES: u16 = 64;
         for (shard, weight) in &wanted.weights {
             let index = shard.parse().ok().filter(|index: &u16| *index < 1024 && index.to_string() == *shard);
             self.require(index.is_some(), "spec.rebalance.weights", || {
                 format!("must identify shards by index, 0 to 1023, not {shard:?}")
             });
-            let most = Weights::MOST;
-            self.require((1..=most).contains(weight), &format!("spec.rebalance.weights.{shard}"), || {
-                format!("must be from 1 to {most}, not {weight}")
+            let max = Weights::MOST;
+            self.require((1..=max).contains(weight), &format!("spec.rebalance.weights.{shard}"), || {
+                format!("must be from 1 to {max}, not {weight}")
             });
         }
         let (batch_slots, max_concurrent_moves) = (wanted.batch_slots, wanted.max_concurrent_moves);
@@ -157,9 +157,9 @@ impl Findings {
             format!("must be from 1 to {SLOT_COUNT}, not {batch_slots}")
         });
         self.require(
-            (1..=MOST_MOVES).contains(&max_concurrent_moves),
+            (1..=MAX_MOVES).contains(&max_concurrent_moves),
             "spec.rebalance.maxConcurrentMoves",
-            || format!("must be from 1 to {MOST_MOVES}, not {max_concurrent_moves}"),
+            || format!("must be from 1 to {MAX_MOVES}, not {max_concurrent_moves}"),
         );
         let limit = wanted.max_bytes_per_second.as_deref();
         let bytes = limit.and_then(quantity).filter(|bytes| *bytes >= 1024.0);

@@ -80,8 +80,8 @@ fn values(field: &Value) -> String {
         return words.join(", ");
     }
     let bound = |name| field.get(name).and_then(Value::as_f64);
-    if let (Some(least), Some(most)) = (bound("minimum"), bound("maximum")) {
-        return format!("{least} to {most}");
+    if let (Some(min), Some(max)) = (bound("minimum"), bound("maximum")) {
+        return format!("{min} to {max}");
     }
     match field.get("type").and_then(Value::as_str) {
         Some("string") => "string",

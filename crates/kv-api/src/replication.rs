@@ -151,8 +151,8 @@ impl Findings {
         const COUNTED: &str = "only the master and its direct replicas count";
         let wanted = &spec.replication.acknowledge;
         let bounds = Duration::from_millis(10)..=Duration::from_secs(60);
-        let told = "from 10ms to 60s, such as 1s";
-        let timeout_ms = self.duration(&format!("{FIELD}.timeout"), &wanted.timeout, bounds, told);
+        let allowed = "from 10ms to 60s, such as 1s";
+        let timeout_ms = self.duration(&format!("{FIELD}.timeout"), &wanted.timeout, bounds, allowed);
         let only = |mode| format!("is only valid with mode {mode}; remove it");
         self.require(
             wanted.replicas.is_none() || wanted.mode == AcknowledgeMode::SemiSync,
@@ -185,17 +185,17 @@ impl Findings {
             }
             AcknowledgeMode::Quorum => {
                 let copies = wanted.copies.unwrap_or(spec.replicas_per_shard.div_ceil(2) + 1);
-                let most = direct + 1;
+                let max = direct + 1;
                 if wanted.copies.is_some() {
-                    self.require((2..=most).contains(&copies), &format!("{FIELD}.copies"), || {
-                        let range = if most == 2 { "2".to_owned() } else { format!("from 2 to {most}") };
+                    self.require((2..=max).contains(&copies), &format!("{FIELD}.copies"), || {
+                        let range = if max == 2 { "2".to_owned() } else { format!("from 2 to {max}") };
                         format!("must be {range}, not {copies}: {COUNTED}")
                     });
                 } else {
-                    self.require(copies <= most, "spec.replication.topology", || {
+                    self.require(copies <= max, "spec.replication.topology", || {
                         format!(
-                            "allows {most} copies of a write, and Quorum waits for {copies} by default: {COUNTED}; choose \
-                             the type Star, or set {FIELD}.copies to {most}"
+                            "allows {max} copies of a write, and Quorum waits for {copies} by default: {COUNTED}; choose \
+                             the type Star, or set {FIELD}.copies to {max}"
                         )
                     });
                 }

@@ -29,9 +29,9 @@ pub const NOT_CHANGED: &str =
 pub const NOT_REMOVED: &str =
     "cannot be removed before the restore is finished: correct it, or delete the KvCluster";
 
-const MOST_PATTERNS: usize = 32;
+const MAX_PATTERNS: usize = 32;
 const LONGEST_PATTERN: usize = 256;
-const MOST_FILES: usize = 1024;
+const MAX_FILES: usize = 1024;
 const LONGEST_PATH: usize = 1024;
 /// Several annotations repeat the paths of RDB files, and an object's annotations are limited to 256 kB in total.
 const ALL_PATHS: usize = 50_000;
@@ -160,11 +160,11 @@ impl Restore {
     /// A digest of the fields that determine the restored data. Credentials and encryption keys are excluded.
     pub fn id(&self) -> String {
         let Self { store, cluster, backup, keys, rdb_files, exclude, .. } = self;
-        let asked =
+        let requested =
             json!([store.url, store.endpoint, store.claim_name, cluster, backup, self.time_ms(), keys]);
-        let asked = if self.is_optional() { json!([self.policy, asked]) } else { asked };
-        let asked = if rdb_files.is_empty() { asked } else { json!([asked, rdb_files, exclude]) };
-        digest(asked.to_string().as_bytes())
+        let requested = if self.is_optional() { json!([self.policy, requested]) } else { requested };
+        let requested = if rdb_files.is_empty() { requested } else { json!([requested, rdb_files, exclude]) };
+        digest(requested.to_string().as_bytes())
     }
 }
 
@@ -216,7 +216,7 @@ impl RestoreSpec {
                 "keys": {
                     "description": "Only keys that match one of these patterns are restored, such as `cart:*`. Default: all keys.",
                     "type": "array",
-                    "maxItems": MOST_PATTERNS,
+                    "maxItems": MAX_PATTERNS,
                     "items": { "type": "string", "minLength": 1, "maxLength": LONGEST_PATTERN },
                 },
                 "rdbFiles": rdb_files_schema(),
@@ -272,7 +272,7 @@ fn rdb_files_schema() -> Value {
              files stops the restore.",
         "type": "array",
         "minItems": 1,
-        "maxItems": MOST_FILES,
+        "maxItems": MAX_FILES,
         "x-kubernetes-list-type": "set",
         "items": {
             "type": "string",
@@ -291,7 +291,7 @@ fn rdb_files_schema() -> Value {
 
 fn path_limits() -> String {
     format!(
-        "must have at most {MOST_FILES} paths, with {LONGEST_PATH} characters each and {ALL_PATHS} in total: move \
+        "must have at most {MAX_FILES} paths, with {LONGEST_PATH} characters each and {ALL_PATHS} in total: move \
          their common prefix to store.url"
     )
 }
@@ -353,7 +353,7 @@ impl Findings {
         });
         let lengths = || rdb_files.iter().map(|path| path.chars().count());
         let fits = lengths().all(|length| length <= LONGEST_PATH) && lengths().sum::<usize>() <= ALL_PATHS;
-        self.require(rdb_files.len() <= MOST_FILES && fits, FIELD, path_limits);
+        self.require(rdb_files.len() <= MAX_FILES && fits, FIELD, path_limits);
         if let Some(path) = rdb_files.iter().find(|path| !is_relative_path(path)) {
             self.add(FIELD, format!("{RELATIVE_PATHS}, not {path:?}"));
         }
@@ -411,8 +411,8 @@ impl Findings {
             self.add("spec.restore.time", reason);
         }
         let fits = |pattern: &String| (1..=LONGEST_PATTERN).contains(&pattern.chars().count());
-        self.require(keys.len() <= MOST_PATTERNS && keys.iter().all(fits), "spec.restore.keys", || {
-            format!("must have at most {MOST_PATTERNS} patterns, each of 1 to {LONGEST_PATTERN} characters")
+        self.require(keys.len() <= MAX_PATTERNS && keys.iter().all(fits), "spec.restore.keys", || {
+            format!("must have at most {MAX_PATTERNS} patterns, each of 1 to {LONGEST_PATTERN} characters")
         });
     }
 }

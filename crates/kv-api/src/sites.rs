@@ -17,10 +17,10 @@ pub const SITES_IN_SYNC: &str = "SitesInSync";
 
 const LONGEST_NAME: usize = 63;
 const NAME: &str = "^[a-z0-9]([-a-z0-9]*[a-z0-9])?$";
-const MOST_EPOCHS: u64 = 1_000_000_000;
+const MAX_EPOCHS: u64 = 1_000_000_000;
 
 /// Maximum number of peers of an active-active site.
-const MOST_PEERS: usize = kv_crdt::protocol::MOST_SITES - 1;
+const MAX_PEERS: usize = kv_crdt::protocol::MOST_SITES - 1;
 
 const ONE_PEER: &str = "must have exactly one site in Standby mode";
 const NO_FORCE: &str = "is only valid in Standby mode: active-active sites need no promotion";
@@ -145,12 +145,12 @@ impl Sites {
                          primary, the same two values make the site reject writes.",
                     "type": "integer",
                     "minimum": 2,
-                    "maximum": MOST_EPOCHS,
+                    "maximum": MAX_EPOCHS,
                 },
                 "peers": {
                     "description": "The other sites. Standby mode requires exactly one.",
                     "type": "array",
-                    "maxItems": MOST_PEERS,
+                    "maxItems": MAX_PEERS,
                     "x-kubernetes-list-type": "map",
                     "x-kubernetes-list-map-keys": ["name"],
                     "items": peer,
@@ -185,11 +185,11 @@ impl Findings {
             || sites.peers.iter().any(|peer| peer.name == sites.primary);
         self.require(is_known, "spec.sites.primary", || format!("{KNOWN_PRIMARY}, not {:?}", sites.primary));
         self.require(
-            sites.force_epoch.is_none_or(|epoch| (2..=MOST_EPOCHS).contains(&epoch)),
+            sites.force_epoch.is_none_or(|epoch| (2..=MAX_EPOCHS).contains(&epoch)),
             "spec.sites.forceEpoch",
             || {
                 format!(
-                    "must be from 2 to {MOST_EPOCHS}: use the next site epoch, as shown in the \
+                    "must be from 2 to {MAX_EPOCHS}: use the next site epoch, as shown in the \
                  {SITES_IN_SYNC} condition"
                 )
             },
@@ -198,8 +198,8 @@ impl Findings {
         if sites.mode == Mode::Standby {
             self.require(count == 1, "spec.sites.peers", || format!("{ONE_PEER}, not {count}"));
         } else {
-            self.require(count <= MOST_PEERS, "spec.sites.peers", || {
-                format!("must have at most {MOST_PEERS} sites, not {count}")
+            self.require(count <= MAX_PEERS, "spec.sites.peers", || {
+                format!("must have at most {MAX_PEERS} sites, not {count}")
             });
             self.require(sites.force_epoch.is_none(), "spec.sites.forceEpoch", || NO_FORCE.to_owned());
         }

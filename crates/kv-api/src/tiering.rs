@@ -44,8 +44,8 @@ impl Findings {
     /// `config` holds the nodes' directives, including any `maxmemory` derived from the memory limit.
     pub(super) fn tiering(&mut self, config: &BTreeMap<String, String>, has_volumes: bool) {
         self.require(has_volumes, Tiering::FIELD, || "requires spec.storage.volume".to_owned());
-        let most = config.get("maxmemory").and_then(|most| parse_memory(most));
-        self.require(most.is_some_and(|most| most > 0), Tiering::FIELD, || {
+        let max = config.get("maxmemory").and_then(|max| parse_memory(max));
+        self.require(max.is_some_and(|max| max > 0), Tiering::FIELD, || {
             "requires spec.resources.limits.memory, or a maxmemory above 0 in spec.config".to_owned()
         });
         let is_off = |(name, value): (&String, &String)| {

@@ -11,7 +11,7 @@ use super::duration;
 use super::schedule::{self, Schedule, ScheduleError};
 use super::validate::Findings;
 
-const MOST_WINDOWS: usize = 16;
+const MAX_WINDOWS: usize = 16;
 const SHORTEST: Duration = Duration::from_secs(60);
 const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -113,7 +113,7 @@ impl Updates {
                      window. The UpToDate condition shows the next window. If unset, updates may run at \
                      any time.",
                 "type": "array",
-                "maxItems": MOST_WINDOWS,
+                "maxItems": MAX_WINDOWS,
                 "items": {
                     "type": "object",
                     "required": ["duration", "start"],
@@ -126,10 +126,10 @@ impl Updates {
 
 impl Findings {
     pub(super) fn updates(&mut self, updates: &Updates) {
-        self.require(updates.windows.len() <= MOST_WINDOWS, "spec.updates.windows", || {
-            format!("must have at most {MOST_WINDOWS} windows, not {}", updates.windows.len())
+        self.require(updates.windows.len() <= MAX_WINDOWS, "spec.updates.windows", || {
+            format!("must have at most {MAX_WINDOWS} windows, not {}", updates.windows.len())
         });
-        for (index, window) in updates.windows.iter().enumerate().take(MOST_WINDOWS) {
+        for (index, window) in updates.windows.iter().enumerate().take(MAX_WINDOWS) {
             let field = |name: &str| format!("spec.updates.windows[{index}].{name}");
             match Schedule::new(&window.start, &window.time_zone).and_then(Schedule::occurring) {
                 Ok(_) => {}

@@ -242,7 +242,7 @@ impl KvCluster {
 
 impl Findings {
     pub(super) fn access(&mut self, spec: &KvClusterSpec) {
-        const MOST_USERS: usize = 128;
+        const MAX_USERS: usize = 128;
         let key = spec.password_key();
         self.require(is_secret_key(key), "spec.auth.secretRef.key", || {
             format!("must be a Secret key of 1 to 253 letters, digits, '-', '_' or '.', not {key:?}")
@@ -251,8 +251,8 @@ impl Findings {
             let bounds = Duration::ZERO..=Duration::from_secs(720 * 3600);
             self.duration("spec.auth.gracePeriod", &auth.grace_period, bounds, "up to 720h, such as 1h");
         }
-        self.require(spec.users.len() <= MOST_USERS, "spec.users", || {
-            format!("must have at most {MOST_USERS} entries, not {}", spec.users.len())
+        self.require(spec.users.len() <= MAX_USERS, "spec.users", || {
+            format!("must have at most {MAX_USERS} entries, not {}", spec.users.len())
         });
         let mut names = BTreeSet::new();
         for (index, user) in spec.users.iter().enumerate() {

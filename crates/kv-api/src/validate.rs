@@ -101,9 +101,9 @@ impl KvCluster {
             config.extend(sites.directives());
         }
         if memory::is_derived(spec)
-            && let Some(most) = memory::maxmemory(spec.resources.as_ref())
+            && let Some(max) = memory::maxmemory(spec.resources.as_ref())
         {
-            config.insert("maxmemory".to_owned(), most);
+            config.insert("maxmemory".to_owned(), max);
         }
         if spec.has_tiering() {
             found.tiering(&config, self.volume().is_some());
@@ -211,20 +211,20 @@ impl Findings {
         }
     }
 
-    /// Parses a duration into milliseconds and checks it against `bounds`. `told` describes the bounds in the
+    /// Parses a duration into milliseconds and checks it against `bounds`. `allowed` describes the bounds in the
     /// error message.
     pub(super) fn duration(
         &mut self,
         field: &str,
         text: &str,
         bounds: RangeInclusive<Duration>,
-        told: &str,
+        allowed: &str,
     ) -> u64 {
         match duration(text).filter(|duration| bounds.contains(duration)) {
             Some(duration) => u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             None => {
                 let hint = duration(text).map_or(format!(": write {FORMAT}"), |_| String::new());
-                self.add(field, format!("must be a duration {told}, not {text:?}{hint}"));
+                self.add(field, format!("must be a duration {allowed}, not {text:?}{hint}"));
                 0
             }
         }

@@ -18,7 +18,7 @@ use super::{Failure, note, print};
 const PERIOD: Duration = Duration::from_millis(200);
 
 /// How long transient errors are tolerated. `kv-backup` may be restarting, or a shard may be failing over.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Access to a cluster's archiver, `kv-backup`.
 pub(super) trait Archive {
@@ -144,9 +144,9 @@ pub(super) fn unused_name(known: &[Manifest], now: Timestamp) -> String {
     std::iter::once(first.clone()).chain(further).find(is_unused).unwrap_or_default()
 }
 
-/// Waits for a backup to complete. Fails if the backup stays blocked for [`PATIENCE`].
+/// Waits for a backup to complete. Fails if the backup stays blocked for [`TIMEOUT`].
 async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Failure> {
-    let (mut deadline, mut told) = (Instant::now() + PATIENCE, String::new());
+    let (mut deadline, mut reported) = (Instant::now() + TIMEOUT, String::new());
     loop {
         let hindrance = match archive.report().await {
             Ok(report) => {
@@ -161,9 +161,9 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
                     true => format!("backup {name}: {}%", percent(*progress)),
                     false => format!("backup {name} is waiting for backup {running}"),
                 });
-                if let Some(progress) = progress.as_ref().filter(|progress| **progress != told) {
+                if let Some(progress) = progress.as_ref().filter(|progress| **progress != reported) {
                     note(progress);
-                    told.clone_from(progress);
+                    reported.clone_from(progress);
                 }
                 fault(&report).or_else(|| {
                     progress.is_none().then(|| "it has not started; is an operator running?".into())
@@ -172,7 +172,7 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
             Err(why) => Some(why),
         };
         match hindrance {
-            None => deadline = Instant::now() + PATIENCE,
+            None => deadline = Instant::now() + TIMEOUT,
             Some(why) if Instant::now() > deadline => return Err(why),
             Some(_) => {}
         }
@@ -181,14 +181,14 @@ async fn completion(archive: &impl Archive, name: &str) -> Result<Manifest, Fail
 }
 
 /// Repeats `request` until `outcome` finds its result in a report. Fails once `kv-backup` has been unreachable for
-/// [`PATIENCE`], or `obstacle` has returned a problem for that long.
+/// [`TIMEOUT`], or `obstacle` has returned a problem for that long.
 async fn carry_out<T>(
     archive: &impl Archive,
     request: &Request,
     outcome: impl Fn(&Report) -> Option<T>,
     obstacle: impl Fn(&Report) -> Option<Failure>,
 ) -> Result<T, Failure> {
-    let mut deadline = Instant::now() + PATIENCE;
+    let mut deadline = Instant::now() + TIMEOUT;
     loop {
         let hindrance = match async { archive.send(request).await.and(archive.report().await) }.await {
             Ok(report) => match outcome(&report) {
@@ -201,7 +201,7 @@ async fn carry_out<T>(
             Err(why) => Some(why),
         };
         match hindrance {
-            None => deadline = Instant::now() + PATIENCE,
+            None => deadline = Instant::now() + TIMEOUT,
             Some(why) if Instant::now() > deadline => return Err(why),
             Some(_) => {}
         }
@@ -249,7 +249,7 @@ fn fault(report: &Report) -> Option<Failure> {
 
 /// Returns the store's contents and the report they came from. Waits if `kv-backup` is still starting.
 async fn contents(archive: &impl Archive) -> Result<(Contents, Report), Failure> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let why = match archive.report().await {
             Ok(mut report) => match (report.archive.take(), fault(&report)) {
@@ -356,8 +356,8 @@ mod tests {
 
     #[test]
     fn a_new_backup_never_gets_the_name_of_an_old_one() {
-        let name = |asked: Option<&str>, known: &[Manifest]| {
-            let backup = Backup { backup: asked.map(str::to_owned), keep: false, output: Format::Table };
+        let name = |requested: Option<&str>, known: &[Manifest]| {
+            let backup = Backup { backup: requested.map(str::to_owned), keep: false, output: Format::Table };
             backup.name(known, Timestamp::UNIX_EPOCH).map_err(|error| error.to_string())
         };
         assert_eq!(name(None, &[]).unwrap(), "manual-19700101-000000");

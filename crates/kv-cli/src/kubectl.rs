@@ -322,7 +322,7 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
         Command::Plan { name, change } => change.run(&reach(name.clone()), &of(name).get().await?).await,
         Command::Gameday { name, day } => day.run(Pods::of(&client, of(name), &namespace).await?).await,
         Command::Receipts { name, output } => {
-            let (_, status) = of(name).look().await?;
+            let (_, status) = of(name).observe().await?;
             receipts::print(&status.failovers, output)
         }
     }
@@ -354,7 +354,7 @@ impl Named {
 }
 
 impl Place for Named {
-    async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
+    async fn observe(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
         let object = self.get().await?;
         Ok((object.metadata, object.status.unwrap_or_default()))
     }
@@ -371,7 +371,7 @@ impl Place for Named {
         Ok(())
     }
 
-    async fn wish(&self, shard: u16, node: Option<&str>) -> Result<(), Failure> {
+    async fn set_request(&self, shard: u16, node: Option<&str>) -> Result<(), Failure> {
         self.annotate(&switchover_request::annotation(shard), node).await
     }
 }

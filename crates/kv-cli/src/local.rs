@@ -27,14 +27,14 @@ use super::start_empty::StartEmpty;
 use super::switchover::Switchover;
 use super::{Failure, slots};
 use crate::gameday::command::GameDay;
-use asked::Fields;
 use backup::LocalArchive;
+use desired::Fields;
 use reach::Folder;
 
 mod annotated;
-mod asked;
 mod backup;
 mod dashboard;
+mod desired;
 mod detach;
 mod down;
 mod follow;
@@ -258,7 +258,7 @@ impl UpArgs {
             );
             return Err(text.into());
         }
-        asked::admit_asked(layout, self.file.as_deref(), &self.fields, self.password.as_deref())
+        desired::admit_requested(layout, self.file.as_deref(), &self.fields, self.password.as_deref())
     }
 
     /// Like [`Self::admit`], for a cluster that is about to start.
@@ -297,7 +297,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         }
         Command::Up(up) if up.detach => detach::detach(&layout, &up).await,
         Command::Up(up) => up::up(layout, &up).await,
-        Command::Apply { file } => change(&layout, false, || asked::admit_file(&layout, &file, None)),
+        Command::Apply { file } => change(&layout, false, || desired::admit_file(&layout, &file, None)),
         Command::Get { output } => manifest::get(&layout, output),
         Command::Edit => manifest::edit(&layout),
         Command::Scale { fields, wait } => scale::scale(&layout, &fields, wait).await,
@@ -326,9 +326,9 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Source(SourceCommand::Recopy) => super::source::decide::recopy(&layout).await,
         Command::Source(SourceCommand::Release) => super::source::release(&layout).await,
         Command::StartEmpty(consent) => consent.run(&layout).await,
-        Command::Slots => slots::print_slots(&status::look_at(&layout).await?.0),
+        Command::Slots => slots::print_slots(&status::observe_cluster(&layout).await?.0),
         Command::Plan { change } => {
-            let (cluster, _) = status::look_at(&layout).await?;
+            let (cluster, _) = status::observe_cluster(&layout).await?;
             change.run(&Folder::of(layout)?, &cluster).await
         }
         Command::Gameday(day) => gameday::gameday(layout, day).await,

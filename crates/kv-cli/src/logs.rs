@@ -14,7 +14,7 @@ use super::reach::{Line, Log, Mark, Reach, Subject, Window};
 use super::{Failure, note};
 
 /// Maximum total number of lines merged in memory.
-const MOST_LINES: usize = 1_000_000;
+const MAX_LINES: usize = 1_000_000;
 
 /// Number of logs read concurrently.
 pub(super) const AT_ONCE: usize = 16;
@@ -75,11 +75,11 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Reads a whole log, filters it through `keep`, and retains the last `most` lines.
+    /// Reads a whole log, filters it through `keep`, and retains the last `max` lines.
     pub async fn read(
         reach: &impl Reach,
         log: &Log,
-        (window, most): (Window, usize),
+        (window, max): (Window, usize),
         mut keep: impl FnMut(Line) -> Option<Line>,
     ) -> Result<Self, Failure> {
         let late = |_| format!("no response within {} s", LINE_WITHIN.as_secs());
@@ -88,7 +88,7 @@ impl Backlog {
         while let Some(line) = timeout(LINE_WITHIN, lines.next()).await.map_err(late)?.transpose()? {
             backlog.last = Some(line.mark);
             backlog.lines.extend(keep(line));
-            if backlog.lines.len() > most {
+            if backlog.lines.len() > max {
                 backlog.lines.pop_front();
                 backlog.dropped += 1;
             }
@@ -177,20 +177,20 @@ impl<R: Reach> Reader<'_, R> {
                 if self.window.previous { "no container has restarted" } else { "there are no logs yet" };
             note(&format!("note: {why}"));
         }
-        let most = tail.unwrap_or(usize::MAX).min(MOST_LINES / logs.len().max(1));
+        let max = tail.unwrap_or(usize::MAX).min(MAX_LINES / logs.len().max(1));
         let this = &*self;
         let read = logs.iter().map(|log| {
             // Request at least one line, to find out where the log ends.
-            let window = Window { tail: (!log.is_operator).then_some(most + 1), ..this.window };
-            Backlog::read(this.reach, log, (window, most), move |line| this.shown(log, line))
+            let window = Window { tail: (!log.is_operator).then_some(max + 1), ..this.window };
+            Backlog::read(this.reach, log, (window, max), move |line| this.shown(log, line))
         });
         let backlogs: Vec<_> = stream::iter(read).buffered(AT_ONCE).collect().await;
         let (mut lines, mut code) = (Vec::new(), ExitCode::SUCCESS);
         for (log, backlog) in logs.iter().zip(backlogs) {
             match backlog {
                 Ok(backlog) => {
-                    if backlog.dropped > 0 && tail != Some(most) {
-                        note(&format!("note: only the last {most} lines of {} are shown", log.name));
+                    if backlog.dropped > 0 && tail != Some(max) {
+                        note(&format!("note: only the last {max} lines of {} are shown", log.name));
                     }
                     self.marks.extend(backlog.last.map(|mark| (log.name.clone(), mark)));
                     lines.extend(backlog.lines.into_iter().map(|line| (label(log), line)));
@@ -213,10 +213,10 @@ impl<R: Reach> Reader<'_, R> {
     /// Prints new lines indefinitely. If a log stream ends, it is reopened after its last line.
     async fn follow(&mut self) -> Result<ExitCode, Failure> {
         let (mut feeds, mut open) = (SelectAll::new(), BTreeSet::new());
-        let (mut look_at, mut trouble) = (Instant::now(), None);
+        let (mut next_check, mut trouble) = (Instant::now(), None);
         let (reach, window) = (self.reach, self.window);
         loop {
-            if Instant::now() >= look_at {
+            if Instant::now() >= next_check {
                 let listed = timeout(LINE_WITHIN, self.logs()).await.unwrap_or_else(|late| Err(late.into()));
                 let why = listed.as_ref().err().map(ToString::to_string);
                 if let Some(why) = why.as_ref().filter(|_| why != trouble) {
@@ -239,7 +239,7 @@ impl<R: Reach> Reader<'_, R> {
                     };
                     feeds.push(Box::pin(opened.flatten_stream()));
                 }
-                look_at = Instant::now() + R::LOOK_AGAIN;
+                next_check = Instant::now() + R::RECHECK_INTERVAL;
             }
             let (mut lines, until) = (Vec::new(), Instant::now() + GATHER);
             while Instant::now() < until {

@@ -79,7 +79,7 @@ pub(crate) fn summary(clusters: &[&KvCluster], with_namespace: bool, now: Timest
 fn is_outdated(cluster: &KvCluster) -> bool {
     let observed = cluster.status.as_ref().and_then(|status| status.observed_generation);
     observed.is_some_and(|observed| {
-        cluster.metadata.generation.is_some_and(|asked| (0..asked).contains(&observed))
+        cluster.metadata.generation.is_some_and(|requested| (0..requested).contains(&observed))
     })
 }
 
@@ -105,9 +105,9 @@ pub(crate) fn overview(
     let is_summed_up = !all && nodes > MANY_NODES;
     let (shown, well): (Vec<_>, Vec<_>) =
         status.shards.iter().partition(|shard| !is_summed_up || is_unwell(shard));
-    let most = if is_summed_up { SHOWN_SHARDS } else { usize::MAX };
-    let left = shown.len().saturating_sub(most);
-    let shown: Vec<_> = shown.into_iter().take(most).collect();
+    let max = if is_summed_up { SHOWN_SHARDS } else { usize::MAX };
+    let left = shown.len().saturating_sub(max);
+    let shown: Vec<_> = shown.into_iter().take(max).collect();
     if !shown.is_empty() {
         lines.push(String::new());
         // With tiering, sizes include the values on the volume.
@@ -123,10 +123,10 @@ pub(crate) fn overview(
     }
     lines.extend(status.proxy.iter().flat_map(proxies));
     lines.extend(status.conditions.iter().filter(|one| one.type_ == CLIENT_ERRORS).flat_map(traffic));
-    let told = remarks(cluster, watched, now);
-    if !told.is_empty() {
+    let notes = remarks(cluster, watched, now);
+    if !notes.is_empty() {
         lines.push(String::new());
-        lines.extend(told);
+        lines.extend(notes);
     }
     lines
 }
@@ -139,15 +139,15 @@ pub(crate) fn remarks(cluster: &KvCluster, watched: Watched, now: Timestamp) -> 
     if let Some(deleted) = &cluster.metadata.deletion_timestamp {
         lines.push(format!("Deleted {} ago: waiting for its pods to terminate", since(deleted, now)));
     }
-    let mut told: Vec<&str> = Vec::new();
+    let mut notes: Vec<&str> = Vec::new();
     let mut conditions: Vec<_> =
         status.conditions.iter().filter_map(|one| Some((one, words_of(one)?))).collect();
     // List problems first.
     conditions.sort_by_key(|(_, words)| (*words != "Degraded", ![PAUSED, HIBERNATED].contains(words)));
     for (condition, words) in conditions {
         // Several conditions often have the same cause.
-        if !told.iter().any(|told| told.contains(&condition.message)) {
-            told.push(&condition.message);
+        if !notes.iter().any(|notes| notes.contains(&condition.message)) {
+            notes.push(&condition.message);
             let lasts = match watched {
                 Watched::Yes => format!(" for {}", since(&condition.last_transition_time, now)),
                 Watched::No => String::new(),
@@ -160,7 +160,7 @@ pub(crate) fn remarks(cluster: &KvCluster, watched: Watched, now: Timestamp) -> 
     }
     let nodes = status.shards.iter().flat_map(|shard| &shard.nodes);
     let problems = nodes.filter_map(|node| Some(format!("{} {}", node.name, node.problem.as_ref()?)));
-    let problems = problems.filter(|problem| !told.iter().any(|told| told.contains(problem)));
+    let problems = problems.filter(|problem| !notes.iter().any(|notes| notes.contains(problem)));
     lines.extend(problems.take(SHOWN_PROBLEMS));
     lines.extend(moving(&status));
     let advice = cluster.spec.memory_advice().into_iter().chain(cluster.spec.proxy_advice());
@@ -335,8 +335,8 @@ fn shard_line(shard: &ShardStatus, used: &str) -> String {
     }];
     if let Some(usage) = &shard.usage {
         parts.push(if usage.keys == 1 { "1 key".to_owned() } else { format!("{} keys", usage.keys) });
-        let most = usage.max_bytes.map_or_else(String::new, |most| format!(" of {}", size(most)));
-        parts.push(format!("{used} {}{most}", size(usage.used_bytes)));
+        let max = usage.max_bytes.map_or_else(String::new, |max| format!(" of {}", size(max)));
+        parts.push(format!("{used} {}{max}", size(usage.used_bytes)));
     } else {
         parts.push("no master yet".to_owned());
     }
@@ -409,8 +409,8 @@ mod tests {
         let conditions = [condition("Degraded", "True", "no machine fits")];
         let mut cluster = cluster(1, json!({ "observedGeneration": 0, "conditions": conditions }));
         cluster.metadata.generation = Some(1);
-        let told = remarks(&cluster, Watched::Yes, Timestamp::now());
-        assert!(told[0].ends_with("no machine fits"), "{told:?}");
+        let notes = remarks(&cluster, Watched::Yes, Timestamp::now());
+        assert!(notes[0].ends_with("no machine fits"), "{notes:?}");
     }
 
     #[test]

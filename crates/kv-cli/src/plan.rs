@@ -141,13 +141,13 @@ async fn preview(
     let of = |object: &KvCluster| {
         DesiredCluster::of(object, image).ok_or("the API server returned a KvCluster without a UID")
     };
-    let asked = of(&object)?;
-    let is_limited = is_limited(client, &asked.namespace).await.map_err(|error| explain(&error))?;
+    let requested = of(&object)?;
+    let is_limited = is_limited(client, &requested.namespace).await.map_err(|error| explain(&error))?;
     let mut watches = JoinSet::new();
-    let stores = Stores::start(client, Some(&asked.namespace), &Wakers::default(), &mut watches);
+    let stores = Stores::start(client, Some(&requested.namespace), &Wakers::default(), &mut watches);
     stores.ready().await?;
     let is_paused = object.spec.state == WantedState::Paused;
-    if let Some(spec) = lifecycle::applied_spec(&asked, &stores).filter(|_| is_paused) {
+    if let Some(spec) = lifecycle::applied_spec(&requested, &stores).filter(|_| is_paused) {
         object = object.paused_at(spec);
     }
     let cluster = DesiredCluster { has_tls: object.spec.tls.is_some(), ..of(&object)?.limited(is_limited) };

@@ -16,7 +16,7 @@ use crate::gameday::Stream;
 /// Access to a cluster's nodes, logs and objects.
 pub(super) trait Reach {
     /// Interval for discovering new logs in follow mode.
-    const LOOK_AGAIN: Duration;
+    const RECHECK_INTERVAL: Duration;
 
     /// Name of the cluster.
     fn name(&self) -> &str;

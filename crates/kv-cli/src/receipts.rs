@@ -21,7 +21,7 @@ pub enum Form {
 
 /// Prints receipts, newest first. Fails if the output cannot be written.
 pub(crate) fn print(receipts: &[Receipt], form: Form) -> Result<ExitCode, Failure> {
-    let told = match form {
+    let described = match form {
         Form::Json => serde_json::to_string_pretty(receipts)?,
         Form::Text if receipts.is_empty() => "no failovers or switchovers have been recorded".to_owned(),
         Form::Text => {
@@ -29,7 +29,7 @@ pub(crate) fn print(receipts: &[Receipt], form: Form) -> Result<ExitCode, Failur
             texts.join("\n\n")
         }
     };
-    super::print(&told)?;
+    super::print(&described)?;
     Ok(ExitCode::SUCCESS)
 }
 

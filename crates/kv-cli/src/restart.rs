@@ -40,7 +40,7 @@ pub(super) struct Instance {
 /// The environment in which the cluster runs: Kubernetes or local.
 pub(super) trait Place {
     /// Reads the cluster with its status, and its nodes and proxies by name.
-    async fn look(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure>;
+    async fn observe(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure>;
 
     /// Sets an annotation on the KvCluster.
     async fn annotate(&self, name: &str, value: &str) -> Result<(), Failure>;
@@ -55,7 +55,7 @@ impl Restart {
     /// Records the request. If `waits` is set, returns only when all affected instances are ready again.
     /// Fails if the cluster is paused or hibernated, if the node does not exist, or on timeout.
     pub(super) async fn run(&self, place: &impl Place, waits: bool) -> Result<ExitCode, Failure> {
-        let (cluster, mut instances) = place.look().await?;
+        let (cluster, mut instances) = place.observe().await?;
         let name = cluster.metadata.name.clone().unwrap_or_default();
         check_state(&cluster)?;
         if let Some(node) = &self.node {
@@ -95,11 +95,11 @@ impl Restart {
         mut left: BTreeSet<String>,
         until: Timestamp,
     ) -> Result<(), Failure> {
-        let (total, mut since, mut told) = (left.len(), Instant::now(), None);
+        let (total, mut since, mut reported) = (left.len(), Instant::now(), None);
         loop {
             sleep(PERIOD).await;
             // Keep polling after errors: the API server may recover, and the restart continues regardless.
-            let why = match place.look().await {
+            let why = match place.observe().await {
                 Ok((cluster, instances)) => {
                     check_state(&cluster).map_err(|error| format!("the restart is on hold: {error}"))?;
                     let done =
@@ -126,8 +126,8 @@ impl Restart {
                 );
                 return Err(text.into());
             }
-            if since.elapsed() >= QUIET && told.as_ref() != Some(&why) {
-                print(&format!("waiting: {}", told.insert(why)))?;
+            if since.elapsed() >= QUIET && reported.as_ref() != Some(&why) {
+                print(&format!("waiting: {}", reported.insert(why)))?;
             }
         }
     }
@@ -188,7 +188,7 @@ fn is_specified(cluster: &KvCluster, name: &str) -> bool {
 fn hindrance(status: &KvClusterStatus, starting: Option<&String>) -> String {
     let holds = |kind: &str| status.conditions.iter().find(|one| one.type_ == kind && one.status == "True");
     match (holds("Degraded").or_else(|| holds("Progressing")), starting) {
-        (Some(told), _) => told.message.clone(),
+        (Some(reported), _) => reported.message.clone(),
         (None, Some(name)) => format!("{name} is not ready yet"),
         (None, None) => "no operator has picked up the request".to_owned(),
     }
@@ -206,7 +206,7 @@ mod tests {
     struct Unattended(KvCluster, Mutex<Vec<String>>);
 
     impl Place for Unattended {
-        async fn look(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure> {
+        async fn observe(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure> {
             let instance = Instance { started: Timestamp::UNIX_EPOCH, is_ready: true };
             Ok((self.0.clone(), [("shop-0-0".to_owned(), instance)].into()))
         }
@@ -227,22 +227,22 @@ mod tests {
 
     #[test]
     fn a_pod_that_is_ready_later_than_its_node_is_not_blamed_on_the_operator() {
-        let told = hindrance(&KvClusterStatus::default(), Some(&"shop-0-0".to_owned()));
-        assert_eq!(told, "shop-0-0 is not ready yet");
+        let reported = hindrance(&KvClusterStatus::default(), Some(&"shop-0-0".to_owned()));
+        assert_eq!(reported, "shop-0-0 is not ready yet");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_restart_that_does_not_happen_is_no_success() {
-        let asked = ["kvcluster.io/restarted-0-0=1970-01-01T00:00:00Z"];
+        let requested = ["kvcluster.io/restarted-0-0=1970-01-01T00:00:00Z"];
         for (spec, node, error, requests) in [
             ("state: Paused", "shop-0-0", "shop is Paused, so it cannot be restarted", &[][..]),
             ("", "shop-0-7", "shop has no running node shop-0-7; running nodes: shop-0-0", &[]),
-            ("", "shop-0-0", "1 of 1 have not restarted after 5 s without progress: no operator", &asked),
+            ("", "shop-0-0", "1 of 1 have not restarted after 5 s without progress: no operator", &requested),
         ] {
             let place = Unattended(cluster(spec), Mutex::default());
             let restart = Restart { node: Some(node.to_owned()), timeout: 5 };
-            let told = restart.run(&place, true).await.unwrap_err().to_string();
-            assert!(told.starts_with(error), "{told}");
+            let reported = restart.run(&place, true).await.unwrap_err().to_string();
+            assert!(reported.starts_with(error), "{reported}");
             assert_eq!(*place.1.lock().unwrap(), requests);
         }
     }

@@ -28,7 +28,7 @@ impl Pods {
 }
 
 impl Place for Pods {
-    async fn look(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure> {
+    async fn observe(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure> {
         let mut instances = BTreeMap::new();
         for label in [names::CLUSTER, names::PROXY_OF] {
             let own = ListParams::default().labels(&format!("{label}={}", self.name));

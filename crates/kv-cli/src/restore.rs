@@ -20,7 +20,7 @@ use super::{Failure, note, print};
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// How long to wait for a restore to start, and for an operator or API server that is restarting.
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// How long to wait for the progress markers to be deleted after a restore.
 const CLEANUP: Duration = Duration::from_secs(25);
@@ -119,7 +119,7 @@ impl Restore {
                 "this recovery point has no such keys; pass --time with a time before they were lost".into(),
             );
         }
-        if self.yes || tokio::task::spawn_blocking(ask).await?? {
+        if self.yes || tokio::task::spawn_blocking(prompt).await?? {
             return Ok(preview.origin.time_ms);
         }
         Err("nothing was restored: answer yes, or pass --yes".into())
@@ -131,7 +131,7 @@ const STANDBY: &str = "Warning: the standby site may have newer data, so conside
 
 const REPLACED: &str = "the request was removed, or replaced by another restore";
 
-fn ask() -> io::Result<bool> {
+fn prompt() -> io::Result<bool> {
     let mut answer = String::new();
     write!(io::stderr(), "Restore? [y/N] ")?;
     io::stdin().read_line(&mut answer)?;
@@ -193,7 +193,7 @@ pub(super) async fn submit(
 
 /// Shows the progress until the restore has reached `phase` or a later one.
 async fn wait(place: &impl Annotated, request: &Request, phase: Phase) -> Result<Status, Failure> {
-    let (mut deadline, mut told) = (Instant::now() + PATIENCE, String::new());
+    let (mut deadline, mut reported) = (Instant::now() + TIMEOUT, String::new());
     loop {
         let found = annotations(place).await.map(|all| (Request::read(&all), request.status(&all)));
         let hindrance = match found {
@@ -206,9 +206,9 @@ async fn wait(place: &impl Annotated, request: &Request, phase: Phase) -> Result
             }
             Ok((_, Some(Status { phase, problem, message, .. }))) => {
                 let line = problem.map_or(message, |why| format!("retrying: {why}"));
-                if line != told && phase != Phase::Previewed {
+                if line != reported && phase != Phase::Previewed {
                     note(&line);
-                    told = line;
+                    reported = line;
                 }
                 None
             }
@@ -218,7 +218,7 @@ async fn wait(place: &impl Annotated, request: &Request, phase: Phase) -> Result
             Err(why) => Some(why),
         };
         match hindrance {
-            None => deadline = Instant::now() + PATIENCE,
+            None => deadline = Instant::now() + TIMEOUT,
             Some(why) if Instant::now() > deadline && request.action == Action::Preview => return Err(why),
             Some(why) if Instant::now() > deadline => {
                 return Err(format!("the request stays in effect, but its progress is unknown: {why}").into());

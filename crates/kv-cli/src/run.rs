@@ -33,7 +33,7 @@ use crate::hook::Hook;
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 
 /// Retry delay if the API server does not respond at startup.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// How long the API server must keep rejecting the first request before the operator gives up. An API server
 /// that has just started has not loaded all roles and resources yet.
@@ -131,7 +131,7 @@ fn allow_files() {
 
 /// Completes when SIGTERM or SIGINT arrives.
 fn stopped() -> Result<oneshot::Receiver<()>, Failure> {
-    let (tell, told) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
     let mut term = signal(SignalKind::terminate())?;
     let mut int = signal(SignalKind::interrupt())?;
     tokio::spawn(async move {
@@ -140,9 +140,9 @@ fn stopped() -> Result<oneshot::Receiver<()>, Failure> {
             _ = int.recv() => {}
         }
         // There is no receiver if the operator has already stopped.
-        let _ = tell.send(());
+        let _ = sender.send(());
     });
-    Ok(told)
+    Ok(receiver)
 }
 
 /// Connections to the API server.
@@ -186,7 +186,7 @@ async fn check_definition(client: &Client, args: &Args) -> Result<(), Failure> {
                 tracing::warn!(%error, "the API server is not responding; retrying");
             }
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

@@ -163,9 +163,9 @@ fn plan(cluster: &KvCluster, shards: u16, sizes: Result<SlotSizes, Failure>) -> 
     }));
     let mut lines = columns(&rows);
     lines.push(String::new());
-    let [used, most] =
+    let [used, max] =
         if cluster.spec.has_tiering() { ["DATA AFTER", "ROOM"] } else { ["MEMORY AFTER", "MAXMEMORY"] };
-    let mut rows = vec![words(&["SHARD", "SLOTS AFTER", used, most])];
+    let mut rows = vec![words(&["SHARD", "SLOTS AFTER", used, max])];
     rows.extend(after.iter().map(ShardAfter::row));
     lines.extend(columns(&rows));
     lines.extend([String::new(), summary(&moves, bytes_per_second)]);
@@ -178,7 +178,7 @@ impl ShardAfter {
         if self.is_removed {
             return words(&[&self.index.to_string(), "removed", "-", "-"]);
         }
-        let is_over = self.max_bytes.is_some_and(|most| self.used_bytes > most);
+        let is_over = self.max_bytes.is_some_and(|max| self.used_bytes > max);
         vec![
             self.index.to_string(),
             self.slots.to_string(),
@@ -195,9 +195,9 @@ pub(super) fn preview(
     shards: u16,
     sizes: Result<SlotSizes, Failure>,
 ) -> Result<Preview, Failure> {
-    const MOST: u16 = 1024;
-    if !(1..=MOST).contains(&shards) {
-        return Err(format!("--shards must be from 1 to {MOST}, not {shards}").into());
+    const MAX: u16 = 1024;
+    if !(1..=MAX).contains(&shards) {
+        return Err(format!("--shards must be from 1 to {MAX}, not {shards}").into());
     }
     let owned: BTreeMap<u16, SlotSet> =
         shards_of(cluster).iter().map(|shard| (shard.index, served(shard))).collect();

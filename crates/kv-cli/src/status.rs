@@ -91,7 +91,7 @@ impl Status {
             self.print_values(client, namespace).await?;
             return Ok(ExitCode::SUCCESS);
         }
-        let (lines, notes) = self.look(client, namespace).await?;
+        let (lines, notes) = self.observe(client, namespace).await?;
         notes.iter().for_each(|text| note(&format!("note: {text}")));
         if !self.watch {
             print(&lines.join("\n"))?;
@@ -110,12 +110,12 @@ impl Status {
                 shown = lines;
             }
             sleep(PERIOD).await;
-            next = self.look(client, namespace).await.map(|(lines, _)| lines);
+            next = self.observe(client, namespace).await.map(|(lines, _)| lines);
         }
     }
 
     /// The lines to show, and notes that belong on stderr.
-    async fn look(&self, client: &Client, namespace: &str) -> Result<(Vec<String>, Vec<String>), Failure> {
+    async fn observe(&self, client: &Client, namespace: &str) -> Result<(Vec<String>, Vec<String>), Failure> {
         let (clusters, evidence) = self.clusters(client, namespace).await?;
         let now = Timestamp::now();
         Ok(match clusters.as_slice() {
@@ -211,7 +211,7 @@ impl Status {
         let unwell = clusters.iter().filter(|cluster| {
             cluster.status.as_ref().and_then(|status| status.state) != Some(kv_api::State::Ready)
         });
-        let told = unwell.filter_map(|cluster| {
+        let explanations = unwell.filter_map(|cluster| {
             Some(format!(
                 "{}: {}",
                 self.name_of(cluster),
@@ -219,7 +219,7 @@ impl Status {
             ))
         });
         let table = summary(&known.iter().collect::<Vec<_>>(), self.all_namespaces, now);
-        paragraphs([self.warnings(clusters, &caveats), table, told.collect()])
+        paragraphs([self.warnings(clusters, &caveats), table, explanations.collect()])
     }
 }
 
@@ -318,7 +318,7 @@ mod tests {
         })
     }
 
-    async fn look(
+    async fn observe(
         args: &[&str],
         pods: Option<(u16, Value)>,
         clusters: &'static [&str],
@@ -340,13 +340,13 @@ mod tests {
             _ => None,
         });
         let status = Status::parse_from([&["status"], args].concat());
-        let (lines, notes) = status.look(&client, "market").await.unwrap();
+        let (lines, notes) = status.observe(&client, "market").await.unwrap();
         (lines.join("\n"), notes)
     }
 
     #[tokio::test]
     async fn the_only_cluster_is_shown_as_far_as_the_user_may_see_it() {
-        let (text, notes) = look(&[], many("PodList", &[pod()]), &["shop"]).await;
+        let (text, notes) = observe(&[], many("PodList", &[pod()]), &["shop"]).await;
         assert!(text.contains("UP"), "{text}");
         assert!(
             text.lines().any(|line| line.contains("shop-0-0") && line.ends_with("3          worker")),
@@ -354,7 +354,7 @@ mod tests {
         );
         assert_eq!(notes, ["zones are not shown: nodes is forbidden"]);
 
-        let (text, notes) = look(&[], Some(refusal(403, "pods is forbidden")), &["shop"]).await;
+        let (text, notes) = observe(&[], Some(refusal(403, "pods is forbidden")), &["shop"]).await;
         assert!(text.contains("shop-0-0   Master") && !text.contains("MACHINE"), "{text}");
         assert_eq!(notes, ["node placement and uptime are not shown: pods is forbidden"]);
     }
@@ -363,7 +363,7 @@ mod tests {
     async fn a_status_that_the_pods_refute_is_called_unknown_before_all_else() {
         let missing = "pod shop-0-0 is missing, but the status reports it as ready";
         for (clusters, first) in [(&["shop"][..], "Warning: "), (&["shop", "cart"], "Warning: shop: ")] {
-            let (text, _) = look(&[], many("PodList", &[]), clusters).await;
+            let (text, _) = observe(&[], many("PodList", &[]), clusters).await;
             assert!(text.starts_with(&format!("{first}{missing}\n")), "{text}");
             assert!(text.contains("Unknown") && !text.contains("Ready"), "{text}");
         }
@@ -371,14 +371,14 @@ mod tests {
 
     #[tokio::test]
     async fn of_several_clusters_each_has_a_line_and_what_is_wrong_with_it() {
-        let (text, _) = look(&[], None, &["shop", "cart"]).await;
+        let (text, _) = observe(&[], None, &["shop", "cart"]).await;
         let last = text.lines().last().unwrap();
         assert!(
             last.starts_with("cart: Degraded for ") && last.ends_with(": pod cannot be scheduled"),
             "{text}"
         );
         assert_eq!(text.lines().count(), 5, "{text}");
-        let (text, _) = look(&[], None, &[]).await;
+        let (text, _) = observe(&[], None, &[]).await;
         assert_eq!(text, "no KvClusters found in the namespace market; use -A to list all namespaces");
     }
 }

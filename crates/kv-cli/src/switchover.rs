@@ -33,7 +33,7 @@ const PERIOD: Duration = Duration::from_millis(100);
 /// The KvCluster on which the request is recorded.
 pub(super) trait Place {
     /// Reads the metadata and status.
-    async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure>;
+    async fn observe(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure>;
 
     /// Adds the nodes of a shard that the status leaves out.
     async fn complete(&self, _shard: u16, _status: &mut KvClusterStatus) -> Result<(), Failure> {
@@ -41,7 +41,7 @@ pub(super) trait Place {
     }
 
     /// Requests that `node` become the shard's master, or withdraws the request if `node` is `None`.
-    async fn wish(&self, shard: u16, node: Option<&str>) -> Result<(), Failure>;
+    async fn set_request(&self, shard: u16, node: Option<&str>) -> Result<(), Failure>;
 }
 
 impl Switchover {
@@ -54,30 +54,30 @@ impl Switchover {
     /// requests a different node in the meantime, or on timeout.
     pub(super) async fn run(&self, place: &impl Place) -> Result<ExitCode, Failure> {
         let shard = self.shard;
-        let (_, mut status) = place.look().await?;
+        let (_, mut status) = place.observe().await?;
         if status.is_hibernated() {
             return Err(IS_HIBERNATED.into());
         }
         place.complete(shard, &mut status).await?;
         let node = switchover_request::successor(&status, shard, self.to.as_deref())?;
-        place.wish(shard, Some(&node)).await?;
+        place.set_request(shard, Some(&node)).await?;
         let deadline = Instant::now() + Duration::from_secs(self.timeout.min(24 * 3600));
         loop {
-            let (metadata, status) = place.look().await?;
-            let wished = switchover_request::wishes(&metadata).remove(&shard);
-            if let Some(other) = wished.as_ref().filter(|wished| **wished != node) {
+            let (metadata, status) = place.observe().await?;
+            let requested = switchover_request::pending(&metadata).remove(&shard);
+            if let Some(other) = requested.as_ref().filter(|requested| **requested != node) {
                 let text = format!(
                     "shard {shard}: the switchover to {node} was superseded by a request for {other}"
                 );
                 return Err(text.into());
             }
-            if wished.is_none() && switchover_request::leads(&status, shard, &node) {
+            if requested.is_none() && switchover_request::leads(&status, shard, &node) {
                 super::print(&format!("shard {shard}: {node} is the master"))?;
                 return Ok(ExitCode::SUCCESS);
             }
             if Instant::now() > deadline {
-                if wished.is_some() {
-                    place.wish(shard, None).await?;
+                if requested.is_some() {
+                    place.set_request(shard, None).await?;
                 }
                 let (why, seconds) = (why(&status), self.timeout);
                 let text = format!(
@@ -108,11 +108,11 @@ mod tests {
     /// A cluster in which every switchover request is immediately replaced by a request for `other`.
     struct Contested {
         other: &'static str,
-        wishes: Mutex<Vec<Option<String>>>,
+        requests: Mutex<Vec<Option<String>>>,
     }
 
     impl Place for Contested {
-        async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
+        async fn observe(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
             let node = |name: &str| json!({"name": name, "role": "Replica", "state": "Ready"});
             let nodes = [node("a-0-1"), node("a-0-2")];
             let status = json!({"shards": [{"index": 0, "master": "a-0-0", "nodes": nodes}]});
@@ -121,18 +121,18 @@ mod tests {
             Ok((metadata, serde_json::from_value(status)?))
         }
 
-        async fn wish(&self, _: u16, node: Option<&str>) -> Result<(), Failure> {
-            self.wishes.lock().unwrap().push(node.map(str::to_owned));
+        async fn set_request(&self, _: u16, node: Option<&str>) -> Result<(), Failure> {
+            self.requests.lock().unwrap().push(node.map(str::to_owned));
             Ok(())
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn of_two_who_wish_for_different_nodes_the_first_is_told_of_the_other_whose_wish_stands() {
-        let place = Contested { other: "a-0-2", wishes: Mutex::default() };
+        let place = Contested { other: "a-0-2", requests: Mutex::default() };
         let change = Switchover { shard: 0, to: Some("a-0-1".into()), timeout: 30 };
         let error = change.run(&place).await.unwrap_err().to_string();
         assert_eq!(error, "shard 0: the switchover to a-0-1 was superseded by a request for a-0-2");
-        assert_eq!(*place.wishes.lock().unwrap(), [Some("a-0-1".to_owned())]);
+        assert_eq!(*place.requests.lock().unwrap(), [Some("a-0-1".to_owned())]);
     }
 }

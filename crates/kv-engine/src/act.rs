@@ -59,11 +59,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         if have_configs && have_users && self.groups.plan.is_settled {
             self.notified = wanted.generation;
         }
-        self.end_wishes(wanted, plan);
+        self.remove_switchover_requests(wanted, plan);
         self.use_force(wanted, plan);
         self.start_rebuilds(&wanted.spec, observed, plan);
         if wanted.spec.durable {
-            self.ask_for_damage(observed);
+            self.query_damage(observed);
         }
     }
 
@@ -211,7 +211,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 config.retain(|name, _| {
                     name != MAXMEMORY && name != TIERING && !left_out.contains(&name.as_str())
                 });
-                config.extend(maxmemory.map(|most| (MAXMEMORY.to_owned(), most.clone())));
+                config.extend(maxmemory.map(|max| (MAXMEMORY.to_owned(), max.clone())));
                 config.extend(maxmemory.and(volume).into_iter().flat_map(tiering::directives));
                 Arc::new(config::live(
                     &config,
@@ -266,11 +266,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let followed = plan.shards.iter().filter_map(|shard| shard.config.as_ref()?.source.as_ref());
         let sources = spec.source.iter().flat_map(Sources::iter);
         let to_be = sources.filter(|_| plan.shards.iter().any(|shard| shard.config.is_none()));
-        let asks = |source: &&Source| {
+        let needs_credentials = |source: &&Source| {
             (source.secret.is_some() || source.tls.is_some()) && !is_restore(source) && !is_migration(source)
         };
         // All sources of a cluster name the same Secrets.
-        let Some(source) = migrated.iter().chain(followed).chain(to_be).find(asks).cloned() else {
+        let Some(source) = migrated.iter().chain(followed).chain(to_be).find(needs_credentials).cloned()
+        else {
             self.login = None;
             self.reporter.failures.remove(&Job::Login);
             return true;
@@ -290,20 +291,24 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     }
 
     /// Removes finished switchover requests and reports their outcome.
-    fn end_wishes(&mut self, wanted: &DesiredState, plan: &Plan) {
+    fn remove_switchover_requests(&mut self, wanted: &DesiredState, plan: &Plan) {
         // If a request is gone, its removal succeeded even if the response was lost.
         let ends = |index: u16| plan.shards.iter().any(|shard| shard.index == index && shard.wish.is_some());
-        self.reporter.failures.retain(|job, _| !matches!(job, Job::Wish(index) if !ends(*index)));
+        self.reporter
+            .failures
+            .retain(|job, _| !matches!(job, Job::SwitchoverRequest(index) if !ends(*index)));
         for shard in &plan.shards {
             let index = shard.index;
-            let Some((end, node)) = shard.wish.zip(wanted.wishes.get(&index).cloned()) else { continue };
+            let Some((end, node)) = shard.wish.zip(wanted.switchover_requests.get(&index).cloned()) else {
+                continue;
+            };
             let provider = Arc::clone(&self.provider);
             let name = node.clone();
             let work = async move {
                 provider.remove_switchover_request(index, &node).await.map_err(JobError::Provider)?;
                 Ok(Done::Granted)
             };
-            if !self.jobs.start(Job::Wish(index), work) {
+            if !self.jobs.start(Job::SwitchoverRequest(index), work) {
                 continue;
             }
             let (warning, reason, text) = match end {
@@ -320,7 +325,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     /// Consumes the one-time permission to force a failover for the shards that have lacked a quorum for long
     /// enough. Clears the record of its use when the user withdraws the permission.
     fn use_force(&mut self, wanted: &DesiredState, plan: &Plan) {
-        let decision = match (self.lost.look(&wanted.force, plan, Instant::now()), &wanted.force) {
+        let decision = match (self.lost.observe(&wanted.force, plan, Instant::now()), &wanted.force) {
             (Some(shards), _) => Some(shards),
             (None, Force::Withdrawn) => None,
             (None, Force::Used(shards)) => match lost::still_lost(shards, plan) {
@@ -384,7 +389,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                         true
                     }
                     Done::Granted | Done::Postponed => false,
-                    Done::Told { warning, reason, message } => {
+                    Done::Event { warning, reason, message } => {
                         self.reporter.event(job.shard(), warning, reason, message);
                         false
                     }

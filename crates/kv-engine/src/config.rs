@@ -74,8 +74,8 @@ mod tests {
         let config = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), "4".to_owned())).collect();
         let mut idle = Idle::default();
         assert_eq!(idle.news(&config(&["maxclients"])), None);
-        let told = idle.news(&config(&["activedefrag", "maxclients"]));
-        assert!(told.is_some_and(|told| told.ends_with(": activedefrag")));
+        let reported = idle.news(&config(&["activedefrag", "maxclients"]));
+        assert!(reported.is_some_and(|reported| reported.ends_with(": activedefrag")));
         assert_eq!(idle.news(&config(&["activedefrag"])), None, "it was told");
         assert_eq!(idle.news(&config(&[])), None);
         assert!(idle.news(&config(&["activedefrag"])).is_some(), "once more after it was gone");

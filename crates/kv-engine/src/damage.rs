@@ -15,10 +15,10 @@ use crate::provider::Platform;
 const RECENT_MS: u64 = 15 * 60 * 1000;
 
 /// The run ID of each node that has been queried about corrupt files.
-pub(super) type Asked = BTreeMap<NodeId, String>;
+pub(super) type Queried = BTreeMap<NodeId, String>;
 
 impl<P: Platform + 'static> ClusterEngine<P> {
-    pub(super) fn ask_for_damage(&mut self, observed: &Observed) {
+    pub(super) fn query_damage(&mut self, observed: &Observed) {
         let copies = |report: &&NodeReport| {
             let is_recent = report.uid == observed.uid && report.uptime_ms < RECENT_MS;
             is_recent
@@ -30,17 +30,17 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let before = std::mem::take(&mut self.damage);
         for report in reports.filter(copies) {
             let name = report.name.clone();
-            let is_asked = before.get(&report.id) == Some(&report.run_id)
+            let is_queried = before.get(&report.id) == Some(&report.run_id)
                 || self.sight.prober.node(report.id).is_some_and(|node| {
                     self.jobs.start(Job::Damage(report.id), async move {
-                        Ok(node.damage().await?.map_or(Done::Notified, |text| Done::Told {
+                        Ok(node.damage().await?.map_or(Done::Notified, |text| Done::Event {
                             warning: true,
                             reason: "DamagedFiles",
                             message: format!("{name}: {text}"),
                         }))
                     })
                 });
-            self.damage.extend(is_asked.then(|| (report.id, report.run_id.clone())));
+            self.damage.extend(is_queried.then(|| (report.id, report.run_id.clone())));
         }
     }
 }

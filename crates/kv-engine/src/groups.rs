@@ -45,7 +45,7 @@ pub(super) struct Groups {
     /// The spec's generation, and when it was first seen.
     edited: Option<(i64, Instant)>,
     /// Code of the most recently reported delay.
-    told: Option<&'static str>,
+    reported: Option<&'static str>,
 }
 
 struct Sent {
@@ -159,18 +159,20 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let GroupsPlan { delay, state, .. } = &self.groups.plan;
         match (delay, state) {
             (Some(delay), _) if delay.is_refusal() => {
-                let told = self.groups.told.replace(delay.code());
-                if told != Some(delay.code()) {
+                let reported = self.groups.reported.replace(delay.code());
+                if reported != Some(delay.code()) {
                     self.reporter.event(None, true, delay.code(), delay.to_string());
                 }
             }
-            (Some(delay @ GroupsDelay::Staging { .. }), _) if self.groups.told != Some(MIGRATING) => {
-                self.groups.told = Some(MIGRATING);
+            (Some(delay @ GroupsDelay::Staging { .. }), _) if self.groups.reported != Some(MIGRATING) => {
+                self.groups.reported = Some(MIGRATING);
                 self.reporter.event(None, false, MIGRATING, delay.to_string());
             }
-            (Some(delay), Some(state)) if state.stage != Stage::Open => self.groups.told = Some(delay.code()),
-            (None, Some(state)) if self.groups.told.is_some() => {
-                self.groups.told = None;
+            (Some(delay), Some(state)) if state.stage != Stage::Open => {
+                self.groups.reported = Some(delay.code())
+            }
+            (None, Some(state)) if self.groups.reported.is_some() => {
+                self.groups.reported = None;
                 let text = format!("spec.keyGroups is in effect: {}", state.groups.list());
                 self.reporter.event(None, false, "KeyGroupsInForce", text);
             }
@@ -213,10 +215,10 @@ pub(super) async fn preview(
         if round > 0 && (groups.delay != Some(GroupsDelay::Counting) || began.elapsed() > LONGEST) {
             break;
         }
-        let asked = groups.orders.into_iter().map(|(id, order)| async move {
+        let requests = groups.orders.into_iter().map(|(id, order)| async move {
             Some((id, prober.node(id)?.order_groups(&Order::new(None, order.count)).await.ok()?))
         });
-        answers.extend(futures::future::join_all(asked).await.into_iter().flatten());
+        answers.extend(futures::future::join_all(requests).await.into_iter().flatten());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     plan(&answers)

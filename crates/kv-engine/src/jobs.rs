@@ -40,7 +40,7 @@ pub enum Job {
     /// Advance the TLS state and check the nodes' certificates.
     Tls,
     /// Remove a shard's finished switchover request.
-    Wish(u16),
+    SwitchoverRequest(u16),
     /// Read the source's credentials.
     Login,
     /// Record the shards for which a failover without a quorum was forced.
@@ -79,9 +79,10 @@ impl Job {
     /// The shard that the job applies to, if any.
     pub const fn shard(self) -> Option<u16> {
         match self {
-            Self::Shard(shard) | Self::Wish(shard) | Self::Consent(shard) | Self::Rebuild(shard) => {
-                Some(shard)
-            }
+            Self::Shard(shard)
+            | Self::SwitchoverRequest(shard)
+            | Self::Consent(shard)
+            | Self::Rebuild(shard) => Some(shard),
             Self::Apply
             | Self::Map(_)
             | Self::Config(_)
@@ -115,7 +116,7 @@ impl Job {
             Self::Groups(_) => "KeyGroupsRefused",
             Self::Users => "UsersRefused",
             Self::Tls => "TlsRefused",
-            Self::Wish(_) => "WishNotEnded",
+            Self::SwitchoverRequest(_) => "WishNotEnded",
             Self::Login => "NoLogin",
             Self::Force => "ForceNotKept",
             Self::Record => "ShardsNotRecorded",
@@ -140,7 +141,7 @@ impl Job {
             | Self::Groups(_)
             | Self::Users
             | Self::Tls
-            | Self::Wish(_)
+            | Self::SwitchoverRequest(_)
             | Self::Login
             | Self::Record
             | Self::Restarts
@@ -165,7 +166,7 @@ impl Job {
     const fn pause_after_success(self) -> Option<Duration> {
         match self {
             // It can take this long for the engine to observe the updated annotation.
-            Self::Wish(_)
+            Self::SwitchoverRequest(_)
             | Self::Force
             | Self::Record
             | Self::Restarts
@@ -211,7 +212,7 @@ pub enum Done {
     /// An annotation was updated, for example to remove a switchover request or record a forced failover.
     Granted,
     /// An event should be emitted.
-    Told {
+    Event {
         /// Whether the event is a warning.
         warning: bool,
         /// The reason of the event.

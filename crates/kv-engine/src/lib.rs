@@ -98,7 +98,7 @@ use losses::Losses;
 use lost::Lost;
 pub use prober::{Prober, lock};
 use proxies::Proxies;
-pub use proxies::look_at_proxies;
+pub use proxies::observe_proxies;
 pub use publish::{Event, StatusReport, StatusSink};
 use report::{PassOutcome, Reporter};
 pub use resource::{FIELDS_LOST, INVALID_SPEC, STALLED, UNKNOWN_FIELDS, build_status};
@@ -158,7 +158,7 @@ pub struct DesiredState {
     /// Problems with the KvCluster object, such as an invalid latest spec.
     pub problems: Vec<Problem>,
     /// Switchover requests: the name of the requested master for each shard.
-    pub wishes: BTreeMap<u16, String>,
+    pub switchover_requests: BTreeMap<u16, String>,
     /// Whether shards may fail over without a quorum.
     pub force: Force,
     /// Set if the operator chooses or has chosen part of the size in `spec`.
@@ -190,7 +190,7 @@ pub struct ClusterEngine<P: Platform + 'static> {
     unseen_stops: unseen_stops::UnseenStops,
     hosts: hosts::NotReadyHosts,
     /// The nodes that have been queried about damaged files.
-    damage: damage::Asked,
+    damage: damage::Queried,
     /// Memory usage of the shards.
     usage: Usage,
     /// Settings derived from the nodes' memory limits.
@@ -252,7 +252,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             stops: stops::Stops::new(),
             unseen_stops: unseen_stops::UnseenStops::new(Instant::now()),
             hosts: hosts::NotReadyHosts::default(),
-            damage: damage::Asked::new(),
+            damage: damage::Queried::new(),
             usage: Usage::of(before),
             limits: MemoryLimits::default(),
             tiering: tiering::Tiering::default(),
@@ -292,12 +292,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 .extend(self.provider.proxy_password().map(|password| digest(password.as_bytes())));
             let requested_shards = now.spec.shards;
             let window = Duration::from_millis(now.spec.rebalance.stabilization_ms);
-            now.spec.shards = self.steady.look(requested_shards, window, Instant::now());
+            now.spec.shards = self.steady.observe(requested_shards, window, Instant::now());
             lifecycle::hold_moves(&mut now.spec, now.lifecycle.state);
             let next = Box::pin(self.pass(now, requested_shards)).await;
-            let mut look = false;
-            while !look {
-                look = tokio::select! {
+            let mut is_due = false;
+            while !is_due {
+                is_due = tokio::select! {
                     () = self.wake.notified() => true,
                     Some(finished) = self.jobs.next() => self.take(finished),
                     changed = wanted.changed() => {
@@ -346,14 +346,14 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let refusals = self.fit_data(wanted, &observed);
         let mut plan = self.plan_in_state(&wanted.spec, &wanted.lifecycle, &inventory, &mut observed);
         self.unseen_stops.delay_elections(&wanted.spec, &observed, &mut plan, Instant::now());
-        self.tend_backups(wanted, &observed, &mut plan);
+        self.maintain_backups(wanted, &observed, &mut plan);
         for shard in &plan.shards {
             tracing::debug!(shard = shard.index, step = ?shard.step, "planned");
         }
         self.act(wanted, &observed, &plan);
-        self.tend_size(wanted, &inventory, &observed, &plan);
+        self.maintain_size(wanted, &inventory, &observed, &plan);
         self.reporter.note_update(&inventory);
-        self.proxies.tell(&plan, self.groups.state(), &inventory.nodes);
+        self.proxies.send_map(&plan, self.groups.state(), &inventory.nodes);
         self.proxies.note(&observed, &plan, &self.sight.prober.busy(), Instant::now());
         self.reporter.keep_receipts(&observed, &plan, &self.sight.prober);
         self.store_checked_restarts();
@@ -431,7 +431,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let Some(annotations) = self.provider.annotations() else {
             return self.groups.plan(spec, observed, &self.reporter.memory, &old_proxies);
         };
-        self.losses.look(spec, &annotations, observed);
+        self.losses.observe(spec, &annotations, observed);
         let mut plan = self.groups.plan(spec, observed, &self.reporter.memory, &old_proxies);
         let started = self.losses.guard(spec, &annotations, observed, &mut plan);
         self.settle_losses(&annotations, &plan, started);

@@ -24,7 +24,7 @@ pub struct Lost {
 impl Lost {
     /// Records a plan and returns the shards in which to force a failover now. Returns `None` if forced
     /// failover is not permitted or the waiting period has not elapsed.
-    pub fn look(&mut self, force: &Force, plan: &Plan, now: Instant) -> Option<BTreeMap<u16, Epoch>> {
+    pub fn observe(&mut self, force: &Force, plan: &Plan, now: Instant) -> Option<BTreeMap<u16, Epoch>> {
         let lost = plan.shards.iter().filter(|shard| match &shard.step {
             Step::Wait(Reason::NoQuorum { .. } | Reason::NoCandidate { .. }) => true,
             // A shard with no slots and no quorum reports this reason while its pods are starting, which may
@@ -114,13 +114,13 @@ mod tests {
     fn a_permission_counts_for_shards_that_have_been_lost_for_a_while() {
         let (mut lost, begun) = (Lost::default(), Instant::now());
         let at = |seconds: u64| begun + Duration::from_secs(seconds);
-        assert_eq!(lost.look(&Force::Denied, &plan(&[(0, 1)]), at(0)), None);
-        assert_eq!(lost.look(&Force::Granted, &plan(&[(0, 1), (1, 1), (2, 1)]), at(100)), None);
+        assert_eq!(lost.observe(&Force::Denied, &plan(&[(0, 1)]), at(0)), None);
+        assert_eq!(lost.observe(&Force::Granted, &plan(&[(0, 1), (1, 1), (2, 1)]), at(100)), None);
         // Shard 1 has its quorum back, and will lose it again. Shard 2 has a newer config.
-        assert_eq!(lost.look(&Force::Granted, &plan(&[(0, 1), (2, 17)]), at(103)), None);
-        let used = lost.look(&Force::Granted, &plan(&[(0, 1), (1, 1), (2, 17)]), at(105));
+        assert_eq!(lost.observe(&Force::Granted, &plan(&[(0, 1), (2, 17)]), at(103)), None);
+        let used = lost.observe(&Force::Granted, &plan(&[(0, 1), (1, 1), (2, 17)]), at(105));
         assert_eq!(used, Some(BTreeMap::from([(0, Epoch(1))])));
-        assert_eq!(lost.look(&Force::Used(BTreeMap::new()), &plan(&[(0, 1)]), at(200)), None);
-        assert_eq!(lost.look(&Force::Granted, &plan(&[(0, 1)]), at(201)), None, "another one counts anew");
+        assert_eq!(lost.observe(&Force::Used(BTreeMap::new()), &plan(&[(0, 1)]), at(200)), None);
+        assert_eq!(lost.observe(&Force::Granted, &plan(&[(0, 1)]), at(201)), None, "another one counts anew");
     }
 }

@@ -43,7 +43,7 @@ impl Moves {
 
     /// Updates the state after a pass. Returns the progress in slots, such as `1024/6553`, or `None` if there
     /// is nothing to migrate.
-    pub fn look(&mut self, spec: &PlannerSpec, observed: &Observed, plan: &Plan) -> Option<String> {
+    pub fn observe(&mut self, spec: &PlannerSpec, observed: &Observed, plan: &Plan) -> Option<String> {
         for node in observed.shards.iter().flat_map(|shard| &shard.nodes) {
             let Some(report) = &node.report else { continue };
             let before = self.reported.insert(report.id, report.moved.clone());

@@ -14,7 +14,7 @@ pub(super) struct WithoutTls(Option<String>);
 impl WithoutTls {
     /// Returns why `spec.tls` cannot be applied. Keeps the previous result while no node is reporting, for
     /// example during a restart.
-    pub fn look(&mut self, observed: &Observed) -> Option<String> {
+    pub fn observe(&mut self, observed: &Observed) -> Option<String> {
         let nodes = observed.shards.iter().flat_map(|shard| &shard.nodes);
         let reports =
             nodes.filter_map(|node| node.report.as_ref()).filter(|report| report.uid == observed.uid);
@@ -78,9 +78,9 @@ mod tests {
             Observed { uid: report(1).uid, name: "a".into(), shards: vec![shard] }
         };
         let mut without = WithoutTls::default();
-        assert_eq!(without.look(&observed(&[])), None);
-        assert!(without.look(&observed(&[Some(""), None])).unwrap().contains("update spec.image"));
-        assert!(without.look(&observed(&[])).is_some(), "the nodes restart");
-        assert_eq!(without.look(&observed(&[Some(""), Some("")])), None);
+        assert_eq!(without.observe(&observed(&[])), None);
+        assert!(without.observe(&observed(&[Some(""), None])).unwrap().contains("update spec.image"));
+        assert!(without.observe(&observed(&[])).is_some(), "the nodes restart");
+        assert_eq!(without.observe(&observed(&[Some(""), Some("")])), None);
     }
 }

@@ -106,14 +106,14 @@ impl NodeHandle {
         self.client.persist().await
     }
 
-    /// See [`NodeClient::ask_site`].
-    pub(super) async fn ask_site(
+    /// See [`NodeClient::query_site`].
+    pub(super) async fn query_site(
         &self,
         name: &'static str,
         shard: u16,
         argument: Option<&[u8]>,
     ) -> Result<Vec<u8>, ClientError> {
-        self.client.ask_site(name, shard, argument).await
+        self.client.query_site(name, shard, argument).await
     }
 
     /// See [`NodeClient::cancel_persist`].
@@ -151,12 +151,12 @@ impl NodeHandle {
 
     /// The node's load counters, or `None` if it does not report them.
     pub(super) async fn sample(&self) -> Option<Sample> {
-        self.client.try_ask("KV LOAD").await
+        self.client.try_query("KV LOAD").await
     }
 
     /// Asks the node to release unused memory and its page cache.
     pub(super) async fn release(&self) {
-        self.client.try_ask::<serde::de::IgnoredAny>("KV RELEASE").await;
+        self.client.try_query::<serde::de::IgnoredAny>("KV RELEASE").await;
     }
 
     /// Whether the node runs a release without heartbeat support.
@@ -173,7 +173,7 @@ impl NodeHandle {
     async fn list_forever(&self) {
         loop {
             self.combines.notified().await;
-            if let Some(list) = Box::pin(self.client.try_ask::<Vec<Observation>>("KV COMBINED")).await
+            if let Some(list) = Box::pin(self.client.try_query::<Vec<Observation>>("KV COMBINED")).await
                 && std::mem::replace(&mut lock(&self.seen).combinations, list.clone()) != list
             {
                 self.wake.notify_one();
@@ -390,7 +390,7 @@ impl Prober {
         let nodes = self.shards.get(&node.shard);
         if let Some((nodes, tracked)) = nodes.and_then(|nodes| Some((nodes, nodes.get(&node.name)?))) {
             observed.presence = presence(nodes, tracked, node.presence);
-            lock(&tracked.seen).tell(&mut observed);
+            lock(&tracked.seen).fill(&mut observed);
         }
         observed
     }
@@ -513,11 +513,11 @@ impl Prober {
 
 /// Returns the provider's view of a node, except that a running process is considered exited if it refuses
 /// connections and no other responsive node in the shard disagrees.
-fn presence(shard: &BTreeMap<String, Tracked>, node: &Tracked, told: Presence) -> Presence {
-    let refuses = lock(&node.seen).refuses().filter(|_| told == Presence::Running);
-    let Some(id) = refuses else { return told };
+fn presence(shard: &BTreeMap<String, Tracked>, node: &Tracked, record_probe: Presence) -> Presence {
+    let refuses = lock(&node.seen).refuses().filter(|_| record_probe == Presence::Running);
+    let Some(id) = refuses else { return record_probe };
     match shard.values().any(|other| lock(&other.seen).contradicts(id)) {
-        true => told,
+        true => record_probe,
         false => Presence::Exited,
     }
 }
@@ -548,12 +548,12 @@ mod tests {
     }
 
     impl Prober {
-        fn told(&self, name: &str, outcome: Result<Answer, ClientError>) {
+        fn record_probe(&self, name: &str, outcome: Result<Answer, ClientError>) {
             lock(&self.shards[&0][name].seen).record(outcome);
         }
 
-        fn seen_as(&self, told: Presence) -> Presence {
-            self.observe(&SightedNode { presence: told, ..sighted("a-0-0") }).presence
+        fn seen_as(&self, record_probe: Presence) -> Presence {
+            self.observe(&SightedNode { presence: record_probe, ..sighted("a-0-0") }).presence
         }
     }
 
@@ -561,24 +561,24 @@ mod tests {
     async fn who_refuses_connections_after_having_answered_has_exited() {
         let prober = prober();
         for _ in 0..3 {
-            prober.told("a-0-0", refused());
+            prober.record_probe("a-0-0", refused());
         }
         assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
-        prober.told("a-0-0", Ok(report(1).into()));
-        prober.told("a-0-0", refused());
+        prober.record_probe("a-0-0", Ok(report(1).into()));
+        prober.record_probe("a-0-0", refused());
         assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
-        prober.told("a-0-0", refused());
+        prober.record_probe("a-0-0", refused());
         assert_eq!(prober.seen_as(Presence::Running), Presence::Exited);
         assert_eq!(prober.seen_as(Presence::Leaving), Presence::Leaving);
-        prober.told("a-0-0", Ok(report(2).into()));
+        prober.record_probe("a-0-0", Ok(report(2).into()));
         assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
     }
 
     #[tokio::test]
     async fn who_refuses_the_operator_alone_is_behind_a_firewall() {
         let prober = prober();
-        prober.told("a-0-0", Ok(report(1).into()));
-        (0..2).for_each(|_| prober.told("a-0-0", refused()));
+        prober.record_probe("a-0-0", Ok(report(1).into()));
+        (0..2).for_each(|_| prober.record_probe("a-0-0", refused()));
         for (trouble, presence) in [
             (None, Presence::Running),
             (Some(Trouble::Rejected), Presence::Running),
@@ -586,14 +586,17 @@ mod tests {
         ] {
             let peers = vec![Opinion { id: report(1).id, down: false, trouble }];
             let id = NodeId::from_bytes([1; 20]);
-            prober.told("a-0-1", Ok(NodeReport { id, peers, ..report(2) }.into()));
+            prober.record_probe("a-0-1", Ok(NodeReport { id, peers, ..report(2) }.into()));
             assert_eq!(prober.seen_as(Presence::Running), presence, "{trouble:?}");
         }
         // Peer health reported by an unresponsive node is ignored.
         let peers = vec![Opinion { id: report(1).id, down: false, trouble: None }];
-        prober.told("a-0-1", Ok(NodeReport { id: NodeId::from_bytes([1; 20]), peers, ..report(3) }.into()));
+        prober.record_probe(
+            "a-0-1",
+            Ok(NodeReport { id: NodeId::from_bytes([1; 20]), peers, ..report(3) }.into()),
+        );
         assert_eq!(prober.seen_as(Presence::Running), Presence::Running);
-        prober.told("a-0-1", refused());
+        prober.record_probe("a-0-1", refused());
         assert_eq!(prober.seen_as(Presence::Running), Presence::Exited);
     }
 }

@@ -132,7 +132,7 @@ impl Outbox {
 async fn publish_events(publisher: Arc<impl StatusSink>, mut events: mpsc::Receiver<Event>) {
     let mut last: Option<(Event, Instant)> = None;
     while let Some(event) = events.recv().await {
-        if last.as_ref().is_none_or(|(told, at)| *told != event || at.elapsed() >= AGAIN) {
+        if last.as_ref().is_none_or(|(reported, at)| *reported != event || at.elapsed() >= AGAIN) {
             last = Some((event.clone(), Instant::now()));
             // Boxed, so that the task does not permanently reserve space for its largest future.
             Box::pin(publisher.event(event)).await;
@@ -180,15 +180,15 @@ mod tests {
 
     /// Records what is published, and defers every other status by a second.
     #[derive(Clone, Default)]
-    struct Told(Arc<Mutex<Notes>>);
+    struct Recorder(Arc<Mutex<Notes>>);
 
-    impl StatusSink for Told {
+    impl StatusSink for Recorder {
         type Error = Infallible;
 
         async fn status(&self, update: &StatusReport) -> Result<(), Infallible> {
-            let mut told = self.0.lock().unwrap();
-            told.2 = if told.2.take().is_some() {
-                told.1.push(update.generation);
+            let mut reported = self.0.lock().unwrap();
+            reported.2 = if reported.2.take().is_some() {
+                reported.1.push(update.generation);
                 None
             } else {
                 Some(Instant::now() + Duration::from_secs(1))
@@ -211,26 +211,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_event_is_not_told_again_right_after_itself() {
-        let told = Told::default();
-        let outbox = Outbox::start(told.clone());
+        let reported = Recorder::default();
+        let outbox = Outbox::start(reported.clone());
         for message in ["a", "a", "b", "a", "a"] {
             outbox.event(event(message));
         }
         sleep(AGAIN).await;
         outbox.event(event("a"));
         sleep(AGAIN).await;
-        assert_eq!(told.0.lock().unwrap().0, ["a", "b", "a", "a"]);
+        assert_eq!(reported.0.lock().unwrap().0, ["a", "b", "a", "a"]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn what_is_held_back_is_told_later_by_the_newest_status() {
-        let told = Told::default();
-        let outbox = Outbox::start(told.clone());
+        let reported = Recorder::default();
+        let outbox = Outbox::start(reported.clone());
         let update = StatusReport { generation: 1, shards: 1, ..StatusReport::default() };
         outbox.status(update);
         sleep(Duration::from_millis(100)).await;
-        assert!(told.0.lock().unwrap().1.is_empty());
+        assert!(reported.0.lock().unwrap().1.is_empty());
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(told.0.lock().unwrap().1, [1]);
+        assert_eq!(reported.0.lock().unwrap().1, [1]);
     }
 }

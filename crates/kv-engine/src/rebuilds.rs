@@ -77,7 +77,7 @@ async fn carry_out<P: Platform>(
         return Ok(Done::Granted);
     }
     if let Some(why) = refusal {
-        return Ok(Done::Told {
+        return Ok(Done::Event {
             warning: true,
             reason: "RebuildRefused",
             message: format!("cannot rebuild {node}: {why}"),
@@ -92,5 +92,5 @@ async fn carry_out<P: Platform>(
     }
     let message =
         format!("rebuilding {node} as requested: it will get an empty volume and resync from its master");
-    Ok(Done::Told { warning: false, reason: "Rebuilding", message })
+    Ok(Done::Event { warning: false, reason: "Rebuilding", message })
 }

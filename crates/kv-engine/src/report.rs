@@ -224,7 +224,7 @@ impl Reporter {
             let ago = prober.served(name)?.elapsed();
             now.checked_sub(ago).ok()
         };
-        for news in self.receipts.look(observed, plan, served, |config| prober.terms(config), now) {
+        for news in self.receipts.observe(observed, plan, served, |config| prober.terms(config), now) {
             let (receipt, warning, reason, message) = match news {
                 ReceiptUpdate::Changed(receipt) => {
                     let warning = receipt.kind != ReceiptKind::Planned;
@@ -306,11 +306,11 @@ impl Reporter {
         let is_whole = serves && overview.ready_nodes >= overview.total_nodes;
         let is_weakened = matches!(wanted.spec.acknowledge, Acknowledge::SemiSync { .. })
             && plan.shards.iter().any(|shard| shard.serving && !shard.durable);
-        let changes = self.transitions.look(&transitions::settled(&conditions, is_weakened), is_whole);
+        let changes = self.transitions.observe(&transitions::settled(&conditions, is_weakened), is_whole);
         for transition in events.into_iter().chain(changes) {
             self.event(None, transition.warning, &transition.reason, transition.message);
         }
-        let moved = self.moves.look(&wanted.spec, observed, plan);
+        let moved = self.moves.observe(&wanted.spec, observed, plan);
         self.outbox.status(StatusReport {
             generation: outcome.generation,
             conditions,

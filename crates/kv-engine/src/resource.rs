@@ -146,7 +146,7 @@ mod tests {
     fn a_spec_that_cannot_be_carried_out_is_stalled_at_its_own_generation() {
         let text = "{apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: shop, generation: 7}, spec: {shards: 1}}";
         let cluster = kv_api::read(text).unwrap();
-        let told = |reason: &str| {
+        let reported = |reason: &str| {
             let condition = |kind, status| kv_plan::condition::Condition {
                 kind,
                 status,
@@ -161,11 +161,11 @@ mod tests {
         let generations = |status: &KvClusterStatus| -> Vec<(String, Option<i64>)> {
             status.conditions.iter().map(|one| (one.type_.clone(), one.observed_generation)).collect()
         };
-        let invalid = told(INVALID_SPEC);
+        let invalid = reported(INVALID_SPEC);
         assert_eq!(invalid.observed_generation, Some(7));
         let expected = [("Ready", 3), ("Degraded", 3), ("Stalled", 7)];
         assert_eq!(generations(&invalid), expected.map(|(type_, of)| (type_.to_owned(), Some(of))));
-        let other = told("ApplyFailed");
+        let other = reported("ApplyFailed");
         assert_eq!((other.observed_generation, other.conditions.len()), (Some(3), 2), "it is tried again");
     }
 }

@@ -164,7 +164,7 @@ impl Seen {
     }
 
     fn make_sure(&mut self, renewed: Instant) {
-        if let Some((_, heard)) = self.unsure.take_if(|(asked, _)| *asked <= renewed) {
+        if let Some((_, heard)) = self.unsure.take_if(|(requested_at, _)| *requested_at <= renewed) {
             self.sure = Some(heard);
         }
     }
@@ -184,13 +184,13 @@ impl Seen {
     /// tolerating one late reply.
     pub(super) fn period(&self) -> Duration {
         let is_resting = self.steady.is_some() && self.failures == 0;
-        let most = if is_resting { RESTING } else { PERIOD };
+        let max = if is_resting { RESTING } else { PERIOD };
         let config = self.report.as_ref().and_then(|report| report.config.as_ref());
-        config.map_or(most, |config| {
+        config.map_or(max, |config| {
             let failover = &config.failover;
             let needed =
                 if self.grant.is_some() { failover.ask_every_ms() } else { failover.down_after_ms / 4 };
-            most.min(Duration::from_millis(needed))
+            max.min(Duration::from_millis(needed))
         })
     }
 
@@ -271,7 +271,7 @@ impl Seen {
         if let Some(heartbeat) = outcome.ok().flatten().filter(|heartbeat| Some(heartbeat.id) == self.id()) {
             // A node that sends no reports although it is not busy cannot be managed, so its heartbeats count
             // only until `downAfter` has passed since its last reply.
-            let is_recent = self.answered.zip(self.down_after()).is_some_and(|(at, most)| now < at + most);
+            let is_recent = self.answered.zip(self.down_after()).is_some_and(|(at, max)| now < at + max);
             if heartbeat.alive && (heartbeat.busy.is_some() || is_recent) {
                 self.alive = Some(now);
             }
@@ -375,11 +375,11 @@ impl Seen {
     }
 
     /// Copies the node's observed state into `observed`.
-    pub(super) fn tell(&self, observed: &mut NodeObserved) {
+    pub(super) fn fill(&self, observed: &mut NodeObserved) {
         let ago = |since: Instant| millis(since.elapsed());
         observed.report = self.report.as_deref().cloned();
         observed.silent_ms = self.silent_ms();
-        let is_old = self.answered.zip(self.down_after()).is_some_and(|(at, most)| at.elapsed() >= most);
+        let is_old = self.answered.zip(self.down_after()).is_some_and(|(at, max)| at.elapsed() >= max);
         if let Some(report) = observed.report.as_mut().filter(|_| is_old) {
             // Write pauses expire, so a switchover must not rely on the pause flag in a busy master's stale
             // report.
@@ -406,13 +406,13 @@ impl Seen {
 /// Interns a slot set to save memory, since many clusters divide their slots in the same way.
 fn shared(slots: SlotSet) -> SlotSet {
     /// Maximum number of interned sets.
-    const MOST: usize = 4096;
+    const MAX: usize = 4096;
     static KNOWN: Mutex<BTreeSet<SlotSet>> = Mutex::new(BTreeSet::new());
     let mut known = KNOWN.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(known) = known.get(&slots) {
         return known.clone();
     }
-    if known.len() >= MOST {
+    if known.len() >= MAX {
         known.clear();
     }
     known.insert(slots.clone());
@@ -576,10 +576,10 @@ pub(super) mod tests {
         seen.record(master("r", 1000));
         assert_eq!(granted(&mut seen), None, "another operator may have become the leader");
         tenure.hastened().await;
-        let asked = tenure.ask();
+        let requested_at = tenure.ask();
         seen.record(master("r", 1500));
         assert_eq!(granted(&mut seen), None, "leadership is not renewed yet");
-        tenure.renew(asked);
+        tenure.renew(requested_at);
         assert_eq!(granted(&mut seen), Some(1500));
         seen.record(master("r", 2000));
         assert_eq!(granted(&mut seen), Some(2000));

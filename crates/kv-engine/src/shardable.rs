@@ -36,7 +36,7 @@ const PROXY_SPLITS: &str = "ProxySplitsCommands";
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// Maximum number of observations considered, which bounds the time for computing a suggestion.
-const MOST_OBSERVATIONS: usize = 256;
+const MAX_OBSERVATIONS: usize = 256;
 
 #[derive(Clone)]
 struct Inputs {
@@ -159,7 +159,7 @@ fn observations(inputs: &Inputs, reports: &BTreeMap<String, ProxyReport>) -> Vec
     if inputs.is_sharded && all.iter().all(|(is_rare, ..)| *is_rare) {
         return Vec::new();
     }
-    all.into_iter().take(MOST_OBSERVATIONS).map(|(.., one)| one.clone()).collect()
+    all.into_iter().take(MAX_OBSERVATIONS).map(|(.., one)| one.clone()).collect()
 }
 
 /// Builds the condition, whose message is YAML after its first line.

@@ -50,7 +50,7 @@ impl ClusterView {
         let lease = Duration::from_millis(wanted.spec.failover.lease_ms);
         let since_start = lease.saturating_sub(self.started.elapsed());
         for shard in &mut observed.shards {
-            shard.wish = wanted.wishes.get(&shard.index).cloned();
+            shard.wish = wanted.switchover_requests.get(&shard.index).cloned();
             shard.forced = wanted.force.epoch(shard.index);
             shard.witness = inventory.votes.get(&shard.index).copied();
             // The operator must not vote for another master until all leases granted by it or its predecessor

@@ -13,37 +13,37 @@ pub(super) struct ScaleInStabilizer {
     /// The target shard count, or `None` before the first pass.
     target: Option<u16>,
     /// The latest `spec.shards`, and when it was last lowered.
-    asked: (u16, Instant),
+    requested: (u16, Instant),
 }
 
 impl ScaleInStabilizer {
     /// `target` is the previous engine's target, if any. The window restarts, because its original start time
     /// is unknown.
     pub(super) fn new(target: Option<u16>, now: Instant) -> Self {
-        Self { target, asked: (0, now) }
+        Self { target, requested: (0, now) }
     }
 
     /// Records the current `spec.shards` and returns the target shard count.
-    pub(super) fn look(&mut self, shards: u16, window: Duration, now: Instant) -> u16 {
-        if shards < self.asked.0 {
-            self.asked.1 = now;
+    pub(super) fn observe(&mut self, shards: u16, window: Duration, now: Instant) -> u16 {
+        if shards < self.requested.0 {
+            self.requested.1 = now;
         }
-        self.asked.0 = shards;
-        let is_over = now.duration_since(self.asked.1) >= window;
+        self.requested.0 = shards;
+        let is_over = now.duration_since(self.requested.1) >= window;
         let target = self.target.filter(|target| *target > shards && !is_over).unwrap_or(shards);
         *self.target.insert(target)
     }
 }
 
 /// The condition that reports a delayed scale-in.
-pub(super) fn waiting(asked: u16, spec: &PlannerSpec) -> Condition {
+pub(super) fn waiting(requested: u16, spec: &PlannerSpec) -> Condition {
     let seconds = spec.rebalance.stabilization_ms / 1000;
     Condition {
         kind: ConditionType::Rebalancing,
         status: false,
         reason: "Stabilizing".to_owned(),
         message: format!(
-            "scale-in from {} shards is delayed until spec.shards has been {asked} or lower for {seconds} \
+            "scale-in from {} shards is delayed until spec.shards has been {requested} or lower for {seconds} \
              s (spec.rebalance.stabilizationWindow)",
             spec.shards
         ),
@@ -61,18 +61,18 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut steady = ScaleInStabilizer::new(None, start);
-        let looks = [(3, 0), (5, 1), (3, 10), (4, 20), (3, 30), (3, 89), (3, 90), (2, 91), (2, 151)];
-        let told = looks.map(|(shards, seconds)| steady.look(shards, WINDOW, at(seconds)));
-        assert_eq!(told, [3, 5, 5, 5, 5, 5, 3, 3, 2]);
-        assert_eq!(steady.look(1, Duration::ZERO, at(151)), 1);
+        let samples = [(3, 0), (5, 1), (3, 10), (4, 20), (3, 30), (3, 89), (3, 90), (2, 91), (2, 151)];
+        let targets = samples.map(|(shards, seconds)| steady.observe(shards, WINDOW, at(seconds)));
+        assert_eq!(targets, [3, 5, 5, 5, 5, 5, 3, 3, 2]);
+        assert_eq!(steady.observe(1, Duration::ZERO, at(151)), 1);
     }
 
     #[test]
     fn another_engine_goes_on_with_what_was_begun() {
         let start = Instant::now();
-        assert_eq!(ScaleInStabilizer::new(Some(3), start).look(3, WINDOW, start), 3);
+        assert_eq!(ScaleInStabilizer::new(Some(3), start).observe(3, WINDOW, start), 3);
         let mut steady = ScaleInStabilizer::new(Some(5), start);
-        assert_eq!(steady.look(3, WINDOW, start), 5);
-        assert_eq!(steady.look(3, WINDOW, start + WINDOW), 3);
+        assert_eq!(steady.observe(3, WINDOW, start), 5);
+        assert_eq!(steady.observe(3, WINDOW, start + WINDOW), 3);
     }
 }

@@ -99,8 +99,8 @@ impl Tiering {
         }
         let was_on = self.is_on || refusals.any(|error| error.contains(&format!("'{TIERING}'")));
         let all = limits.maxmemory.values().flatten().chain(spec.config.get(MAXMEMORY));
-        let least = || all.filter_map(|most| parse_memory(most)).filter(|most| *most > 0).min();
-        let exceeded = was_on.then(least).flatten().filter(|most| bytes > most / 100 * SHARE);
+        let least = || all.filter_map(|max| parse_memory(max)).filter(|max| *max > 0).min();
+        let exceeded = was_on.then(least).flatten().filter(|max| bytes > max / 100 * SHARE);
         self.is_on = exceeded.is_some();
         let message = format!(
             "spec.storage.tiering was removed, but the largest shard has {}Mi, and maxmemory is {}Mi. \

@@ -29,7 +29,7 @@ impl Transitions {
     /// Returns events for the conditions that changed since the last pass. `serves` is true if all shards are
     /// serving with all of their nodes. Otherwise a cluster that is no longer Degraded is not reported as
     /// recovered, because its pods may be crash-looping.
-    pub fn look(&mut self, conditions: &[Condition], serves: bool) -> Vec<Transition> {
+    pub fn observe(&mut self, conditions: &[Condition], serves: bool) -> Vec<Transition> {
         let mut transitions = Vec::new();
         for condition in conditions {
             let (kind, status) = (condition.kind, condition.status);
@@ -48,8 +48,8 @@ impl Transitions {
                 });
             }
         }
-        let is_told = |kind| conditions.iter().any(|condition| condition.kind == kind);
-        if !is_told(ConditionType::Rebalancing)
+        let is_reported = |kind| conditions.iter().any(|condition| condition.kind == kind);
+        if !is_reported(ConditionType::Rebalancing)
             && self.0.insert(ConditionType::Rebalancing, false) == Some(true)
         {
             let message = "all slots are on their target shards".to_owned();
@@ -108,25 +108,29 @@ mod tests {
     #[test]
     fn nothing_recovers_that_never_worked() {
         let mut transitions = Transitions::default();
-        let mut look = |degraded: bool, serves: bool| -> Vec<String> {
+        let mut observe = |degraded: bool, serves: bool| -> Vec<String> {
             let kind = ConditionType::Degraded;
             let condition = Condition { kind, status: degraded, reason: "r".into(), message: "m".into() };
-            transitions.look(&[condition], serves).into_iter().map(|transition| transition.reason).collect()
+            transitions
+                .observe(&[condition], serves)
+                .into_iter()
+                .map(|transition| transition.reason)
+                .collect()
         };
-        assert_eq!(look(false, false), [""; 0], "it starts");
-        assert_eq!(look(true, false), ["Degraded"]);
-        assert_eq!(look(false, false), [""; 0], "between two crashes");
-        assert_eq!(look(true, false), [""; 0], "it was told");
-        assert_eq!(look(false, true), ["Recovered"]);
-        assert_eq!(look(true, true), ["Degraded"]);
-        assert_eq!(look(false, true), ["Recovered"]);
+        assert_eq!(observe(false, false), [""; 0], "it starts");
+        assert_eq!(observe(true, false), ["Degraded"]);
+        assert_eq!(observe(false, false), [""; 0], "between two crashes");
+        assert_eq!(observe(true, false), [""; 0], "it was told");
+        assert_eq!(observe(false, true), ["Recovered"]);
+        assert_eq!(observe(true, true), ["Degraded"]);
+        assert_eq!(observe(false, true), ["Recovered"]);
     }
 
     #[test]
     fn an_update_is_told_by_its_beginning_and_its_end() {
         use ConditionType::{Degraded, Durable, Ready, UpToDate};
         let mut transitions = Transitions::default();
-        let mut look = |statuses: [bool; 4], is_weakened: bool| -> Vec<String> {
+        let mut observe = |statuses: [bool; 4], is_weakened: bool| -> Vec<String> {
             let condition = |(kind, status): (_, bool)| {
                 let reason = if status { "r" } else { OUTDATED_NODES };
                 Condition { kind, status, reason: reason.into(), message: "m".into() }
@@ -134,23 +138,23 @@ mod tests {
             let conditions: Vec<_> =
                 [Ready, Degraded, UpToDate, Durable].into_iter().zip(statuses).map(condition).collect();
             transitions
-                .look(&settled(&conditions, is_weakened), true)
+                .observe(&settled(&conditions, is_weakened), true)
                 .into_iter()
                 .map(|transition| transition.reason)
                 .collect()
         };
-        assert_eq!(look([true, false, true, true], false), [""; 0]);
-        assert_eq!(look([false, false, false, true], false), ["NotReady", "OutdatedNodes"]);
-        assert_eq!(look([true, false, false, true], false), [""; 0], "between two restarts");
-        assert_eq!(look([false, false, false, false], false), [""; 0], "a switchover");
-        assert_eq!(look([true, false, true, true], false), ["Ready", "UpToDate"]);
-        assert_eq!(look([true, false, true, false], true), ["NotDurable"]);
+        assert_eq!(observe([true, false, true, true], false), [""; 0]);
+        assert_eq!(observe([false, false, false, true], false), ["NotReady", "OutdatedNodes"]);
+        assert_eq!(observe([true, false, false, true], false), [""; 0], "between two restarts");
+        assert_eq!(observe([false, false, false, false], false), [""; 0], "a switchover");
+        assert_eq!(observe([true, false, true, true], false), ["Ready", "UpToDate"]);
+        assert_eq!(observe([true, false, true, false], true), ["NotDurable"]);
     }
 
     #[test]
     fn ready_is_told_while_an_update_waits_for_its_window() {
         let mut transitions = Transitions::default();
-        let mut look = |is_ready: bool| -> Vec<String> {
+        let mut observe = |is_ready: bool| -> Vec<String> {
             let conditions =
                 [(ConditionType::Ready, is_ready, "r"), (ConditionType::UpToDate, false, "WaitingForWindow")]
                     .map(|(kind, status, reason)| Condition {
@@ -160,14 +164,14 @@ mod tests {
                         message: "m".into(),
                     });
             transitions
-                .look(&settled(&conditions, false), true)
+                .observe(&settled(&conditions, false), true)
                 .into_iter()
                 .map(|transition| transition.reason)
                 .collect()
         };
-        assert_eq!(look(true), [""; 0]);
-        assert_eq!(look(false), ["NotReady"]);
-        assert_eq!(look(true), ["Ready"]);
+        assert_eq!(observe(true), [""; 0]);
+        assert_eq!(observe(false), ["NotReady"]);
+        assert_eq!(observe(true), ["Ready"]);
     }
 
     #[test]
@@ -179,14 +183,14 @@ mod tests {
             message: "m".into(),
         };
         let mut transitions = Transitions::default();
-        let mut look = |conditions: &[Condition]| -> Vec<String> {
-            transitions.look(conditions, true).into_iter().map(|transition| transition.reason).collect()
+        let mut observe = |conditions: &[Condition]| -> Vec<String> {
+            transitions.observe(conditions, true).into_iter().map(|transition| transition.reason).collect()
         };
-        assert_eq!(look(&[]), [""; 0]);
-        assert_eq!(look(&[moves(true)]), ["Rebalancing"]);
-        assert_eq!(look(&[moves(false)]), ["Paused"]);
-        assert_eq!(look(&[moves(true)]), ["Rebalancing"]);
-        assert_eq!(look(&[]), ["Rebalanced"]);
-        assert_eq!(look(&[]), [""; 0]);
+        assert_eq!(observe(&[]), [""; 0]);
+        assert_eq!(observe(&[moves(true)]), ["Rebalancing"]);
+        assert_eq!(observe(&[moves(false)]), ["Paused"]);
+        assert_eq!(observe(&[moves(true)]), ["Rebalancing"]);
+        assert_eq!(observe(&[]), ["Rebalanced"]);
+        assert_eq!(observe(&[]), [""; 0]);
     }
 }

@@ -81,9 +81,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         };
         let is_known = self.users.access.as_ref() == Some(&wanted.access);
         let have_all = is_known && nodes.iter().all(has_table);
-        if have_all && let (Some(hash), is_told @ false) = &mut self.users.password {
+        if have_all && let (Some(hash), is_noted @ false) = &mut self.users.password {
             self.provider.note_password(hash);
-            *is_told = true;
+            *is_noted = true;
             self.wake.notify_one();
         }
         if !have_all || Instant::now() >= self.users.due {
@@ -130,9 +130,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let pause = until_end.map_or(PERIOD, |ms| PERIOD.min(Duration::from_millis(ms)));
         let (digest, access) = (table.digest(), Some(access));
         let changed = digest != self.users.digest || access != self.users.access;
-        let is_told = self.users.password.1 && self.users.password.0 == password;
+        let is_noted = self.users.password.1 && self.users.password.0 == password;
         self.users =
-            Users { table, digest, access, due: Instant::now() + pause, password: (password, is_told) };
+            Users { table, digest, access, due: Instant::now() + pause, password: (password, is_noted) };
         changed
     }
 }

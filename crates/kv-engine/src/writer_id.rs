@@ -30,8 +30,8 @@ impl Handover {
 
     pub(super) async fn run(self) {
         let steps = async {
-            let released = self.from.ask_site("KV SITE RELEASE", self.shard, None).await?;
-            self.to.ask_site("KV SITE ADOPT", self.shard, Some(&released)).await
+            let released = self.from.query_site("KV SITE RELEASE", self.shard, None).await?;
+            self.to.query_site("KV SITE ADOPT", self.shard, Some(&released)).await
         };
         let _ = timeout(TIMEOUT, steps).await;
     }

@@ -219,7 +219,7 @@ pub struct Admitted(Mutex<BTreeMap<Object, Kept>>);
 /// What was written, and what the API server stored instead.
 #[derive(Debug)]
 struct Kept {
-    asked: Value,
+    requested: Value,
     came: Value,
 }
 
@@ -237,14 +237,14 @@ impl Admitted {
         if is_news {
             tracing::info!(kind = object.0, name = %object.1, %field, "the API server modified a field; keeping the modified value");
         }
-        kept.insert(object, Kept { asked: built.object.clone(), came });
+        kept.insert(object, Kept { requested: built.object.clone(), came });
     }
 
     /// Whether `wanted` is what was last written, and `live` still matches what the API server stored for it.
     fn holds(&self, built: &Built, wanted: &Value, live: &Value) -> bool {
         let kept = lock(&self.0);
         let kept = kept.get(&(built.kind.name(), built.name.clone()));
-        kept.is_some_and(|kept| kept.asked == *wanted && difference(&kept.came, live).is_none())
+        kept.is_some_and(|kept| kept.requested == *wanted && difference(&kept.came, live).is_none())
     }
 }
 

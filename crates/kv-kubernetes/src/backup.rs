@@ -31,7 +31,7 @@ const PROGRAM: Program = Program {
 const REPLICATOR: Program = Program { memory_field: "spec.sites.resources.limits.memory", ..PROGRAM };
 
 /// Seconds that a pod may wait for its volumes before the operator looks up the cause.
-const PATIENCE_SECONDS: i64 = 30;
+const TIMEOUT_SECONDS: i64 = 30;
 
 /// The provider's state for `kv-backup`.
 #[derive(Default)]
@@ -192,10 +192,10 @@ impl KubernetesProvider {
         let age = now.as_second() - pod.metadata.creation_timestamp.as_ref()?.0.as_second();
         let container = deployed::container(&pod, names::BACKUP);
         let waits = container.is_some() && view::presence(&pod, container) == Presence::Starting;
-        (waits && age >= PATIENCE_SECONDS).then(|| Question::of(About::Pod, &pod.metadata, &pod.name_any()))
+        (waits && age >= TIMEOUT_SECONDS).then(|| Question::of(About::Pod, &pod.metadata, &pod.name_any()))
     }
 
-    pub(super) fn look_at_backup(&self, now: Timestamp) -> SightedBackup {
+    pub(super) fn observe_backup_pod(&self, now: Timestamp) -> SightedBackup {
         let cluster = self.desired();
         let name = names::backup(&cluster.name);
         let source = Some((format!("{name}.{}.svc", cluster.namespace), names::CLIENT_PORT));
@@ -209,7 +209,7 @@ impl KubernetesProvider {
         let archives =
             self.backup_work().is_none_or(|work| work.stores().next().is_some() || work.link.is_none());
         let program = if archives { &PROGRAM } else { &REPLICATOR };
-        let mut seen = self.look_at_container(&pod, (names::BACKUP, names::CLIENT_PORT), program, now);
+        let mut seen = self.check_container(&pod, (names::BACKUP, names::CLIENT_PORT), program, now);
         if seen.address.is_some() {
             seen.restore_id = pod.annotations().get(names::RESTORE_ID).cloned();
             seen.problem = eviction(&self.backup_pods());
@@ -217,12 +217,12 @@ impl KubernetesProvider {
         let replicator = (names::REPLICATOR, names::REPLICATOR_PORT);
         let is_separate = pod.annotations().contains_key(names::REPLICATOR_CONFIG);
         let replicator =
-            is_separate.then(|| Box::new(self.look_at_container(&pod, replicator, &REPLICATOR, now)));
+            is_separate.then(|| Box::new(self.check_container(&pod, replicator, &REPLICATOR, now)));
         SightedBackup { source, replicator, ..seen }
     }
 
     /// The address of a container, or the reason why it is not running.
-    fn look_at_container(
+    fn check_container(
         &self,
         pod: &Pod,
         (name, port): (&str, u16),
@@ -234,13 +234,13 @@ impl KubernetesProvider {
             let ip = pod.status.as_ref().and_then(|status| status.pod_ip.clone()).filter(|ip| !ip.is_empty());
             return SightedBackup { address: ip.map(|ip| (ip, port)), ..SightedBackup::default() };
         }
-        let told = || match self.inquiry.answers().remove(&self.backup_question(now)?)? {
+        let reported = || match self.inquiry.answers().remove(&self.backup_question(now)?)? {
             Answer::Wrong(why) => Some(why),
             Answer::Hidden => Some("it is not starting; see `kubectl describe pod`".to_owned()),
             Answer::Fine | Answer::Pulling => None,
         };
         let why = container.and_then(|container| program.trouble(container));
-        let why = why.or_else(|| deployed::no_machine(pod, now)).or_else(told);
+        let why = why.or_else(|| deployed::no_machine(pod, now)).or_else(reported);
         let problem = why.map(|why| format!("pod {}: {why}", pod.name_any()));
         SightedBackup { problem, ..SightedBackup::default() }
     }

@@ -31,11 +31,11 @@ const ORDERED: &str = "kvcluster.io/ordered";
 const ISSUED_FOR: &str = "cert-manager.io/certificate-name";
 
 /// How long issuance may take before the delay is reported.
-const PATIENCE: SignedDuration = SignedDuration::from_secs(30);
+const TIMEOUT: SignedDuration = SignedDuration::from_secs(30);
 
 /// How long a renewal may take before the delay is reported. The current certificate is still valid during
 /// that time.
-const RENEWAL_PATIENCE: SignedDuration = SignedDuration::from_mins(10);
+const RENEWAL_TIMEOUT: SignedDuration = SignedDuration::from_mins(10);
 
 /// A snapshot of a cluster's Certificate, which may not exist.
 pub(super) struct Certificate<'a> {
@@ -177,21 +177,21 @@ impl<'a> Certificate<'a> {
         if let Some(failed) = issuing.filter(|issuing| issuing.status == "False") {
             return Some(failed.message.clone());
         }
-        let (waiting, patience) = match status.is_ready() {
-            true => (Some(issuing?), RENEWAL_PATIENCE),
-            false => (status.condition("Ready"), PATIENCE),
+        let (waiting, timeout) = match status.is_ready() {
+            true => (Some(issuing?), RENEWAL_TIMEOUT),
+            false => (status.condition("Ready"), TIMEOUT),
         };
         let ours =
             live.managed_fields().iter().filter(|entry| entry.manager.as_deref() == Some(names::MANAGER));
         let written = ours.filter_map(|entry| entry.time.clone()).chain(live.creation_timestamp());
         let changed = waiting.and_then(|waiting| waiting.last_transition_time.parse().ok());
         let since = written.map(|time| time.0).chain(changed).max()?;
-        if Timestamp::now().duration_since(since) <= patience {
+        if Timestamp::now().duration_since(since) <= timeout {
             return None;
         }
-        let told = self.pending_request(live, status.revision + 1).await;
-        let told = told.or_else(|| Some(waiting?.message.clone()));
-        Some(told.unwrap_or_else(|| "cert-manager has not processed it".to_owned()))
+        let reported = self.pending_request(live, status.revision + 1).await;
+        let reported = reported.or_else(|| Some(waiting?.message.clone()));
+        Some(reported.unwrap_or_else(|| "cert-manager has not processed it".to_owned()))
     }
 
     /// Explains why a revision's CertificateRequest is pending, if it can be read. This is the only place

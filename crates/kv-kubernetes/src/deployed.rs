@@ -7,7 +7,7 @@ use kube::ResourceExt;
 
 /// How long a pod may be unschedulable before that is reported. An autoscaler may be adding a Kubernetes
 /// node.
-const PATIENCE: SignedDuration = SignedDuration::from_secs(60);
+const TIMEOUT: SignedDuration = SignedDuration::from_secs(60);
 
 /// Maximum number of characters copied into the status from a Kubernetes or container message.
 const LONGEST: usize = 300;
@@ -47,7 +47,7 @@ pub(super) fn refusal(deployment: &Deployment) -> Option<String> {
 pub(super) fn no_machine(pod: &Pod, now: Timestamp) -> Option<String> {
     let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
     let waits = conditions.find(|one| one.type_ == "PodScheduled" && one.status == "False")?;
-    let is_late = now.duration_since(waits.last_transition_time.as_ref()?.0) >= PATIENCE;
+    let is_late = now.duration_since(waits.last_transition_time.as_ref()?.0) >= TIMEOUT;
     is_late
         .then(|| format!("it cannot be scheduled: {}", short(waits.message.as_deref().unwrap_or_default())))
 }

@@ -24,7 +24,7 @@ const FRESH: Duration = Duration::from_secs(20);
 
 /// How long a pod's eviction must keep being rejected before that is reported. Disruption budgets lag behind
 /// their pods.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The result of an eviction.
 #[derive(Debug)]
@@ -53,23 +53,23 @@ struct Refused {
     /// Resource version of the disruption budget when the eviction was rejected.
     budget: Option<String>,
     since: Instant,
-    asked: Instant,
+    requested_at: Instant,
     why: String,
 }
 
 impl Refused {
     fn next(before: Option<&Self>, pod: &Pod, budget: Option<String>, why: String, now: Instant) -> Self {
-        let same = |before: &&Self| before.uid == pod.uid() && now < before.asked + FRESH;
+        let same = |before: &&Self| before.uid == pod.uid() && now < before.requested_at + FRESH;
         let since = before.filter(same).map_or(now, |before| before.since);
-        Self { uid: pod.uid(), budget, since, asked: now, why }
+        Self { uid: pod.uid(), budget, since, requested_at: now, why }
     }
 
     fn holds(&self, pod: &Pod, budget: Option<&String>, now: Instant) -> bool {
-        self.uid == pod.uid() && self.budget.as_ref() == budget && now < self.asked + AGAIN
+        self.uid == pod.uid() && self.budget.as_ref() == budget && now < self.requested_at + AGAIN
     }
 
-    fn is_worth_telling(&self, now: Instant) -> bool {
-        now < self.asked + FRESH && now >= self.since + PATIENCE
+    fn is_worth_reporting(&self, now: Instant) -> bool {
+        now < self.requested_at + FRESH && now >= self.since + TIMEOUT
     }
 }
 
@@ -134,8 +134,8 @@ impl Evictions {
     pub fn problems(&self) -> Vec<Problem> {
         let now = Instant::now();
         let mut refused = lock(&self.refused);
-        refused.retain(|_, refused| now < refused.asked + FRESH);
-        let long = refused.iter().filter(|(_, refused)| refused.is_worth_telling(now));
+        refused.retain(|_, refused| now < refused.requested_at + FRESH);
+        let long = refused.iter().filter(|(_, refused)| refused.is_worth_reporting(now));
         long.map(|(pod, refused)| Problem {
             reason: "EvictionRefused".into(),
             message: format!(
@@ -187,12 +187,12 @@ mod tests {
         assert!(!last.holds(&other, Some(&"7".into()), at(0)), "it is another pod");
         assert!(!last.holds(&pod, Some(&"7".into()), at(4)));
         for seconds in (5..=30).step_by(5) {
-            assert!(!last.is_worth_telling(at(seconds - 1)));
+            assert!(!last.is_worth_reporting(at(seconds - 1)));
             last = refused(Some(&last), &pod, seconds);
         }
-        assert!(last.is_worth_telling(at(30)));
-        assert!(!last.is_worth_telling(at(50)), "nobody has asked since");
-        assert!(!refused(Some(&last), &pod, 50).is_worth_telling(at(50)), "it is another story");
-        assert!(!refused(Some(&last), &other, 31).is_worth_telling(at(31)));
+        assert!(last.is_worth_reporting(at(30)));
+        assert!(!last.is_worth_reporting(at(50)), "nobody has asked since");
+        assert!(!refused(Some(&last), &pod, 50).is_worth_reporting(at(50)), "it is another story");
+        assert!(!refused(Some(&last), &other, 31).is_worth_reporting(at(31)));
     }
 }

@@ -25,7 +25,7 @@ const SHOWN: usize = 3;
 /// Up to this many addresses, the certificate covers all Kubernetes nodes so that it stays valid when a pod
 /// moves. A longer list would bloat every handshake and change whenever a Kubernetes node is added or
 /// removed.
-const MOST_MACHINE_ADDRESSES: usize = 64;
+const MAX_MACHINE_ADDRESSES: usize = 64;
 
 /// Why an external address is not known yet, or may not work.
 #[derive(Debug, thiserror::Error)]
@@ -161,7 +161,7 @@ impl<'a> ExternalAccess<'a> {
         }
         if uses_machines {
             let all = self.stores.machines.addresses();
-            if self.external.host_template.is_none() && all.len() <= MOST_MACHINE_ADDRESSES {
+            if self.external.host_template.is_none() && all.len() <= MAX_MACHINE_ADDRESSES {
                 hosts.extend(all);
             }
             for pod in &pods {

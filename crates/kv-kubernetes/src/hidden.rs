@@ -17,7 +17,7 @@ use super::names;
 use super::stores::{Key, Stores, containers};
 
 /// Maximum number of pods looked up per reconciliation pass.
-const MOST: usize = 16;
+const MAX: usize = 16;
 
 /// Lookup timeout. It is short so that it barely delays failure detection.
 const LIMIT: Duration = Duration::from_millis(300);
@@ -56,7 +56,7 @@ impl Hidden {
         let unknown: Vec<String> = {
             let mut known = lock(&self.0);
             known.retain(|name, found| missing.contains(name) && found.holds());
-            missing.iter().filter(|name| !known.contains_key(*name)).take(MOST).cloned().collect()
+            missing.iter().filter(|name| !known.contains_key(*name)).take(MAX).cloned().collect()
         };
         if !unknown.is_empty() {
             let api: Api<Pod> = Api::namespaced(client.clone(), &cluster.namespace);

@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 const WAITING: usize = 256;
 
 /// Timeout for each attempt.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Delays before the second, third and fourth attempts.
 const PAUSES: [Duration; 3] = [Duration::from_millis(500), Duration::from_secs(2), Duration::from_secs(5)];
@@ -121,8 +121,8 @@ async fn post(client: &Client, path: &str, body: &[u8]) -> Result<(), String> {
         .header(header::CONTENT_TYPE, "application/json")
         .body(Body::from(body.to_vec()))
         .map_err(|error| error.to_string())?;
-    match timeout(PATIENCE, client.send(request)).await {
-        Err(_) => Err(format!("no response within {PATIENCE:?}")),
+    match timeout(TIMEOUT, client.send(request)).await {
+        Err(_) => Err(format!("no response within {TIMEOUT:?}")),
         Ok(Err(error)) => Err(error.to_string()),
         Ok(Ok(response)) if response.status().is_success() => Ok(()),
         Ok(Ok(response)) => Err(format!("the webhook responded with {}", response.status())),
@@ -148,10 +148,10 @@ mod tests {
 
     #[tokio::test]
     async fn what_went_wrong_is_posted_until_it_is_taken_and_nothing_else() {
-        let (told, mut heard) = mpsc::unbounded_channel();
+        let (received, mut heard) = mpsc::unbounded_channel();
         let tries = Arc::new(AtomicUsize::new(0));
         let router = Router::new().fallback(async move |uri: Uri, body: Bytes| {
-            told.send((uri.to_string(), serde_json::from_slice::<Value>(&body).unwrap())).unwrap();
+            received.send((uri.to_string(), serde_json::from_slice::<Value>(&body).unwrap())).unwrap();
             // The first attempt fails.
             if tries.fetch_add(1, Ordering::SeqCst) == 0 {
                 StatusCode::BAD_GATEWAY

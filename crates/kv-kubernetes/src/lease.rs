@@ -140,8 +140,8 @@ impl Held {
     /// Retries the renewal until it succeeds or the Lease is lost. The term is extended from the start of the
     /// first attempt. `last` receives the latest error.
     async fn renew(&self, last: &mut String) -> Result<(), Lost> {
-        let asked = self.tenure.ask();
-        let (mut under_way, mut next) = (FuturesUnordered::new(), asked);
+        let requested_at = self.tenure.ask();
+        let (mut under_way, mut next) = (FuturesUnordered::new(), requested_at);
         loop {
             tokio::select! {
                 () = sleep_until(next) => {
@@ -149,7 +149,7 @@ impl Held {
                     next = Instant::now() + LATE;
                 }
                 Some(answer) = under_way.next() => match answer {
-                    Ok(outcome) => return outcome.map(|()| self.tenure.renew(asked)),
+                    Ok(outcome) => return outcome.map(|()| self.tenure.renew(requested_at)),
                     Err(error) => {
                         *last = explain(&error);
                         next = next.min(Instant::now() + AGAIN);

@@ -42,7 +42,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use kv_api::KvCluster;
-use kv_api::annotations::switchover_request::{annotation, wishes};
+use kv_api::annotations::switchover_request::{annotation, pending};
 use kv_api::annotations::{Annotations, own_annotations};
 use kv_api::annotations::{consent, force};
 use kv_api::archiving::BackupWork;
@@ -352,7 +352,7 @@ impl ErrorType for KubernetesProvider {
 
 impl Workloads for KubernetesProvider {
     async fn observe(&self) -> Result<Inventory, Error> {
-        self.look().await
+        self.read_inventory().await
     }
 
     async fn apply(&self, wanted: &[Workload]) -> Applied<Error> {
@@ -445,7 +445,7 @@ impl AnnotationStore for KubernetesProvider {
     }
 
     async fn remove_switchover_request(&self, shard: u16, node: &str) -> Result<(), Error> {
-        let stands = |meta: &ObjectMeta| wishes(meta).get(&shard).is_some_and(|wish| wish == node);
+        let stands = |meta: &ObjectMeta| pending(meta).get(&shard).is_some_and(|target| target == node);
         self.annotate(&annotation(shard), None, stands).await
     }
 
@@ -513,7 +513,7 @@ impl LifecycleControl for KubernetesProvider {
     }
 
     fn is_restart_due(&self, node: &str) -> bool {
-        self.is_asked_to_restart(&self.desired().namespace, node)
+        self.is_restart_requested(&self.desired().namespace, node)
     }
 
     fn has_outdated_proxies(&self) -> bool {
@@ -523,7 +523,7 @@ impl LifecycleControl for KubernetesProvider {
 
 impl BackupHost for KubernetesProvider {
     fn observe_backup(&self) -> SightedBackup {
-        self.look_at_backup(Timestamp::now())
+        self.observe_backup_pod(Timestamp::now())
     }
 
     fn requested_backups(&self) -> Vec<String> {

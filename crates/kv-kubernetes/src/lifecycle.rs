@@ -68,15 +68,15 @@ impl ProxyRollout {
         };
         let oldest = pods.iter().filter(is_alive).filter_map(|pod| created(pod)).min();
         let is_closed = cluster.spec.updates.at(now).is_closed();
-        let asked = restarts.due(None, || oldest, now);
+        let requested = restarts.due(None, || oldest, now);
         Self {
             // A Deployment that is created paused never creates any pods.
             is_paused: is_closed
                 && oldest.is_some()
-                && asked.is_none()
+                && requested.is_none()
                 && !are_proxies_broken(cluster, stores, now),
             // Keep the time in the template, or removing the request would restart the proxies again.
-            restarted: asked.map(|time| time.to_string()).or(Self::present(cluster, stores).restarted),
+            restarted: requested.map(|time| time.to_string()).or(Self::present(cluster, stores).restarted),
         }
     }
 }
@@ -204,13 +204,13 @@ fn pause_patches(cluster: &DesiredCluster, stores: &Stores) -> Vec<(Object, Valu
 
 impl KubernetesProvider {
     /// Whether a user has requested a restart of this pod.
-    pub(super) fn is_asked_to_restart(&self, namespace: &str, node: &str) -> bool {
+    pub(super) fn is_restart_requested(&self, namespace: &str, node: &str) -> bool {
         is_restart_due(&lock(&self.orders).restarts, &self.stores, namespace, node)
     }
 
     /// Marks a node as outdated if a user has requested its restart.
     pub(super) fn mark_restart(&self, namespace: &str, node: &mut SightedNode) {
-        if node.template == Template::Current && self.is_asked_to_restart(namespace, &node.name) {
+        if node.template == Template::Current && self.is_restart_requested(namespace, &node.name) {
             node.template = Template::Outdated;
         }
     }

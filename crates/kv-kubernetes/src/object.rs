@@ -66,7 +66,7 @@ impl KubernetesProvider {
     }
 
     /// Publishes a Normal event. Works without an engine.
-    pub(super) async fn tell(&self, cluster: &DesiredCluster, reason: &str, note: String) {
+    pub(super) async fn notify(&self, cluster: &DesiredCluster, reason: &str, note: String) {
         tracing::info!(namespace = %cluster.namespace, cluster = %cluster.name, reason, "{note}");
         let regarding = ObjectReference {
             api_version: Some(KvCluster::api_version(&()).into()),

@@ -228,7 +228,7 @@ impl KubernetesProvider {
         if let Some((first, others)) = adopted.split_first() {
             let more =
                 if others.is_empty() { String::new() } else { format!(" and {} more objects", others.len()) };
-            self.tell(cluster, "Adopted", format!("adopted orphaned {first}{more}")).await;
+            self.notify(cluster, "Adopted", format!("adopted orphaned {first}{more}")).await;
         }
         refused.map_or(Ok(()), |error| Err(error.into()))
     }

@@ -479,7 +479,7 @@ impl KubernetesProvider {
     async fn note_restored(&self, cluster: &DesiredCluster, name: &str) {
         if self.stores.sets_of(&key(cluster)).is_empty() {
             let text = format!("Secret {name} was inherited from the previous cluster with this name");
-            self.tell(cluster, "SecretInherited", text).await;
+            self.notify(cluster, "SecretInherited", text).await;
         } else {
             let message = format!("Secret {name} was deleted; the operator has restored it");
             lock(&self.secrets).restored.push(Problem { reason: "SecretRestored".into(), message });

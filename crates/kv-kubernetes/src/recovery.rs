@@ -22,7 +22,7 @@ pub(super) const AUTH: &str = "password";
 pub(super) const PROXY: &str = "proxy-password";
 
 /// Maximum number of PVCs listed as owners of the Secret.
-const MOST_CLAIMS: usize = 64;
+const MAX_CLAIMS: usize = 64;
 
 /// Computes the Secret's data. Entries that the cluster does not currently use keep their values from
 /// `before`.
@@ -50,7 +50,7 @@ pub(super) fn claims(cluster: &DesiredCluster, claims: &[Arc<PersistentVolumeCla
         })
         .collect();
     staying.sort_by_key(|((shard, ordinal), _)| (*ordinal, *shard));
-    staying.into_iter().take(MOST_CLAIMS).filter_map(|(_, claim)| claim.owner_ref(&())).collect()
+    staying.into_iter().take(MAX_CLAIMS).filter_map(|(_, claim)| claim.owner_ref(&())).collect()
 }
 
 /// Whether any of these PVCs protects the Secret from garbage collection.

@@ -159,11 +159,11 @@ mod tests {
     fn what_is_undone_time_after_time_is_told_and_written_ever_later() {
         let (mut retries, start) = (Retries::<&str>::default(), Instant::now());
         let mut now = start;
-        for (undone, told) in [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)] {
+        for (undone, reported) in [(0, 0), (1, 0), (2, 0), (3, 1), (4, 1)] {
             retries.wrote(object("a"), "same".into(), Some("undone"), now);
             retries.keep(|_| false, now); // the watch shows the write
             retries.keep(|_| true, now); // and it is reverted immediately
-            assert_eq!(retries.errors(now).len(), told, "{undone}");
+            assert_eq!(retries.errors(now).len(), reported, "{undone}");
             assert!(!retries.may_try(&object("a"), "same", now));
             now = retries.next().unwrap();
         }

@@ -25,14 +25,14 @@ use super::view::REVISION;
 use super::{names, resize};
 
 /// Maximum number of revision pairs compared per reconciliation pass.
-const MOST: usize = 64;
+const MAX: usize = 64;
 
 /// Timeout for fetching the revisions to compare.
 const LIMIT: Duration = Duration::from_millis(300);
 
 /// Maximum time that a restart waits for the comparison, so that a slow API server cannot block an update
 /// forever.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The template annotation that `kubectl rollout restart` sets to force new pods.
 const RESTARTED: &str = "kubectl.kubernetes.io/restartedAt";
@@ -144,7 +144,7 @@ impl Revisions {
 
     /// Whether a pod's restart should wait because relabelling may turn out to be enough.
     pub fn holds_back(&self, pod: &str) -> bool {
-        lock(&self.undecided).get(pod).is_some_and(|since| since.elapsed() < PATIENCE)
+        lock(&self.undecided).get(pod).is_some_and(|since| since.elapsed() < TIMEOUT)
     }
 
     /// Compares the pairs that are not cached yet, and drops cached pairs that are no longer needed.
@@ -159,7 +159,7 @@ impl Revisions {
             known.retain(|pair, _| pairs.clone().any(|other| other == pair));
             let mut unknown: Vec<_> = pairs.filter(|pair| !known.contains_key(pair)).cloned().collect();
             unknown.dedup();
-            unknown.truncate(MOST);
+            unknown.truncate(MAX);
             unknown
         };
         if unknown.is_empty() {

@@ -92,7 +92,7 @@ impl NewPods {
         if !uses_balancers || !nodes().any(has_address) {
             return BTreeSet::new();
         }
-        let patience = cluster.spec.settle_time(true).min(PODS_WAIT);
+        let timeout = cluster.spec.settle_time(true).min(PODS_WAIT);
         let mut held = BTreeSet::new();
         for (shard, ordinal) in nodes().filter(|node| !has_address(*node)) {
             let set = names::shard(name, shard);
@@ -108,7 +108,7 @@ impl NewPods {
                     || *wanted_since.entry(node.clone()).or_insert(before.get(&node).copied().unwrap_or(now)),
                     |made| made.0,
                 );
-            if !patience.is_zero() && since.checked_add(patience).is_ok_and(|end| now < end) {
+            if !timeout.is_zero() && since.checked_add(timeout).is_ok_and(|end| now < end) {
                 held.insert(set);
             }
         }

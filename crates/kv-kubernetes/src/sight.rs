@@ -14,7 +14,7 @@ use super::{Error, KubernetesProvider, claims, proxies, trouble, view, volumes};
 
 impl KubernetesProvider {
     /// Returns the cluster's current state.
-    pub(super) async fn look(&self) -> Result<Inventory, Error> {
+    pub(super) async fn read_inventory(&self) -> Result<Inventory, Error> {
         let cluster = self.with_applicable_storage();
         let hidden =
             self.hidden.find_pods(&self.client, &self.inheritance.of_nodes(&cluster), &self.stores).await;

@@ -216,8 +216,8 @@ async fn an_object_that_is_refused_holds_up_no_other_and_is_left_alone_for_a_whi
     .await;
     let provider = provider(&server, &[], &[]);
     let first = provider.apply(&WORKLOADS).await;
-    let told: Vec<_> = first.failures.iter().map(ToString::to_string).collect();
-    assert_eq!(told, ["cannot apply Service shop: services \"shop\" is forbidden: quota exceeded"]);
+    let reported: Vec<_> = first.failures.iter().map(ToString::to_string).collect();
+    assert_eq!(reported, ["cannot apply Service shop: services \"shop\" is forbidden: quota exceeded"]);
     assert_eq!(server.count(&Method::PATCH, "statefulsets/shop-0"), 1, "what comes later is made");
     assert_eq!(server.count(&Method::PATCH, "poddisruptionbudgets/shop-0"), 1);
     assert!(first.retry.is_some_and(|at| at > Instant::now()));
@@ -366,7 +366,7 @@ async fn volumes_of_releases_before_are_out_of_reach_of_argo_cd() {
 async fn a_key_without_a_value_in_the_applied_manifest_gets_advice() {
     let server = Server::start(|_, _| None).await;
     let (provider, mut object) = (provider(&server, &[], &[]), testing::cluster("replicasPerShard: 1"));
-    for (tls, is_told) in [(Value::Null, true), (json!({}), false)] {
+    for (tls, is_reported) in [(Value::Null, true), (json!({}), false)] {
         let manifest =
             json!({ "apiVersion": "kvcluster.io/v1alpha1", "kind": "KvCluster", "spec": { "tls": tls } });
         let annotation =
@@ -374,6 +374,6 @@ async fn a_key_without_a_value_in_the_applied_manifest_gets_advice() {
         object.metadata.annotations = Some([annotation].into());
         provider.set_manifest(&object);
         let advice = provider.observe().await.unwrap().advice;
-        assert_eq!(advice.iter().any(|one| one.message.starts_with("spec.tls has no value")), is_told);
+        assert_eq!(advice.iter().any(|one| one.message.starts_with("spec.tls has no value")), is_reported);
     }
 }

@@ -27,7 +27,7 @@ const START_SECONDS: i64 = 1;
 const SETTLES: SignedDuration = SignedDuration::from_secs(15);
 
 /// How long to wait for all nodes of new shards, so that the shards are bootstrapped together.
-const PATIENCE: SignedDuration = SignedDuration::from_secs(20);
+const TIMEOUT: SignedDuration = SignedDuration::from_secs(20);
 
 /// Returns a StatefulSet's workload. The shard is parsed from the name, because labels can be removed. A
 /// hibernated StatefulSet reports the node count that it will resume with.
@@ -189,7 +189,7 @@ fn new_shards(
             let node = names::node_of_claim(cluster, &claim.name_any());
             node.map(|(shard, _)| shard) == names::shard_of_set(cluster, &set.name_any())
         });
-        now.duration_since(since) >= PATIENCE
+        now.duration_since(since) >= TIMEOUT
             && claims.into_iter().all(|claim| made(&claim.metadata).is_some_and(|made| made >= since))
     };
     let sets = sets.iter().filter(is_new);

@@ -94,21 +94,21 @@ fn resize(claim: &PersistentVolumeClaim, size: &str) -> Option<Change> {
     let name = claim.name_any();
     // A PVC cannot be resized until it is bound.
     let has = quantity(capacity(claim)?)?;
-    let (wanted, asked) = (quantity(size)?, quantity(requested(claim)?)?);
-    if asked < wanted {
+    let (wanted, request) = (quantity(size)?, quantity(requested(claim)?)?);
+    if request < wanted {
         let is_refused = claim.annotations().get(NOT_EXPANDABLE).is_some_and(|refused| refused == size);
         return (!is_refused).then(|| Change::Grow { name, size: size.to_owned() });
     }
     // Leave the request alone if someone raised it manually and the expansion may still be in progress.
     let in_vain =
         claim.annotations().get(names::GROWS_TO).map(String::as_str) == requested(claim) || is_refused(claim);
-    if asked <= wanted || asked <= has || !in_vain {
+    if request <= wanted || request <= has || !in_vain {
         return None;
     }
     // Kubernetes only accepts a reduced request if it still exceeds the current capacity.
     let least = has + 1.0;
     let size = if wanted >= least { size.to_owned() } else { format!("{least:.0}") };
-    (asked > least).then_some(Change::TakeBack { name, size })
+    (request > least).then_some(Change::TakeBack { name, size })
 }
 
 /// Finds a PVC condition of one of these types whose status is True.
@@ -221,7 +221,7 @@ mod tests {
     /// A PVC with the given request and capacity. Its condition has been True since 1970.
     fn claim(
         name: &str,
-        asked: &str,
+        request: &str,
         has: Option<&str>,
         condition: Option<&str>,
     ) -> Arc<PersistentVolumeClaim> {
@@ -231,7 +231,7 @@ mod tests {
             .collect();
         let claim = json!({
             "metadata": { "name": name },
-            "spec": { "resources": { "requests": { "storage": asked } } },
+            "spec": { "resources": { "requests": { "storage": request } } },
             "status": { "capacity": has.map(|has| json!({ "storage": has })), "conditions": conditions },
         });
         Arc::new(serde_json::from_value(claim).unwrap())
@@ -275,23 +275,23 @@ mod tests {
 
     #[test]
     fn a_volume_that_does_not_grow_tells_why() {
-        let told = |claim, seconds| {
+        let reported = |claim, seconds| {
             let now = Timestamp::from_second(seconds).unwrap();
             problems(&cluster("20Gi"), &[claim], now).pop().map(|problem| problem.message)
         };
-        let claim = |asked, has, condition| claim("data-shop-0-1", asked, has, condition);
-        let text = told(claim("20Gi", Some("10Gi"), Some("ControllerResizeError")), 0).unwrap();
+        let claim = |request, has, condition| claim("data-shop-0-1", request, has, condition);
+        let text = reported(claim("20Gi", Some("10Gi"), Some("ControllerResizeError")), 0).unwrap();
         assert!(
             text.contains("data-shop-0-1 cannot be expanded from 10Gi to 20Gi: no room; set spec."),
             "{text}"
         );
         let pending = Some("FileSystemResizePending");
-        assert_eq!(told(claim("20Gi", Some("10Gi"), pending), 119), None, "it may be growing");
-        let text = told(claim("20Gi", Some("10Gi"), pending), 120).unwrap();
+        assert_eq!(reported(claim("20Gi", Some("10Gi"), pending), 119), None, "it may be growing");
+        let text = reported(claim("20Gi", Some("10Gi"), pending), 120).unwrap();
         assert!(text.contains("when its pod is recreated"), "{text}");
-        assert_eq!(told(claim("20Gi", Some("20Gi"), pending), 999), None);
-        assert_eq!(told(claim("20Gi", Some("10Gi"), None), 999), None);
-        assert_eq!(told(claim("20Gi", None, None), 999), None, "the pod tells what it waits for");
+        assert_eq!(reported(claim("20Gi", Some("20Gi"), pending), 999), None);
+        assert_eq!(reported(claim("20Gi", Some("10Gi"), None), 999), None);
+        assert_eq!(reported(claim("20Gi", None, None), 999), None, "the pod tells what it waits for");
     }
 
     #[test]

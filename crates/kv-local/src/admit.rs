@@ -20,7 +20,7 @@ pub const OURS: &str = "kvcluster.io/";
 
 /// Maximum number of nodes in a local cluster. A higher number must be a mistake, because no single host
 /// could run that many.
-const MOST_NODES: u64 = 200;
+const MAX_NODES: u64 = 200;
 
 /// Why a KvCluster was rejected.
 #[derive(Debug, thiserror::Error)]
@@ -188,7 +188,7 @@ fn save(layout: &Layout, cluster: &KvCluster) -> Result<(), AdmitError> {
 ///
 /// # Errors
 /// Fails if the directory cannot be read or written.
-pub fn wish(layout: &Layout, shard: u16, node: Option<&str>) -> Result<(), AdmitError> {
+pub fn request_switchover(layout: &Layout, shard: u16, node: Option<&str>) -> Result<(), AdmitError> {
     annotate(layout, &annotation(shard), |_| Some(node.map(str::to_owned)))
 }
 
@@ -230,15 +230,15 @@ fn is_tiered(layout: &Layout, cluster: &KvCluster) -> bool {
 
 fn too_many(cluster: &KvCluster) -> Option<InvalidField> {
     let (spec, policy) = (&cluster.spec, cluster.spec.sizing_policy());
-    let most = |count: u16, bounds: Option<Bounds>| bounds.map_or(0, |bounds| bounds.max).max(count.into());
+    let max = |count: u16, bounds: Option<Bounds>| bounds.map_or(0, |bounds| bounds.max).max(count.into());
     let nodes =
-        most(spec.shards, policy.shards) * (most(spec.replicas_per_shard, policy.replicas_per_shard) + 1);
+        max(spec.shards, policy.shards) * (max(spec.replicas_per_shard, policy.replicas_per_shard) + 1);
     let reason = || {
         format!(
-            "would need {nodes} processes including replicas; the limit for a local cluster is {MOST_NODES}"
+            "would need {nodes} processes including replicas; the limit for a local cluster is {MAX_NODES}"
         )
     };
-    (nodes > MOST_NODES).then(|| InvalidField { field: "spec.shards".into(), reason: reason() })
+    (nodes > MAX_NODES).then(|| InvalidField { field: "spec.shards".into(), reason: reason() })
 }
 
 /// Returns the changes to immutable fields, limited to the fields that apply to local clusters.
@@ -360,7 +360,7 @@ mod tests {
                 let layout = &layout;
                 scope.spawn(move || {
                     for round in 0..ROUNDS {
-                        wish(layout, shard, Some(&round.to_string())).unwrap();
+                        request_switchover(layout, shard, Some(&round.to_string())).unwrap();
                     }
                 });
             }
@@ -372,7 +372,7 @@ mod tests {
         let (cluster, spec) = load_cluster(&layout).unwrap().unwrap();
         let last = (ROUNDS - 1).to_string();
         assert_eq!(
-            kv_api::annotations::switchover_request::wishes(&cluster.metadata),
+            kv_api::annotations::switchover_request::pending(&cluster.metadata),
             [(0, last.clone()), (1, last)].into()
         );
         assert_eq!(spec.replicas_per_shard, (ROUNDS - 1) % 3);

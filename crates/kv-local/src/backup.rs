@@ -19,7 +19,7 @@ use super::ports::{BACKUP_OFFSET, check_free};
 use super::process::Record;
 
 /// Maximum number of backup requests forwarded at a time.
-const MOST_REQUESTS: usize = 64;
+const MAX_REQUESTS: usize = 64;
 
 /// The name of a cluster's `kv-backup` in events and logs.
 pub fn name(cluster: &str) -> String {
@@ -69,7 +69,7 @@ pub(super) fn requested(layout: &Layout) -> Vec<String> {
     files
         .filter_map(|file| file.file_name().into_string().ok())
         .filter(|name| is_name(name))
-        .take(MOST_REQUESTS)
+        .take(MAX_REQUESTS)
         .collect()
 }
 

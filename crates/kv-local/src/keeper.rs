@@ -18,7 +18,7 @@ use super::launch::LaunchConfig;
 use super::layout::{Layout, LayoutError};
 use super::ports::{PortError, Ports};
 use super::process::{Process, Record, turn_log};
-use super::supervisor::{Incident, LOG_LOOK, LOG_MAX, Order, last_words, ordered_off, stop};
+use super::supervisor::{Incident, LOG_CHECK_INTERVAL, LOG_MAX, Order, last_words, ordered_off, stop};
 use super::unsupervised::same_file;
 use super::{LocalProvider, node_name};
 
@@ -144,11 +144,11 @@ impl ProgramSupervisor {
         wake: &Arc<Notify>,
         incidents: &UnboundedSender<Incident>,
     ) -> Self {
-        let (tell, state) =
+        let (report, state) =
             watch::channel(State { presence: Presence::Starting, record: None, problem: None });
         let order = watch::Sender::new(Order::Run);
         let (wake, incidents) = (Arc::clone(wake), incidents.clone());
-        let work = Work { program, launch, order: order.subscribe(), state: tell, wake, incidents };
+        let work = Work { program, launch, order: order.subscribe(), state: report, wake, incidents };
         Self { state, order, task: tokio::spawn(work.run()) }
     }
 
@@ -177,7 +177,7 @@ struct Work<P> {
 impl<P: Program> Work<P> {
     async fn run(mut self) {
         let [_, exited, not_started] = P::EVENTS;
-        let (mut backoff, mut told) = (Backoff::default(), None);
+        let (mut backoff, mut reported) = (Backoff::default(), None);
         let mut adopted = self.program.files().running().and_then(Process::adopt);
         while *self.order.borrow() == Order::Run || adopted.is_some() {
             let began = Instant::now();
@@ -193,16 +193,17 @@ impl<P: Program> Work<P> {
             self.set(Presence::Exited, None, fault.as_ref().map(|(_, why)| why.clone()));
             let wait = backoff.after(began.elapsed());
             // Report a persistent failure only once.
-            if let Some((reason, why)) = fault.as_ref().filter(|_| fault != told || !backoff.is_growing()) {
-                self.tell(
+            if let Some((reason, why)) = fault.as_ref().filter(|_| fault != reported || !backoff.is_growing())
+            {
+                self.report(
                     true,
                     reason,
                     format!("is not running, and the nodes are continuing without it: {why}"),
                 );
             }
-            told = fault;
+            reported = fault;
             tokio::select! {
-                () = sleep(wait), if told.is_some() => {}
+                () = sleep(wait), if reported.is_some() => {}
                 () = outdated(&self.program, &mut self.launch, wanted.as_deref()) => {}
                 () = ordered_off(&mut self.order) => {}
             }
@@ -230,7 +231,7 @@ impl<P: Program> Work<P> {
             return Err(error.into());
         }
         let ([started, ..], pid, port) = (P::EVENTS, process.record.pid, self.program.port());
-        self.tell(false, started, format!("started as process {pid} on port {port}"));
+        self.report(false, started, format!("started as process {pid} on port {port}"));
         Ok(Some(process))
     }
 
@@ -241,13 +242,13 @@ impl<P: Program> Work<P> {
         self.set(Presence::Running, Some(record.clone()), None);
         // A process without a recorded template must count as outdated even if the program should not run.
         let started_as = Some(record.template.as_deref().unwrap_or_default());
-        let mut look = interval(LOG_LOOK);
+        let mut log_check = interval(LOG_CHECK_INTERVAL);
         loop {
             tokio::select! {
                 how = process.wait() => return Some(last_words(&how, &log)),
                 () = replaceable(&self.program, &mut self.launch, started_as) => break,
                 () = ordered_off(&mut self.order) => break,
-                _ = look.tick() => {
+                _ = log_check.tick() => {
                     let log = log.clone();
                     _ = tokio::task::spawn_blocking(move || turn_log(&log, LOG_MAX)).await;
                 }
@@ -264,7 +265,7 @@ impl<P: Program> Work<P> {
         self.wake.notify_one();
     }
 
-    fn tell(&self, warning: bool, reason: &'static str, what: String) {
+    fn report(&self, warning: bool, reason: &'static str, what: String) {
         let message = format!("{} {what}", self.program.name());
         // The receiver is dropped when `up` exits.
         let _ = self.incidents.send(Incident { shard: None, warning, reason, message });
@@ -280,12 +281,12 @@ async fn outdated(program: &impl Program, launch: &mut watch::Receiver<LaunchCon
 
 /// Waits until the program is outdated, and may be stopped.
 async fn replaceable(program: &impl Program, launch: &mut watch::Receiver<LaunchConfig>, from: Option<&str>) {
-    const LOOK_AGAIN: Duration = Duration::from_secs(1);
+    const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
     loop {
         outdated(program, launch, from).await;
         if program.may_replace(&launch.borrow()) {
             return;
         }
-        sleep(LOOK_AGAIN).await;
+        sleep(RECHECK_INTERVAL).await;
     }
 }

@@ -45,7 +45,7 @@ pub mod tls;
 mod unsupervised;
 
 use kv_api::KvCluster;
-use kv_api::annotations::switchover_request::{annotation, wishes};
+use kv_api::annotations::switchover_request::{annotation, pending};
 use kv_api::annotations::{Annotations, force};
 use kv_engine::provider::tenure::Tenure;
 use kv_engine::provider::{
@@ -165,12 +165,12 @@ impl LocalProvider {
         provider.check_ports(&settings.workloads)?;
         let mut inner = provider.inner();
         for seat in &settings.leaving {
-            provider.look_after(&mut inner, *seat, Order::Remove)?;
+            provider.supervise(&mut inner, *seat, Order::Remove)?;
         }
         if provider.layout.hibernated().exists() {
             // The last `up` may have been killed before all nodes had stopped.
             for seat in settings.workloads.iter().flat_map(|workload| Self::seats(*workload)) {
-                provider.look_after(&mut inner, seat, Order::Stop)?;
+                provider.supervise(&mut inner, seat, Order::Stop)?;
             }
         } else {
             for workload in &settings.workloads {
@@ -252,7 +252,7 @@ impl LocalProvider {
         for seat in Self::seats(workload) {
             let name = self.name(seat);
             if !inner.nodes.contains_key(&name) {
-                let ports = self.look_after(inner, seat, Order::Run)?;
+                let ports = self.supervise(inner, seat, Order::Run)?;
                 started.push(format!("node {name} on port {}", ports.data));
             }
         }
@@ -287,7 +287,7 @@ impl LocalProvider {
     }
 
     /// Starts the supervisor of a node.
-    fn look_after(&self, inner: &mut Inner, seat: Seat, order: Order) -> Result<Ports, LocalError> {
+    fn supervise(&self, inner: &mut Inner, seat: Seat, order: Order) -> Result<Ports, LocalError> {
         let name = self.name(seat);
         let index = self.layout.claim_index(&name)?;
         let ports = Ports::of(inner.settings.base_port, index)
@@ -495,7 +495,7 @@ impl AnnotationStore for LocalProvider {
 
     async fn remove_switchover_request(&self, shard: u16, node: &str) -> Result<(), LocalError> {
         Ok(admit::annotate(&self.layout, &annotation(shard), |meta| {
-            wishes(meta).get(&shard).is_some_and(|wish| wish == node).then_some(None)
+            pending(meta).get(&shard).is_some_and(|target| target == node).then_some(None)
         })?)
     }
 

@@ -47,8 +47,9 @@ pub(super) fn is_restart_due(layout: &Layout, launch: &LaunchConfig, node: &str)
 /// Whether an outdated proxy may be stopped now.
 pub(super) fn may_replace_proxy(layout: &Layout, launch: &LaunchConfig) -> bool {
     let (Lifecycle { state, updates, restarts, .. }, now) = (&launch.lifecycle, Timestamp::now());
-    let is_asked = || restarts.due(None, || started(&layout.proxy_process()), now).is_some();
-    *state == WantedState::Running && (launch.proxy.is_none() || !updates.at(now).is_closed() || is_asked())
+    let is_requested = || restarts.due(None, || started(&layout.proxy_process()), now).is_some();
+    *state == WantedState::Running
+        && (launch.proxy.is_none() || !updates.at(now).is_closed() || is_requested())
 }
 
 impl LocalProvider {

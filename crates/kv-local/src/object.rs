@@ -79,9 +79,9 @@ impl Object {
         if refusal.is_none() {
             self.in_force.clone_from(&self.wanted);
         }
-        let most = memory::maxmemory(self.in_force.as_ref());
+        let max = memory::maxmemory(self.in_force.as_ref());
         MemoryLimits {
-            maxmemory: nodes.filter(|_| self.derives).map(|node| (node.clone(), most.clone())).collect(),
+            maxmemory: nodes.filter(|_| self.derives).map(|node| (node.clone(), max.clone())).collect(),
             refusal,
             ..MemoryLimits::default()
         }

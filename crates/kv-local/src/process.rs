@@ -173,21 +173,21 @@ impl Process {
     }
 }
 
-/// Rotates a log that exceeds `most` bytes: copies the last `most` bytes to `NAME.old` and truncates the log.
+/// Rotates a log that exceeds `max` bytes: copies the last `max` bytes to `NAME.old` and truncates the log.
 /// The process can keep writing because it uses append mode, but a line written during rotation may be lost.
 ///
 /// # Errors
 /// Fails if the log cannot be read or truncated.
-pub fn turn_log(log: &Path, most: u64) -> io::Result<()> {
+pub fn turn_log(log: &Path, max: u64) -> io::Result<()> {
     let len = std::fs::metadata(log)?.len();
-    if len <= most {
+    if len <= max {
         return Ok(());
     }
     let old = log.with_added_extension("old");
     _ = std::fs::remove_file(&old);
     let mut from = std::fs::File::open(log)?;
-    from.seek(io::SeekFrom::Start(len - most))?;
-    let kept = std::fs::File::create(&old).and_then(|mut to| io::copy(&mut from.take(most), &mut to));
+    from.seek(io::SeekFrom::Start(len - max))?;
+    let kept = std::fs::File::create(&old).and_then(|mut to| io::copy(&mut from.take(max), &mut to));
     if kept.is_err() {
         _ = std::fs::remove_file(&old); // the disk is full, and the nodes need the space
     }

@@ -28,7 +28,7 @@ const INSIST: Duration = Duration::from_millis(100);
 pub(super) const LOG_MAX: u64 = 64 << 20;
 
 /// How often the length of the log is checked.
-pub(super) const LOG_LOOK: Duration = Duration::from_secs(60);
+pub(super) const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Once a node has run for this long, its earlier crashes are no longer reported as a problem.
 const STEADY: Duration = Duration::from_secs(3);
@@ -143,7 +143,7 @@ impl Supervisor {
                 self.set(Presence::Exited, None, Some(text.clone()));
                 trouble = Some(text);
             }
-            self.tell(
+            self.report(
                 true,
                 "NodeExited",
                 format!("{} {how}; restarting it in {} s", self.name, wait.as_secs()),
@@ -159,7 +159,7 @@ impl Supervisor {
     fn adopt(&self) -> Option<Process> {
         let uid = self.launch.borrow().uid.clone();
         let process = Process::adopt(running(&self.layout, &uid, &self.name)?)?;
-        self.tell(
+        self.report(
             false,
             "NodeTakenOver",
             format!("{} is already running as process {}", self.name, process.record.pid),
@@ -182,14 +182,14 @@ impl Supervisor {
             process.signal(Signal::KILL);
             return Err(error.into());
         }
-        self.tell(false, "NodeStarted", format!("{} started as process {}", self.name, process.record.pid));
+        self.report(false, "NodeStarted", format!("{} started as process {}", self.name, process.record.pid));
         Ok(process)
     }
 
     /// Waits for the process to exit, stopping it if instructed. Returns a description of the exit.
     async fn attend(&mut self, mut process: Process, mut trouble: Option<String>) -> String {
         let log = self.layout.log(&self.name);
-        let mut look = interval(LOG_LOOK);
+        let mut log_check = interval(LOG_CHECK_INTERVAL);
         let how = loop {
             let record = Some(process.record.clone());
             self.set(Presence::Running, record.clone(), trouble.clone());
@@ -207,7 +207,7 @@ impl Supervisor {
                     break how;
                 }
                 () = sleep(STEADY), if trouble.is_some() => trouble = None,
-                _ = look.tick() => {
+                _ = log_check.tick() => {
                     let log = log.clone();
                     _ = tokio::task::spawn_blocking(move || turn_log(&log, LOG_MAX)).await;
                 }
@@ -225,7 +225,7 @@ impl Supervisor {
         // Remove leftovers from an `up` that was killed at this point.
         let _ = std::fs::remove_dir_all(&old);
         if let Err(error) = std::fs::rename(&data, &old).and_then(|()| std::fs::remove_dir_all(&old)) {
-            self.tell(true, "RebuildFailed", format!("cannot delete {}: {error}", data.display()));
+            self.report(true, "RebuildFailed", format!("cannot delete {}: {error}", data.display()));
         }
     }
 
@@ -248,7 +248,7 @@ impl Supervisor {
         self.wake.notify_one();
     }
 
-    fn tell(&self, warning: bool, reason: &'static str, message: String) {
+    fn report(&self, warning: bool, reason: &'static str, message: String) {
         // The receiver is dropped when `up` exits.
         let _ = self.incidents.send(Incident { shard: Some(self.shard), warning, reason, message });
     }

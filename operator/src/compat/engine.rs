@@ -51,7 +51,7 @@ impl Wanted {
             tls: boxed(tls),
             generation,
             problems,
-            wishes,
+            switchover_requests: wishes,
             force,
             sizing: None,
             risks: Vec::new(),

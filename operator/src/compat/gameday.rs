@@ -44,7 +44,7 @@ pub async fn hold<G: Ground>(
     ground: &Arc<G>,
     options: &Options,
     stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
-    tell: impl FnMut(&Outcome),
+    report: impl FnMut(&Outcome),
 ) -> Result<Vec<Outcome>, GameDayError> {
-    inject_faults(&Arc::new(Adapter(Arc::clone(ground))), options, stop, tell).await
+    inject_faults(&Arc::new(Adapter(Arc::clone(ground))), options, stop, report).await
 }

@@ -13,7 +13,7 @@ pub const ANNOTATION: &str = "kvcluster.io/founded";
 
 /// Slots are omitted from a record that would exceed this size. An object's annotations are limited to 256
 /// KiB in total.
-const MOST_BYTES: usize = 64 * 1024;
+const MAX_BYTES: usize = 64 * 1024;
 
 /// The slots of each shard, or `None` if unknown, for example during a slot migration.
 pub type Shards = BTreeMap<u16, Option<SlotSet>>;
@@ -40,7 +40,7 @@ pub fn read(text: &str, uid: &str) -> Option<Record> {
 pub fn write(shards: Shards, inherited: bool, replicated: BTreeMap<u16, Epoch>, uid: &str) -> String {
     let mut record = Record { uid: uid.to_owned(), shards, inherited, replicated };
     let text = serde_json::to_string(&record).unwrap_or_default();
-    if text.len() <= MOST_BYTES {
+    if text.len() <= MAX_BYTES {
         return text;
     }
     record.shards.values_mut().for_each(|slots| *slots = None);

@@ -71,11 +71,13 @@ impl Record {
 }
 
 /// The restore in progress, according to `spec.restore` and the record.
-pub fn under_way<'a>(asked: Option<&'a Restore>, record: Option<&'a Record>) -> Option<&'a Restore> {
+pub fn under_way<'a>(requested: Option<&'a Restore>, record: Option<&'a Record>) -> Option<&'a Restore> {
     match record.map(|record| (record.stage, &record.restore)) {
-        None => asked,
-        Some((Stage::Loading, begun)) => asked.or(Some(begun)),
-        Some((Stage::Loaded, begun)) => asked.filter(|asked| asked.id() == begun.id()).or(Some(begun)),
+        None => requested,
+        Some((Stage::Loading, begun)) => requested.or(Some(begun)),
+        Some((Stage::Loaded, begun)) => {
+            requested.filter(|requested| requested.id() == begun.id()).or(Some(begun))
+        }
         Some((Stage::Refused | Stage::Finished, _)) => None,
     }
 }

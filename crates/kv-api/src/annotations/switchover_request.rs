@@ -1,4 +1,4 @@
-//! Switchover requests ("wishes"). A request is a per-shard annotation on the KvCluster that names the
+//! Switchover requests. A request is a per-shard annotation on the KvCluster that names the
 //! desired master. The operator removes it once that node is master, or if the shard has no such node. Until
 //! then it stays pending unless the user withdraws it.
 
@@ -21,7 +21,7 @@ pub fn annotation(shard: u16) -> String {
 
 /// The requested master of each shard, read from an object's annotations.
 #[must_use]
-pub fn wishes(meta: &ObjectMeta) -> BTreeMap<u16, String> {
+pub fn pending(meta: &ObjectMeta) -> BTreeMap<u16, String> {
     let of = |(key, value): (&String, &String)| {
         let shard = key.strip_prefix(PREFIX)?.parse().ok()?;
         (annotation(shard) == *key).then(|| (shard, value.clone()))
@@ -31,7 +31,7 @@ pub fn wishes(meta: &ObjectMeta) -> BTreeMap<u16, String> {
 
 /// Why no switchover target could be chosen.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum NobodyToAsk {
+pub enum NoSuccessor {
     /// There is no such shard.
     #[error("there is no shard {0}")]
     NoShard(u16),
@@ -54,22 +54,22 @@ pub enum NobodyToAsk {
 ///
 /// # Errors
 /// If there is no such node.
-pub fn successor(status: &KvClusterStatus, shard: u16, to: Option<&str>) -> Result<String, NobodyToAsk> {
+pub fn successor(status: &KvClusterStatus, shard: u16, to: Option<&str>) -> Result<String, NoSuccessor> {
     let of_shard = |one: &&ShardStatus| one.index == shard;
-    let found = status.shards.iter().find(of_shard).ok_or(NobodyToAsk::NoShard(shard))?;
+    let found = status.shards.iter().find(of_shard).ok_or(NoSuccessor::NoShard(shard))?;
     if let Some(node) = to {
         return match found.nodes.iter().any(|one| one.name == node) {
             true => Ok(node.to_owned()),
             false => {
                 let nodes = found.nodes.iter().map(|one| one.name.clone()).collect();
-                Err(NobodyToAsk::NoNode { shard, node: node.to_owned(), nodes })
+                Err(NoSuccessor::NoNode { shard, node: node.to_owned(), nodes })
             }
         };
     }
     let ready =
         found.nodes.iter().filter(|node| node.role == Some(Role::Replica) && node.state == NodeHealth::Ready);
     let best = ready.min_by_key(|node| node.lag_bytes.unwrap_or(u64::MAX));
-    best.map(|node| node.name.clone()).ok_or(NobodyToAsk::NoReplica(shard))
+    best.map(|node| node.name.clone()).ok_or(NoSuccessor::NoReplica(shard))
 }
 
 /// Whether this node is the shard's master, according to the status.
@@ -100,7 +100,7 @@ mod tests {
         let status = status();
         assert_eq!(successor(&status, 0, None).unwrap(), "a-0-2");
         assert_eq!(successor(&status, 0, Some("a-0-1")).unwrap(), "a-0-1");
-        assert_eq!(successor(&status, 1, None), Err(NobodyToAsk::NoShard(1)));
+        assert_eq!(successor(&status, 1, None), Err(NoSuccessor::NoShard(1)));
         let text = successor(&status, 0, Some("b-0-1")).unwrap_err().to_string();
         assert_eq!(text, "shard 0 has no node b-0-1; it has a-0-0, a-0-1, a-0-2, a-0-3");
         assert!(leads(&status, 0, "a-0-0") && !leads(&status, 0, "a-0-1"));
@@ -118,6 +118,6 @@ mod tests {
         let annotations = annotations.map(|(key, value)| (key.to_owned(), value.to_owned()));
         let meta = ObjectMeta { annotations: Some(annotations.into()), ..ObjectMeta::default() };
         let expected = [(0, "a-0-1".to_owned()), (12, "a-12-0".to_owned())];
-        assert_eq!(wishes(&meta), expected.into());
+        assert_eq!(pending(&meta), expected.into());
     }
 }

@@ -124,8 +124,8 @@ impl Evidence {
             caveats.extend(contradicted(status, pods, Reason::PodsNotReady, is_down));
         }
         let generations = status.observed_generation.zip(cluster.metadata.generation);
-        if let Some((_, asked)) = generations.filter(|(observed, asked)| observed < asked) {
-            let message = format!("the status does not reflect generation {asked} of the spec yet");
+        if let Some((_, requested)) = generations.filter(|(observed, requested)| observed < requested) {
+            let message = format!("the status does not reflect generation {requested} of the spec yet");
             caveats.push(Caveat::new(Reason::OlderGeneration, message));
         }
         caveats

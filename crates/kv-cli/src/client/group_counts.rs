@@ -8,7 +8,7 @@ use kv_types::key_groups::protocol::Count;
 
 use super::Who;
 use super::pool::Pool;
-use super::slot_sizes::ask_by_name;
+use super::slot_sizes::query_by_name;
 use crate::Failure;
 use crate::reach::Reach;
 
@@ -26,7 +26,7 @@ pub(crate) async fn count_groups(
         let mut pool = Pool::new(reach, login, reach.nodes().await?, Vec::new());
         let (groups, mut counts) = (groups.to_string(), Vec::<(String, Count)>::new());
         loop {
-            let replies = ask_by_name(&mut pool, &["CLUSTER", "KV-COUNTGROUPS", &groups]).await?;
+            let replies = query_by_name(&mut pool, &["CLUSTER", "KV-COUNTGROUPS", &groups]).await?;
             // A master repeats its scan after a while, and has no result in the meantime.
             counts.retain(|(node, _)| {
                 replies.iter().any(|(own, reply)| own == node && reply.bytes().is_empty())

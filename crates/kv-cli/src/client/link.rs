@@ -112,13 +112,13 @@ impl Link {
             Self { stream, input: Vec::new(), scanner: Scanner::default(), watches: false, is_spent: false };
         let node = node.name.clone();
         if let Some((user, password)) = &login.user
-            && let Reply::Error(why) = link.ask(&["AUTH", user, password]).await?
+            && let Reply::Error(why) = link.query(&["AUTH", user, password]).await?
         {
             return Ok(Err(Error::Login { node, user: user.clone(), why }));
         }
         // Ask the node to keep the connection open when its role changes. Errors are ignored, because we can
         // always reconnect.
-        link.ask(&["CLIENT", "CAPA", "redirect"]).await?;
+        link.query(&["CLIENT", "CAPA", "redirect"]).await?;
         for setting in settings {
             // A rejected READONLY is harmless: the replica just redirects.
             if let Reply::Error(why) = link.call(setting).await?
@@ -131,12 +131,12 @@ impl Link {
     }
 
     /// Sends a command given as strings, and waits for the reply.
-    pub(crate) async fn ask(&mut self, words: &[&str]) -> io::Result<Reply> {
+    pub(crate) async fn query(&mut self, words: &[&str]) -> io::Result<Reply> {
         self.call(&words.iter().map(|word| word.as_bytes().to_vec()).collect::<Vec<_>>()).await
     }
 
     /// Pipelines several commands, and waits for all replies.
-    pub(crate) async fn ask_all(&mut self, commands: &[Vec<Vec<u8>>]) -> io::Result<Vec<Reply>> {
+    pub(crate) async fn query_all(&mut self, commands: &[Vec<Vec<u8>>]) -> io::Result<Vec<Reply>> {
         self.send(&commands.iter().flat_map(|words| encode(words)).collect::<Vec<_>>()).await?;
         let mut replies = Vec::with_capacity(commands.len());
         for _ in commands {
@@ -158,7 +158,7 @@ impl Link {
             Request::Transaction(commands) => commands,
         };
         // Stop if MULTI fails, or the commands would run outside a transaction.
-        if let refused @ Reply::Error(_) = self.ask(&["MULTI"]).await? {
+        if let refused @ Reply::Error(_) = self.query(&["MULTI"]).await? {
             return Ok(refused);
         }
         self.watches = false;
@@ -167,8 +167,8 @@ impl Link {
         for _ in commands {
             refused = refused.or(Some(self.receive().await?).filter(Reply::has_error));
         }
-        let Some(refused) = refused else { return self.ask(&["EXEC"]).await };
-        self.is_spent = !self.ask(&["DISCARD"]).await.is_ok_and(|reply| !reply.has_error());
+        let Some(refused) = refused else { return self.query(&["EXEC"]).await };
+        self.is_spent = !self.query(&["DISCARD"]).await.is_ok_and(|reply| !reply.has_error());
         Ok(refused)
     }
 

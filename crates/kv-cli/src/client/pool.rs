@@ -19,7 +19,7 @@ use super::scope::{Words, word};
 use crate::reach::{Node, Reach};
 
 /// How long a command waits for a master, for example during a failover.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -37,7 +37,7 @@ pub(super) struct Deadline(Instant);
 
 impl Deadline {
     pub fn start() -> Self {
-        Self(Instant::now() + PATIENCE)
+        Self(Instant::now() + TIMEOUT)
     }
 }
 
@@ -221,7 +221,7 @@ impl<'a, R: Reach> Pool<'a, R> {
             Some(scout) => scout,
             None => self.connect(&node).await?,
         };
-        let Ok(Ok(slots)) = timeout(ANSWER_WITHIN, scout.ask(&["CLUSTER", "SLOTS"])).await else {
+        let Ok(Ok(slots)) = timeout(ANSWER_WITHIN, scout.query(&["CLUSTER", "SLOTS"])).await else {
             return Err(Error::Unreachable { node, why: "no reply to CLUSTER SLOTS".to_owned() });
         };
         self.scout = Some(scout);

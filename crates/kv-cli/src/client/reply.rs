@@ -5,7 +5,7 @@ use std::io::Write;
 use kv_wire::{BadReply, Token};
 
 /// Maximum nesting depth of a reply.
-const MOST_DEPTH: usize = 256;
+const MAX_DEPTH: usize = 256;
 
 /// A RESP2 or RESP3 reply. Unlike [`kv_wire::Value`], it distinguishes all types that are displayed
 /// differently.
@@ -30,7 +30,7 @@ pub(crate) enum Reply {
 impl Reply {
     /// Parses the reply at the start of `bytes`.
     pub fn parse(mut bytes: &[u8]) -> Result<Self, BadReply> {
-        Self::take(&mut bytes, MOST_DEPTH)
+        Self::take(&mut bytes, MAX_DEPTH)
     }
 
     fn take(input: &mut &[u8], depth: usize) -> Result<Self, BadReply> {

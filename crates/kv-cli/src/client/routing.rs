@@ -39,7 +39,7 @@ fn is_passing(reply: &Reply) -> bool {
 
 impl<R: Reach> Pool<'_, R> {
     /// Retries `attempt` until it succeeds, fails permanently, or times out.
-    pub async fn patiently<T>(
+    pub async fn with_retries<T>(
         &mut self,
         mut attempt: impl AsyncFnMut(&mut Self) -> Result<T, Error>,
     ) -> Result<T, Error> {
@@ -70,7 +70,7 @@ impl<R: Reach> Pool<'_, R> {
 
     /// Follows redirections, trying each node at most once.
     async fn redirect(&mut self, request: Request<'_>) -> Result<(String, Reply), Error> {
-        let (mut node, mut asked) = (self.first()?, Vec::new());
+        let (mut node, mut tried) = (self.first()?, Vec::new());
         loop {
             let reply = self.call(&node, request).await?;
             let Some((slot, host, port)) = redirection(&reply) else {
@@ -80,8 +80,8 @@ impl<R: Reach> Pool<'_, R> {
                 return Ok((node, reply));
             };
             let next = self.locate(slot, host, port).await?;
-            asked.push(node.clone());
-            if asked.contains(&next) {
+            tried.push(node.clone());
+            if tried.contains(&next) {
                 return Ok((node, reply));
             }
             node = next;
@@ -113,7 +113,7 @@ impl<R: Reach> Pool<'_, R> {
             }
             Ok(replies)
         };
-        let outcome = self.patiently(attempt).await;
+        let outcome = self.with_retries(attempt).await;
         match outcome {
             Err(error) if is_sent && join == Join::Flush => {
                 Err(Error::Unknown(format!("some shards may not have been flushed: {error}")))
@@ -179,7 +179,7 @@ impl<R: Reach> Pool<'_, R> {
             };
             Ok(Reply::Array(vec![Reply::Bulk(next.to_string().into_bytes()), reply.at(1).clone()]))
         };
-        self.patiently(attempt).await
+        self.with_retries(attempt).await
     }
 }
 

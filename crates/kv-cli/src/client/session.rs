@@ -52,7 +52,7 @@ impl<'a, R: Reach> Session<'a, R> {
     pub async fn check(&mut self) -> Result<(), Error> {
         match self.node.clone() {
             Some(node) => self.pool.prepare(&[node]).await,
-            None => self.pool.patiently(async |pool| pool.prepare(&[pool.first()?]).await).await,
+            None => self.pool.with_retries(async |pool| pool.prepare(&[pool.first()?]).await).await,
         }
     }
 
@@ -133,7 +133,7 @@ impl<'a, R: Reach> Session<'a, R> {
                     let owner = pool.owner(slot).await?;
                     pool.call(&owner, Request::One(words)).await
                 };
-                self.pool.patiently(at_owner).await?
+                self.pool.with_retries(at_owner).await?
             }
             Scope::OneNode => Reply::refusal(format!(
                 "this form of {name} applies to a single node: select one with --node"
@@ -156,7 +156,7 @@ impl<'a, R: Reach> Session<'a, R> {
     /// Rejects a command that would misleadingly see only one of several shards. Also makes a master the
     /// first node to try.
     async fn refusal_of_one_shard(&mut self, words: &Words, scope: Scope) -> Result<Option<Reply>, Error> {
-        let masters = self.pool.patiently(async |pool| pool.masters().await).await?;
+        let masters = self.pool.with_retries(async |pool| pool.masters().await).await?;
         masters.iter().take(1).for_each(|master| self.pool.prefer(&master.name));
         if masters.len() == 1 {
             return Ok(None);

@@ -39,13 +39,13 @@ impl SlotSizes {
 async fn pinned(pool: &mut Pool<'_, impl Reach>) -> Result<(SlotBytes, u64), Failure> {
     let limit =
         |info: &Reply| info.text().lines().find_map(|line| line.strip_prefix("maxmemory:")?.parse().ok());
-    let limit = ask(pool, &["INFO", "memory"]).await?.iter().filter_map(limit).min();
+    let limit = query(pool, &["INFO", "memory"]).await?.iter().filter_map(limit).min();
     Ok((metric(pool, "pinned-bytes").await?, limit.ok_or("INFO does not include maxmemory")?))
 }
 
 async fn metric(pool: &mut Pool<'_, impl Reach>, name: &str) -> Result<SlotBytes, Failure> {
     let mut sizes = SlotBytes::default();
-    for row in ask(pool, &["CLUSTER", "SLOT-STATS", "ORDERBY", name]).await?.iter().flat_map(Reply::items) {
+    for row in query(pool, &["CLUSTER", "SLOT-STATS", "ORDERBY", name]).await?.iter().flat_map(Reply::items) {
         let slot = row.at(0).integer().and_then(|slot| slot.try_into().ok());
         let mut fields = row.at(1).items().iter().skip_while(|field| field.bytes() != name.as_bytes());
         let bytes = fields.nth(1).and_then(|bytes| bytes.integer()?.try_into().ok());
@@ -55,12 +55,12 @@ async fn metric(pool: &mut Pool<'_, impl Reach>, name: &str) -> Result<SlotBytes
     Ok(sizes)
 }
 
-async fn ask(pool: &mut Pool<'_, impl Reach>, words: &[&str]) -> Result<Vec<Reply>, Failure> {
-    Ok(ask_by_name(pool, words).await?.into_iter().map(|(_, reply)| reply).collect())
+async fn query(pool: &mut Pool<'_, impl Reach>, words: &[&str]) -> Result<Vec<Reply>, Failure> {
+    Ok(query_by_name(pool, words).await?.into_iter().map(|(_, reply)| reply).collect())
 }
 
 /// Returns each master's name and reply. Fails if any reply is an error.
-pub(super) async fn ask_by_name(
+pub(super) async fn query_by_name(
     pool: &mut Pool<'_, impl Reach>,
     words: &[&str],
 ) -> Result<Vec<(String, Reply)>, Failure> {

@@ -89,7 +89,7 @@ impl Seen {
             "id": id, "name": self.name(), "place": self.place,
             "shardCount": self.cluster.counts().0, "replicas": self.cluster.counts().1,
             "state": status.phase().map_or_else(|| json!(status.state), Value::from),
-            "isOutdated": status.observed_generation.zip(meta.generation).is_some_and(|(seen, asked)| seen < asked),
+            "isOutdated": status.observed_generation.zip(meta.generation).is_some_and(|(seen, requested)| seen < requested),
             "hasTiering": spec.has_tiering(), "isDeleted": meta.deletion_timestamp.is_some(),
             "ready": status.ready, "masters": status.masters, "conditions": status.conditions, "caveats": self.caveats,
             "mastersDown": status.shards.iter().filter(is_down).count(),
@@ -110,7 +110,7 @@ impl Seen {
             "topology": status.topology, "acknowledge": spec.replication.acknowledge.mode,
             "readsFrom": spec.proxy.as_ref().map(|proxy| proxy.reads.from).unwrap_or_default(),
             "areMovesPaused": spec.rebalance.paused, "hasBackups": spec.backup.is_some(),
-            "wishes": switchover_request::wishes(&self.cluster.metadata), "advice": advice.collect::<Vec<_>>(), "hidden": self.hidden,
+            "wishes": switchover_request::pending(&self.cluster.metadata), "advice": advice.collect::<Vec<_>>(), "hidden": self.hidden,
             "targetShards": status.target_shards, "shards": status.shards, "moved": status.moved, "moves": status.moves, "failovers": status.failovers,
             "proxy": status.proxy, "processes": processes,
         });

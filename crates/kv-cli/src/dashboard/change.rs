@@ -31,7 +31,7 @@ pub(crate) enum Change {
 
 /// A change request from the page.
 #[derive(Deserialize)]
-pub(super) struct Asked {
+pub(super) struct ChangeRequest {
     cluster: String,
     change: Change,
     /// The spec version on which the preview was based.
@@ -56,14 +56,15 @@ impl Change {
     /// Fails if the spec, or the switchover request that this change would replace, differs between `before`
     /// and `now`.
     pub fn check_same(&self, before: &ObjectMeta, now: &ObjectMeta) -> Result<(), Failure> {
-        let wished = |meta: &ObjectMeta| match self {
+        let requested = |meta: &ObjectMeta| match self {
             Self::Switchover { shard, .. } | Self::CancelSwitchover { shard } => {
-                switchover_request::wishes(meta).remove(shard)
+                switchover_request::pending(meta).remove(shard)
             }
             _ => None,
         };
-        let is_same =
-            before.uid == now.uid && before.generation == now.generation && wished(before) == wished(now);
+        let is_same = before.uid == now.uid
+            && before.generation == now.generation
+            && requested(before) == requested(now);
         if is_same { Ok(()) } else { Err(OVERTAKEN.into()) }
     }
 
@@ -107,9 +108,9 @@ pub(super) fn find<B>(app: &App<B>, id: &str) -> Result<Arc<Seen>, Failure> {
 }
 
 /// Returns the effect of a change and the equivalent command line, without applying the change.
-pub(super) async fn preview<B: Backend>(app: &App<B>, asked: Asked) -> Result<Value, Failure> {
-    let seen = find(app, &asked.cluster)?;
-    let mut change = asked.change.checked(&seen.cluster)?;
+pub(super) async fn preview<B: Backend>(app: &App<B>, request: ChangeRequest) -> Result<Value, Failure> {
+    let seen = find(app, &request.cluster)?;
+    let mut change = request.change.checked(&seen.cluster)?;
     let mut plan = None;
     match &mut change {
         Change::Scale { shards: Some(shards), .. } => {
@@ -134,12 +135,12 @@ pub(super) async fn preview<B: Backend>(app: &App<B>, asked: Asked) -> Result<Va
 }
 
 /// Applies a change, unless the spec has been modified since the preview.
-pub(super) async fn apply<B: Backend>(app: &App<B>, asked: Asked) -> Result<Value, Failure> {
-    let seen = find(app, &asked.cluster)?;
-    if asked.version != Some(seen.version()) {
+pub(super) async fn apply<B: Backend>(app: &App<B>, request: ChangeRequest) -> Result<Value, Failure> {
+    let seen = find(app, &request.cluster)?;
+    if request.version != Some(seen.version()) {
         return Err(OVERTAKEN.into());
     }
-    match asked.change.checked(&seen.cluster)? {
+    match request.change.checked(&seen.cluster)? {
         Change::Backup { name } => {
             app.backend.archive(&seen).await?.request(&name.ok_or("the backup has no name")?).await?;
         }

@@ -7,7 +7,7 @@ use kv_api::PROXY_USER;
 use kv_protocol::control::{REPLICATION_USER, USER};
 use serde_json::{Value, json};
 
-use super::questions::{MOST_ROWS, NAME, field, number, shown};
+use super::questions::{MAX_ROWS, NAME, field, number, shown};
 
 /// Client name of the connections on which proxies forward requests.
 pub(super) const PROXY_LINK: &str = "kv-proxy";
@@ -74,7 +74,7 @@ pub(super) fn summarize(list: &str, is_proxy: bool) -> Value {
         })
     };
     let hidden: u64 = internal.iter().map(|(_, group)| group.connections).sum();
-    let rows = [applications, internal].into_iter().flat_map(|groups| groups.into_iter().take(MOST_ROWS));
+    let rows = [applications, internal].into_iter().flat_map(|groups| groups.into_iter().take(MAX_ROWS));
     json!({ "groups": rows.map(row).collect::<Value>(), "connections": list.lines().count(), "internal": hidden })
 }
 

@@ -121,8 +121,8 @@ async fn boards<B>(app: &App<B>, id: Option<&str>, events: &Events) {
 
 async fn of_cluster<B: Backend>(app: &Rc<App<B>>, wanted: &Subscription, events: &Events) {
     let Some(id) = wanted.cluster.as_deref() else { return std::future::pending().await };
-    let asker = nodes::Asker::new(Rc::clone(app), id, events.clone());
-    let topics = join_all(wanted.topics.iter().map(|topic| asker.follow(*topic, wanted.shard)));
+    let poller = nodes::Poller::new(Rc::clone(app), id, events.clone());
+    let topics = join_all(wanted.topics.iter().map(|topic| poller.follow(*topic, wanted.shard)));
     let rights = async {
         while let Some(seen) = present(app, id).await {
             events.send("denials", json!({ "denials": app.backend.denials(&seen).await })).await;

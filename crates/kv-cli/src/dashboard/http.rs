@@ -25,10 +25,10 @@ use super::{App, Backend, change, files, guard, lookup};
 use crate::Failure;
 
 /// Maximum number of concurrent connections. Further connections wait to be accepted.
-const MOST_CONNECTIONS: usize = 256;
+const MAX_CONNECTIONS: usize = 256;
 
 /// Maximum size of a request body.
-const MOST_BYTES: usize = 64 << 10;
+const MAX_BYTES: usize = 64 << 10;
 
 /// Timeout for reading a request's headers, and separately for its body.
 const READ_WITHIN: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ pub(super) async fn serve<B: Backend>(listener: TcpListener, app: Rc<App<B>>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
-        if connections.len() >= MOST_CONNECTIONS {
+        if connections.len() >= MAX_CONNECTIONS {
             connections.join_next().await;
         }
         let Ok((stream, _)) = listener.accept().await else {
@@ -122,7 +122,7 @@ async fn route<B: Backend>(app: Rc<App<B>>, request: Request<Incoming>) -> Respo
 }
 
 async fn read<T: DeserializeOwned>(body: Incoming) -> Result<T, Failure> {
-    let body = timeout(READ_WITHIN, Limited::new(body, MOST_BYTES).collect()).await??;
+    let body = timeout(READ_WITHIN, Limited::new(body, MAX_BYTES).collect()).await??;
     Ok(serde_json::from_slice(&body.to_bytes())?)
 }
 

@@ -3,7 +3,7 @@
 use kv_wire::info_field;
 use serde_json::{Value, json};
 
-use super::questions::{NAMED_KEYS, ask, get, number, shown};
+use super::questions::{NAMED_KEYS, get, number, query, shown};
 use crate::Failure;
 use crate::client::{Link, Reply};
 
@@ -30,8 +30,8 @@ impl SlotStats {
 
     /// All slots of a master, largest first.
     pub async fn read(link: &mut Link) -> Result<Vec<Self>, Failure> {
-        let stats = match link.ask(&["CLUSTER", "SLOT-STATS", "ORDERBY", "memory-bytes"]).await? {
-            Reply::Error(_) => ask(link, &["CLUSTER", "SLOT-STATS", "ORDERBY", "key-count"]).await?,
+        let stats = match link.query(&["CLUSTER", "SLOT-STATS", "ORDERBY", "memory-bytes"]).await? {
+            Reply::Error(_) => query(link, &["CLUSTER", "SLOT-STATS", "ORDERBY", "key-count"]).await?,
             stats => stats,
         };
         Ok(stats.items().iter().map(Self::parse).collect())
@@ -49,7 +49,7 @@ pub(super) fn command(words: &str, last: impl AsRef<[u8]>) -> Vec<Vec<u8>> {
 
 /// The databases that contain keys, in ascending order.
 pub(super) async fn databases(link: &mut Link) -> Result<Vec<u32>, Failure> {
-    Ok(key_counts(&ask(link, &["INFO", "keyspace"]).await?.text()).into_iter().map(|(db, _)| db).collect())
+    Ok(key_counts(&query(link, &["INFO", "keyspace"]).await?.text()).into_iter().map(|(db, _)| db).collect())
 }
 
 /// The databases in `INFO keyspace`, with their key counts.
@@ -60,7 +60,7 @@ pub(super) fn key_counts(info: &str) -> Vec<(u32, u64)> {
 
 /// Pipelines commands in a database, and then returns to database 0. A user who only has keys in database 0
 /// needs no permission for `SELECT`.
-pub(super) async fn ask_in(
+pub(super) async fn query_in(
     link: &mut Link,
     db: u32,
     commands: impl IntoIterator<Item = Vec<Vec<u8>>>,
@@ -71,7 +71,7 @@ pub(super) async fn ask_in(
         return Ok(Vec::new());
     }
     let all: Vec<_> = select(db).into_iter().chain(commands).chain(select(0)).collect();
-    let mut replies = link.ask_all(&all).await?;
+    let mut replies = link.query_all(&all).await?;
     if db != 0 {
         for reply in [replies.pop(), Some(replies.remove(0))] {
             if let Some(Reply::Error(why)) = reply {
@@ -91,18 +91,18 @@ pub(super) async fn slots(link: &mut Link) -> Result<Value, Failure> {
 /// Returns the busiest slots, each with its `hot` keys and a few keys from every database.
 pub(super) async fn busy_slots(link: &mut Link, hot: &[Vec<u8>]) -> Result<Value, Failure> {
     let stats =
-        ask(link, &["CLUSTER", "SLOT-STATS", "ORDERBY", "commands-per-minute", "LIMIT", "10"]).await?;
+        query(link, &["CLUSTER", "SLOT-STATS", "ORDERBY", "commands-per-minute", "LIMIT", "10"]).await?;
     let busy: Vec<_> =
         stats.items().iter().map(SlotStats::parse).filter(|it| it.commands_per_minute > 0).collect();
     let mut keys = vec![Vec::new(); busy.len()];
     let list =
         |stats: &SlotStats| command(&format!("CLUSTER GETKEYSINSLOT {}", stats.slot), NAMED_KEYS.to_string());
     for db in databases(link).await? {
-        for (keys, found) in keys.iter_mut().zip(ask_in(link, db, busy.iter().map(list)).await?) {
+        for (keys, found) in keys.iter_mut().zip(query_in(link, db, busy.iter().map(list)).await?) {
             keys.extend(found.items().iter().map(|key| json!({ "key": shown(key.bytes()), "db": db })));
         }
     }
-    let hot_slots = ask_in(link, 0, hot.iter().map(|key| command("CLUSTER KEYSLOT", key))).await?;
+    let hot_slots = query_in(link, 0, hot.iter().map(|key| command("CLUSTER KEYSLOT", key))).await?;
     let rows = busy.iter().zip(keys).map(|(stats, keys)| {
         let hot = hot.iter().zip(&hot_slots).filter(|(_, slot)| unsigned(slot) == Some(stats.slot));
         json!({
@@ -115,10 +115,10 @@ pub(super) async fn busy_slots(link: &mut Link, hot: &[Vec<u8>]) -> Result<Value
 
 /// Returns the key groups in effect with their slots, and the size of each slot that this master owns.
 pub(super) async fn groups(link: &mut Link) -> Result<Value, Failure> {
-    let info = ask(link, &["INFO", "cluster"]).await?;
+    let info = query(link, &["INFO", "cluster"]).await?;
     let groups: Vec<Value> = serde_json::from_str(info_field(&info.text(), "kv_key_groups").unwrap_or("[]"))?;
     let prefixes: Vec<_> = groups.iter().filter_map(|group| group.get("prefix")?.as_str()).collect();
-    let slots = ask_in(link, 0, prefixes.iter().map(|prefix| command("CLUSTER KEYSLOT", prefix))).await?;
+    let slots = query_in(link, 0, prefixes.iter().map(|prefix| command("CLUSTER KEYSLOT", prefix))).await?;
     let owned = if groups.is_empty() { Vec::new() } else { SlotStats::read(link).await? };
     let mut rows = Vec::new();
     for (prefix, slot) in prefixes.iter().zip(&slots) {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::change::find;
-use super::keys::{ask_in, command, databases};
+use super::keys::{command, databases, query_in};
 use super::questions::{NAME, shown};
 use super::{App, Backend};
 use crate::Failure;
@@ -16,7 +16,7 @@ use crate::annotated::shards;
 use crate::client::{ANSWER_WITHIN, Link, Reply};
 
 /// Number of masters that are asked for the key's slot, so that one unresponsive master causes no delay.
-const ASKED_MASTERS: usize = 3;
+const QUERIED_MASTERS: usize = 3;
 
 /// A lookup request from the page.
 #[derive(Deserialize)]
@@ -26,24 +26,24 @@ pub(super) struct Lookup {
 }
 
 /// Returns the key's slot and shard, and its details in each database that contains it.
-pub(super) async fn look_up<B: Backend>(app: &App<B>, asked: Lookup) -> Result<Value, Failure> {
-    let (seen, key) = (find(app, &asked.cluster)?, unescape(&asked.key));
+pub(super) async fn look_up<B: Backend>(app: &App<B>, request: Lookup) -> Result<Value, Failure> {
+    let (seen, key) = (find(app, &request.cluster)?, unescape(&request.key));
     let reach = app.backend.reach(&seen)?;
     let login = app.who.login_silently(&reach, &seen.cluster).await?;
     let connect = async |shard: &ShardStatus| -> Result<Link, Failure> {
         let master = seen.processes.iter().find(|process| shard.master.as_ref() == Some(&process.node.name));
         let mut link =
             Link::open(&reach, &master.ok_or("the master is not running")?.node, &login, &[]).await?;
-        link.ask(&["CLIENT", "SETNAME", NAME]).await?;
+        link.query(&["CLIENT", "SETNAME", NAME]).await?;
         Ok(link)
     };
     // Only the nodes know which key groups are in effect.
     let slot_at = async |shard: &ShardStatus| -> Result<Slot, Failure> {
-        let [slot] = ask_about(&mut connect(shard).await?, 0, ["CLUSTER KEYSLOT"], &key).await?;
+        let [slot] = query_key(&mut connect(shard).await?, 0, ["CLUSTER KEYSLOT"], &key).await?;
         Ok(slot.integer().ok_or("unexpected reply to CLUSTER KEYSLOT")?.try_into()?)
     };
     let attempts: Vec<_> =
-        shards(&seen.cluster).take(ASKED_MASTERS).map(|shard| Box::pin(slot_at(shard))).collect();
+        shards(&seen.cluster).take(QUERIED_MASTERS).map(|shard| Box::pin(slot_at(shard))).collect();
     if attempts.is_empty() {
         return Err("no shard has started yet".into());
     }
@@ -67,7 +67,7 @@ async fn details(link: &mut Link, key: &[u8]) -> Result<Vec<Value>, Failure> {
     let mut found = Vec::new();
     // Database 0 is queried even if it is empty, so that a node that no longer owns the slot says so.
     for db in std::iter::once(0).chain(databases(link).await?.into_iter().filter(|db| *db != 0)) {
-        let [kind, ttl, bytes] = ask_about(link, db, ["TYPE", "PTTL", "MEMORY USAGE"], key).await?;
+        let [kind, ttl, bytes] = query_key(link, db, ["TYPE", "PTTL", "MEMORY USAGE"], key).await?;
         if let Some(bytes) = bytes.integer().filter(|_| kind.bytes() != b"none") {
             let ttl = ttl.integer().filter(|ms| *ms >= 0);
             found.push(json!({ "db": db, "type": kind.text(), "ttlMs": ttl, "bytes": bytes }));
@@ -77,13 +77,13 @@ async fn details(link: &mut Link, key: &[u8]) -> Result<Vec<Value>, Failure> {
 }
 
 /// Runs commands that each take the key as their last argument. Fails if any of them does.
-async fn ask_about<const N: usize>(
+async fn query_key<const N: usize>(
     link: &mut Link,
     db: u32,
     commands: [&str; N],
     key: &[u8],
 ) -> Result<[Reply; N], Failure> {
-    let replies = ask_in(link, db, commands.map(|words| command(words, key))).await?;
+    let replies = query_in(link, db, commands.map(|words| command(words, key))).await?;
     match replies.iter().find_map(Reply::error) {
         Some(why) if why.starts_with("MOVED ") => {
             Err("the slot has a new master; try again in a few seconds".into())

@@ -107,10 +107,10 @@ impl Dashboard {
         backend: impl Backend + Send,
         first: Option<String>,
     ) -> Result<ExitCode, Failure> {
-        let asked = self.port.unwrap_or(0);
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, asked))
-            .await
-            .map_err(|error| format!("cannot listen on 127.0.0.1:{asked}: {error}; choose another --port"))?;
+        let requested = self.port.unwrap_or(0);
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, requested)).await.map_err(|error| {
+            format!("cannot listen on 127.0.0.1:{requested}: {error}; choose another --port")
+        })?;
         let origin = format!("http://{}", listener.local_addr()?);
         let guard = Guard::new(first.map_or_else(String::new, |id| format!("#/{id}")))?;
         print(&format!("{origin}{}", guard.page()))?;

@@ -23,7 +23,7 @@ use crate::client::{ANSWER_WITHIN, Link, Login};
 use crate::reach::{Node, Reach};
 
 /// Maximum number of nodes polled per topic. On Kubernetes, every connection goes through the API server.
-const MOST_NODES: usize = 64;
+const MAX_NODES: usize = 64;
 
 /// Delay before retrying a node, and between checks that a finished scan still applies.
 const AGAIN: Duration = Duration::from_secs(3);
@@ -35,7 +35,7 @@ const SLOW_STEP: Duration = Duration::from_secs(300);
 const LOGIN_AGE: Duration = Duration::from_secs(15);
 
 /// Polls the nodes of one cluster.
-pub(super) struct Asker<B> {
+pub(super) struct Poller<B> {
     app: Rc<App<B>>,
     id: String,
     events: Events,
@@ -43,7 +43,7 @@ pub(super) struct Asker<B> {
     login: Mutex<Option<(Instant, Result<Login, String>)>>,
 }
 
-impl<B: Backend> Asker<B> {
+impl<B: Backend> Poller<B> {
     pub fn new(app: Rc<App<B>>, id: &str, events: Events) -> Rc<Self> {
         Rc::new(Self {
             app,
@@ -57,21 +57,21 @@ impl<B: Backend> Asker<B> {
     /// Streams the results for a topic indefinitely, tracking nodes as they are added and removed.
     pub async fn follow(self: &Rc<Self>, topic: Topic, only: Option<u16>) {
         let (mut board, mut tasks) = (self.app.board.clone(), JoinSet::new());
-        let (mut asked, mut told) = (BTreeMap::<String, AbortHandle>::new(), None);
+        let (mut polled, mut reported) = (BTreeMap::<String, AbortHandle>::new(), None);
         while let Some(seen) = present(&self.app, &self.id).await {
-            let (nodes, all) = chosen(&seen, topic, only, |name| asked.contains_key(name));
+            let (nodes, all) = chosen(&seen, topic, only, |name| polled.contains_key(name));
             let mut names: Vec<_> = nodes.iter().map(|node| node.name.clone()).collect();
             names.sort();
-            asked.extract_if(.., |name, _| !names.contains(name)).for_each(|(_, task)| task.abort());
+            polled.extract_if(.., |name, _| !names.contains(name)).for_each(|(_, task)| task.abort());
             while tasks.try_join_next().is_some() {}
             let event = json!({ "about": topic.name(), "nodes": names, "of": all });
-            if told.as_ref() != Some(&event) {
-                told = Some(event.clone());
+            if reported.as_ref() != Some(&event) {
+                reported = Some(event.clone());
                 self.events.send("asked", event).await;
             }
             for name in names {
-                let task = Rc::clone(self).keep_asking(topic, name.clone());
-                asked.entry(name).or_insert_with(|| tasks.spawn_local(task));
+                let task = Rc::clone(self).keep_polling(topic, name.clone());
+                polled.entry(name).or_insert_with(|| tasks.spawn_local(task));
             }
             if board.changed().await.is_err() {
                 return;
@@ -79,7 +79,7 @@ impl<B: Backend> Asker<B> {
         }
     }
 
-    async fn keep_asking(self: Rc<Self>, topic: Topic, name: String) {
+    async fn keep_polling(self: Rc<Self>, topic: Topic, name: String) {
         loop {
             let Err(why) = self.converse(topic, &name).await;
             self.report(topic, &name, why.to_string()).await;
@@ -113,17 +113,17 @@ impl<B: Backend> Asker<B> {
         };
         // An error reply is harmless: without permission to name the connection, the dashboard just appears
         // as an ordinary client.
-        timeout(ANSWER_WITHIN, link.ask(&["CLIENT", "SETNAME", NAME])).await.map_err(|_| late())??;
+        timeout(ANSWER_WITHIN, link.query(&["CLIENT", "SETNAME", NAME])).await.map_err(|_| late())??;
         let mut progress = Progress::default();
         loop {
             let latest = now()?;
             let answer = {
-                let mut asking =
-                    pin!(topic.ask(&mut link, *is_proxy, &mut progress, &latest, &self.hot_keys));
-                let mut answer = timeout(ANSWER_WITHIN, &mut asking).await;
+                let mut polling =
+                    pin!(topic.query(&mut link, *is_proxy, &mut progress, &latest, &self.hot_keys));
+                let mut answer = timeout(ANSWER_WITHIN, &mut polling).await;
                 if answer.is_err() && matches!(topic, Topic::SomeKeys | Topic::AllKeys) {
                     self.report(topic, name, late()).await;
-                    answer = timeout(SLOW_STEP, asking).await;
+                    answer = timeout(SLOW_STEP, polling).await;
                 }
                 answer.map_err(|_| late())?
             };
@@ -175,14 +175,14 @@ fn chosen(
     seen: &Seen,
     topic: Topic,
     only: Option<u16>,
-    is_asked: impl Fn(&str) -> bool,
+    is_polled: impl Fn(&str) -> bool,
 ) -> (Vec<&Node>, usize) {
-    let asks_proxies =
+    let includes_proxies =
         topic == Topic::Proxies || (matches!(topic, Topic::Clients | Topic::Slow) && only.is_none());
-    let proxies = seen.processes.iter().filter(|one| one.is_proxy && asks_proxies).map(|one| &one.node);
+    let proxies = seen.processes.iter().filter(|one| one.is_proxy && includes_proxies).map(|one| &one.node);
     let proxy_count = proxies.clone().count();
     if topic == Topic::Proxies {
-        return (proxies.take(MOST_NODES).collect(), proxy_count);
+        return (proxies.take(MAX_NODES).collect(), proxy_count);
     }
     // The status of a large cluster does not list all nodes.
     let mut by_shard = BTreeMap::<u16, Vec<&Node>>::new();
@@ -196,13 +196,13 @@ fn chosen(
         let mut nodes = by_shard.remove(&shard.index).unwrap_or_default();
         nodes.retain(|node| !topic.is_for_masters() || shard.master.as_ref() == Some(&node.name));
         let load = shard.usage.as_ref().map_or(0, |usage| usage.commands_per_second);
-        groups.push((Reverse((nodes.iter().any(|node| is_asked(&node.name)), load)), nodes));
+        groups.push((Reverse((nodes.iter().any(|node| is_polled(&node.name)), load)), nodes));
     }
     groups.sort_by_key(|(rank, _)| *rank);
     let all = proxy_count + groups.iter().map(|(_, nodes)| nodes.len()).sum::<usize>();
-    let mut nodes: Vec<_> = proxies.take(MOST_NODES / 2).collect();
+    let mut nodes: Vec<_> = proxies.take(MAX_NODES / 2).collect();
     for (_, group) in groups {
-        if nodes.len() + group.len() <= MOST_NODES {
+        if nodes.len() + group.len() <= MAX_NODES {
             nodes.extend(group);
         }
     }
@@ -222,7 +222,7 @@ mod tests {
             (nodes.iter().map(|node| node.name.clone()).collect::<Vec<_>>(), all)
         };
         let (nodes, all) = names(Topic::Load, None);
-        assert_eq!((nodes.len(), all), (MOST_NODES, 200));
+        assert_eq!((nodes.len(), all), (MAX_NODES, 200));
         assert_eq!(nodes[..3], ["a-3-0", "a-3-1", "a-99-0"]);
         assert_eq!(names(Topic::Slots, Some(7)), (vec!["a-7-0".to_owned()], 1));
     }

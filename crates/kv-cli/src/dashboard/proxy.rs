@@ -8,13 +8,13 @@ use kv_wire::info_field;
 use serde_json::{Map, Value, json};
 
 use super::Seen;
-use super::questions::{ask, field, pairs, shown};
+use super::questions::{field, pairs, query, shown};
 use crate::Failure;
 use crate::client::Link;
 use crate::reach::Node;
 
 /// Maximum number of hot keys that are remembered.
-const MOST_HOT_KEYS: usize = 100;
+const MAX_HOT_KEYS: usize = 100;
 
 /// Proxies truncate names to this length, and a truncated name has a different slot.
 const TRUNCATED: usize = 128;
@@ -28,7 +28,7 @@ impl HotKeys {
         let mut keys = self.0.borrow_mut();
         if key.len() < TRUNCATED && !keys.iter().any(|known| known == key) {
             keys.push_front(key.to_vec());
-            keys.truncate(MOST_HOT_KEYS);
+            keys.truncate(MAX_HOT_KEYS);
         }
     }
 
@@ -39,7 +39,7 @@ impl HotKeys {
 
 /// Returns a proxy's replica weights, keyed by node name, its hot keys and its traffic.
 pub(super) async fn read(link: &mut Link, seen: &Seen, hot_keys: &HotKeys) -> Result<Value, Failure> {
-    let info = ask(link, &["PROXY", "INFO"]).await?;
+    let info = query(link, &["PROXY", "INFO"]).await?;
     // Pods are identified by name or address, and local nodes by port.
     let (mut by_host, mut by_port) = (BTreeMap::<&str, &Node>::new(), BTreeMap::<u16, &Node>::new());
     for node in seen.processes.iter().map(|process| &process.node) {
@@ -55,7 +55,7 @@ pub(super) async fn read(link: &mut Link, seen: &Seen, hot_keys: &HotKeys) -> Re
         Some((node.name.clone(), json!({ "percent": percent, "reason": field(fields, ',', "reason") })))
     };
     let weights: Map<_, _> = info.text().lines().filter_map(weight).collect();
-    let hot = ask(link, &["PROXY", "HOTKEYS", "20"]).await?;
+    let hot = query(link, &["PROXY", "HOTKEYS", "20"]).await?;
     pairs(&hot).for_each(|(key, _)| hot_keys.add(key.bytes()));
     let hot: Value = pairs(&hot)
         .map(|(key, rate)| json!({ "key": shown(key.bytes()), "perSecond": rate.integer() }))

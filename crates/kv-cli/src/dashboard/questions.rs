@@ -16,10 +16,10 @@ use crate::client::{Link, Reply};
 pub(super) const NAME: &str = "kv-dashboard";
 
 /// Maximum number of table rows per node.
-pub(super) const MOST_ROWS: usize = 50;
+pub(super) const MAX_ROWS: usize = 50;
 
 /// Maximum displayed length of a name, in bytes.
-const MOST_BYTES: usize = 200;
+const MAX_BYTES: usize = 200;
 
 /// Maximum number of keys listed for a slow command or each database of a busy slot.
 pub(super) const NAMED_KEYS: usize = 3;
@@ -106,7 +106,7 @@ impl Topic {
         })
     }
 
-    pub async fn ask(
+    pub async fn query(
         self,
         link: &mut Link,
         is_proxy: bool,
@@ -118,7 +118,9 @@ impl Topic {
             Self::Load => load(link).await,
             Self::Slow if is_proxy => slowlog::of_proxy(link).await,
             Self::Slow => slowlog::of_node(link, &mut progress.slow).await,
-            Self::Clients => Ok(clients::summarize(&ask(link, &["CLIENT", "LIST"]).await?.text(), is_proxy)),
+            Self::Clients => {
+                Ok(clients::summarize(&query(link, &["CLIENT", "LIST"]).await?.text(), is_proxy))
+            }
             Self::Slots => keys::slots(link).await,
             Self::BusySlots => keys::busy_slots(link, &hot_keys.names()).await,
             Self::KeyGroups => keys::groups(link).await,
@@ -130,8 +132,8 @@ impl Topic {
 }
 
 /// Sends a command and returns its reply. An error reply becomes an `Err`.
-pub(super) async fn ask(link: &mut Link, words: &[&str]) -> Result<Reply, Failure> {
-    match link.ask(words).await? {
+pub(super) async fn query(link: &mut Link, words: &[&str]) -> Result<Reply, Failure> {
+    match link.query(words).await? {
         Reply::Error(why) => Err(why.into()),
         reply => Ok(reply),
     }
@@ -142,7 +144,7 @@ pub(super) fn shown(bytes: &[u8]) -> String {
     let escape =
         |text: &mut String, bytes: &[u8]| bytes.iter().for_each(|byte| _ = write!(text, "\\x{byte:02x}"));
     let mut text = String::new();
-    for chunk in bytes.get(..MOST_BYTES).unwrap_or(bytes).utf8_chunks() {
+    for chunk in bytes.get(..MAX_BYTES).unwrap_or(bytes).utf8_chunks() {
         for char in chunk.valid().chars() {
             match char.is_control() {
                 true => escape(&mut text, char.to_string().as_bytes()),
@@ -151,7 +153,7 @@ pub(super) fn shown(bytes: &[u8]) -> String {
         }
         escape(&mut text, chunk.invalid());
     }
-    text + if bytes.len() > MOST_BYTES { "…" } else { "" }
+    text + if bytes.len() > MAX_BYTES { "…" } else { "" }
 }
 
 /// Extracts the field `name` from a string such as `calls=1,usec=2`.
@@ -173,7 +175,7 @@ pub(super) fn get<'a>(reply: &'a Reply, name: &str) -> &'a Reply {
 }
 
 async fn load(link: &mut Link) -> Result<Value, Failure> {
-    let info = ask(link, &["INFO", "clients", "memory", "stats", "commandstats", "tiering"]).await?;
+    let info = query(link, &["INFO", "clients", "memory", "stats", "commandstats", "tiering"]).await?;
     let (mut fields, mut commands) = (Map::new(), Map::new());
     for (name, value) in info.text().lines().filter_map(|line| line.split_once(':')) {
         if let Some(command) = name.strip_prefix("cmdstat_") {
@@ -187,7 +189,7 @@ async fn load(link: &mut Link) -> Result<Value, Failure> {
         }
     }
     // If the user may not run this command, the latency chart is simply omitted.
-    let histograms = link.ask(&["LATENCY", "HISTOGRAM"]).await?;
+    let histograms = link.query(&["LATENCY", "HISTOGRAM"]).await?;
     let steps = |of: &Reply| {
         pairs(get(of, "histogram_usec"))
             .map(|(bound, calls)| json!([bound.integer(), calls.integer()]))
@@ -205,6 +207,6 @@ mod tests {
     #[test]
     fn any_name_becomes_a_short_text() {
         assert_eq!(shown(b"a\n\xff\xc3\xbc"), "a\\x0a\\xff\u{fc}");
-        assert_eq!(shown(&[b'x'; 1000]).chars().count(), MOST_BYTES + 1);
+        assert_eq!(shown(&[b'x'; 1000]).chars().count(), MAX_BYTES + 1);
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::keys::SlotStats;
-use super::questions::{MOST_ROWS, shown};
+use super::questions::{MAX_ROWS, shown};
 
 /// Number of largest slots that are always visited.
 const LARGEST_SLOTS: usize = 128;
@@ -22,7 +22,7 @@ const SAMPLE_SLOTS: usize = 64;
 const KEYS_PER_SLOT: u64 = 200;
 
 /// Maximum number of distinct prefixes. Beyond it, the smaller half is merged into the remainder.
-const MOST_PREFIXES: usize = 10_000;
+const MAX_PREFIXES: usize = 10_000;
 const LONGEST_PREFIX: usize = 100;
 
 /// A slot to scan.
@@ -155,10 +155,10 @@ impl Prefixes {
     }
 
     fn usage_of(&mut self, prefix: Vec<u8>) -> &mut Usage {
-        if self.known.len() >= MOST_PREFIXES {
+        if self.known.len() >= MAX_PREFIXES {
             self.known = self
                 .sorted()
-                .take(MOST_PREFIXES / 2)
+                .take(MAX_PREFIXES / 2)
                 .map(|(prefix, usage)| (prefix.clone(), *usage))
                 .collect();
         }
@@ -173,7 +173,7 @@ impl Prefixes {
 
     /// The prefixes that use the most memory.
     pub fn largest(&self) -> Vec<(String, Usage)> {
-        self.sorted().take(4 * MOST_ROWS).map(|(prefix, usage)| (shown(prefix), *usage)).collect()
+        self.sorted().take(4 * MAX_ROWS).map(|(prefix, usage)| (shown(prefix), *usage)).collect()
     }
 }
 
@@ -226,9 +226,9 @@ mod tests {
     #[test]
     fn unique_prefixes_do_not_displace_a_large_one() {
         let mut prefixes = Prefixes::default();
-        (0..2 * MOST_PREFIXES).for_each(|n| prefixes.add(format!("{n}:a").as_bytes(), 10, 1.0));
+        (0..2 * MAX_PREFIXES).for_each(|n| prefixes.add(format!("{n}:a").as_bytes(), 10, 1.0));
         prefixes.add(b"late:a", 10, 5.0);
-        assert!(prefixes.known.len() <= MOST_PREFIXES);
+        assert!(prefixes.known.len() <= MAX_PREFIXES);
         assert_eq!(prefixes.largest()[0].0, "late:");
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::clients::{PROXY_LINK, is_internal};
 use super::events::joined;
-use super::questions::{NAME, NAMED_KEYS, ask, field, shown};
+use super::questions::{NAME, NAMED_KEYS, field, query, shown};
 use crate::Failure;
 use crate::client::{Link, Reply};
 
@@ -21,7 +21,7 @@ const CONTAINERS: &str = "acl client cluster command commandlog config debug fun
 
 /// Reads a node's slow log. `known` caches the rows by entry ID.
 pub(super) async fn of_node(link: &mut Link, known: &mut BTreeMap<i64, Value>) -> Result<Value, Failure> {
-    let log = ask(link, &["SLOWLOG", "GET", ENTRIES]).await?;
+    let log = query(link, &["SLOWLOG", "GET", ENTRIES]).await?;
     let id = |entry: &Reply| entry.at(0).integer().unwrap_or_default();
     let mut entries: Vec<_> =
         log.items().iter().filter(|entry| entry.at(5).bytes() != NAME.as_bytes()).collect();
@@ -32,9 +32,9 @@ pub(super) async fn of_node(link: &mut Link, known: &mut BTreeMap<i64, Value>) -
         let words = entry.at(3).items().iter().map(|word| word.bytes().to_vec());
         [b"COMMAND".to_vec(), b"GETKEYS".to_vec()].into_iter().chain(words).collect()
     };
-    let keys = link.ask_all(&entries.iter().map(question).collect::<Vec<_>>()).await?;
+    let keys = link.query_all(&entries.iter().map(question).collect::<Vec<_>>()).await?;
     // The log does not record the user, so look up each connection.
-    let list = if entries.is_empty() { Reply::Nil } else { link.ask(&["CLIENT", "LIST"]).await? };
+    let list = if entries.is_empty() { Reply::Nil } else { link.query(&["CLIENT", "LIST"]).await? };
     let (list, addresses) =
         (list.text(), entries.iter().map(|entry| entry.at(4).bytes()).collect::<BTreeSet<_>>());
     let clients = list.lines().filter_map(|line| Some((field(line, ' ', "addr")?.as_bytes(), line)));
@@ -73,9 +73,9 @@ fn slow_entry(entry: &Reply, keys: &Reply) -> Value {
 
 /// Reads a proxy's slow log, whose durations include the network and any wait for a node.
 pub(super) async fn of_proxy(link: &mut Link) -> Result<Value, Failure> {
-    let log = match link.ask(&["PROXY", "SLOWLOG", ENTRIES, "WITHCLIENTS"]).await? {
+    let log = match link.query(&["PROXY", "SLOWLOG", ENTRIES, "WITHCLIENTS"]).await? {
         // Older releases do not record client names.
-        Reply::Error(_) => ask(link, &["PROXY", "SLOWLOG", ENTRIES]).await?,
+        Reply::Error(_) => query(link, &["PROXY", "SLOWLOG", ENTRIES]).await?,
         log => log,
     };
     let row = |(id, entry): (usize, &Reply)| {

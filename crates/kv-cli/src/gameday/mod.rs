@@ -170,7 +170,7 @@ impl fmt::Display for Left {
 }
 
 /// How often the status is read.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the cluster may take to become ready, before and after a fault.
 const SETTLE_WITHIN: Duration = Duration::from_secs(120);
@@ -198,7 +198,7 @@ pub async fn inject_faults<G: ClusterAccess>(
     access: &Arc<G>,
     options: &Options,
     mut stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
-    mut tell: impl FnMut(&Outcome),
+    mut report: impl FnMut(&Outcome),
 ) -> Result<Vec<Outcome>, GameDayError> {
     let cluster = access.cluster().await?;
     if cluster.spec.failover.game_days != GameDays::Allowed {
@@ -218,7 +218,7 @@ pub async fn inject_faults<G: ClusterAccess>(
                 continue;
             }
             let outcome = inflict(access, *shard, *fault, options.within, stop.as_mut()).await?;
-            tell(&outcome);
+            report(&outcome);
             outcomes.push(outcome);
         }
     }
@@ -293,7 +293,7 @@ async fn settled(
             let why = ready.map_or_else(|| "it has no status".to_owned(), |ready| ready.message.clone());
             return Err(GameDayError::NotReady { name: name(&cluster), why });
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -389,7 +389,7 @@ impl<G: ClusterAccess> Struck<'_, G> {
             if Instant::now() > deadline {
                 return Err(GameDayError::NoCanary(*shard));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -431,13 +431,13 @@ impl<G: ClusterAccess> Struck<'_, G> {
         let deadline = Instant::now() + CLEAN_WITHIN;
         self.canaries.iter().for_each(|(_, canaries)| canaries.stop());
         // The last writes may still be in flight.
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let mut left = Vec::new();
         for (shard, canaries) in &self.canaries {
             let cleaning = async {
                 // The former master may be frozen.
                 while !matches!(timeout(TRY_FOR, self.clean_shard(*shard, canaries)).await, Ok(Ok(()))) {
-                    sleep(LOOK).await;
+                    sleep(POLL_INTERVAL).await;
                 }
             };
             if timeout_at(deadline, cleaning).await.is_err() {

@@ -57,14 +57,14 @@ impl Forwarded {
     }
 
     /// Sends a command whose reply is a report.
-    async fn ask(&self, command: &[&str]) -> Result<Report, Failure> {
+    async fn query(&self, command: &[&str]) -> Result<Report, Failure> {
         let mut kept = self.link.lock().await;
         let mut link = match kept.take() {
             Some(link) => link,
             None => self.connect().await?,
         };
         let late = |_| format!("kv-backup did not reply within {} s", ANSWER_WITHIN.as_secs());
-        let reply = timeout(ANSWER_WITHIN, link.ask(command)).await.map_err(late)?;
+        let reply = timeout(ANSWER_WITHIN, link.query(command)).await.map_err(late)?;
         match reply.map_err(|error| format!("kv-backup did not reply: {error}"))? {
             Reply::Bulk(text) => {
                 *kept = Some(link);
@@ -78,11 +78,11 @@ impl Forwarded {
 
 impl Archive for Forwarded {
     async fn report(&self) -> Result<Report, Failure> {
-        self.ask(&["KV", "BACKUP"]).await
+        self.query(&["KV", "BACKUP"]).await
     }
 
     async fn send(&self, request: &Request) -> Result<(), Failure> {
-        self.ask(&["KV", "REQUEST", &serde_json::to_string(request)?]).await.map(drop)
+        self.query(&["KV", "REQUEST", &serde_json::to_string(request)?]).await.map(drop)
     }
 
     async fn request(&self, name: &str) -> Result<(), Failure> {

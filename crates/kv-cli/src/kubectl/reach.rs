@@ -173,7 +173,7 @@ fn log(pod: &Pod, container: &str) -> Log {
 const REPLICATOR_SUFFIX: &str = ".replicator";
 
 impl Reach for InNamespace {
-    const LOOK_AGAIN: Duration = Duration::from_secs(2);
+    const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
     fn name(&self) -> &str {
         &self.name
@@ -299,7 +299,7 @@ impl Reach for InNamespace {
         // The API only accepts whole seconds.
         let since =
             after.or(window.since).map(|since| Timestamp::from_second(since.as_second())).transpose()?;
-        let asked = LogParams {
+        let params = LogParams {
             container: Some(container),
             follow: window.follow,
             previous: window.previous,
@@ -309,7 +309,7 @@ impl Reach for InNamespace {
             ..LogParams::default()
         };
         let pod = log.name.trim_end_matches(REPLICATOR_SUFFIX);
-        let bytes = Box::pin(answer(self.pods_in(&namespace).log_stream(pod, &asked)).await?);
+        let bytes = Box::pin(answer(self.pods_in(&namespace).log_stream(pod, &params)).await?);
         let lines = stream::try_unfold(bytes, |mut bytes| async move {
             let mut line = Vec::new();
             let length = bytes.read_until(b'\n', &mut line).await?;

@@ -21,8 +21,8 @@ use super::backup::LocalArchive;
 use super::output::all_processes;
 use super::processes::proxy_process;
 use super::reach::Folder;
-use super::status::look_silently;
-use super::{asked, list, needs_up};
+use super::status::observe_silently;
+use super::{desired, list, needs_up};
 use crate::Failure;
 use crate::backup::Archive;
 use crate::dashboard::{Backend, Board, Change, Denials, Process, Seen};
@@ -66,7 +66,7 @@ async fn follow(id: String, layout: Layout, board: &watch::Sender<Board>) -> Str
     };
     loop {
         let before = stamps();
-        let seen = match look(&layout).await {
+        let seen = match observe(&layout).await {
             Ok(seen) => Some(seen),
             Err(_) if !layout.cluster().exists() => None,
             Err(why) => last(board, &id).map(|mut last| {
@@ -86,8 +86,8 @@ async fn follow(id: String, layout: Layout, board: &watch::Sender<Board>) -> Str
         if !layout.cluster().exists() && seen.is_none() {
             return id;
         }
-        let looked = Instant::now();
-        while stamps() == before && looked.elapsed() < SELDOM {
+        let observed_at = Instant::now();
+        while stamps() == before && observed_at.elapsed() < SELDOM {
             sleep(PERIOD).await;
         }
         tokio::task::yield_now().await;
@@ -98,8 +98,8 @@ fn last(board: &watch::Sender<Board>, id: &str) -> Option<Seen> {
     board.borrow().clusters.as_ref()?.get(id).map(|seen| Seen::clone(seen))
 }
 
-async fn look(layout: &Layout) -> Result<Seen, Failure> {
-    let (mut cluster, base_port) = look_silently(layout).await?;
+async fn observe(layout: &Layout) -> Result<Seen, Failure> {
+    let (mut cluster, base_port) = observe_silently(layout).await?;
     let process = |name, port, pid: Option<i32>, is_proxy| Process {
         node: Node { name, ips: Vec::new(), port },
         is_proxy,
@@ -220,9 +220,11 @@ impl Backend for Machine {
             admit::load_cluster(&layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
         change.check_same(&seen.cluster.metadata, &cluster.metadata)?;
         match change {
-            Change::Switchover { shard, to } => Ok(admit::wish(&layout, *shard, to.as_deref())?),
-            Change::CancelSwitchover { shard } => Ok(admit::wish(&layout, *shard, None)?),
-            change => asked::admit_changed(&layout, change.applied_to(cluster)),
+            Change::Switchover { shard, to } => {
+                Ok(admit::request_switchover(&layout, *shard, to.as_deref())?)
+            }
+            Change::CancelSwitchover { shard } => Ok(admit::request_switchover(&layout, *shard, None)?),
+            change => desired::admit_changed(&layout, change.applied_to(cluster)),
         }
     }
 }

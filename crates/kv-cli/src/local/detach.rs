@@ -119,7 +119,7 @@ async fn wait_for(
 /// Shows the progress of a restore, which may take longer than [`READY_WITHIN`].
 #[derive(Default)]
 struct RestoreWatch {
-    told: String,
+    reported: String,
     failing_since: Option<Instant>,
 }
 
@@ -136,9 +136,9 @@ impl RestoreWatch {
         if self.failing_since.is_some_and(|since| since.elapsed() > RESTORE_FAILS_FOR) {
             return Err(format!("{}; `up` is still running", restored.message).into());
         }
-        if !fails && self.told != restored.message {
+        if !fails && self.reported != restored.message {
             note(&restored.message);
-            self.told.clone_from(&restored.message);
+            self.reported.clone_from(&restored.message);
         }
         Ok(degraded.is_none())
     }
@@ -221,9 +221,9 @@ fn how_to_stop(layout: &Layout) -> String {
 }
 
 pub(super) fn why_not_ready(status: &KvClusterStatus) -> String {
-    let tells =
+    let is_notable =
         |kind: &str, status: &str| matches!((kind, status), ("Ready", "False") | ("Degraded", "True"));
-    let conditions = status.conditions.iter().filter(|one| tells(&one.type_, &one.status));
+    let conditions = status.conditions.iter().filter(|one| is_notable(&one.type_, &one.status));
     let texts: Vec<_> = conditions.map(|one| format!("{}: {}", one.type_, one.message)).collect();
     texts.join("; ")
 }

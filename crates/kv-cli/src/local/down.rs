@@ -16,7 +16,7 @@ use super::output::loses_data;
 use crate::print;
 
 /// How long `up` may take to stop its nodes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Stops the cluster through `up` if it is running, otherwise by stopping each node.
 ///
@@ -87,7 +87,7 @@ fn strays(layout: &Layout) -> impl Iterator<Item = Record> {
 
 /// Signals `up` to stop its nodes, and waits for it to exit.
 async fn end(running: impl Fn() -> Option<i32>) -> Result<(), Failure> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while let Some(pid) = running() {
         // The process is still running, so its PID cannot have been reused.
         if Pid::from_raw(pid).map(|pid| kill_process(pid, Signal::TERM)) == Some(Err(Errno::PERM)) {
@@ -95,7 +95,7 @@ async fn end(running: impl Fn() -> Option<i32>) -> Result<(), Failure> {
             return Err(text.into());
         }
         if Instant::now() > deadline {
-            return Err(format!("`up` (process {pid}) did not stop within {PATIENCE:?}").into());
+            return Err(format!("`up` (process {pid}) did not stop within {TIMEOUT:?}").into());
         }
         sleep(Duration::from_millis(100)).await;
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use kv_api::annotations::force::Force;
-use kv_api::annotations::switchover_request::wishes;
+use kv_api::annotations::switchover_request::pending;
 use kv_api::archiving::Archiving;
 use kv_api::lifecycle::Lifecycle;
 use kv_api::{Access, KvCluster, KvClusterSpec, Retention};
@@ -38,7 +38,7 @@ pub struct Follower<'a> {
     /// The provider, which starts nodes.
     pub provider: &'a LocalProvider,
     /// Reports problems to the user.
-    pub teller: &'a LocalPublisher,
+    pub events: &'a LocalPublisher,
 }
 
 /// Identifies a version of a file by its modification time and inode.
@@ -85,7 +85,7 @@ impl Follower<'_> {
             news
         });
         if news {
-            self.tell(true, "InvalidSpec", message).await;
+            self.notify(true, "InvalidSpec", message).await;
         }
     }
 
@@ -98,7 +98,7 @@ impl Follower<'_> {
                     "{path} was removed and has been restored; use `kv-operator local down` to stop \
                          the cluster"
                 );
-                self.tell(true, "Restored", message).await;
+                self.notify(true, "Restored", message).await;
             }
             return Ok(());
         };
@@ -113,7 +113,7 @@ impl Follower<'_> {
         }
         let generation = cluster.metadata.generation.unwrap_or_default();
         if self.applied.borrow().metadata.generation != Some(generation) {
-            self.tell(false, "SpecChanged", format!("applying generation {generation}")).await;
+            self.notify(false, "SpecChanged", format!("applying generation {generation}")).await;
         }
         if launch.template() != before.template() {
             let (new, old) = (launch.fixed(), before.fixed());
@@ -131,7 +131,7 @@ impl Follower<'_> {
                 format!("to apply {}", names.join(", "))
             };
             let message = format!("nodes will be restarted {why}, one at a time in each shard");
-            self.tell(false, "Restarting", message).await;
+            self.notify(false, "Restarting", message).await;
         }
         self.provider.reconfigure(launch, retains(&kept));
         self.applied.send_replace(cluster.clone());
@@ -139,8 +139,8 @@ impl Follower<'_> {
         Ok(())
     }
 
-    async fn tell(&self, warning: bool, reason: &str, message: String) {
-        self.teller
+    async fn notify(&self, warning: bool, reason: &str, message: String) {
+        self.events
             .event(Event { shard: None, warning, reason: reason.to_owned(), message, receipt: None })
             .await;
     }
@@ -249,7 +249,7 @@ pub(crate) fn wanted(
         tls: DesiredTls::of(cluster),
         generation: cluster.metadata.generation.unwrap_or_default(),
         problems: Vec::new(),
-        wishes: wishes(&cluster.metadata),
+        switchover_requests: pending(&cluster.metadata),
         force: Force::requested_by(cluster),
         sizing: cluster.spec.sizing.clone(),
         risks: cluster.risks(),

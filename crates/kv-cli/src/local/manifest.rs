@@ -12,7 +12,7 @@ use kv_engine::quote::quoted_path;
 use kv_local::admit::OURS;
 use kv_local::layout::Layout;
 
-use super::{Failure, asked, change, stored_cluster};
+use super::{Failure, change, desired, stored_cluster};
 use crate::show::Format;
 
 /// The output format of `get`.
@@ -48,7 +48,7 @@ pub(super) fn edit(layout: &Layout) -> Result<ExitCode, Failure> {
     let file = layout.dir().join(format!("edit-{}.yaml", std::process::id()));
     create_private(&file, &original).map_err(|error| format!("cannot write {}: {error}", file.display()))?;
     let outcome = run_editor(&file)
-        .and_then(|()| change(layout, false, || asked::admit_file(layout, &file, generation)));
+        .and_then(|()| change(layout, false, || desired::admit_file(layout, &file, generation)));
     match outcome {
         Err(error) if std::fs::read(&file).is_ok_and(|edited| edited != original.as_bytes()) => {
             let (file, dir) = (quoted_path(&file), quoted_path(layout.dir()));

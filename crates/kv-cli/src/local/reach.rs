@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 
 use super::backup::LocalArchive;
 use super::processes::{ProcessRow, processes, proxy_process};
-use super::status::look_at;
+use super::status::observe_cluster;
 use crate::Failure;
 use crate::backup::Archive;
 use crate::gameday::Stream;
@@ -75,7 +75,7 @@ fn log(name: String, is_operator: bool) -> Log {
 }
 
 impl Reach for Folder {
-    const LOOK_AGAIN: Duration = Duration::ZERO;
+    const RECHECK_INTERVAL: Duration = Duration::ZERO;
 
     fn name(&self) -> &str {
         &self.name
@@ -102,7 +102,7 @@ impl Reach for Folder {
     }
 
     async fn manifest(&self) -> Result<Value, Failure> {
-        if let Ok((cluster, _)) = look_at(&self.layout).await {
+        if let Ok((cluster, _)) = observe_cluster(&self.layout).await {
             return Ok(serde_json::to_value(cluster)?);
         }
         // Discard the parser's error, because it would quote the file's contents.

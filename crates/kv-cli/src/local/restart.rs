@@ -13,7 +13,7 @@ use crate::Failure;
 use crate::restart::{Instance, Place};
 
 impl Place for Layout {
-    async fn look(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure> {
+    async fn observe(&self) -> Result<(KvCluster, BTreeMap<String, Instance>), Failure> {
         super::needs_up(self)?;
         let (mut cluster, _) =
             admit::load_cluster(self)?.ok_or_else(|| LayoutError::NoCluster(self.dir().to_owned()))?;

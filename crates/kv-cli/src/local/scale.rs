@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use kv_local::layout::Layout;
 
-use super::asked::{Fields, admit_asked};
+use super::desired::{Fields, admit_requested};
 use super::detach::{at_rest, reached, why_not_ready};
 use super::{Failure, change, needs_up, stored_cluster};
 use crate::slots::progress;
@@ -25,7 +25,7 @@ pub(super) async fn scale(layout: &Layout, fields: &Fields, wait: bool) -> Resul
     if wait {
         needs_up(layout)?;
     }
-    change(layout, false, || admit_asked(layout, None, fields, None))?;
+    change(layout, false, || admit_requested(layout, None, fields, None))?;
     if wait {
         wait_until_ready(layout).await?;
     }

@@ -7,7 +7,7 @@ use kv_api::{KvCluster, RESTORED};
 use kv_engine::dialer::Dialer;
 use kv_engine::provider::Inventory;
 use kv_engine::quote::quoted_path;
-use kv_engine::{Identity, StatusReport, build_status, look_at_proxies, observe_once};
+use kv_engine::{Identity, StatusReport, build_status, observe_once, observe_proxies};
 use kv_local::layout::{Layout, LayoutError};
 use kv_local::ports::DEFAULT_BASE;
 use kv_local::{admit, observe_processes, proxy, tls};
@@ -27,7 +27,7 @@ use crate::{note, print};
 /// # Errors
 /// Fails if the directory contains no cluster.
 pub async fn status(layout: &Layout, format: Format, all: bool) -> Result<ExitCode, Failure> {
-    let (cluster, base_port) = look_at(layout).await?;
+    let (cluster, base_port) = observe_cluster(layout).await?;
     let rows = all_processes(layout, &cluster, base_port);
     match format {
         Format::Table => {
@@ -45,8 +45,8 @@ pub async fn status(layout: &Layout, format: Format, all: bool) -> Result<ExitCo
 
 /// Returns the cluster with its status, and its base port. Uses the status written by `up` if it is running,
 /// and queries the nodes otherwise. Fails if the directory contains no cluster.
-pub(crate) async fn look_at(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
-    let seen = look_silently(layout).await?;
+pub(crate) async fn observe_cluster(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
+    let seen = observe_silently(layout).await?;
     if layout.lock_holder().is_none() {
         note(&format!(
             "note: `kv-operator local up` is not running in {}; the cluster is not being managed",
@@ -56,8 +56,8 @@ pub(crate) async fn look_at(layout: &Layout) -> Result<(KvCluster, u16), Failure
     Ok(seen)
 }
 
-/// Like [`look_at`], but does not print a note if `up` is not running.
-pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
+/// Like [`observe_cluster`], but does not print a note if `up` is not running.
+pub(super) async fn observe_silently(layout: &Layout) -> Result<(KvCluster, u16), Failure> {
     let (mut cluster, spec) =
         admit::load_cluster(layout)?.ok_or_else(|| LayoutError::NoCluster(layout.dir().to_owned()))?;
     let spec = cluster.sized().validate().unwrap_or(spec);
@@ -81,7 +81,7 @@ pub(super) async fn look_silently(layout: &Layout) -> Result<(KvCluster, u16), F
             // Other users can read the status but not the password.
             let password = proxy::password(layout).ok().flatten().unwrap_or_default();
             proxy = Some(
-                look_at_proxies(&proxy::sight(layout, &identity.name, base_port), &password, &dialer).await,
+                observe_proxies(&proxy::sight(layout, &identity.name, base_port), &password, &dialer).await,
             );
         }
         let mut observed = observe_once(dialer, &identity, &inventory).await;

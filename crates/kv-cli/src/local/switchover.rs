@@ -18,12 +18,12 @@ pub(crate) async fn switchover(layout: &Layout, change: &Switchover) -> Result<E
 }
 
 impl Place for Layout {
-    async fn look(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
+    async fn observe(&self) -> Result<(ObjectMeta, KvClusterStatus), Failure> {
         let metadata = admit::load_cluster(self)?.map(|(cluster, _)| cluster.metadata).unwrap_or_default();
         Ok((metadata, self.load_status()?.map(|file| file.status).unwrap_or_default()))
     }
 
-    async fn wish(&self, shard: u16, node: Option<&str>) -> Result<(), Failure> {
-        Ok(admit::wish(self, shard, node)?)
+    async fn set_request(&self, shard: u16, node: Option<&str>) -> Result<(), Failure> {
+        Ok(admit::request_switchover(self, shard, node)?)
     }
 }

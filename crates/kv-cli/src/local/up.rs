@@ -15,8 +15,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::{Notify, watch};
 
-use super::asked::check_open;
 use super::backup::LocalArchive;
+use super::desired::check_open;
 use super::follow::{Follower, in_force, launch, retains, wanted};
 use super::output::{LocalPublisher, all_processes, loses_data};
 use super::{Failure, UpArgs};
@@ -61,7 +61,7 @@ pub(crate) async fn up(layout: Layout, args: &UpArgs) -> Result<ExitCode, Failur
     let running = Running { layout, settings, screen, provider: Arc::new(provider), wake, hook };
     tokio::select! {
         () = running.work(cluster, wanted, identity, &before, incident_rx) => {}
-        () = stop.asked() => {}
+        () = stop.received() => {}
     }
     running.stop().await;
     Ok(ExitCode::SUCCESS)
@@ -112,20 +112,20 @@ impl Running {
         };
         let (provider, wake) = (Arc::clone(&self.provider), Arc::clone(&self.wake));
         let engine = ClusterEngine::new(identity, provider, publisher(), wake, Some(before));
-        let teller = publisher();
+        let events = publisher();
         let follower = Follower {
             layout: &self.layout,
             applied: &applied,
             wanted: &wanted,
             provider: &self.provider,
-            teller: &teller,
+            events: &events,
         };
-        let telling = async {
+        let forward_incidents = async {
             while let Some(incident) = incidents.recv().await {
-                teller.event(event(incident)).await;
+                events.event(event(incident)).await;
             }
         };
-        tokio::join!(engine.run(wanted.subscribe()), follower.run(), telling);
+        tokio::join!(engine.run(wanted.subscribe()), follower.run(), forward_incidents);
     }
 
     /// Stops all nodes. The engine has already stopped, so it will not try to replace them.
@@ -160,7 +160,7 @@ impl Stop {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    async fn asked(&mut self) {
+    async fn received(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}
             _ = self.interrupt.recv() => {}

@@ -169,9 +169,10 @@ impl Archive {
             }
         }
         let login = &login;
-        let asked = nodes.iter().map(|node| async move { (node, ask(reach, node, login, redactor).await) });
-        let mut asked = stream::iter(asked).buffered(AT_ONCE);
-        while let Some((Node { name, .. }, answers)) = asked.next().await {
+        let queries =
+            nodes.iter().map(|node| async move { (node, query(reach, node, login, redactor).await) });
+        let mut queries = stream::iter(queries).buffered(AT_ONCE);
+        while let Some((Node { name, .. }, answers)) = queries.next().await {
             for (file, answer) in self.got(&format!("diagnostics from {name}"), answers).unwrap_or_default() {
                 if let Some(text) = self.got(&format!("{file} from {name}"), answer) {
                     unmarked.extend(UNMARKED.iter().any(|mark| text.contains(mark)).then(|| name.clone()));
@@ -241,7 +242,7 @@ async fn redactor(reach: &impl Reach, manifest: &Value) -> Redactor {
 }
 
 /// Collects a node's diagnostics, each paired with its file name.
-async fn ask(
+async fn query(
     reach: &impl Reach,
     node: &Node,
     login: &Login,
@@ -250,7 +251,7 @@ async fn ask(
     let mut link = Link::open(reach, node, login, &[]).await?;
     let mut answers = Vec::new();
     for (words, file, text) in QUESTIONS {
-        let Ok(Ok(reply)) = timeout(ANSWER_WITHIN, link.ask(words)).await else {
+        let Ok(Ok(reply)) = timeout(ANSWER_WITHIN, link.query(words)).await else {
             answers.push((file, Err("the node stopped responding".into())));
             break;
         };

@@ -64,11 +64,11 @@ fn slowlog(reply: &Reply, _: &Redactor) -> String {
 
 /// Formats the client list without client names, which are arbitrary user input.
 fn clients(reply: &Reply, _: &Redactor) -> String {
-    const MOST: usize = 1000;
+    const MAX: usize = 1000;
     let client = |line: &str| {
         line.split(' ').filter(|field| !field.starts_with("name=")).collect::<Vec<_>>().join(" ")
     };
     let text = reply.text();
-    let more = text.lines().count().checked_sub(MOST).filter(|more| *more > 0);
-    lines(text.lines().take(MOST).map(client).chain(more.map(|more| format!("and {more} more"))))
+    let more = text.lines().count().checked_sub(MAX).filter(|more| *more > 0);
+    lines(text.lines().take(MAX).map(client).chain(more.map(|more| format!("and {more} more"))))
 }

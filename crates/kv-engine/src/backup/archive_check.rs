@@ -42,7 +42,7 @@ impl ArchiveCheck {
 
     /// Decides whether the lookup is needed. `applies` is false if the cluster has no backups, gets its data from
     /// elsewhere, or may start empty.
-    pub fn look(&mut self, applies: bool, observed: &Observed) {
+    pub fn observe(&mut self, applies: bool, observed: &Observed) {
         self.has_started |=
             reports(observed, u64::MAX).any(|report| report.config.is_some() || report.keys > 0);
         self.is_needed = applies && !self.has_started;

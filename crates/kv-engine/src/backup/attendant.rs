@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use super::percent;
-use super::restorable::{BACKUP_NOT_RUNNING, MOST_LAG_MS};
+use super::restorable::{BACKUP_NOT_RUNNING, MAX_LAG_MS};
 use super::sites::LastReport;
 use crate::client::NodeClient;
 use crate::dialer::Dialer;
@@ -32,7 +32,7 @@ const SOON: (Duration, Duration) = (Duration::from_millis(10), Duration::from_mi
 
 /// How long `kv-backup` may be unresponsive before that is reported as a failure. Allows for pod scheduling
 /// and the image pull.
-const PATIENCE: Duration = Duration::from_secs(45);
+const TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The address and password that a client was created with.
 type Place = ((String, u16), String);
@@ -77,7 +77,7 @@ struct Freshness {
 
 /// Handle to the task. Dropping it aborts the task.
 pub(super) struct BackupTask {
-    wish: watch::Sender<DesiredWork>,
+    desired: watch::Sender<DesiredWork>,
     /// The latest result and the request that it belongs to.
     heard: watch::Receiver<Option<(DesiredWork, PollResult)>>,
     freshness: watch::Receiver<Freshness>,
@@ -88,16 +88,16 @@ impl BackupTask {
     /// Starts the task, which notifies `wake` whenever the result changes.
     pub fn start<P: Platform + 'static>(
         provider: Arc<P>,
-        wish: DesiredWork,
+        desired: DesiredWork,
         dialer: Dialer,
         wake: Arc<Notify>,
     ) -> Self {
-        let (wish, wishes) = watch::channel(wish);
-        let (tell, heard) = watch::channel(None);
+        let (desired, updates) = watch::channel(desired);
+        let (sender, heard) = watch::channel(None);
         let (refresh, freshness) =
             watch::channel(Freshness { archived: None, sites: None, sites_at: Instant::now() });
-        let task = tokio::spawn(attend(provider, dialer, wishes, tell, refresh, wake)).abort_handle();
-        Self { wish, heard, freshness, task }
+        let task = tokio::spawn(attend(provider, dialer, updates, sender, refresh, wake)).abort_handle();
+        Self { desired, heard, freshness, task }
     }
 
     /// The time up to which all writes are archived, or `None` if the stream is not being archived.
@@ -115,10 +115,14 @@ impl BackupTask {
     }
 
     /// Sets the task's request and returns the latest result for it.
-    pub fn pursue(&self, wish: &DesiredWork) -> PollResult {
-        self.wish.send_if_modified(|known| std::mem::replace(known, wish.clone()) != *wish);
+    pub fn pursue(&self, desired: &DesiredWork) -> PollResult {
+        self.desired.send_if_modified(|known| std::mem::replace(known, desired.clone()) != *desired);
         let heard = self.heard.borrow();
-        heard.as_ref().filter(|(about, _)| about == wish).map(|(_, heard)| heard.clone()).unwrap_or_default()
+        heard
+            .as_ref()
+            .filter(|(about, _)| about == desired)
+            .map(|(_, heard)| heard.clone())
+            .unwrap_or_default()
     }
 }
 
@@ -138,7 +142,7 @@ pub fn client((ip, port): (String, u16), control_password: String, dialer: Diale
 async fn attend<P: Platform + 'static>(
     provider: Arc<P>,
     dialer: Dialer,
-    mut wishes: watch::Receiver<DesiredWork>,
+    mut updates: watch::Receiver<DesiredWork>,
     heard: watch::Sender<Option<(DesiredWork, PollResult)>>,
     freshness: watch::Sender<Freshness>,
     wake: Arc<Notify>,
@@ -146,18 +150,18 @@ async fn attend<P: Platform + 'static>(
     let mut line: Option<(Place, NodeClient)> = None;
     let (mut last, mut answered, mut ordered) = (Report::default(), Instant::now(), Instant::now());
     loop {
-        let (wish, seen) = (wishes.borrow_and_update().clone(), provider.observe_backup());
-        let has_sites = wish.is_for_replicator || seen.replicator.is_none();
-        let seen = if wish.is_for_replicator { *seen.replicator.unwrap_or_default() } else { seen };
-        let asked = Instant::now();
-        let is_current = wish.restore.as_ref().is_none_or(|(id, _)| seen.restore_id.as_ref() == Some(id));
+        let (desired, seen) = (updates.borrow_and_update().clone(), provider.observe_backup());
+        let has_sites = desired.is_for_replicator || seen.replicator.is_none();
+        let seen = if desired.is_for_replicator { *seen.replicator.unwrap_or_default() } else { seen };
+        let requested_at = Instant::now();
+        let is_current = desired.restore.as_ref().is_none_or(|(id, _)| seen.restore_id.as_ref() == Some(id));
         let answer = match seen.address.filter(|_| is_current) {
             Some(address) => {
-                let place = (address, wish.control_password.clone());
+                let place = (address, desired.control_password.clone());
                 line.take_if(|(known, _)| *known != place);
                 let (_, client) =
                     line.get_or_insert_with(|| (place.clone(), client(place.0, place.1, dialer.clone())));
-                let orders = orders(&wish, &last, provider.requested_backups());
+                let orders = orders(&desired, &last, provider.requested_backups());
                 client.order_backups(Some(&orders)).await.map_err(|error| error.to_string())
             }
             None => Err(format!("{} is not running", super::PROGRAM)),
@@ -165,44 +169,49 @@ async fn attend<P: Platform + 'static>(
         if has_sites {
             provider.note_sites(answer.as_ref().ok().and_then(|report| report.sites.as_ref()));
         }
-        if !wish.is_for_replicator {
+        if !desired.is_for_replicator {
             provider
                 .note_backups(answer.as_ref().map_err(|why| seen.problem.as_ref().unwrap_or(why).as_str()));
         }
         let now = match answer {
             Ok(report) => {
                 (last, answered) = (report, Instant::now());
-                PollResult::Report(Box::new(in_context(gist(&last), &wish, seen.problem)))
+                PollResult::Report(Box::new(in_context(gist(&last), &desired, seen.problem)))
             }
             Err(why) => {
                 // Discard the last report, because the next `kv-backup` process may use a different store.
                 last = Report::default();
                 seen.problem
-                    .or((answered.elapsed() >= PATIENCE).then_some(why))
+                    .or((answered.elapsed() >= TIMEOUT).then_some(why))
                     .map_or(PollResult::Nothing, PollResult::Fault)
             }
         };
-        let has_stream = wish.backup.as_ref().is_some_and(|backup| backup.stream == Stream::Continuous);
+        let has_stream = desired.backup.as_ref().is_some_and(|backup| backup.stream == Stream::Continuous);
         let lag = last.lag_ms.filter(|_| has_stream).map(Duration::from_millis);
         freshness.send_modify(|freshness| {
-            freshness.archived = lag.and_then(|lag| asked.checked_sub(lag));
+            freshness.archived = lag.and_then(|lag| requested_at.checked_sub(lag));
             if last.sites.is_some() {
                 (freshness.sites, freshness.sites_at) = (last.sites.clone(), answered);
             }
         });
-        let is_cutting_over =
-            wish.migration.as_ref().is_some_and(|order| matches!(order.goal, Goal::Verify | Goal::CutOver));
-        let is_awaited = wish.restore.is_some() || wish.lookup.is_some();
+        let is_cutting_over = desired
+            .migration
+            .as_ref()
+            .is_some_and(|order| matches!(order.goal, Goal::Verify | Goal::CutOver));
+        let is_awaited = desired.restore.is_some() || desired.lookup.is_some();
         let pause = (ordered.elapsed() / 4)
             .clamp(SOON.0, if is_awaited || is_cutting_over { SOON.1 } else { PERIOD });
-        let pause =
-            if is_awaited || wish.partial.is_some() || wish.migration.is_some() { pause } else { PERIOD };
-        let now = Some((wish, now));
+        let pause = if is_awaited || desired.partial.is_some() || desired.migration.is_some() {
+            pause
+        } else {
+            PERIOD
+        };
+        let now = Some((desired, now));
         if *heard.borrow() != now {
             heard.send_replace(now);
             wake.notify_one();
         }
-        match timeout(pause, wishes.changed()).await {
+        match timeout(pause, updates.changed()).await {
             Ok(Ok(())) => ordered = Instant::now(),
             Ok(Err(_)) => return,
             Err(_) => {}
@@ -213,16 +222,16 @@ async fn attend<P: Platform + 'static>(
 /// Builds the instructions for `kv-backup`. Schedules continue from the `last` report, so missed runs result in
 /// a single catch-up run. Backups are sorted by creation order rather than by timestamp, in case a clock was
 /// wrong.
-pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) -> Orders {
-    let mut orders = Orders { restore: wish.restore.clone().map(|(_, order)| order), ..Orders::default() };
-    orders.migration = wish.migration.as_deref().cloned();
-    orders.identity.clone_from(&wish.identity);
-    if let Some(backup) = &wish.backup {
+pub(super) fn orders(desired: &DesiredWork, last: &Report, requested: Vec<String>) -> Orders {
+    let mut orders = Orders { restore: desired.restore.clone().map(|(_, order)| order), ..Orders::default() };
+    orders.migration = desired.migration.as_deref().cloned();
+    orders.identity.clone_from(&desired.identity);
+    if let Some(backup) = &desired.backup {
         let times = || last.archive.iter().flat_map(|contents| &contents.backups).map(|made| made.time_ms);
         let drilled = last.drill.as_ref().map(|drill| drill.time_ms).or(times().next());
         orders.backups = requested;
-        orders.partial.clone_from(&wish.partial);
-        orders.lookup.clone_from(&wish.lookup);
+        orders.partial.clone_from(&desired.partial);
+        orders.lookup.clone_from(&desired.lookup);
         orders.backup_due_ms = times().next_back().and_then(|newest| backup.schedule.after(newest));
         orders.drill_due_ms = backup.drill.as_ref().zip(drilled).and_then(|(drill, last)| drill.after(last));
     }
@@ -233,8 +242,8 @@ pub(super) fn orders(wish: &DesiredWork, last: &Report, requested: Vec<String>) 
 /// repeated regardless of the schedule.
 /// Attaches the provider's `problem` to a restore that has not read its data yet, to explain why an earlier
 /// process exited.
-pub(super) fn in_context(mut report: Report, wish: &DesiredWork, problem: Option<String>) -> Report {
-    if let Some((restore, (_, order))) = report.restore.as_mut().zip(wish.restore.as_ref())
+pub(super) fn in_context(mut report: Report, desired: &DesiredWork, problem: Option<String>) -> Report {
+    if let Some((restore, (_, order))) = report.restore.as_mut().zip(desired.restore.as_ref())
         && let Some(feature) = order.unsupported_feature(restore)
     {
         // That release would restore an archive of the same name from any namespace.
@@ -242,7 +251,7 @@ pub(super) fn in_context(mut report: Report, wish: &DesiredWork, problem: Option
         let problem = Problem { reason: "BackupTooOld".to_owned(), message };
         *restore = RestoreReport { problem: Some(problem), ..RestoreReport::default() };
     }
-    let is_scheduled = wish.backup.as_ref().is_some_and(|backup| backup.drill.is_some());
+    let is_scheduled = desired.backup.as_ref().is_some_and(|backup| backup.drill.is_some());
     report.drill.take_if(|drill| !is_scheduled && drill.problem.is_some() && !drill.found_damage());
     if let Some((restore, message)) =
         report.restore.as_mut().filter(|restore| restore.keys.is_none()).zip(problem)
@@ -262,7 +271,7 @@ pub(super) fn gist(report: &Report) -> Report {
     };
     let mut gist = Report {
         archive: report.archive.as_ref().map(newest),
-        lag_ms: report.lag_ms.map(|lag| if lag < MOST_LAG_MS { 0 } else { MOST_LAG_MS }),
+        lag_ms: report.lag_ms.map(|lag| if lag < MAX_LAG_MS { 0 } else { MAX_LAG_MS }),
         has_gap: report.has_gap,
         running: report.running.clone(),
         problems: report.problems.clone(),

@@ -106,7 +106,7 @@ impl Findings {
 /// The engine's backup and restore state.
 #[derive(Default)]
 pub(super) struct Backups {
-    asked: Archiving,
+    archiving: Archiving,
     restoring: Option<Restoring>,
     partial: partial::Partial,
     migration: Migration,
@@ -148,7 +148,10 @@ impl Backups {
             return None;
         }
         let origin = self.restoring.as_ref().and_then(|restoring| restoring.record.as_ref()?.origin.as_ref());
-        Some(Identity { owner: self.asked.owner(), predecessor: origin.map(|origin| origin.cluster.clone()) })
+        Some(Identity {
+            owner: self.archiving.owner(),
+            predecessor: origin.map(|origin| origin.cluster.clone()),
+        })
     }
 
     /// Adds the warning about an earlier archive to the Restorable condition. Returns an event if the warning is new.
@@ -165,11 +168,11 @@ impl Backups {
 
 /// Reads the restore record from the annotations. Returns `known` instead if it is more recent and the
 /// annotations have lost it, for example through `kubectl replace`.
-fn record(asked: &Archiving, annotations: &Annotations, known: Option<&Record>) -> Option<Record> {
-    let stored = annotations.get(ANNOTATION).and_then(|text| Record::read(text, &asked.uid));
+fn record(archiving: &Archiving, annotations: &Annotations, known: Option<&Record>) -> Option<Record> {
+    let stored = annotations.get(ANNOTATION).and_then(|text| Record::read(text, &archiving.uid));
     let is_later = |known: &&Record| match &stored {
         Some(stored) => known.stage >= Stage::Loaded && known.stage > stored.stage,
-        None => asked.restore.is_some(),
+        None => archiving.restore.is_some(),
     };
     known.filter(is_later).cloned().or(stored)
 }
@@ -178,16 +181,17 @@ fn record(asked: &Archiving, annotations: &Annotations, known: Option<&Record>) 
 /// adjustments to the plan.
 pub(super) fn preview(
     spec: &mut kv_plan::spec::PlannerSpec,
-    asked: &Archiving,
+    archiving: &Archiving,
     annotations: &Annotations,
     observed: &Observed,
 ) -> impl Fn(&mut Plan) + use<> {
-    let restoring = Restoring::of(asked, annotations, record(asked, annotations, None), spec, observed);
+    let restoring =
+        Restoring::of(archiving, annotations, record(archiving, annotations, None), spec, observed);
     restoring.iter().for_each(|restoring| restoring.shape(spec));
     let migrating = migration::Migrating::of(
-        asked,
+        archiving,
         annotations,
-        migration::record(asked, annotations, None),
+        migration::record(archiving, annotations, None),
         spec,
         observed,
     );
@@ -198,19 +202,20 @@ pub(super) fn preview(
 impl<P: Platform + 'static> ClusterEngine<P> {
     /// Updates the restore state, and adjusts the spec if the cluster has a restore.
     pub(super) fn apply_restore(&mut self, wanted: &mut DesiredState, observed: &Observed) {
-        self.backups.asked.clone_from(&wanted.archiving);
-        self.look_at_partial_restore();
-        let (asked, before) = (&self.backups.asked, self.backups.restoring.take());
-        if asked.uid.is_empty() {
+        self.backups.archiving.clone_from(&wanted.archiving);
+        self.observe_partial_restore();
+        let (archiving, before) = (&self.backups.archiving, self.backups.restoring.take());
+        if archiving.uid.is_empty() {
             return;
         }
         let known = before.as_ref().and_then(|before| before.record.as_ref());
         let annotations = self.provider.annotations().unwrap_or_default();
-        let record = record(asked, &annotations, known);
-        self.tell(
+        let record = record(archiving, &annotations, known);
+        self.emit(
             record.iter().filter(|_| before.is_some()).flat_map(|record| restored::events(known, record)),
         );
-        let Some(mut restoring) = Restoring::of(asked, &annotations, record, &wanted.spec, observed) else {
+        let Some(mut restoring) = Restoring::of(archiving, &annotations, record, &wanted.spec, observed)
+        else {
             return;
         };
         if let Some(place) = restoring.under_way().and_then(|_| self.provider.observe_backup().source) {
@@ -228,12 +233,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// The mode of `spec.sites`, if set.
     pub(super) fn site_mode(&self) -> Option<Mode> {
-        self.backups.asked.sites.as_ref().map(|sites| sites.mode)
+        self.backups.archiving.sites.as_ref().map(|sites| sites.mode)
     }
 
     /// Whether `spec.sites` names another site as the primary.
     pub(super) fn has_remote_primary(&self) -> bool {
-        self.backups.asked.sites.as_ref().is_some_and(|sites| sites.primary != sites.own)
+        self.backups.archiving.sites.as_ref().is_some_and(|sites| sites.primary != sites.own)
     }
 
     /// The masters' credentials for `kv-backup` during a restore or a routed migration, without the user name.
@@ -248,33 +253,33 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Adjusts the plan for a restore, sends requests to `kv-backup`, persists the next restore step and builds
     /// the conditions.
-    pub(super) fn tend_backups(&mut self, wanted: &DesiredState, observed: &Observed, plan: &mut Plan) {
+    pub(super) fn maintain_backups(&mut self, wanted: &DesiredState, observed: &Observed, plan: &mut Plan) {
         let is_awake = !self.reporter.lifecycle.stops_nodes();
         let applies = is_awake && self.could_overlook_archive(wanted);
-        self.backups.archive_check.look(applies, observed);
+        self.backups.archive_check.observe(applies, observed);
         let heard = self.order_backups(is_awake);
         let of_replicator = self.poll_replicator();
         let of_sites = of_replicator.as_ref().unwrap_or(&heard);
         let mut findings = Findings::default();
-        match self.backups.asked.backup.as_ref().filter(|_| is_awake).map(|backup| backup.stream) {
+        match self.backups.archiving.backup.as_ref().filter(|_| is_awake).map(|backup| backup.stream) {
             None => self.backups.restorable = Restorable::default(),
             Some(_) if self.is_restoring() => findings.restorable = Some(Restorable::awaiting_restore()),
             Some(stream) => {
-                let (mut condition, mut events) = self.backups.restorable.look(&heard, stream);
+                let (mut condition, mut events) = self.backups.restorable.observe(&heard, stream);
                 events.extend(self.backups.note_earlier_archive(&heard, &mut condition));
                 findings.restorable = Some(condition);
-                self.tell(events);
+                self.emit(events);
             }
         }
-        match self.backups.asked.sites.as_ref().filter(|_| is_awake) {
+        match self.backups.archiving.sites.as_ref().filter(|_| is_awake) {
             None => (self.backups.in_sync, self.backups.sites_since) = Default::default(),
             Some(sites) => {
                 let since = *self.backups.sites_since.get_or_insert_with(Instant::now);
                 let task = self.backups.replicator.as_ref().or(self.backups.attendant.as_ref());
                 let last = task.map(|task| task.last_site_report(since)).unwrap_or_default();
-                let (condition, events) = self.backups.in_sync.look(of_sites, last, sites);
+                let (condition, events) = self.backups.in_sync.observe(of_sites, last, sites);
                 findings.in_sync = Some(condition);
-                self.tell(events);
+                self.emit(events);
             }
         }
         let mut due = None;
@@ -306,8 +311,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 .or_else(|| restoring.record.clone());
         }
         self.store_restore(due);
-        findings.restored = self.tend_partial_restore(wanted, &heard, observed, plan).or(findings.restored);
-        findings.migration = self.tend_migration(&heard, observed, plan);
+        findings.restored =
+            self.maintain_partial_restore(wanted, &heard, observed, plan).or(findings.restored);
+        findings.migration = self.maintain_migration(&heard, observed, plan);
         findings.site_wait = self.steer_site_start(of_sites, observed, plan).or_else(|| {
             let command = self.provider.start_cluster_empty_command();
             self.backups.archive_check.steer(&heard, plan, &command, Instant::now())
@@ -317,7 +323,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Whether the cluster has backups, no other source of data, and no confirmation to start empty.
     fn could_overlook_archive(&self, wanted: &DesiredState) -> bool {
-        let asked = &self.backups.asked;
+        let archiving = &self.backups.archiving;
         let has_source = self.backups.restoring.is_some()
             || wanted.spec.source.is_some()
             || self.is_routing()
@@ -327,9 +333,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let is_unconfirmed = |annotations: Annotations| {
             annotations
                 .get(consent::CLUSTER)
-                .is_none_or(|value| *value != asked.uid && value != consent::ALWAYS)
+                .is_none_or(|value| *value != archiving.uid && value != consent::ALWAYS)
         };
-        asked.backup.is_some() && !has_source && self.provider.annotations().is_some_and(is_unconfirmed)
+        archiving.backup.is_some() && !has_source && self.provider.annotations().is_some_and(is_unconfirmed)
     }
 
     /// Delays the bootstrap of a primary site if necessary. Returns why this site does not serve data yet.
@@ -339,7 +345,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         observed: &Observed,
         plan: &mut Plan,
     ) -> Option<Problem> {
-        let Some(sites) = self.backups.asked.sites.as_ref().filter(|_| !self.is_restoring()) else {
+        let Some(sites) = self.backups.archiving.sites.as_ref().filter(|_| !self.is_restoring()) else {
             self.backups.primary_start = PrimaryStart::default();
             return None;
         };
@@ -362,7 +368,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let control_password = self.identity.control_password.clone();
         let restore =
             self.backups.restoring.as_ref().and_then(|restoring| restoring.order(&control_password));
-        let backup = self.backups.asked.backup.clone().filter(|_| restore.is_none());
+        let backup = self.backups.archiving.backup.clone().filter(|_| restore.is_none());
         let migration = self.migration_order().map(Box::new);
         if !is_awake
             || (backup.is_none() && migration.is_none() && restore.is_none() && self.site_mode().is_none())
@@ -370,21 +376,21 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.backups.attendant = None;
             return PollResult::Nothing;
         }
-        let wish = DesiredWork {
+        let desired = DesiredWork {
             is_for_replicator: false,
             backup,
             restore,
             identity: self.backups.identity(),
-            lookup: self.backups.archive_check.is_needed.then(|| self.backups.asked.owner()),
+            lookup: self.backups.archive_check.is_needed.then(|| self.backups.archiving.owner()),
             partial: self.partial_order(),
             migration,
             control_password,
         };
         let start = || {
             let (dialer, wake) = (self.sight.prober.dialer.clone(), Arc::clone(&self.wake));
-            BackupTask::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)
+            BackupTask::start(Arc::clone(&self.provider), desired.clone(), dialer, wake)
         };
-        self.backups.attendant.get_or_insert_with(start).pursue(&wish)
+        self.backups.attendant.get_or_insert_with(start).pursue(&desired)
     }
 
     /// Like [`Self::order_backups`]. Returns `None` unless the cross-site replicator is a separate process.
@@ -395,12 +401,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             return None;
         }
         let control_password = self.identity.control_password.clone();
-        let wish = DesiredWork { is_for_replicator: true, control_password, ..DesiredWork::default() };
+        let desired = DesiredWork { is_for_replicator: true, control_password, ..DesiredWork::default() };
         let start = || {
             let (dialer, wake) = (self.sight.prober.dialer.clone(), Arc::clone(&self.wake));
-            BackupTask::start(Arc::clone(&self.provider), wish.clone(), dialer, wake)
+            BackupTask::start(Arc::clone(&self.provider), desired.clone(), dialer, wake)
         };
-        Some(self.backups.replicator.get_or_insert_with(start).pursue(&wish))
+        Some(self.backups.replicator.get_or_insert_with(start).pursue(&desired))
     }
 
     /// Starts a job to persist the restore record, unless the KvCluster's annotation is already up to date.
@@ -418,7 +424,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
     }
 
-    fn tell(&self, events: impl IntoIterator<Item = Transition>) {
+    fn emit(&self, events: impl IntoIterator<Item = Transition>) {
         for Transition { warning, reason, message } in events {
             self.reporter.event(None, warning, &reason, message);
         }

@@ -15,7 +15,7 @@ pub const BACKUP_NOT_RUNNING: &str = "BackupNotRunning";
 const NO_BACKUP: &str = "NoBackupYet";
 
 /// The lag at which archiving is considered behind.
-pub(super) const MOST_LAG_MS: u64 = 60_000;
+pub(super) const MAX_LAG_MS: u64 = 60_000;
 
 /// The most relevant problem that keeps the archive from being up to date.
 pub fn hindrance(report: &Report) -> Option<&Problem> {
@@ -53,7 +53,7 @@ impl Restorable {
     }
 
     /// Processes the latest result from `kv-backup`. Returns the condition and any events.
-    pub fn look(&mut self, heard: &PollResult, stream: Stream) -> (Condition, Vec<Transition>) {
+    pub fn observe(&mut self, heard: &PollResult, stream: Stream) -> (Condition, Vec<Transition>) {
         let (found, mut events) = match heard {
             PollResult::Nothing => (None, Vec::new()),
             PollResult::Fault(why) => (
@@ -123,7 +123,7 @@ fn judge(report: &Report, stream: Stream) -> Option<Condition> {
     let passed = report.drill.as_ref().and_then(|drill| drill.passed_ms);
     let failed =
         report.drill.as_ref().and_then(|drill| Some((moment(drill.time_ms), drill.problem.as_ref()?)));
-    let lags = stream == Stream::Continuous && report.lag_ms >= Some(MOST_LAG_MS);
+    let lags = stream == Stream::Continuous && report.lag_ms >= Some(MAX_LAG_MS);
     let damage = report.problems.get(VERIFICATION).or(report.problems.get(RESOURCES));
     let (holds, reason, first) = match (hindrance(report).or(damage), failed) {
         (Some(problem), _) => (false, problem.reason.as_str(), Some(problem.message.clone())),

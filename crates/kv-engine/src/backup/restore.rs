@@ -57,7 +57,7 @@ pub(super) struct Restoring {
     /// Whether `spec.backup` archives every write.
     archives_writes: bool,
     /// `spec.restore`.
-    pub asked: Option<Restore>,
+    pub requested: Option<Restore>,
     pub record: Option<Record>,
     pub phase: Phase,
     /// The number of shards. Spec changes are deferred until the restore finishes.
@@ -81,8 +81,8 @@ impl Restoring {
         spec: &PlannerSpec,
         observed: &Observed,
     ) -> Option<Self> {
-        let asked = archiving.restore.as_ref();
-        let restore = asked.or(record.as_ref().map(|record| &record.restore))?;
+        let requested = archiving.restore.as_ref();
+        let restore = requested.or(record.as_ref().map(|record| &record.restore))?;
         let shards = record.as_ref().map_or(spec.shards, |record| record.shards);
         let has_own_data = |report: &NodeReport| match &report.config {
             Some(config) => {
@@ -135,7 +135,7 @@ impl Restoring {
                 .backup
                 .as_ref()
                 .is_some_and(|backup| backup.stream == Stream::Continuous),
-            asked: asked.cloned(),
+            requested: requested.cloned(),
             record,
             phase,
             shards,
@@ -176,7 +176,7 @@ impl Restoring {
 
     /// Returns the restore that is in progress, if any.
     pub fn under_way(&self) -> Option<&Restore> {
-        under_way(self.asked.as_ref(), self.record.as_ref()).filter(|_| self.phase != Phase::Refused)
+        under_way(self.requested.as_ref(), self.record.as_ref()).filter(|_| self.phase != Phase::Refused)
     }
 
     /// The masters' password for `kv-backup`. Users can read it from the nodes, so it must not reveal the
@@ -255,7 +255,7 @@ impl Restoring {
         groups: &GroupsPlan,
     ) -> Option<Record> {
         let knows_groups = groups.state.as_ref().is_some_and(|state| state.groups == self.groups);
-        let Some(restore) = under_way(self.asked.as_ref(), self.record.as_ref()) else {
+        let Some(restore) = under_way(self.requested.as_ref(), self.record.as_ref()) else {
             return self.without_inherited_groups().filter(|_| self.has_own_groups && knows_groups);
         };
         let report = restore_report(heard);

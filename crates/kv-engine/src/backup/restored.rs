@@ -48,7 +48,7 @@ impl Restored {
         observed: &Observed,
         plan: &Plan,
     ) -> Option<Self> {
-        let restore = restoring.under_way().or(restoring.asked.as_ref())?;
+        let restore = restoring.under_way().or(restoring.requested.as_ref())?;
         let record = restoring.record.as_ref();
         let what = record.map(describe).unwrap_or_default();
         let report = restore_report(heard);

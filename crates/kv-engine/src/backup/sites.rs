@@ -113,7 +113,7 @@ impl InSync {
     }
 
     /// Processes the latest result from `kv-backup`. Returns the condition and any events.
-    pub fn look(
+    pub fn observe(
         &mut self,
         heard: &PollResult,
         last: LastReport,
@@ -143,26 +143,26 @@ impl InSync {
         warnings.iter().for_each(|(_, text)| now.message = format!("{}; warning: {text}", now.message));
         let before = self.condition.replace(now.clone());
         let mut events = Vec::new();
-        let mut tell = |warning, reason: &str, message| {
+        let mut emit = |warning, reason: &str, message| {
             events.push(Transition { warning, reason: reason.to_owned(), message })
         };
         if let Some(report) = report {
             let was = self.stage.replace(report.stage.clone());
             if let Some(stage) = report.stage.as_ref().filter(|_| was.is_some_and(|was| was != report.stage))
             {
-                tell(false, "SiteRoleChanged", role(stage, sites));
+                emit(false, "SiteRoleChanged", role(stage, sites));
             }
             // Records of lost writes are also kept in the status, so a new operator does not emit their events
             // again.
             for (reason, text) in receipts(report).chain(warnings) {
                 if before.as_ref().is_none_or(|before| !before.message.contains(&text)) {
-                    tell(true, reason, text);
+                    emit(true, reason, text);
                 }
             }
         }
         let is_fault = !now.status && ![CONNECTING, COPYING, SWITCHING_OVER].contains(&now.reason.as_str());
         if before.is_none_or(|before| before.reason != now.reason) && (is_fault || now.status) {
-            tell(is_fault, if is_fault { &now.reason } else { SITES_IN_SYNC }, now.message.clone());
+            emit(is_fault, if is_fault { &now.reason } else { SITES_IN_SYNC }, now.message.clone());
         }
         (now, events)
     }
@@ -252,13 +252,13 @@ fn judge(report: &SiteReport, sites: &Sites) -> Condition {
     let is_forced =
         |stage: &Stage| sites.primary == sites.own && sites.force_epoch == Some(stage.next_own_epoch());
     let force_waits = stage.is_some_and(is_forced) && !is(SiteRole::Primary);
-    let wish = Wish {
+    let desired = Wish {
         site: sites.own.clone(),
         primary: sites.primary.clone(),
         force_epoch: sites.force_epoch.unwrap_or(0),
     };
     let replacement = stage
-        .filter(|stage| is(SiteRole::Primary) && wish.replaces(stage))
+        .filter(|stage| is(SiteRole::Primary) && desired.replaces(stage))
         .map(|_| format!(
             "spec.sites.forceEpoch promotes {peer}, so this site rejects writes, unless its nodes run release 0.2.0. \
              Remove forceEpoch only if {peer} has not been promoted"
@@ -458,16 +458,16 @@ mod tests {
         });
         let stage = Some(Stage { epoch: 2, role: SiteRole::Primary, forced, ..Stage::default() });
         let report = SiteReport { stage, ..SiteReport::default() };
-        let mut told = InSync::default();
-        let mut look = || told.look(&PollResult::Nothing, aged(&report, 0), &sites("us")).1;
-        let events: Vec<_> = look().into_iter().map(|event| event.message).collect();
+        let mut reported = InSync::default();
+        let mut observe = || reported.observe(&PollResult::Nothing, aged(&report, 0), &sites("us")).1;
+        let events: Vec<_> = observe().into_iter().map(|event| event.message).collect();
         assert_eq!(
             events,
             [
                 "us was promoted by force at 1970-01-01T00:00:09.000Z, and may lack writes after 1970-01-01T00:00:01.500Z"
             ]
         );
-        assert!(look().is_empty());
+        assert!(observe().is_empty());
     }
 
     fn aged(report: &SiteReport, seconds: u64) -> LastReport {
@@ -488,7 +488,7 @@ mod tests {
                 (40, LINK_NOT_RUNNING, "more than 30 s"),
             ] {
                 let condition =
-                    InSync::default().look(&PollResult::Nothing, aged(&report, seconds), &sites).0;
+                    InSync::default().observe(&PollResult::Nothing, aged(&report, seconds), &sites).0;
                 assert_eq!((condition.status, condition.reason.as_str()), (reason == "InSync", reason));
                 assert!(condition.message.ends_with(lag), "{}", condition.message);
             }
@@ -500,7 +500,7 @@ mod tests {
         let mut in_sync = InSync { condition: Some(judge(&standby(0), &sites("eu"))), stage: None };
         let reasons = [1, 6, 7].map(|seconds| {
             let last = LastReport { report: None, age: Duration::from_secs(seconds) };
-            in_sync.look(&PollResult::Nothing, last, &sites("eu")).0.reason
+            in_sync.observe(&PollResult::Nothing, last, &sites("eu")).0.reason
         });
         assert_eq!(reasons, ["InSync", LINK_NOT_RUNNING, LINK_NOT_RUNNING]);
     }
@@ -508,20 +508,20 @@ mod tests {
     #[test]
     fn clock_skew_is_a_warning_that_is_emitted_once() {
         let mut in_sync = InSync::default();
-        let mut look = |skew_ms| {
+        let mut observe = |skew_ms| {
             let peers =
                 PeerObservations { clock_skew_ms: [("eu".into(), skew_ms)].into(), ..Default::default() };
             let heard = PollResult::Report(Box::new(Report {
                 peers: Some(gist_of_peers(&peers)),
                 ..Report::default()
             }));
-            let (condition, events) = in_sync.look(&heard, aged(&standby(0), 0), &sites("eu"));
+            let (condition, events) = in_sync.observe(&heard, aged(&standby(0), 0), &sites("eu"));
             assert!(condition.status);
             let is_shown = condition.message.contains("the clock of eu is more than 60 s behind");
             (is_shown, events.iter().filter(|event| event.warning && event.reason == "ClockSkew").count())
         };
         assert_eq!(
-            [1500, -70_000, -80_000, 0].map(&mut look),
+            [1500, -70_000, -80_000, 0].map(&mut observe),
             [(false, 0), (true, 1), (true, 0), (false, 0)]
         );
     }
@@ -529,13 +529,13 @@ mod tests {
     #[test]
     fn purged_tombstones_emit_at_most_one_event_per_hour() {
         let mut in_sync = InSync::default();
-        let look = |uncertain_merge_ms| {
+        let observe = |uncertain_merge_ms| {
             let peers = Some(gist_of_peers(&PeerObservations { uncertain_merge_ms, ..Default::default() }));
             let heard = PollResult::Report(Box::new(Report { peers, ..Report::default() }));
-            let (_, events) = in_sync.look(&heard, aged(&standby(0), 0), &sites("eu"));
+            let (_, events) = in_sync.observe(&heard, aged(&standby(0), 0), &sites("eu"));
             events.iter().filter(|event| event.warning && event.reason == "TombstonesPurged").count()
         };
-        assert_eq!([None, Some(1000), Some(9000), Some(3_601_000), None].map(look), [0, 1, 0, 1, 0]);
+        assert_eq!([None, Some(1000), Some(9000), Some(3_601_000), None].map(observe), [0, 1, 0, 1, 0]);
     }
 
     #[test]

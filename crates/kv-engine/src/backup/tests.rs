@@ -36,9 +36,9 @@ fn failing(mut report: Report, part: &str) -> Report {
 #[test]
 fn schedules_go_on_from_the_last_backup_and_the_last_drill() {
     let spec = cluster("backup: {store: {url: 'file:///b'}, drill: {cron: '0 4 * * *'}}").spec;
-    let wish = DesiredWork { backup: spec.backup, ..DesiredWork::default() };
+    let desired = DesiredWork { backup: spec.backup, ..DesiredWork::default() };
     let due = |report: &Report| {
-        let orders = orders(&wish, report, Vec::new());
+        let orders = orders(&desired, report, Vec::new());
         (orders.backup_due_ms.map(|due| due / HOUR), orders.drill_due_ms.map(|due| due / HOUR))
     };
     assert_eq!(due(&with_backups(&[])), (None, None));
@@ -96,17 +96,17 @@ fn restorable_tells_of_each_fault_once() {
         (heard(drilled(None, Some(2))), true, "DrillPassed", &["DrillPassed", "Restorable"]),
         (PollResult::Fault("gone".into()), false, "BackupNotRunning", &["BackupNotRunning"]),
     ] {
-        let (condition, told) = restorable.look(&heard, Stream::Continuous);
-        let told: Vec<_> = told.iter().map(|turn| turn.reason.as_str()).collect();
+        let (condition, reported) = restorable.observe(&heard, Stream::Continuous);
+        let reported: Vec<_> = reported.iter().map(|turn| turn.reason.as_str()).collect();
         assert_eq!(
-            (condition.status, condition.reason.as_str(), told.as_slice()),
+            (condition.status, condition.reason.as_str(), reported.as_slice()),
             (holds, reason, events),
             "{heard:?}"
         );
     }
 }
 
-fn asked(fields: &str) -> Restore {
+fn requested(fields: &str) -> Restore {
     Restore::of(&cluster(&format!("restore: {{store: {{url: 'file:///b'}}, cluster: old, {fields}}}")))
         .unwrap()
 }
@@ -115,7 +115,7 @@ fn asked(fields: &str) -> Restore {
 struct Scene {
     spec: PlannerSpec,
     observed: Observed,
-    asked: Restore,
+    requested: Restore,
     record: Option<Record>,
     report: RestoreReport,
     /// The rest of the spec and of the report, and the other annotations.
@@ -135,7 +135,7 @@ impl Scene {
         let mut scene = Self {
             spec,
             observed,
-            asked: asked(""),
+            requested: requested(""),
             record: None,
             report,
             archiving: Archiving::default(),
@@ -155,7 +155,7 @@ impl Scene {
         let object = cluster(&format!(
             "backup: {{store: {{url: 'file:///b'}}}}, restore: {{policy: IfArchiveExists}}, {fields}"
         ));
-        Self { asked: Restore::of(&object).unwrap(), archiving: Archiving::of(&object), ..Self::new() }
+        Self { requested: Restore::of(&object).unwrap(), archiving: Archiving::of(&object), ..Self::new() }
     }
 
     fn heard(&self) -> PollResult {
@@ -174,7 +174,7 @@ impl Scene {
 
     /// Runs a pass as a new engine would, and stores the resulting record.
     fn pass(&mut self) -> (Restoring, PlannerSpec, Plan) {
-        let archiving = Archiving { restore: Some(self.asked.clone()), ..self.archiving.clone() };
+        let archiving = Archiving { restore: Some(self.requested.clone()), ..self.archiving.clone() };
         let mut restoring =
             Restoring::of(&archiving, &self.annotations, self.record.clone(), &self.spec, &self.observed)
                 .unwrap();
@@ -238,9 +238,9 @@ fn a_restore_takes_each_step_only_after_it_is_recorded() {
     let conditions = Inputs { restore: restored.as_ref(), ..Inputs::of(&nodes) }.while_running();
     assert!(!conditions[0].status && !format!("{conditions:?}").contains("spec.source"), "{conditions:?}");
 
-    scene.asked = asked("backup: late");
+    scene.requested = requested("backup: late");
     let (restoring, spec, _) = scene.pass();
-    assert_eq!((spec.source, restoring.order("c").unwrap().0), (None, asked("").id()));
+    assert_eq!((spec.source, restoring.order("c").unwrap().0), (None, requested("").id()));
     assert_eq!(scene.stage(), Some(Stage::Loaded));
     scene.observed = shard(2, 0).1;
     scene.pass();
@@ -258,7 +258,7 @@ fn a_correction_is_never_cut_over_with_the_data_before_it() {
     scene.pass();
     scene.load();
     let before = scene.record.clone();
-    scene.asked = asked("keys: ['a*']");
+    scene.requested = requested("keys: ['a*']");
     let (choosing, spec, _) = scene.pass();
     assert!(choosing.phase == Phase::Choosing && spec.source.is_some());
     assert_ne!(scene.record, before);
@@ -378,8 +378,8 @@ fn an_optional_restore_accepts_writes_only_after_the_first_backup_has_ended() {
 }
 
 fn importing() -> Scene {
-    let asked = Restore::of(&cluster("restore: {store: {url: 'file:///b'}, rdbFiles: [a, b]}")).unwrap();
-    let mut scene = Scene { asked, ..Scene::new() };
+    let requested = Restore::of(&cluster("restore: {store: {url: 'file:///b'}, rdbFiles: [a, b]}")).unwrap();
+    let mut scene = Scene { requested, ..Scene::new() };
     scene.report.origin = Some(Origin::of_rdb_files("first".into(), 1));
     scene
 }
@@ -402,9 +402,9 @@ fn data_from_rdb_files_that_have_changed_is_loaded_again() {
 
 #[test]
 fn an_image_that_ignores_rdb_files_restores_no_archive_instead() {
-    let wish = DesiredWork { restore: importing().pass().0.order("c"), ..DesiredWork::default() };
+    let desired = DesiredWork { restore: importing().pass().0.order("c"), ..DesiredWork::default() };
     let of_archive = Report { restore: Some(Scene::new().report), ..Report::default() };
-    let mut scene = Scene { report: in_context(of_archive, &wish, None).restore.unwrap(), ..importing() };
+    let mut scene = Scene { report: in_context(of_archive, &desired, None).restore.unwrap(), ..importing() };
     let condition = scene.condition();
     assert_eq!((condition.reason.as_str(), scene.stage()), ("BackupTooOld", None));
     assert!(condition.message.contains("rdbFiles; update spec.image"), "{condition:?}");
@@ -428,9 +428,9 @@ fn counts_and_warnings_reach_the_condition_and_are_told_once() {
         assert!(message.contains(part), "{message}");
     }
     let finished = scene.record.unwrap();
-    let told =
+    let reported =
         |before, record| Vec::from_iter(restored::events(before, record).into_iter().map(|one| one.reason));
-    assert_eq!(told(None, &chosen), ["Restoring", "RestoreWarning"]);
-    assert_eq!(told(Some(&chosen), &finished), ["RestoreFinished", "RestoreWarning"]);
-    assert!(told(Some(&finished), &finished).is_empty());
+    assert_eq!(reported(None, &chosen), ["Restoring", "RestoreWarning"]);
+    assert_eq!(reported(Some(&chosen), &finished), ["RestoreFinished", "RestoreWarning"]);
+    assert!(reported(Some(&finished), &finished).is_empty());
 }

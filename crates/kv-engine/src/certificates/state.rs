@@ -24,7 +24,7 @@ const STATE: &str = "state.json";
 const INHERITED_CA: &str = "ca.json";
 
 /// Maximum number of replaced certificates that stay trusted while a node is unreachable.
-const MOST_FORMER: usize = 3;
+const MAX_FORMER: usize = 3;
 
 /// A pending certificate is served at least this many seconds before the current one expires.
 const LAST_MINUTES: i64 = 300;
@@ -128,7 +128,7 @@ impl State {
                 && now >= from
             {
                 state.former.insert(0, Issued { key: String::new(), ..self.current.clone() });
-                state.former.truncate(MOST_FORMER);
+                state.former.truncate(MAX_FORMER);
                 (state.current, state.next) = (issued, None);
             } else {
                 state.next = Some(Next { issued, from });

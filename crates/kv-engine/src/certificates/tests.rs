@@ -36,8 +36,8 @@ fn a_certificate_is_renewed_after_two_thirds_and_for_new_names() {
 #[test]
 fn clients_of_the_old_ca_and_of_the_new_one_trust_the_same_certificate() {
     let first = new_ca();
-    let asked = Order { renew_ca: Some("1".into()), ..order() };
-    for (order, now) in [(asked, NOW), (order(), NOW + 2434 * DAY)] {
+    let requested = Order { renew_ca: Some("1".into()), ..order() };
+    for (order, now) in [(requested, NOW), (order(), NOW + 2434 * DAY)] {
         let second = OwnCa::renewed(Some(&first), order, now).unwrap();
         assert_ne!(second.issued.authorities, first.issued.authorities);
         assert!(second.issued.is_trusted_by(&first.issued.authorities, now));
@@ -198,7 +198,7 @@ fn a_successor_keeps_the_known_ca_and_needs_a_name_of_the_cluster() {
 
 #[test]
 fn a_ca_with_p521_is_taken_and_a_signature_that_cannot_be_checked_is_named() {
-    for (curve, hash, told) in
+    for (curve, hash, reported) in
         [("P-521", "sha512", None), ("P-256", "sha512", None), ("P-256", "sha1", Some("SHA-1"))]
     {
         let folder = tempfile::tempdir().unwrap();
@@ -212,9 +212,9 @@ fn a_ca_with_p521_is_taken_and_a_signature_that_cannot_be_checked_is_named() {
         assert!(made.status.success(), "{made:?}");
         let read = |key: &str| (key.to_owned(), std::fs::read(folder.path().join(key)).unwrap());
         let now = jiff::Timestamp::now().as_second() + DAY;
-        match (Issued::of_secret(&[CA, "tls.crt", "tls.key"].map(read).into(), now), told) {
+        match (Issued::of_secret(&[CA, "tls.crt", "tls.key"].map(read).into(), now), reported) {
             (Ok(_), None) => {}
-            (Err(error), Some(told)) if error.to_string().contains(told) => {}
+            (Err(error), Some(reported)) if error.to_string().contains(reported) => {}
             (outcome, _) => panic!("{curve} {hash}: {outcome:?}"),
         }
     }

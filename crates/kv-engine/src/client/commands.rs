@@ -88,7 +88,7 @@ impl NodeClient {
 
     /// Sends a command that older nodes may reject, and returns `None` if there is no valid reply. A failure does not
     /// close the connection, which is also used for reports.
-    pub(crate) async fn try_ask<T: DeserializeOwned>(&self, command: &'static str) -> Option<T> {
+    pub(crate) async fn try_query<T: DeserializeOwned>(&self, command: &'static str) -> Option<T> {
         let line = self.open_line().await?;
         let reply = line.call(&Command::new(command).finish(), HEARTBEAT_TIMEOUT).await.ok()?;
         serde_json::from_slice(reply.value().bytes()).ok()
@@ -209,7 +209,7 @@ impl NodeClient {
     }
 
     /// Sends a `KV SITE` subcommand for the node's shard, and returns the reply.
-    pub(crate) async fn ask_site(
+    pub(crate) async fn query_site(
         &self,
         name: &'static str,
         shard: u16,

@@ -18,7 +18,7 @@ use crate::dialer::{Dialer, any_name};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum reply size, so that an unknown process at a node's address cannot exhaust the operator's memory.
-const MOST_BYTES: usize = 16 << 20;
+const MAX_BYTES: usize = 16 << 20;
 
 /// A client for one node. It connects on first use and reconnects after a connection failure.
 pub struct NodeClient {
@@ -127,7 +127,7 @@ impl NodeClient {
     /// Connects and authenticates.
     pub(super) async fn connect(&self, user: &str, password: &[u8]) -> Result<Client, Error> {
         let tls = self.dialer.config().map(|config| (config, any_name()));
-        let options = Options { tls, timeout: CONNECT_TIMEOUT, most_bytes: MOST_BYTES };
+        let options = Options { tls, timeout: CONNECT_TIMEOUT, most_bytes: MAX_BYTES };
         let line = Client::connect((self.address.ip.as_str(), self.address.port), options).await?;
         line.log_in(user, password, CONNECT_TIMEOUT).await?;
         Ok(line)

@@ -136,7 +136,7 @@ impl LifecycleStatus {
         };
         let paused = self.facts.pause.as_ref();
         let mut events = Vec::new();
-        let mut tell = |reason: &str, message: &str| {
+        let mut emit = |reason: &str, message: &str| {
             events.push(Transition {
                 warning: false,
                 reason: reason.to_owned(),
@@ -144,18 +144,18 @@ impl LifecycleStatus {
             });
         };
         match (std::mem::replace(&mut self.was_paused, paused.is_some()), &paused) {
-            (false, Some(paused)) => tell(PAUSED, &paused.message()),
+            (false, Some(paused)) => emit(PAUSED, &paused.message()),
             (true, None) => {
-                tell("Resumed", "the cluster is no longer paused, and spec changes are being applied again")
+                emit("Resumed", "the cluster is no longer paused, and spec changes are being applied again")
             }
             _ => {}
         }
         match self.sleep {
             sleep if sleep == before => {}
             Sleep::Awake => {}
-            Sleep::Hibernating => tell(HIBERNATING, NODES_STOP),
-            Sleep::Hibernated => tell(HIBERNATED, NOTHING_RUNS),
-            Sleep::Waking(_) => tell(WAKING, NODES_START),
+            Sleep::Hibernating => emit(HIBERNATING, NODES_STOP),
+            Sleep::Hibernated => emit(HIBERNATED, NOTHING_RUNS),
+            Sleep::Waking(_) => emit(WAKING, NODES_START),
         }
         events
     }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 /// How long to wait for steps in progress, and then again for replicas. The timeout allows an unhealthy
 /// cluster to hibernate.
-pub(super) const PATIENCE: Duration = Duration::from_secs(30);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long to wait for the last writes to reach the backup store. After a timeout, those writes are still safe
 /// on the nodes' volumes.
@@ -84,7 +84,7 @@ pub(crate) struct Hibernation {
 
 impl Hibernation {
     /// Called in each pass in which the cluster should not hibernate. Returns whether the nodes must be told
-    /// of a cancellation, after which the caller calls [`Hibernation::told`]. Nodes that were allowed to stop
+    /// of a cancellation, after which the caller calls [`Hibernation::mark_notified`]. Nodes that were allowed to stop
     /// are not told, because they may need their snapshots.
     pub(super) fn cancel(&mut self, has_stopped: bool) -> bool {
         let is_due = !has_stopped && matches!(self.stage, Stage::Saving(_) | Stage::Cancelled);
@@ -96,7 +96,7 @@ impl Hibernation {
     }
 
     /// Notes that the nodes are being told of the cancellation.
-    pub(super) fn told(&mut self) {
+    pub(super) fn mark_notified(&mut self) {
         self.stage = Stage::Awake;
     }
 
@@ -109,14 +109,14 @@ impl Hibernation {
         observed: &Observed,
         now: Instant,
     ) -> bool {
-        let is_told = |report: &NodeReport| self.saves.get(&report.run_id) == Some(&Save::Cancelled);
-        let is_untold = !has_aof(spec) && !staying(observed).all(is_told);
-        now - *self.awake_since.get_or_insert(now) >= PATIENCE && is_untold
+        let is_notified = |report: &NodeReport| self.saves.get(&report.run_id) == Some(&Save::Cancelled);
+        let is_untold = !has_aof(spec) && !staying(observed).all(is_notified);
+        now - *self.awake_since.get_or_insert(now) >= TIMEOUT && is_untold
     }
 
     /// Advances hibernation by one pass. `has_stopped` is true if this or an earlier engine has told the
     /// provider to stop the nodes.
-    pub(super) fn look(
+    pub(super) fn observe(
         &mut self,
         spec: &PlannerSpec,
         has_stopped: bool,
@@ -128,7 +128,7 @@ impl Hibernation {
         self.stage = match self.stage {
             _ if has_stopped => Stage::Stopping,
             Stage::Awake | Stage::Cancelled if is_busy(plan) => Stage::Settling(now),
-            Stage::Settling(since) if is_busy(plan) && now - since < PATIENCE => self.stage,
+            Stage::Settling(since) if is_busy(plan) && now - since < TIMEOUT => self.stage,
             Stage::Awake | Stage::Cancelled | Stage::Settling(_) => Stage::Saving(now),
             Stage::Saving(_) | Stage::Stopping => self.stage,
         };
@@ -141,7 +141,7 @@ impl Hibernation {
         // A shard that replicates from a source can recover all of its data from there.
         let follows = |index| plan.shards.iter().any(|shard| shard.index == index && shard.follows);
         let shards = observed.shards.iter().filter(|shard| !follows(shard.index));
-        let waits = shards.filter_map(|shard| match now - since < PATIENCE {
+        let waits = shards.filter_map(|shard| match now - since < TIMEOUT {
             true => check.all_nodes(shard).map(Progress::Saving),
             false => check.newest_data(shard),
         });

@@ -49,12 +49,12 @@ pub(super) fn hold_moves(spec: &mut PlannerSpec, state: WantedState) {
     spec.rebalance.paused |= state != WantedState::Running;
 }
 
-/// Hides deferred work from the planner and returns the initial lifecycle state for this pass. `is_asked` tells
+/// Hides deferred work from the planner and returns the initial lifecycle state for this pass. `is_requested` tells
 /// whether a user has requested a node's restart.
 fn defer(
     lifecycle: &Lifecycle,
     observed: &mut Observed,
-    is_asked: impl Fn(&str) -> bool,
+    is_requested: impl Fn(&str) -> bool,
     now: Timestamp,
 ) -> Facts {
     let mut facts = Facts { windows: lifecycle.updates.at(now), ..Facts::default() };
@@ -66,7 +66,7 @@ fn defer(
         }
         match node.template {
             Template::Current => {}
-            _ if runs && is_asked(&node.name) => facts.restarting.push(node.name.clone()),
+            _ if runs && is_requested(&node.name) => facts.restarting.push(node.name.clone()),
             Template::Stuck if runs => {}
             Template::Outdated if runs && !facts.windows.is_closed() => {}
             Template::Outdated | Template::Stuck => {
@@ -156,7 +156,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         plan: &mut Plan,
     ) -> Progress {
         self.hibernation.archived = self.backups.archived();
-        let progress = self.hibernation.look(spec, has_stopped, observed, plan, Instant::now());
+        let progress = self.hibernation.observe(spec, has_stopped, observed, plan, Instant::now());
         let (holds, stops) = (matches!(progress, Progress::Saving(_)), progress == Progress::Stopping);
         // Any step would append to a master's replication stream, and its replicas could miss that data.
         for shard in plan.shards.iter_mut().filter(|shard| stops || (holds && shard.serving)) {
@@ -199,7 +199,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 Some((self.sight.prober.node(report.id)?, report.run_id.clone(), release))
             })
             .collect();
-        let tell = |(node, run_id, release): (NodeHandle, String, Option<Request>)| async move {
+        let notify = |(node, run_id, release): (NodeHandle, String, Option<Request>)| async move {
             // An older node rejects the command, but has not saved a snapshot either.
             let save = match node.cancel_persist().await {
                 Ok(()) | Err(ClientError::Protocol { .. }) => Save::Cancelled,
@@ -209,10 +209,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             let _ = node.call(release.as_ref().unwrap_or(&Request::REPORT)).await;
             (run_id, save)
         };
-        let work =
-            async move { Ok(Done::Saved(join_all(nodes.into_iter().map(tell)).await.into_iter().collect())) };
+        let work = async move {
+            Ok(Done::Saved(join_all(nodes.into_iter().map(notify)).await.into_iter().collect()))
+        };
         if self.jobs.start(Job::Hibernate, work) {
-            self.hibernation.told();
+            self.hibernation.mark_notified();
         }
     }
 

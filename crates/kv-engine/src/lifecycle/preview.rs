@@ -59,13 +59,13 @@ impl Preview {
     ) -> Self {
         let (lifecycle, object) = (Lifecycle::of(provided.object), provided.object);
         hold_moves(&mut spec, lifecycle.state);
-        let is_asked = |node: &str| provided.restarts.iter().any(|name| name == node);
+        let is_requested = |node: &str| provided.restarts.iter().any(|name| name == node);
         for node in observed.shards.iter_mut().flat_map(|shard| &mut shard.nodes) {
-            if node.template == Template::Current && is_asked(&node.name) {
+            if node.template == Template::Current && is_requested(&node.name) {
                 node.template = Template::Outdated;
             }
         }
-        let mut facts = defer(&lifecycle, &mut observed, is_asked, Timestamp::now());
+        let mut facts = defer(&lifecycle, &mut observed, is_requested, Timestamp::now());
         if facts.windows.is_closed() && provided.has_outdated_proxies {
             facts.deferred.push(PROXIES.to_owned());
         }
@@ -73,7 +73,7 @@ impl Preview {
         let steer = backup::preview(&mut spec, &Archiving::of(object), &annotations, &observed);
         let mut losses = Losses::of(object.status.as_ref(), &annotations);
         losses.has_hibernated |= provided.has_stopped_nodes;
-        losses.look(&spec, &annotations, &mut observed);
+        losses.observe(&spec, &annotations, &mut observed);
         let (mut plan, groups) = groups::preview(&spec, &observed, prober).await;
         losses.guard(&spec, &annotations, &observed, &mut plan);
         steer(&mut plan);

@@ -12,7 +12,7 @@ use kv_types::slot::SlotSet;
 use serde_json::json;
 
 use super::conditions::WAKING_TIME;
-use super::hibernation::PATIENCE;
+use super::hibernation::TIMEOUT;
 use super::*;
 use crate::conditions::Inputs;
 use crate::{StatusReport, build_status};
@@ -77,7 +77,7 @@ fn only_updates_wait_for_a_window_and_every_restart_for_the_end_of_a_pause() {
     let stuck: Change = |seen| (node(seen, 1).template, node(seen, 1).report) = (Template::Stuck, None);
     let lost: Change = |seen| node(seen, 0).presence = Presence::Exited;
     let drained: Change = |seen| node(seen, 0).site.draining = true;
-    for (fields, now, change, asked, expected) in [
+    for (fields, now, change, requested, expected) in [
         (WINDOW, MONDAY, outdated, "", "nothing"),
         (WINDOW, "2027-01-09T04:00:00Z", outdated, "", "restart shop-0-1"),
         (WINDOW, MONDAY, outdated, "shop-0-1", "restart shop-0-1"),
@@ -93,7 +93,12 @@ fn only_updates_wait_for_a_window_and_every_restart_for_the_end_of_a_pause() {
         let (spec, mut observed) = (spec(fields), shard());
         observed.shards[0].nodes.iter_mut().for_each(|node| node.template = Template::Outdated);
         change(&mut observed);
-        defer(&Lifecycle::of(&cluster(fields)), &mut observed, |node| node == asked, now.parse().unwrap());
+        defer(
+            &Lifecycle::of(&cluster(fields)),
+            &mut observed,
+            |node| node == requested,
+            now.parse().unwrap(),
+        );
         let step = match plan_cluster(&spec, &observed).shards.remove(0).step {
             Step::Do(Action::Replace { node, .. }, _) => format!("restart {node}"),
             Step::Do(Action::Pause { .. }, _) => "switchover".to_owned(),
@@ -101,7 +106,7 @@ fn only_updates_wait_for_a_window_and_every_restart_for_the_end_of_a_pause() {
             Step::Nothing | Step::Wait(_) => "nothing".to_owned(),
             other => format!("{other:?}"),
         };
-        assert_eq!(step, expected, "{fields} at {now}, asked: {asked}");
+        assert_eq!(step, expected, "{fields} at {now}, asked: {requested}");
     }
 }
 
@@ -122,7 +127,8 @@ fn progress(fields: &str, observed: &Observed, saves: [Save; 2]) -> [String; 2] 
     let mut hibernation = Hibernation::default();
     hibernation.saves = saves.into_iter().enumerate().map(|(n, save)| (format!("run {n}"), save)).collect();
     let idle = plan_cluster(&spec, &shard());
-    [start, start + PATIENCE].map(|now| format!("{:?}", hibernation.look(&spec, false, observed, &idle, now)))
+    [start, start + TIMEOUT]
+        .map(|now| format!("{:?}", hibernation.observe(&spec, false, observed, &idle, now)))
 }
 
 #[test]
@@ -156,10 +162,10 @@ fn nodes_stop_when_all_have_saved_the_same_and_never_before_the_newest_data_is_s
         let mut observed = shard();
         report(&mut observed, 0).paused = true;
         change(&mut observed);
-        let told = progress(fields, &observed, saves.clone());
+        let described = progress(fields, &observed, saves.clone());
         assert!(
-            told.iter().zip(expected).all(|(told, part)| told.contains(part)),
-            "{fields} {saves:?}: {told:?}"
+            described.iter().zip(expected).all(|(described, part)| described.contains(part)),
+            "{fields} {saves:?}: {described:?}"
         );
     }
 }
@@ -173,9 +179,9 @@ fn nodes_stop_when_the_store_has_the_last_writes_or_has_had_its_time() {
         let mut hibernation = Hibernation::default();
         hibernation.saves = (0..2).map(|n| (format!("run {n}"), Save::At(100))).collect();
         hibernation.archived = Some(start);
-        assert!(matches!(hibernation.look(&spec, false, &observed, &idle, at(1)), Progress::Saving(_)));
+        assert!(matches!(hibernation.observe(&spec, false, &observed, &idle, at(1)), Progress::Saving(_)));
         hibernation.archived = Some(at(archived));
-        let progress = hibernation.look(&spec, false, &observed, &idle, at(now));
+        let progress = hibernation.observe(&spec, false, &observed, &idle, at(now));
         assert_eq!(progress == Progress::Stopping, stops, "{archived} {now}");
     }
 }
@@ -186,12 +192,12 @@ fn a_step_under_way_is_waited_for_unless_an_earlier_operator_has_stopped_the_nod
     node(&mut observed, 0).presence = Presence::Exited;
     let electing = plan_cluster(&spec, &observed);
     let mut hibernation = Hibernation::default();
-    assert_eq!(hibernation.look(&spec, false, &observed, &electing, start), Progress::Settling);
+    assert_eq!(hibernation.observe(&spec, false, &observed, &electing, start), Progress::Settling);
     assert!(matches!(
-        hibernation.look(&spec, false, &observed, &electing, start + PATIENCE),
+        hibernation.observe(&spec, false, &observed, &electing, start + TIMEOUT),
         Progress::Saving(_)
     ));
-    assert_eq!(Hibernation::default().look(&spec, true, &observed, &electing, start), Progress::Stopping);
+    assert_eq!(Hibernation::default().observe(&spec, true, &observed, &electing, start), Progress::Stopping);
 }
 
 #[test]
@@ -205,7 +211,7 @@ fn a_hibernation_is_cancelled_at_the_nodes_only_while_none_may_stop() {
         let mut hibernation = Hibernation::default();
         assert!(!hibernation.cancel(false));
         hibernation.saves = (0..2).map(|n| (format!("run {n}"), save.clone())).collect();
-        hibernation.look(&spec, false, &observed, &idle, now);
+        hibernation.observe(&spec, false, &observed, &idle, now);
         assert_eq!(
             [(); 2].map(|()| hibernation.cancel(has_stopped)),
             [expected; 2],
@@ -218,12 +224,12 @@ fn a_hibernation_is_cancelled_at_the_nodes_only_while_none_may_stop() {
 fn nodes_without_an_append_only_file_give_up_old_snapshots_only_when_none_is_about_to_stop() {
     let (mut spec, observed, mut hibernation) = (spec(""), shard(), Hibernation::default());
     let (idle, now) = (plan_cluster(&spec, &observed), Instant::now());
-    let [later, latest] = [1, 2].map(|times| now + times * PATIENCE);
+    let [later, latest] = [1, 2].map(|times| now + times * TIMEOUT);
     assert_eq!([now, later].map(|time| hibernation.may_keep_snapshot(&spec, &observed, time)), [false; 2]);
     spec.config.insert("appendonly".into(), "no".into());
     assert!(hibernation.may_keep_snapshot(&spec, &observed, later));
 
-    assert_eq!(hibernation.look(&spec, true, &observed, &idle, later), Progress::Stopping);
+    assert_eq!(hibernation.observe(&spec, true, &observed, &idle, later), Progress::Stopping);
     assert!(!hibernation.cancel(false) && !hibernation.may_keep_snapshot(&spec, &observed, later));
     for node in 0..2 {
         assert!(hibernation.may_keep_snapshot(&spec, &observed, latest));
@@ -295,8 +301,11 @@ fn slots_that_wait_for_the_end_of_a_hibernation_are_said_to() {
             Diagnostics { migration_pause: lifecycle.facts.migration_pause(), ..Diagnostics::default() };
         let nodes = assess(&spec, &observed, &plan, &Memory::default(), &diagnostics);
         let conditions = Inputs::of(&nodes).conditions(&lifecycle);
-        let told = conditions.iter().find(|one| one.kind == ConditionType::Rebalancing).unwrap();
-        assert!(told.message.ends_with("slot migration is paused until spec.state is Running"), "{told:?}");
+        let described = conditions.iter().find(|one| one.kind == ConditionType::Rebalancing).unwrap();
+        assert!(
+            described.message.ends_with("slot migration is paused until spec.state is Running"),
+            "{described:?}"
+        );
     }
 }
 
@@ -333,7 +342,7 @@ async fn a_preview_holds_back_what_the_engine_would_and_says_why() {
     let mut object = cluster("");
     let shards = json!([{"index": 0, "master": "shop-0-0", "slots": ["0-16383"]}]);
     object.status = serde_json::from_value(json!({"shards": shards})).unwrap();
-    for (fields, change, asked, acts, waits) in [
+    for (fields, change, requested, acts, waits) in [
         ("", outdated, "", true, ""),
         (CLOSED, outdated, "", false, "the update of shop-0-1 is waiting"),
         (CLOSED, current, "shop-0-1", true, "a restart was requested: shop-0-1"),
@@ -350,12 +359,15 @@ async fn a_preview_holds_back_what_the_engine_would_and_says_why() {
         let mut observed = shard();
         change(&mut observed);
         object.spec = cluster(fields).spec;
-        let restarts = vec![asked.to_owned()];
+        let restarts = vec![requested.to_owned()];
         let provided =
             Provided { object: &object, restarts, has_stopped_nodes: false, has_outdated_proxies: false };
         let preview = Preview::planned(spec(fields), observed, &[], &Prober::default(), &provided).await;
-        let (step, told) = (&preview.plan.shards[0].step, preview.waits.join("; "));
+        let (step, described) = (&preview.plan.shards[0].step, preview.waits.join("; "));
         assert_eq!(matches!(step, Step::Do(..)), acts, "{fields}: {step:?}");
-        assert!(told.starts_with(waits) && told.is_empty() == waits.is_empty(), "{fields}: {told}");
+        assert!(
+            described.starts_with(waits) && described.is_empty() == waits.is_empty(),
+            "{fields}: {described}"
+        );
     }
 }

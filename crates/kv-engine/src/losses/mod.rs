@@ -106,7 +106,7 @@ impl Losses {
     }
 
     /// Finds the shards that have lost all volumes, and prepares `observed` for the planner.
-    pub fn look(&mut self, spec: &PlannerSpec, annotations: &Annotations, observed: &mut Observed) {
+    pub fn observe(&mut self, spec: &PlannerSpec, annotations: &Annotations, observed: &mut Observed) {
         if !std::mem::replace(&mut self.has_record, true) {
             let stored =
                 annotations.get(founded::ANNOTATION).and_then(|text| founded::read(text, &observed.uid.0));
@@ -204,7 +204,7 @@ impl Losses {
             if config.epoch > nodes.epoch && nodes.ids.contains(&config.master) {
                 self.used.insert(shard.index, nodes.consent());
                 if config.source.is_none() {
-                    started.push(Started { config: config.clone(), message: self.told_start(config) });
+                    started.push(Started { config: config.clone(), message: self.describe_start(config) });
                 }
             } else if !shard.serving {
                 continue;

@@ -85,7 +85,7 @@ impl Scene {
     /// Runs a pass. Returns the bootstrap configurations that it would send, and the status.
     fn pass(&mut self) -> (Vec<ShardConfig>, StatusReport) {
         let mut observed = self.observed.clone();
-        self.losses.look(&self.spec, &self.annotations, &mut observed);
+        self.losses.observe(&self.spec, &self.annotations, &mut observed);
         let mut plan = plan_cluster(&self.spec, &observed);
         let started = self.losses.guard(&self.spec, &self.annotations, &observed, &mut plan);
         self.started.extend(started.into_iter().map(|started| started.message));
@@ -145,11 +145,14 @@ fn a_lost_shard_waits_and_says_what_is_gone_until_its_volume_is_back() {
     scene.wipe(1);
     let (founds, status) = scene.pass();
     assert_eq!(founds, []);
-    let told = "shard 1 has lost its data (slots 100-16383, 7 keys when last seen): none of it is on the volumes of a-1-0. \
+    let message = "shard 1 has lost its data (slots 100-16383, 7 keys when last seen): none of it is on the volumes of a-1-0. \
                 The shard is unavailable until its volumes are restored, or you let it start empty: \
                 `consent 1`";
     for (condition, holds) in status.conditions.iter().zip([false, true, true]) {
-        assert_eq!((condition.status, &*condition.reason, &*condition.message), (holds, "VolumesLost", told));
+        assert_eq!(
+            (condition.status, &*condition.reason, &*condition.message),
+            (holds, "VolumesLost", message)
+        );
     }
     *scene.report(1) = volume;
     assert!(!scene.pass().1.conditions[2].status && scene.started.is_empty());

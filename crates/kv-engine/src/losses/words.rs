@@ -23,7 +23,7 @@ impl Losses {
     ) -> Vec<Problem> {
         let mut lost: Vec<_> = self.lost.iter().filter(|(_, lost)| lost.state != State::Starts).collect();
         lost.sort_by_key(|(_, lost)| lost.state != State::AwaitsConsent);
-        let told = |&(&index, lost): &(&u16, &Lost)| {
+        let describe = |&(&index, lost): &(&u16, &Lost)| {
             let slots = self.founded.get(&index).and_then(|known| known.slots.as_ref());
             let next = match (lost.state, restore(index).filter(|_| lost.slots.is_some())) {
                 (State::AwaitsConsent, Some(restore)) => format!(
@@ -42,7 +42,7 @@ impl Losses {
             let (gone, names) = (self.gone(index, slots), lost.names.join(", "));
             format!("shard {index} has lost its data{gone}: none of it is on the volumes of {names}. {next}")
         };
-        let mut messages: Vec<_> = lost.iter().take(SHOWN).map(told).collect();
+        let mut messages: Vec<_> = lost.iter().take(SHOWN).map(describe).collect();
         if lost.len() > SHOWN {
             messages.push(format!("other shards that have lost their data: {}", lost.len() - SHOWN));
         }
@@ -57,7 +57,7 @@ impl Losses {
         messages.into_iter().map(|message| Problem { reason: VOLUMES_LOST.to_owned(), message }).collect()
     }
 
-    pub(super) fn told_start(&self, config: &ShardConfig) -> String {
+    pub(super) fn describe_start(&self, config: &ShardConfig) -> String {
         format!(
             "has started empty, as confirmed by a user: all data lost{}",
             self.gone(config.shard, Some(&config.slots))

@@ -94,10 +94,10 @@ impl ProxyTask {
         news: watch::Receiver<Option<Arc<RoutingUpdate>>>,
         wake: Arc<Notify>,
     ) -> Self {
-        let (tell, heard) = watch::channel(None);
+        let (sender, heard) = watch::channel(None);
         let client = Arc::new(client);
         let task =
-            tokio::spawn(attend(Arc::clone(&client), proxy.zone.clone(), news, tell, wake)).abort_handle();
+            tokio::spawn(attend(Arc::clone(&client), proxy.zone.clone(), news, sender, wake)).abort_handle();
         Self { proxy: proxy.clone(), client, heard, task }
     }
 
@@ -128,7 +128,7 @@ pub(super) fn client(proxy: &SightedProxy, passwords: Vec<String>, dialer: &Dial
 }
 
 /// Asks a proxy for its state.
-pub(super) async fn ask(client: &NodeClient) -> ProbeResult {
+pub(super) async fn query(client: &NodeClient) -> ProbeResult {
     Ok(Info::read(&String::from_utf8_lossy(&client.send(&Request::ProxyInfo).await?)))
 }
 
@@ -170,5 +170,5 @@ async fn exchange(client: &NodeClient, zone: Option<&str>, news: Option<&Routing
         let zones = zone.map(|zone| json!({ "zone": zone, "zones": news.zones }).to_string());
         client.send(&Request::ProxyMap { map: Arc::clone(&news.map), zones }).await?;
     }
-    ask(client).await
+    query(client).await
 }

@@ -49,8 +49,8 @@ struct Standing {
 
 impl Standing {
     fn deadline(&self) -> Option<Instant> {
-        let patience = if self.has_served { PASSING } else { STARTING };
-        self.failing.filter(|_| self.down.is_none()).map(|since| since + patience)
+        let timeout = if self.has_served { PASSING } else { STARTING };
+        self.failing.filter(|_| self.down.is_none()).map(|since| since + timeout)
     }
 
     /// Why the proxy counts as down, though it serves some shards.

@@ -91,14 +91,14 @@ impl Proxies {
     }
 
     /// Publishes the map, key groups and node zones to the proxy tasks if any of them changed.
-    pub fn tell(&self, plan: &Plan, groups: Option<&State>, nodes: &[SightedNode]) {
+    pub fn send_map(&self, plan: &Plan, groups: Option<&State>, nodes: &[SightedNode]) {
         if self.attendants.is_empty() || plan.map.shards.is_empty() {
             return;
         }
         let zones = nodes.iter().filter_map(|node| Some((node.name.clone(), node.zone.clone()?))).collect();
         let digest = format!("{} {}", plan.map_digest, groups.map_or(0, |state| state.version));
-        let is_told = |news: &Arc<RoutingUpdate>| news.digest == digest && news.zones == zones;
-        if self.news.borrow().as_ref().is_some_and(is_told) {
+        let is_sent = |news: &Arc<RoutingUpdate>| news.digest == digest && news.zones == zones;
+        if self.news.borrow().as_ref().is_some_and(is_sent) {
             return;
         }
         let key_placement = groups.map(|state| &state.groups);
@@ -195,12 +195,12 @@ fn masters(observed: &Observed, plan: &Plan, busy: &BTreeMap<String, String>) ->
 }
 
 /// Asks each proxy once, without an engine, and returns the status.
-pub async fn look_at_proxies(seen: &SightedProxies, password: &str, dialer: &Dialer) -> ProxyStatus {
+pub async fn observe_proxies(seen: &SightedProxies, password: &str, dialer: &Dialer) -> ProxyStatus {
     let mut instances = Vec::new();
     for proxy in &seen.instances {
         let client = attendant::client(proxy, vec![password.to_owned()], dialer);
         let heard = match client.filter(|_| proxy.presence == Presence::Running) {
-            Some(client) => Some(attendant::ask(&client).await),
+            Some(client) => Some(attendant::query(&client).await),
             None => None,
         };
         instances.push(instance(proxy, heard));

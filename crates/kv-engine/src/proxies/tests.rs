@@ -9,7 +9,7 @@ use super::*;
 async fn proxy(name: &str, info: &'static str) -> (SightedProxy, UnboundedReceiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = sighted(name, listener.local_addr().unwrap().port());
-    let (tell, requests) = unbounded_channel();
+    let (send_map, requests) = unbounded_channel();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let mut lines = BufReader::new(stream).lines();
@@ -22,7 +22,7 @@ async fn proxy(name: &str, info: &'static str) -> (SightedProxy, UnboundedReceiv
                 let answer = if words == ["PROXY", "INFO"] {
                     format!("${}\r\n{info}\r\n", info.len())
                 } else {
-                    _ = tell.send(words.join(" "));
+                    _ = send_map.send(words.join(" "));
                     "+OK\r\n".to_owned()
                 };
                 _ = lines.get_mut().write_all(answer.as_bytes()).await;
@@ -48,7 +48,7 @@ fn follow(proxies: &mut Proxies, instances: Vec<SightedProxy>) {
     proxies.follow(Some(seen), Some("secret".into()), &Dialer::default());
 }
 
-fn tell(proxies: &Proxies, map: &str) {
+fn send_map(proxies: &Proxies, map: &str) {
     let zones = [("shop-0-0".to_owned(), "us".to_owned())].into();
     proxies.news.send_replace(Some(Arc::new(RoutingUpdate {
         digest: map.into(),
@@ -66,7 +66,7 @@ async fn a_proxy_gets_each_map_while_another_hangs_and_gets_it_again_after_a_res
     assert_eq!(requests.recv().await.unwrap(), "AUTH kv-proxy secret");
     let pushed = |map| format!(r#"PROXY MAP {map} {{"zone":"eu","zones":{{"shop-0-0":"us"}}}}"#);
     for map in ["first", "second"] {
-        tell(&proxies, map);
+        send_map(&proxies, map);
         assert_eq!(requests.recv().await.unwrap(), pushed(map));
     }
     follow(&mut proxies, vec![SightedProxy { incarnation: "2".into(), ..good }]);

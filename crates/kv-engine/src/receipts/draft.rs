@@ -86,17 +86,22 @@ impl Draft {
 
     /// A draft for the election in `epoch`, if a node reports having run it.
     pub fn of_nodes(seen: &ShardObserved, epoch: Epoch) -> Option<Self> {
-        let mut told = seen.nodes.iter().filter_map(|node| node.report.as_ref()?.election.as_deref());
-        let told: Election = told.find(|election| election.epoch == epoch)?.clone();
+        let mut reported = seen.nodes.iter().filter_map(|node| node.report.as_ref()?.election.as_deref());
+        let reported: Election = reported.find(|election| election.epoch == epoch)?.clone();
         let proposed = Proposed {
             epoch,
-            by: Some((told.by, told.from, told.epoch_before)),
-            promised: time(told.promised_ms)?,
-            accepted: told.accepted_ms.and_then(time),
-            candidates: told.candidates.into_iter().map(Candidate::from).collect(),
+            by: Some((reported.by, reported.from, reported.epoch_before)),
+            promised: time(reported.promised_ms)?,
+            accepted: reported.accepted_ms.and_then(time),
+            candidates: reported.candidates.into_iter().map(Candidate::from).collect(),
         };
-        let draft = Self::new(told.cause, time(told.detected_ms)?);
-        Some(Self { last_served: time(told.served_ms), proposed: Some(proposed), anew: told.anew, ..draft })
+        let draft = Self::new(reported.cause, time(reported.detected_ms)?);
+        Some(Self {
+            last_served: time(reported.served_ms),
+            proposed: Some(proposed),
+            anew: reported.anew,
+            ..draft
+        })
     }
 
     /// Updates the draft with the reason for the next planned step.

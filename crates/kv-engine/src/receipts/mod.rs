@@ -115,7 +115,7 @@ impl Receipts {
 
     /// Processes a reconciliation pass, and returns the updates to report. `served` returns when a node was
     /// last seen accepting writes.
-    pub fn look(
+    pub fn observe(
         &mut self,
         observed: &Observed,
         plan: &Plan,
@@ -146,7 +146,7 @@ impl Receipts {
                 // The nodes have forgotten their epochs, so this config is the newest despite its epoch.
                 state.open = None;
             }
-            let (made, over) = state.look(shard, config, seen, &served, &now);
+            let (made, over) = state.observe(shard, config, seen, &served, &now);
             news.extend(over.map(ReceiptUpdate::Changed));
             if let Some(receipt) = made {
                 // Nodes of earlier releases keep no term history, so their data loss can only be detected from
@@ -198,7 +198,7 @@ impl Receipts {
 impl Shard {
     /// Processes a reconciliation pass. If the master has changed, returns the new receipt, along with the
     /// previous receipt if its master was never seen accepting writes.
-    fn look(
+    fn observe(
         &mut self,
         plan: &ShardPlan,
         config: &ShardConfig,
@@ -306,8 +306,8 @@ impl Shard {
     fn draft(&mut self, config: &ShardConfig, seen: &ShardObserved, now: &MicroTime) -> Draft {
         let draft = self.draft.take();
         let own = draft.as_ref().is_some_and(|draft| draft.is_own(config.epoch));
-        let told = if own { None } else { Draft::of_nodes(seen, config.epoch) };
-        told.or(draft).unwrap_or_else(|| Draft::of_others(now.clone()))
+        let reported = if own { None } else { Draft::of_nodes(seen, config.epoch) };
+        reported.or(draft).unwrap_or_else(|| Draft::of_others(now.clone()))
     }
 
     /// Completes and returns the pending failover record once the new master accepts writes.
@@ -317,8 +317,8 @@ impl Shard {
         let mut receipt = self.open.take_if(|open| open.epoch <= config.epoch.0)?;
         // The operator sees an election by the nodes only after a delay, so prefer the master's own
         // timestamp.
-        let told = leads.serving_since_ms.and_then(draft::time).filter(|_| receipt.by == Proposer::Nodes);
-        receipt.served = Some(told.unwrap_or_else(|| now.clone()));
+        let reported = leads.serving_since_ms.and_then(draft::time).filter(|_| receipt.by == Proposer::Nodes);
+        receipt.served = Some(reported.unwrap_or_else(|| now.clone()));
         receipt.interruption = receipt.interruption_ms().map(|ms| format!("{ms}ms"));
         Some(receipt)
     }

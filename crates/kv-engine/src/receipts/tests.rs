@@ -62,12 +62,12 @@ fn at(ms: i64) -> Timestamp {
     Timestamp::from_millisecond(1_700_000_000_000 + ms).unwrap()
 }
 
-fn look(receipts: &mut Receipts, nodes: &[NodeObserved], ms: i64) -> Vec<ReceiptUpdate> {
-    look_with(receipts, nodes, ms, 10, None)
+fn observe(receipts: &mut Receipts, nodes: &[NodeObserved], ms: i64) -> Vec<ReceiptUpdate> {
+    observe_with(receipts, nodes, ms, 10, None)
 }
 
 /// `served` is when node a-0-0 was last seen accepting writes.
-fn look_with(
+fn observe_with(
     receipts: &mut Receipts,
     nodes: &[NodeObserved],
     ms: i64,
@@ -84,7 +84,7 @@ fn look_with(
     };
     let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: vec![one] };
     let plan = plan_cluster(&spec(), &observed);
-    receipts.look(
+    receipts.observe(
         &observed,
         &plan,
         |name| (name == "a-0-0").then(|| at(served)),
@@ -102,22 +102,22 @@ fn a_lost_master_leaves_a_receipt_of_each_step_and_of_what_it_discards() {
     let mut receipts = Receipts::default();
     let mut nodes = shard(&config(1, 0));
     report(&mut nodes[0]).offset = 137;
-    assert_eq!(look(&mut receipts, &nodes, 0), []);
+    assert_eq!(observe(&mut receipts, &nodes, 0), []);
     nodes[0].presence = Presence::Exited;
-    look(&mut receipts, &nodes, 210);
+    observe(&mut receipts, &nodes, 210);
     let promise = |node: &mut NodeObserved| {
         report(node).promised = Epoch(2);
         report(node).state = NodeState::Fenced;
     };
     nodes[1..].iter_mut().for_each(promise);
-    look(&mut receipts, &nodes, 230);
+    observe(&mut receipts, &nodes, 230);
     assert_eq!(receipts.list(), []);
     nodes[1] = node(1, &config(2, 1), 120);
     report(&mut nodes[1]).bound = false;
-    assert_eq!(look(&mut receipts, &nodes, 250), [], "its lease is not there yet");
+    assert_eq!(observe(&mut receipts, &nodes, 250), [], "its lease is not there yet");
     report(&mut nodes[1]).bound = true;
-    let told = look(&mut receipts, &nodes, 412);
-    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let reported = observe(&mut receipts, &nodes, 412);
+    let [ReceiptUpdate::Changed(receipt)] = &reported[..] else { panic!("{reported:?}") };
     assert_eq!(receipts.list(), std::slice::from_ref(receipt));
     let candidate = |name: &str| Candidate {
         name: name.into(),
@@ -151,29 +151,29 @@ fn a_lost_master_leaves_a_receipt_of_each_step_and_of_what_it_discards() {
     assert_eq!(*receipt, expected);
 
     nodes[0] = node(0, &config(2, 1), 120);
-    assert_eq!(look(&mut receipts, &nodes, 900), [], "it has not told yet");
+    assert_eq!(observe(&mut receipts, &nodes, 900), [], "it has not told yet");
     let discarded = Discarded { master: id(1), epoch: Epoch(2), bytes: Some(41) };
     report(&mut nodes[0]).discarded = Some(discarded);
-    let told = look(&mut receipts, &nodes, 1000);
+    let reported = observe(&mut receipts, &nodes, 1000);
     let returned = Receipt { lost: Lost::Discarded, discarded_bytes: Some(41), ..expected };
-    assert_eq!(told, [ReceiptUpdate::Returned(returned.clone())]);
+    assert_eq!(reported, [ReceiptUpdate::Returned(returned.clone())]);
     assert_eq!(receipts.list(), [returned]);
-    assert_eq!(look(&mut receipts, &nodes, 1100), [], "it is told once");
+    assert_eq!(observe(&mut receipts, &nodes, 1100), [], "it is told once");
 }
 
 #[test]
 fn an_old_master_that_returns_before_the_new_one_takes_writes_is_told_once_and_afterwards() {
     let mut receipts = Receipts::default();
-    look(&mut receipts, &shard(&config(1, 0)), 0);
+    observe(&mut receipts, &shard(&config(1, 0)), 0);
     let mut nodes = shard(&config(2, 1));
     report(&mut nodes[1]).bound = false;
     let discarded = Discarded { master: id(1), epoch: Epoch(2), bytes: Some(0) };
     report(&mut nodes[0]).discarded = Some(discarded);
-    assert_eq!(look(&mut receipts, &nodes, 100), []);
+    assert_eq!(observe(&mut receipts, &nodes, 100), []);
     report(&mut nodes[1]).bound = true;
-    let told = look(&mut receipts, &nodes, 200);
-    assert!(matches!(&told[..], [ReceiptUpdate::Changed(_), ReceiptUpdate::Returned(_)]), "{told:?}");
-    assert_eq!(look(&mut receipts, &nodes, 300), []);
+    let reported = observe(&mut receipts, &nodes, 200);
+    assert!(matches!(&reported[..], [ReceiptUpdate::Changed(_), ReceiptUpdate::Returned(_)]), "{reported:?}");
+    assert_eq!(observe(&mut receipts, &nodes, 300), []);
     assert_eq!(receipts.list()[0].discarded_bytes, Some(0));
 }
 
@@ -186,15 +186,15 @@ fn what_a_quorum_had_is_not_said_to_be_kept_where_all_of_it_was_restored_from_fi
             ..config(epoch, master)
         };
         let mut nodes = shard(&quorum(1, 0));
-        look(&mut receipts, &nodes, 0);
+        observe(&mut receipts, &nodes, 0);
         for (node, data) in nodes.iter_mut().zip(data) {
             (report(node).state, report(node).data) = (NodeState::Joining, data);
         }
         report(&mut nodes[1]).offset = 200;
-        look(&mut receipts, &nodes, 100);
+        observe(&mut receipts, &nodes, 100);
         nodes.iter_mut().for_each(|node| report(node).promised = Epoch(2));
-        look(&mut receipts, &nodes, 200);
-        look(&mut receipts, &shard(&quorum(2, 1)), 300);
+        observe(&mut receipts, &nodes, 200);
+        observe(&mut receipts, &shard(&quorum(2, 1)), 300);
         let [receipt] = receipts.list() else { panic!("{:?}", receipts.list()) };
         (receipt.by, receipt.lost)
     };
@@ -212,27 +212,27 @@ fn a_planned_change_loses_nothing_and_one_that_lapses_leaves_no_receipt() {
     let mut receipts = Receipts::default();
     let mut nodes = shard(&config(1, 0));
     nodes[0].presence = Presence::Leaving;
-    look(&mut receipts, &nodes, 0);
+    observe(&mut receipts, &nodes, 0);
     nodes[0].presence = Presence::Running;
-    look(&mut receipts, &nodes, 50);
+    observe(&mut receipts, &nodes, 50);
     nodes[0].presence = Presence::Leaving;
-    look(&mut receipts, &nodes, 100);
+    observe(&mut receipts, &nodes, 100);
     report(&mut nodes[0]).paused = true;
-    look(&mut receipts, &nodes, 110);
+    observe(&mut receipts, &nodes, 110);
     for node in &mut nodes {
         report(node).promised = Epoch(2);
         report(node).state = NodeState::Fenced;
     }
-    look(&mut receipts, &nodes, 120);
+    observe(&mut receipts, &nodes, 120);
     // The operator observes one node's vote before the other's.
     let mut between = nodes.clone();
     between[0] = node(0, &config(1, 0), 100);
     report(&mut between[0]).paused = true;
-    look(&mut receipts, &between, 121);
+    observe(&mut receipts, &between, 121);
     let vote = Vote { epoch: Epoch(2), master: id(1) };
-    look_with(&mut receipts, &nodes, 125, 10, Some(vote));
-    let told = look(&mut receipts, &shard(&config(2, 1)), 130);
-    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    observe_with(&mut receipts, &nodes, 125, 10, Some(vote));
+    let reported = observe(&mut receipts, &shard(&config(2, 1)), 130);
+    let [ReceiptUpdate::Changed(receipt)] = &reported[..] else { panic!("{reported:?}") };
     assert_eq!((receipt.kind, receipt.lost), (ReceiptKind::Planned, Lost::None));
     assert_eq!((receipt.reason.as_str(), &receipt.detected), ("MasterStopping", &MicroTime(at(100))));
 }
@@ -241,15 +241,15 @@ fn a_planned_change_loses_nothing_and_one_that_lapses_leaves_no_receipt() {
 fn what_others_decided_is_told_also_by_the_next_operator_and_few_are_kept() {
     let status = json!({"shards": [{"index": 0, "epoch": 1, "master": "a-0-0", "nodes": []}]});
     let mut receipts = Receipts::of(Some(&serde_json::from_value(status).unwrap()), Record::default());
-    let told = look(&mut receipts, &shard(&config(2, 1)), 500);
-    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let reported = observe(&mut receipts, &shard(&config(2, 1)), 500);
+    let [ReceiptUpdate::Changed(receipt)] = &reported[..] else { panic!("{reported:?}") };
     assert_eq!((receipt.by, receipt.kind), (Proposer::Others, ReceiptKind::Unknown));
     assert_eq!((receipt.lost, receipt.promised.is_none()), (Lost::Unknown, true));
     // A stale config from a lagging node is ignored.
-    assert_eq!(look(&mut receipts, &shard(&config(1, 0)), 600), []);
+    assert_eq!(observe(&mut receipts, &shard(&config(1, 0)), 600), []);
     for round in 1..=6 {
         let master = u8::try_from(round % 3).unwrap();
-        look(&mut receipts, &shard(&config(16 * round + u64::from(master) + 1, master)), 700);
+        observe(&mut receipts, &shard(&config(16 * round + u64::from(master) + 1, master)), 700);
     }
     let status = KvClusterStatus { failovers: receipts.list().to_vec(), ..KvClusterStatus::default() };
     let epochs: Vec<_> =
@@ -261,7 +261,7 @@ fn what_others_decided_is_told_also_by_the_next_operator_and_few_are_kept() {
 #[test]
 fn an_election_among_the_nodes_is_told_as_the_one_that_proposed_it_saw_it() {
     let mut receipts = Receipts::default();
-    look(&mut receipts, &shard(&config(1, 0)), 0);
+    observe(&mut receipts, &shard(&config(1, 0)), 0);
     let mut nodes = shard(&config(18, 1));
     let ms = |after: i64| at(after).as_millisecond();
     let candidate = json!({"name": "a-0-1", "offset": 90, "writeEpoch": 1, "data": "Live", "promised": true});
@@ -272,8 +272,8 @@ fn an_election_among_the_nodes_is_told_as_the_one_that_proposed_it_saw_it() {
     });
     report(&mut nodes[2]).election = Some(serde_json::from_value(election).unwrap());
     report(&mut nodes[1]).serving_since_ms = Some(at(3050).as_millisecond().try_into().unwrap());
-    let told = look(&mut receipts, &nodes, 60_000);
-    let [ReceiptUpdate::Changed(receipt)] = &told[..] else { panic!("{told:?}") };
+    let reported = observe(&mut receipts, &nodes, 60_000);
+    let [ReceiptUpdate::Changed(receipt)] = &reported[..] else { panic!("{reported:?}") };
     let expected = Receipt {
         shard: 0,
         from: "a-0-0".into(),
@@ -306,13 +306,13 @@ fn a_shard_without_a_key_that_is_founded_again_has_lost_nothing() {
         nodes.iter_mut().for_each(|node| report(node).keys = 0);
         nodes
     };
-    look(&mut receipts, &empty(1), 0);
+    observe(&mut receipts, &empty(1), 0);
     let mut stopped = empty(1);
     for node in &mut stopped {
         (report(node).state, report(node).data) = (NodeState::Joining, DataState::Empty);
     }
-    look(&mut receipts, &stopped, 100);
-    assert_eq!(look(&mut receipts, &empty(Epoch(1).next_for(0).0), 200), []);
+    observe(&mut receipts, &stopped, 100);
+    assert_eq!(observe(&mut receipts, &empty(Epoch(1).next_for(0).0), 200), []);
     assert_eq!(receipts.list(), []);
 }
 
@@ -324,7 +324,7 @@ fn a_shard_whose_only_data_are_gone_tells_it_though_its_master_has_the_same_name
         node(0, &config, 100)
     };
     let mut receipts = Receipts::default();
-    look(&mut receipts, &[alone(1)], 0);
+    observe(&mut receipts, &[alone(1)], 0);
     let mut blank = shard(&config(1, 0));
     for node in &mut blank {
         let report = report(node);
@@ -332,31 +332,31 @@ fn a_shard_whose_only_data_are_gone_tells_it_though_its_master_has_the_same_name
         (report.promised, report.write_epoch, report.link) = (Epoch(0), Epoch(0), None);
     }
     // The operator had voted for the master that is gone.
-    look_with(&mut receipts, &blank, 100, 10, Some(Vote { epoch: Epoch(1), master: id(9) }));
+    observe_with(&mut receipts, &blank, 100, 10, Some(Vote { epoch: Epoch(1), master: id(9) }));
     let epoch = Epoch(1).next_for(0).0;
-    let told = look_with(&mut receipts, &shard(&config(epoch, 0)), 200, 200, None);
-    let [ReceiptUpdate::Restarted { .. }, ReceiptUpdate::Changed(receipt)] = &told[..] else {
-        panic!("{told:?}")
+    let reported = observe_with(&mut receipts, &shard(&config(epoch, 0)), 200, 200, None);
+    let [ReceiptUpdate::Restarted { .. }, ReceiptUpdate::Changed(receipt)] = &reported[..] else {
+        panic!("{reported:?}")
     };
     assert_eq!(receipt.interruption.as_deref(), Some("190ms"), "the new process has the same name");
     assert_eq!((&*receipt.from, &*receipt.to, receipt.lost), ("a-0-0", "a-0-0", Lost::All));
     assert_eq!((receipt.kind, receipt.by), (ReceiptKind::Unplanned, Proposer::Operator));
     assert!(receipt.to_string().starts_with("a-0-0 is the master without its data in epoch "), "{receipt}");
-    assert_eq!(look(&mut receipts, &shard(&config(epoch + 1, 0)), 300), [], "it is told once");
+    assert_eq!(observe(&mut receipts, &shard(&config(epoch + 1, 0)), 300), [], "it is told once");
 }
 
 #[test]
 fn a_restarted_old_master_cannot_prove_that_nothing_was_lost() {
     for (bytes, expected) in [(0, Lost::Unknown), (41, Lost::AtLeast)] {
         let mut receipts = Receipts::default();
-        look(&mut receipts, &shard(&config(1, 0)), 0);
+        observe(&mut receipts, &shard(&config(1, 0)), 0);
         let mut nodes = shard(&config(2, 1));
         report(&mut nodes[0]).run_id = "restarted".into();
         report(&mut nodes[0]).discarded =
             Some(Discarded { master: id(1), epoch: Epoch(2), bytes: Some(bytes) });
-        look(&mut receipts, &nodes, 100);
+        observe(&mut receipts, &nodes, 100);
         assert_eq!(receipts.list()[0].lost, expected);
-        assert_eq!(look(&mut receipts, &nodes, 200), []);
+        assert_eq!(observe(&mut receipts, &nodes, 200), []);
     }
 }
 
@@ -364,7 +364,7 @@ fn a_restarted_old_master_cannot_prove_that_nothing_was_lost() {
 fn an_election_without_a_record_proves_nothing_under_quorum() {
     let acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 1000 };
     let mut receipts = Receipts::default();
-    look(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(1, 0) }), 0);
-    look(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(2, 1) }), 100);
+    observe(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(1, 0) }), 0);
+    observe(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(2, 1) }), 100);
     assert_eq!(receipts.list()[0].lost, Lost::Unknown);
 }

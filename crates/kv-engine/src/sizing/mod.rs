@@ -55,7 +55,7 @@ impl Sizer {
 
 impl<P: Platform + 'static> ClusterEngine<P> {
     /// Evaluates the cluster's size, and starts the step that is due.
-    pub(super) fn tend_size(
+    pub(super) fn maintain_size(
         &mut self,
         wanted: &DesiredState,
         inventory: &Inventory,
@@ -141,14 +141,14 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.sizer.shrinks_cache = matches!(load.contents, Contents::Cache(_))
                 && (cannot_grow || sizing.record.has_shrunk(Dimension::Memory));
         }
-        let growth = policy.max_volume.map_or(Ok(None), |most| {
+        let growth = policy.max_volume.map_or(Ok(None), |max| {
             let disks = self.sizer.sampler.disks(
                 observed,
                 &self.provider.volume_sizes(),
                 size.volume,
                 self.tiering.is_on(),
             );
-            self.sizer.volumes.evaluate(now_ms, size, most, &disks)
+            self.sizer.volumes.evaluate(now_ms, size, max, &disks)
         });
         match (growth, scaling) {
             (Ok(Some(step)), _) => Verdict::Take(step),
@@ -180,6 +180,6 @@ fn is_settled(sizing: &Sizing, spec: &PlannerSpec, inventory: &Inventory, plan: 
 /// The expected speed of all concurrent slot migrations. Each shard takes part in only one at a time.
 fn migration_rate(spec: &PlannerSpec) -> f64 {
     let of_one =
-        spec.rebalance.max_bytes_per_second.map_or(MIGRATION_RATE, |most| most.clamp(1, MIGRATION_RATE));
+        spec.rebalance.max_bytes_per_second.map_or(MIGRATION_RATE, |max| max.clamp(1, MIGRATION_RATE));
     of_one as f64 * f64::from(spec.rebalance.max_concurrent_moves.min(spec.shards).max(1))
 }

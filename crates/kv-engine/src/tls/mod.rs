@@ -169,7 +169,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.tls.facts = None;
             return true;
         }
-        if let Some(problem) = self.tls.without_tls.look(observed).filter(|_| !self.tls.is_on()) {
+        if let Some(problem) = self.tls.without_tls.observe(observed).filter(|_| !self.tls.is_on()) {
             self.reporter.failed(Job::Tls, &[problem]);
             self.tls.facts = None;
             return true;

@@ -104,14 +104,14 @@ impl Handshakes {
     /// Repeats the handshake with nodes that have changed or whose last handshake failed.
     pub async fn renewed(mut self, nodes: &[Node], state: &State) -> Self {
         let Ok(config) = state.bundle().client() else { return self };
-        let mut looks = Vec::new();
+        let mut checks = Vec::new();
         for node in nodes {
             let (Some(version), Some(address)) = (node.version(), node.address.clone()) else { continue };
             let (name, known, config) = (node.name.clone(), self.0.remove(&node.name), Arc::clone(&config));
-            looks.push(async move {
+            checks.push(async move {
                 let entry = match known {
                     Some(known) if known.0 == version && known.1.is_ok() => known,
-                    known => match (look(config, address).await, known) {
+                    known => match (served_certificate(config, address).await, known) {
                         (Ok(shown), _) => (version, Ok(shown)),
                         (Err(error), _) if error.kind() == io::ErrorKind::InvalidData => {
                             (version, Err(error.to_string()))
@@ -123,12 +123,12 @@ impl Handshakes {
                 Some((name, entry))
             });
         }
-        let entries: Vec<_> = stream::iter(looks).buffer_unordered(AT_A_TIME).collect().await;
+        let entries: Vec<_> = stream::iter(checks).buffer_unordered(AT_A_TIME).collect().await;
         Self(entries.into_iter().flatten().collect())
     }
 }
 
-async fn look(config: Arc<ClientConfig>, address: (String, u16)) -> io::Result<(String, i64)> {
+async fn served_certificate(config: Arc<ClientConfig>, address: (String, u16)) -> io::Result<(String, i64)> {
     let stream =
         timeout(WITHIN, async { handshake(config, TcpStream::connect(address).await?).await }).await??;
     let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);

@@ -148,14 +148,14 @@ impl DesiredCluster {
         claims: impl Fn(u16) -> Option<ClaimTemplate>,
     ) -> Vec<Built> {
         let selector = names::selector(&self.name, None);
-        let wishes = self.spec.service.clone().unwrap_or_default();
+        let custom = self.spec.service.clone().unwrap_or_default();
         let mut objects = vec![
             self.config_map(self.volume().is_some()),
-            self.service(self.name.clone(), json!({ "selector": selector }), wishes.cluster.as_ref()),
+            self.service(self.name.clone(), json!({ "selector": selector }), custom.cluster.as_ref()),
         ];
         if self.is_whole != Some(false) {
-            objects.push(self.service_of(names::master(&self.name), "master", wishes.master.as_ref()));
-            objects.push(self.service_of(names::readonly(&self.name), "replica", wishes.readonly.as_ref()));
+            objects.push(self.service_of(names::master(&self.name), "master", custom.master.as_ref()));
+            objects.push(self.service_of(names::readonly(&self.name), "replica", custom.readonly.as_ref()));
         }
         objects.push(self.nodes_service());
         objects.extend(self.external_services(workloads));
@@ -243,7 +243,7 @@ impl DesiredCluster {
         let mut built = self.finish(Kind::Service, name, None, json!({ "spec": spec }));
         let described = all.map(|all| &all.metadata).into_iter().chain(template.map(|one| &one.metadata));
         if let Some(metadata) = built.object.get_mut("metadata") {
-            described.for_each(|wished| merge::describe(metadata, wished));
+            described.for_each(|custom| merge::describe(metadata, custom));
         }
         built
     }

@@ -22,14 +22,15 @@ const AMBIENT_PROBES: [&str; 2] = ["169.254.7.127/32", "fd16:9254:7127:1337:ffff
 impl DesiredCluster {
     /// Builds the node policy, which allows nodes, operators, proxies, `kv-backup` and clients.
     pub(super) fn node_policy(&self, operator_namespace: Option<&str>, has_backup: bool) -> Option<Built> {
-        let wished = self.spec.network_policy.as_ref()?;
+        let settings = self.spec.network_policy.as_ref()?;
         let selector = names::selector(&self.name, None);
         let mut own = vec![pods(&selector), operators(operator_namespace)];
         own.extend(self.spec.proxy.as_ref().map(|_| pods(&names::proxy_selector(&self.name))));
         own.extend(has_backup.then(|| pods(&names::backup_selector(&self.name))));
-        let mut ingress = rules(wished, &own, &[names::CLIENT_PORT, names::SENTINEL_PORT]);
+        let mut ingress = rules(settings, &own, &[names::CLIENT_PORT, names::SENTINEL_PORT]);
         if self.spec.external().is_some() {
-            ingress.extend(rule(wished.external.as_deref(), &names::EXTERNAL_PORTS.map(|port| port.number)));
+            ingress
+                .extend(rule(settings.external.as_deref(), &names::EXTERNAL_PORTS.map(|port| port.number)));
         }
         Some(self.policy(self.name.clone(), &selector, &ingress))
     }
@@ -37,18 +38,18 @@ impl DesiredCluster {
     /// Builds the proxy policy, which allows operators and the same clients and metrics scrapers as the node
     /// policy.
     pub(super) fn proxy_policy(&self, operator_namespace: Option<&str>) -> Option<Built> {
-        let wished = self.spec.network_policy.as_ref()?;
-        let ingress = rules(wished, &[operators(operator_namespace)], &[names::CLIENT_PORT]);
+        let settings = self.spec.network_policy.as_ref()?;
+        let ingress = rules(settings, &[operators(operator_namespace)], &[names::CLIENT_PORT]);
         Some(self.policy(names::proxy(&self.name), &names::proxy_selector(&self.name), &ingress))
     }
 
     /// Builds the `kv-backup` policy, which allows operators and nodes but no clients. Nodes connect to load
     /// restored data.
     pub(super) fn backup_policy(&self, operator_namespace: Option<&str>) -> Option<Built> {
-        let wished = self.spec.network_policy.as_ref()?;
+        let settings = self.spec.network_policy.as_ref()?;
         let own = [pods(&names::selector(&self.name, None)), operators(operator_namespace)];
         let mut ingress = vec![json!({ "from": own })];
-        ingress.extend(rule(wished.metrics.as_deref(), &MESH_HEALTH));
+        ingress.extend(rule(settings.metrics.as_deref(), &MESH_HEALTH));
         ingress.push(ambient_probes(names::CLIENT_PORT));
         Some(self.policy(names::backup(&self.name), &names::backup_selector(&self.name), &ingress))
     }
@@ -61,13 +62,13 @@ impl DesiredCluster {
 
 /// Builds the rules shared by nodes and proxies. The `own` peers may use every port, so they work with any
 /// mesh.
-fn rules(wished: &NetworkPolicy, own: &[Value], client_ports: &[u16]) -> Vec<Value> {
+fn rules(settings: &NetworkPolicy, own: &[Value], client_ports: &[u16]) -> Vec<Value> {
     let namespace = [Map::from_iter([("podSelector".to_owned(), json!({}))])];
-    let clients = wished.clients.as_deref().unwrap_or(&namespace);
+    let clients = settings.clients.as_deref().unwrap_or(&namespace);
     let mut rules = vec![json!({ "from": own })];
     rules.extend(rule(Some(clients), &[client_ports, &MESH_TUNNELS].concat()));
-    rules.extend(rule(wished.metrics.as_deref(), &[&[names::HEALTH_PORT][..], &MESH_HEALTH].concat()));
-    if wished.metrics.is_some() {
+    rules.extend(rule(settings.metrics.as_deref(), &[&[names::HEALTH_PORT][..], &MESH_HEALTH].concat()));
+    if settings.metrics.is_some() {
         rules.push(ambient_probes(names::HEALTH_PORT));
     }
     rules

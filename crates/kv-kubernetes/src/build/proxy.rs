@@ -87,7 +87,7 @@ impl DesiredCluster {
 
     fn proxy_template(&self, proxy: &Proxy) -> Value {
         let settings = ProxySettings::from_spec(&self.spec, proxy);
-        let patience = settings.max_wait + MARGIN;
+        let timeout = settings.max_wait + MARGIN;
         // Use anti-affinity, because with topology spread constraints the scheduler does not score Kubernetes
         // nodes that lack one of the topology labels.
         let apart = ["kubernetes.io/hostname", ZONE].map(|key| {
@@ -102,14 +102,14 @@ impl DesiredCluster {
         let mut spec = json!({
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
-            "terminationGracePeriodSeconds": (LINGER + patience + EXIT).as_secs(),
+            "terminationGracePeriodSeconds": (LINGER + timeout + EXIT).as_secs(),
             "securityContext": pod_security(),
             "affinity": { "podAntiAffinity": { "preferredDuringSchedulingIgnoredDuringExecution": apart } },
-            "containers": [self.proxy_container(proxy, patience)],
+            "containers": [self.proxy_container(proxy, timeout)],
             "volumes": [self.proxy_volume()],
         });
         self.place(&mut spec);
-        let annotations = json!({ names::PROXY_CONFIG: self.proxy_config(&settings, patience) });
+        let annotations = json!({ names::PROXY_CONFIG: self.proxy_config(&settings, timeout) });
         let mut metadata = json!({ "labels": names::proxy_labels(&self.name), "annotations": annotations });
         if let Some(template) = &self.spec.pod_template {
             merge::describe(&mut metadata, &template.metadata);
@@ -138,7 +138,7 @@ impl DesiredCluster {
         })
     }
 
-    fn proxy_container(&self, proxy: &Proxy, patience: Duration) -> Value {
+    fn proxy_container(&self, proxy: &Proxy, timeout: Duration) -> Value {
         let mut container = json!({
             "name": names::PROXY,
             "image": proxy.image.as_ref().unwrap_or(&self.image),
@@ -156,7 +156,7 @@ impl DesiredCluster {
                 "httpGet": { "path": "/readyz", "port": "metrics" },
                 "periodSeconds": 1,
                 "timeoutSeconds": 1,
-                "failureThreshold": patience.as_secs(),
+                "failureThreshold": timeout.as_secs(),
             },
             "livenessProbe": {
                 "httpGet": { "path": "/livez", "port": "metrics" },

@@ -38,7 +38,7 @@ struct Seen {
     /// The Lease's resourceVersion. `since` is when this process first saw that version.
     version: String,
     since: Instant,
-    asked: Instant,
+    checked_at: Instant,
     is_held: bool,
 }
 
@@ -47,7 +47,7 @@ impl Seen {
     fn next(before: Option<&Self>, version: String, has_holder: bool, now: Instant) -> Self {
         let since = before.filter(|before| before.version == version).map_or(now, |before| before.since);
         let is_held = has_holder && now.saturating_duration_since(since) <= lease::DURATION;
-        Self { version, since, asked: now, is_held }
+        Self { version, since, checked_at: now, is_held }
     }
 }
 
@@ -70,7 +70,7 @@ impl Charges {
         if let Some(other) = named
             && self.is_held(other).await?
         {
-            self.tell(object, other).await;
+            self.notify(object, other).await;
             return Ok(Some(other.clone()));
         }
         if let Some(own) = &self.own {
@@ -88,7 +88,7 @@ impl Charges {
     /// Forbidden response means that the owner was uninstalled.
     async fn is_held(&self, name: &str) -> Result<bool, kube::Error> {
         let before = lock(&self.others).get(name).cloned();
-        if let Some(seen) = before.as_ref().filter(|seen| seen.asked.elapsed() < FRESH) {
+        if let Some(seen) = before.as_ref().filter(|seen| seen.checked_at.elapsed() < FRESH) {
             return Ok(seen.is_held);
         }
         let Some((namespace, lease)) = name.split_once('/') else { return Ok(false) };
@@ -108,7 +108,7 @@ impl Charges {
         Ok(is_held)
     }
 
-    async fn tell(&self, object: &KvCluster, other: &str) {
+    async fn notify(&self, object: &KvCluster, other: &str) {
         if !lock(&self.warned).insert((object.uid().unwrap_or_default(), other.to_owned())) {
             return;
         }

@@ -34,7 +34,7 @@ const SINCE_FIRST_RELEASE: [&str; 9] = [
 
 /// Maximum total size of the copies. An object's annotations are limited to 256 KiB in total, and kubectl
 /// stores the whole spec in one of them.
-const MOST_BYTES: usize = 64 << 10;
+const MAX_BYTES: usize = 64 << 10;
 
 /// The fields of one generation of a KvCluster that an older CRD would drop.
 #[derive(Debug, Serialize, Deserialize)]
@@ -141,7 +141,7 @@ fn put(whole: &mut Value, field: &str, value: &Value) -> Option<()> {
 
 /// Copies the fields that an older CRD would prune, up to the size limit.
 fn copies(whole: &Value) -> BTreeMap<String, Value> {
-    let mut room = MOST_BYTES;
+    let mut room = MAX_BYTES;
     let copy = |field: &str| {
         let value = chosen(whole, field)?;
         // An older operator resumes a hibernated cluster. The next upgrade must not stop it again while
@@ -235,8 +235,7 @@ mod tests {
 
     #[test]
     fn a_large_field_leaves_room_for_the_others() {
-        let large =
-            format!("tls: {{}}, podTemplate: {{spec: {{schedulerName: {}}}}}", "a".repeat(MOST_BYTES));
+        let large = format!("tls: {{}}, podTemplate: {{spec: {{schedulerName: {}}}}}", "a".repeat(MAX_BYTES));
         let record = Record::of(&restored(&changed(&cluster(""), &large, 1, 1)).unwrap()).unwrap();
         assert_eq!(Vec::from_iter(record.fields.keys()), ["spec.tls"]);
     }

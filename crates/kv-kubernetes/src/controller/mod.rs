@@ -24,7 +24,7 @@ use kube::runtime::reflector::{ObjectRef, Store};
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Client, Resource, ResourceExt};
 use kv_api::annotations::force::{self, Force};
-use kv_api::annotations::switchover_request::wishes;
+use kv_api::annotations::switchover_request::pending;
 use kv_api::archiving::Archiving;
 use kv_api::lifecycle::Lifecycle;
 use kv_api::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, NodeHealth, State};
@@ -68,7 +68,7 @@ use publish::{KubernetesPublisher, patch_status};
 const GONE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Requeue delay for a KvCluster that another operator manages.
-const LOOK_AGAIN: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Requeue delay while Kubernetes is still deleting the objects of a previous KvCluster with the same name.
 const LEFTOVERS: Duration = Duration::from_millis(500);
@@ -224,7 +224,7 @@ impl Operator {
             .graceful_shutdown_on(stop)
             .run(reconcile, retry, Arc::clone(&operator))
             .for_each(|_| std::future::ready(()));
-        let look = async {
+        let recheck = async {
             loop {
                 sleep(GONE_PERIOD).await;
                 operator.stop_gone(&clusters);
@@ -233,7 +233,7 @@ impl Operator {
         };
         tokio::select! {
             () = work => {}
-            () = look => {}
+            () = recheck => {}
             () = operator.keep_backups(namespace, &clusters) => {}
         }
     }
@@ -315,7 +315,7 @@ impl Operator {
         let key = key(&object)?;
         if self.charges.take(&object).await.map_err(failed("start managing the KvCluster"))?.is_some() {
             lock(&self.engines).remove(&key);
-            return Ok(Action::requeue(LOOK_AGAIN));
+            return Ok(Action::requeue(RECHECK_INTERVAL));
         }
         let Some(object) = self.keep_fields(object).await? else { return Ok(Action::await_change()) };
         if let Err(error) = self.release(&object).await {
@@ -396,7 +396,7 @@ impl Operator {
         }
         running.provider.set_manifest(object);
         let is_annotated = running.provider.set_annotations(object);
-        let wishes = wishes(&object.metadata);
+        let switchover_requests = pending(&object.metadata);
         let next = match checked {
             Ok(spec) => {
                 if let Some(cluster) = DesiredCluster::of(object, &self.node_image) {
@@ -431,7 +431,7 @@ impl Operator {
                 // the latest generation rolled out.
                 DesiredState {
                     problems: vec![not_applied(object, fields)],
-                    wishes,
+                    switchover_requests,
                     force: Force::Denied,
                     ..last
                 }
@@ -627,7 +627,7 @@ fn wanted(object: &KvCluster, mut spec: PlannerSpec) -> DesiredState {
         tls: DesiredTls::of(object),
         generation: object.metadata.generation.unwrap_or_default(),
         problems: kept::problem(object).into_iter().chain(unknown::problem(object)).collect(),
-        wishes: wishes(&object.metadata),
+        switchover_requests: pending(&object.metadata),
         force: Force::requested_by(object),
         sizing: object.spec.sizing.clone(),
         risks: object.risks(),

@@ -178,7 +178,7 @@ impl StatusSink for KubernetesPublisher {
         let is_due = published.is_none() || due.is_some_and(|due| due <= Instant::now());
         *lock(&self.due) = due.filter(|_| !is_due);
         if is_due {
-            self.tell(&object, status, age).await?;
+            self.notify(&object, status, age).await?;
             if let Some(message) = unused {
                 let reason = UNUSED_VOLUMES.to_owned();
                 self.event(Event { shard: None, warning: false, reason, message, receipt: None }).await;
@@ -219,7 +219,7 @@ impl StatusSink for KubernetesPublisher {
 }
 
 impl KubernetesPublisher {
-    async fn tell(
+    async fn notify(
         &self,
         object: &KvCluster,
         status: KvClusterStatus,
@@ -234,11 +234,9 @@ impl KubernetesPublisher {
     }
 }
 
-/// Truncates `text` to at most `most` bytes.
-fn cut(text: &str, most: usize) -> String {
-    text.chars()
-        .scan(0, |bytes, char| (*bytes += char.len_utf8(), *bytes <= most).1.then_some(char))
-        .collect()
+/// Truncates `text` to at most `max` bytes.
+fn cut(text: &str, max: usize) -> String {
+    text.chars().scan(0, |bytes, char| (*bytes += char.len_utf8(), *bytes <= max).1.then_some(char)).collect()
 }
 
 /// Writes the status of a KvCluster.

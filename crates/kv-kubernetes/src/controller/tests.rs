@@ -22,7 +22,7 @@ fn operator(server: &Server) -> Arc<Operator> {
     Arc::new(Operator::new(client, stores, wakers, Arc::default(), "kv:1".into(), "one".into(), None))
 }
 
-async fn look(operator: &Arc<Operator>, metadata: &Value) -> Action {
+async fn run_once(operator: &Arc<Operator>, metadata: &Value) -> Action {
     let object: KvCluster = serde_json::from_value(object(metadata)).unwrap();
     reconcile(Arc::new(object), Arc::clone(operator)).await.unwrap()
 }
@@ -32,23 +32,24 @@ async fn the_engine_ends_with_its_cluster_and_no_finalizer_is_left() {
     let server = Server::start(|_, _| None).await;
     let operator = operator(&server);
     let finalizers = json!({ "finalizers": ["kvcluster.io/cleanup", "somebody/else"] });
-    look(&operator, &finalizers).await;
+    run_once(&operator, &finalizers).await;
     assert_eq!(operator.engines(), 1);
     let patch = server.body(&Method::PATCH, "kvclusters/shop");
     assert_eq!(patch["metadata"], json!({ "resourceVersion": "9", "finalizers": ["somebody/else"] }));
 
     // The object is being deleted, but another controller's finalizer still blocks that.
-    look(&operator, &json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": ["orphan"] })).await;
+    run_once(&operator, &json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": ["orphan"] }))
+        .await;
     assert_eq!((operator.engines(), server.count(&Method::PATCH, "kvclusters/shop")), (0, 1));
     assert_eq!(server.count(&Method::DELETE, "statefulsets/shop-0"), 0, "Kubernetes does it, or is not to");
 
     // The object vanishes without an event, and is created again.
-    look(&operator, &json!({})).await;
+    run_once(&operator, &json!({})).await;
     operator.stop_gone(&store(&[object(&json!({}))]).store);
     assert_eq!(operator.engines(), 1);
     operator.stop_gone(&store(&[object(&json!({ "uid": "another" }))]).store);
     assert_eq!(operator.engines(), 0);
-    look(&operator, &json!({})).await;
+    run_once(&operator, &json!({})).await;
     operator.stop_gone(&store(&[]).store);
     assert_eq!(operator.engines(), 0);
 }
@@ -63,7 +64,7 @@ async fn a_cluster_that_is_made_again_waits_for_a_secret_that_was_left() {
     })
     .await;
     let operator = operator(&server);
-    assert_ne!(look(&operator, &json!({})).await, Action::await_change());
+    assert_ne!(run_once(&operator, &json!({})).await, Action::await_change());
     assert_eq!(operator.engines(), 0);
     assert_eq!(server.count(&Method::PATCH, "kvclusters/shop/status"), 0, "nobody is alarmed");
 }
@@ -96,12 +97,12 @@ async fn each_spec_that_is_not_valid_is_stalled_and_the_last_valid_one_stays() {
         if generation == 3 {
             continue;
         }
-        let told = timeout(Duration::from_secs(60), async {
+        let reported = timeout(Duration::from_secs(60), async {
             while stalled(&server) != Some([json!(generation), json!(generation), json!(3)]) {
                 sleep(Duration::from_millis(20)).await;
             }
         });
-        assert!(told.await.is_ok(), "generation {generation}: {:?}", stalled(&server));
+        assert!(reported.await.is_ok(), "generation {generation}: {:?}", stalled(&server));
     }
 }
 
@@ -109,15 +110,15 @@ async fn each_spec_that_is_not_valid_is_stalled_and_the_last_valid_one_stays() {
 async fn lost_and_unknown_fields_stall_the_cluster_with_a_warning() {
     let server = Server::start(|_, _| None).await;
     let operator = operator(&server);
-    let look = async |annotations: &Value, spec: Value| {
+    let run_once = async |annotations: &Value, spec: Value| {
         let mut object = object(&json!({ "generation": 3, "annotations": annotations }));
         object["spec"] = spec;
         let object = unknown::read(serde_json::from_value(object).unwrap()).unwrap();
         reconcile(Arc::new(object), Arc::clone(&operator)).await.unwrap();
     };
-    look(&json!({}), json!({ "shards": 1, "networkPolicy": {} })).await;
+    run_once(&json!({}), json!({ "shards": 1, "networkPolicy": {} })).await;
     let annotations = server.body(&Method::PATCH, "kvclusters/shop")["metadata"]["annotations"].clone();
-    look(&annotations, json!({ "shards": 1, "later": true })).await;
+    run_once(&annotations, json!({ "shards": 1, "later": true })).await;
     let is_in_force = |running: &Running| running.provider.desired().spec.network_policy.is_some();
     assert!(lock(&operator.engines).values().any(is_in_force));
     let warns = |reason: &str| {
@@ -125,12 +126,12 @@ async fn lost_and_unknown_fields_stall_the_cluster_with_a_warning() {
             .iter()
             .any(|(_, _, body)| body["type"] == "Warning" && body["reason"] == reason)
     };
-    let told = timeout(Duration::from_secs(60), async {
+    let reported = timeout(Duration::from_secs(60), async {
         while !(warns("FieldsLost") && warns("UnknownFields") && stalled(&server).is_some()) {
             sleep(Duration::from_millis(20)).await;
         }
     });
-    assert!(told.await.is_ok(), "{:?}", lock(&server.requests));
+    assert!(reported.await.is_ok(), "{:?}", lock(&server.requests));
 }
 
 #[test]

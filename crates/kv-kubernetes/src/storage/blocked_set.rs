@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use super::{MOST_NODES, Operation, Storage, replicas_of, request_of};
+use super::{MAX_NODES, Operation, Storage, replicas_of, request_of};
 use crate::stores::{is_in_memory, unfolded};
 use crate::view::{self, REVISION};
 use crate::{claims, names};
@@ -36,7 +36,7 @@ pub(super) fn operations(storage: &Storage<'_>, set: &StatefulSet) -> Vec<Operat
             _ => None,
         }
     };
-    (first + 1..MOST_NODES).filter_map(operation).collect()
+    (first + 1..MAX_NODES).filter_map(operation).collect()
 }
 
 fn has_finished(pod: &Pod) -> bool {

@@ -414,7 +414,7 @@ impl<'a> Storage<'a> {
     /// Records the request that each PVC of a StatefulSet satisfies. If its template is about to change, this includes
     /// the PVCs that rely on that template, even those of removed nodes.
     fn acceptances(&self, set: &StatefulSet, needs_new_set: bool) -> Vec<Operation> {
-        let ordinals = if needs_new_set { MOST_NODES } else { replicas_of(set) };
+        let ordinals = if needs_new_set { MAX_NODES } else { replicas_of(set) };
         let claims = (0..ordinals).filter_map(|ordinal| self.claim(&format!("{}-{ordinal}", set.name_any())));
         let alive = claims.filter(|claim| claim.metadata.deletion_timestamp.is_none());
         let due = alive.filter_map(|claim| {
@@ -436,4 +436,4 @@ impl<'a> Storage<'a> {
 }
 
 /// The most nodes that a shard can have, including a temporary one.
-const MOST_NODES: u16 = 10;
+const MAX_NODES: u16 = 10;

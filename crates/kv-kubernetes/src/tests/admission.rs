@@ -54,9 +54,9 @@ async fn what_admission_makes_of_an_object_is_no_contest() {
     // A new operator has to write once: it cannot know who added entries to lists.
     let mut next = provider(&server, &[], &[]);
     apply(&mut next, &live).await;
-    let asked = patches();
+    let requested = patches();
     assert_eq!(apply(&mut next, &live).await, (vec![], vec![]));
-    assert_eq!(patches(), asked);
+    assert_eq!(patches(), requested);
 
     // A later change by somebody else is undone.
     lock(&live)["spec"]["replicas"] = json!(7);
@@ -83,6 +83,6 @@ async fn what_is_undone_again_and_again_is_told() {
     }
     let expected = "another controller or tool keeps overwriting .spec.replicas of StatefulSet shop-0; \
                     stop it from changing this field";
-    let told = apply(&mut provider, &live).await;
-    assert_eq!(told, (vec!["update StatefulSet shop-0 (spec.replicas)".into()], vec![expected.into()]));
+    let reported = apply(&mut provider, &live).await;
+    assert_eq!(reported, (vec!["update StatefulSet shop-0 (spec.replicas)".into()], vec![expected.into()]));
 }

@@ -12,8 +12,8 @@ fn with_spec(provider: &KubernetesProvider, fields: &str) {
 #[tokio::test]
 async fn the_objects_go_with_the_work() {
     let restore = "restore: {cluster: old, store: {url: 'file:///b', claimName: b}}";
-    let asked = json!(testing::cluster(restore).spec)["restore"].clone();
-    let finished = json!({ "uid": UID, "stage": "Finished", "restore": asked, "shards": 1 }).to_string();
+    let requested = json!(testing::cluster(restore).spec)["restore"].clone();
+    let finished = json!({ "uid": UID, "stage": "Finished", "restore": requested, "shards": 1 }).to_string();
     let hibernated = format!("{BACKUP}, state: Hibernated");
     for (fields, record, deleted) in [
         (BACKUP, "", 0),
@@ -86,14 +86,14 @@ async fn an_eviction_in_a_restore_is_told_until_the_template_changes() {
         { "name": "backup", "image": "", "imageID": "", "ready": true, "restartCount": 0, "state": { "running": {} } },
     ] });
     let server = Server::start(|_, _| None).await;
-    for (template, is_told) in [("1", true), ("2", false)] {
+    for (template, is_reported) in [("1", true), ("2", false)] {
         let pods = store_by(names::BACKUP_OF, &[pod("a", 1, "1", &evicted), pod("b", 2, template, &running)]);
         let provider = provider(&server, &[], &[]).watching_backups(Some(pods));
         with_spec(&provider, "restore: {cluster: old, store: {url: 'file:///b', claimName: b}}");
         let seen = provider.observe_backup();
         assert!(seen.address.is_some());
-        let told =
+        let reported =
             seen.problem.map(|why| why.starts_with("pod a was evicted (The node was low on disk); request"));
-        assert_eq!(told, is_told.then_some(true));
+        assert_eq!(reported, is_reported.then_some(true));
     }
 }

@@ -128,7 +128,7 @@ async fn the_cause_of_a_failed_or_late_issuing_is_told() {
         "status": { "conditions": [{ "type": "Ready", "status": "False", "message": "no such Issuer" }] },
     });
     let unread = Value::Null;
-    for (conditions, request, told) in [
+    for (conditions, request, reported) in [
         (json!([missing, failed]), &unread, Some("needs RSA")),
         (json!([ready, failed]), &unread, Some("needs RSA")),
         (json!([ready, condition("Issuing", "False", 1, "of an older spec")]), &unread, None),
@@ -141,9 +141,9 @@ async fn the_cause_of_a_failed_or_late_issuing_is_told() {
         let live = certificate(json!({ "revision": 3, "conditions": conditions })).await;
         let (_server, provider) =
             with(&[(CERTIFICATE, live), ("certificaterequests/shop-tls-4", request.clone())]).await;
-        match (order(&provider).await, told) {
+        match (order(&provider).await, reported) {
             (Ok(()), None) => {}
-            (Err(error), Some(told)) if error.contains(told) => {}
+            (Err(error), Some(reported)) if error.contains(reported) => {}
             (outcome, _) => panic!("{conditions}: {outcome:?}"),
         }
     }

@@ -29,10 +29,11 @@ async fn a_claim_that_is_deleted_while_in_use_is_named_and_its_only_node_is_not_
     let mut provider = provider(&server, &[set()], &[pod(0, &labels("old"), "True"), leaving]);
     provider.stores.claims = store(&["shop-0-0", "shop-0-1", "shop-0-2"].map(|node| claim(node, deleted())));
     let problems = provider.observe().await.unwrap().problems;
-    let told = &problems.iter().find(|problem| problem.reason == "VolumeBeingDeleted").unwrap().message;
+    let reported = &problems.iter().find(|problem| problem.reason == "VolumeBeingDeleted").unwrap().message;
     assert!(
-        told.contains(": data-shop-0-0. ") && told.ends_with("`kubectl kv rebuild -n market shop-0-0`"),
-        "{told}"
+        reported.contains(": data-shop-0-0. ")
+            && reported.ends_with("`kubectl kv rebuild -n market shop-0-0`"),
+        "{reported}"
     );
 
     with_spec(&provider, "replicasPerShard: 0, storage: {volume: {size: 1Gi}}");
@@ -137,9 +138,8 @@ async fn a_limit_below_the_data_reaches_no_pod() {
         assert_eq!(container["resources"]["limits"]["memory"], applied, "{template} {used}");
         assert_eq!(refusal.is_some(), applied != "48Mi");
         assert!(
-            refusal.is_none_or(
-                |told| told.message.contains("48Mi") && told.message.contains(&format!("{used}Mi"))
-            )
+            refusal.is_none_or(|reported| reported.message.contains("48Mi")
+                && reported.message.contains(&format!("{used}Mi")))
         );
     }
 }

@@ -293,8 +293,9 @@ async fn an_orphan_that_cannot_be_adopted_keeps_no_engine_from_starting() {
     provider.stores.services = store(&orphaned(made(&object, FORMER, Kind::Service)));
     let (provider, _) = provider.prepared(&object, None).await.unwrap().unwrap();
     assert_eq!(server.count(&Method::PATCH, "services/shop-nodes"), 1);
-    let told: Vec<_> = provider.apply(&WORKLOADS).await.failures.iter().map(ToString::to_string).collect();
-    assert_eq!(told, ["cannot adopt ConfigMap shop-config: not allowed"]);
+    let reported: Vec<_> =
+        provider.apply(&WORKLOADS).await.failures.iter().map(ToString::to_string).collect();
+    assert_eq!(reported, ["cannot adopt ConfigMap shop-config: not allowed"]);
 }
 
 #[tokio::test]

@@ -79,7 +79,7 @@ async fn proxies_roll_out_in_a_window_for_a_repair_or_on_request() {
         })
     };
     let open = "updates: {windows: [{start: '* * * * *', duration: 1h}]}";
-    for (windows, pods, asked, is_paused) in [
+    for (windows, pods, requested, is_paused) in [
         (CLOSED, vec![proxy("True")], None, true),
         (open, vec![proxy("True")], None, false),
         (CLOSED, vec![], None, false),
@@ -90,13 +90,13 @@ async fn proxies_roll_out_in_a_window_for_a_repair_or_on_request() {
         let mut provider = provider(&server, &[], &[]);
         provider.stores.proxies = store_by(names::PROXY_OF, &pods);
         specify(&provider, &format!("proxy: {{}}, {windows}"));
-        let annotations = asked.map(|time| json!({ "kvcluster.io/restarted": time }));
+        let annotations = requested.map(|time| json!({ "kvcluster.io/restarted": time }));
         provider
             .set_manifest(&serde_json::from_value(object(&json!({ "annotations": annotations }))).unwrap());
         provider.observe().await.unwrap();
         provider.apply(&WORKLOADS).await;
         let spec = &server.body(&Method::PATCH, "deployments/shop-proxy")["spec"];
-        assert_eq!(spec["paused"] == true, is_paused, "{windows} {pods:?} {asked:?}");
-        assert_eq!(spec["template"]["metadata"]["annotations"]["kvcluster.io/restarted"], json!(asked));
+        assert_eq!(spec["paused"] == true, is_paused, "{windows} {pods:?} {requested:?}");
+        assert_eq!(spec["template"]["metadata"]["annotations"]["kvcluster.io/restarted"], json!(requested));
     }
 }

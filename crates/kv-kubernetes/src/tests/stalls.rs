@@ -78,29 +78,29 @@ async fn in_a_stall_the_operator_stops_within_its_tenure_and_afterwards_one_acts
     let until = Arc::new(Mutex::new(Instant::now()));
     let stalled = Arc::clone(&until);
     let client = client(move |_| (lock(&stalled).saturating_duration_since(Instant::now()), Duration::ZERO));
-    let (tell, mut told) = mpsc::unbounded_channel();
+    let (sender, mut receiver) = mpsc::unbounded_channel();
     let run = |identity| {
         elector(&client, identity).run(pending().shared(), |held| {
-            let tell = tell.clone();
+            let sender = sender.clone();
             async move {
-                tell.send(None).unwrap();
-                let _acting = Acting(held, tell);
+                sender.send(None).unwrap();
+                let _acting = Acting(held, sender);
                 pending::<()>().await;
             }
         })
     };
     let stalls = async {
-        assert_eq!(told.recv().await, Some(None));
+        assert_eq!(receiver.recv().await, Some(None));
         for seconds in [12, 12, 300, 12] {
             sleep(30 * SECOND).await;
-            assert!(told.is_empty(), "one operator acts, and goes on");
+            assert!(receiver.is_empty(), "one operator acts, and goes on");
             let end = Instant::now() + seconds * SECOND;
             *lock(&until) = end;
             sleep_until(end - SECOND).await;
-            let age = told.try_recv().unwrap().unwrap();
+            let age = receiver.try_recv().unwrap().unwrap();
             assert!(age <= LASTS + SECOND / 100, "it stops when its tenure ends, not after {age:?}");
-            assert!(told.is_empty(), "nobody acts without the Lease");
-            assert_eq!(timeout(15 * SECOND, told.recv()).await, Ok(Some(None)));
+            assert!(receiver.is_empty(), "nobody acts without the Lease");
+            assert_eq!(timeout(15 * SECOND, receiver.recv()).await, Ok(Some(None)));
         }
     };
     tokio::select! {

@@ -110,7 +110,7 @@ fn memory(cluster: &DesiredCluster, pod: &Pod, container: &str) -> String {
     }
     let mut containers = containers(pod).into_iter().filter(|one| one.name == container);
     let limit = containers.find_map(|one| one.resources?.limits?.remove("memory"));
-    let held = cluster.spec.config.get("maxmemory").map(ToString::to_string).filter(|most| most != "0");
+    let held = cluster.spec.config.get("maxmemory").map(ToString::to_string).filter(|max| max != "0");
     match (limit, held) {
         (Some(limit), Some(held)) => format!(
             "its limit is {}, with spec.config.maxmemory {held}; raise spec.resources.limits.memory, or lower maxmemory",

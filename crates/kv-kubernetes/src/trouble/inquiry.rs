@@ -26,7 +26,7 @@ const FIRST: Duration = Duration::from_secs(3);
 const AGAIN: Duration = Duration::from_secs(10);
 
 /// Maximum interval between repeats of a query.
-const AGAIN_MOST: Duration = Duration::from_secs(60);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Request timeout.
 const LIMIT: Duration = Duration::from_secs(2);
@@ -105,10 +105,10 @@ pub type Answers = BTreeMap<Question, Answer>;
 
 /// A cluster's active queries and their latest results.
 #[derive(Debug, Default)]
-pub struct Inquiry(Mutex<BTreeMap<Question, Asked>>);
+pub struct Inquiry(Mutex<BTreeMap<Question, Query>>);
 
 #[derive(Debug)]
-struct Asked {
+struct Query {
     /// When the next request is due, and the interval after that.
     next: Instant,
     again: Duration,
@@ -119,40 +119,46 @@ impl Inquiry {
     /// Returns the available results of the active queries.
     #[must_use]
     pub fn answers(&self) -> Answers {
-        let asked = lock(&self.0);
-        asked.iter().filter_map(|(question, asked)| Some((question.clone(), asked.answer.clone()?))).collect()
+        let queries = lock(&self.0);
+        queries
+            .iter()
+            .filter_map(|(question, queries)| Some((question.clone(), queries.answer.clone()?)))
+            .collect()
     }
 
     /// Replaces the set of active queries. Existing ones keep their results and schedules.
     pub fn want(&self, questions: Vec<Question>, now: Instant) {
-        let mut asked = lock(&self.0);
-        asked.retain(|question, _| questions.contains(question));
+        let mut queries = lock(&self.0);
+        queries.retain(|question, _| questions.contains(question));
         for question in questions {
-            let patience = if question.about == About::Set { FIRST } else { Duration::ZERO };
-            let new = || Asked { next: now + patience, again: AGAIN, answer: None };
-            asked.entry(question).or_insert_with(new);
+            let delay = if question.about == About::Set { FIRST } else { Duration::ZERO };
+            let new = || Query { next: now + delay, again: AGAIN, answer: None };
+            queries.entry(question).or_insert_with(new);
         }
     }
 
     /// Sends the requests that are due.
     pub async fn ask(&self, client: &Client, namespace: &str, now: Instant) {
         let due: Vec<Question> = {
-            let mut asked = lock(&self.0);
-            let due = asked.iter_mut().filter(|(_, asked)| asked.next <= now);
-            due.map(|(question, asked)| {
-                asked.next = now + asked.again;
-                asked.again =
-                    if question.about == About::Secret { AGAIN } else { (asked.again * 2).min(AGAIN_MOST) };
+            let mut queries = lock(&self.0);
+            let due = queries.iter_mut().filter(|(_, queries)| queries.next <= now);
+            due.map(|(question, queries)| {
+                queries.next = now + queries.again;
+                queries.again = if question.about == About::Secret {
+                    AGAIN
+                } else {
+                    (queries.again * 2).min(MAX_RETRY_DELAY)
+                };
                 question.clone()
             })
             .collect()
         };
         let answers =
             join_all(due.iter().map(|question| timeout(LIMIT, answer(client, namespace, question)))).await;
-        let mut asked = lock(&self.0);
+        let mut queries = lock(&self.0);
         for (question, answer) in due.iter().zip(answers) {
-            if let (Some(asked), Ok(Some(answer))) = (asked.get_mut(question), answer) {
-                asked.answer = Some(answer);
+            if let (Some(queries), Ok(Some(answer))) = (queries.get_mut(question), answer) {
+                queries.answer = Some(answer);
             }
         }
     }

@@ -27,7 +27,7 @@ use inquiry::{About, Answer, Answers, Question};
 
 /// Startup grace period. Until then, a pod may be unscheduled or lack a volume or container without being
 /// reported as a problem.
-const PATIENCE_SECONDS: i64 = 30;
+const TIMEOUT_SECONDS: i64 = 30;
 
 /// A provisioner that is not running causes no warning, so a PVC that stays unbound for this long is a problem.
 const PROVISIONING_SECONDS: i64 = 90;
@@ -133,7 +133,7 @@ impl Trouble {
     }
 
     /// Formats the problem as a message that lists the first few pods and counts the rest.
-    fn told(&self, pods: &[String]) -> Problem {
+    fn problem(&self, pods: &[String]) -> Problem {
         let (reason, one, many) = self.kind.words();
         let shown = pods.iter().take(SHOWN).cloned().collect::<Vec<_>>().join(", ");
         let why = if self.why.is_empty() { String::new() } else { format!(": {}", self.why) };
@@ -163,7 +163,7 @@ impl From<Trouble> for Known {
 impl Scene<'_> {
     fn findings(&self) -> Findings {
         let mut groups: Vec<(Trouble, Vec<String>)> = Vec::new();
-        let (mut questions, mut asking, mut unknown) = (BTreeSet::new(), 0, 0);
+        let (mut questions, mut pending, mut unknown) = (BTreeSet::new(), 0, 0);
         let troubled = self.pods.iter().filter_map(|pod| Some((pod.name_any(), self.of_pod(pod)?)));
         let mut refused = BTreeSet::new();
         let missing = self.missing().into_iter().map(|(pod, set)| {
@@ -174,8 +174,8 @@ impl Scene<'_> {
             (pod, known)
         });
         for (pod, known) in troubled.chain(missing) {
-            if !known.questions.is_empty() && asking < SHOWN {
-                asking += 1;
+            if !known.questions.is_empty() && pending < SHOWN {
+                pending += 1;
                 questions.extend(known.questions);
             }
             match known.trouble {
@@ -187,7 +187,7 @@ impl Scene<'_> {
             }
         }
         let (waits, lasting): (Vec<_>, Vec<_>) = groups.into_iter().partition(|(trouble, _)| trouble.passing);
-        let (problems, waits) = (tell(&lasting, unknown), tell(&waits, 0));
+        let (problems, waits) = (problems_of(&lasting, unknown), problems_of(&waits, 0));
         let (questions, refused) = (questions.into_iter().collect(), refused.into_iter().collect());
         Findings { problems, waits, questions, refused }
     }
@@ -242,7 +242,7 @@ impl Scene<'_> {
             return None;
         }
         let mut known = self.of_waiting(pod, age);
-        known.trouble.iter_mut().for_each(|trouble| trouble.passing |= age < PATIENCE_SECONDS);
+        known.trouble.iter_mut().for_each(|trouble| trouble.passing |= age < TIMEOUT_SECONDS);
         Some(known)
     }
 
@@ -252,7 +252,7 @@ impl Scene<'_> {
         let rest = [" no new claims to deallocate", " preemption: "];
         let refused = rest.iter().fold(refused, |text, rest| text.split(rest).next().unwrap_or(text));
         let question = self.unbound_claim(pod).filter(|_| age >= PROMPT_SECONDS);
-        let passing = age < PATIENCE_SECONDS;
+        let passing = age < TIMEOUT_SECONDS;
         let trouble = match question.as_ref().and_then(|question| self.answers.get(question)) {
             Some(Answer::Wrong(why)) => Trouble { kind: Kind::NoVolume, why: with_advice(why), passing },
             _ => {
@@ -330,17 +330,18 @@ fn names_secret(why: &str, name: &str) -> bool {
 
 /// Returns one message for each of the first few problems, plus one that counts the remaining pods and the
 /// `unknown` (undiagnosed) ones.
-fn tell(groups: &[(Trouble, Vec<String>)], unknown: usize) -> Vec<Problem> {
-    let mut told: Vec<_> = groups.iter().take(SHOWN).map(|(trouble, pods)| trouble.told(pods)).collect();
+fn problems_of(groups: &[(Trouble, Vec<String>)], unknown: usize) -> Vec<Problem> {
+    let mut problem: Vec<_> =
+        groups.iter().take(SHOWN).map(|(trouble, pods)| trouble.problem(pods)).collect();
     let more = groups.iter().skip(SHOWN).map(|(_, pods)| pods.len()).sum::<usize>() + unknown;
-    if more > 0 && !told.is_empty() {
+    if more > 0 && !problem.is_empty() {
         let message = match more {
             1 => "1 more pod is not running".to_owned(),
             more => format!("{more} more pods are not running"),
         };
-        told.push(Problem { reason: "PodNotStarting".into(), message });
+        problem.push(Problem { reason: "PodNotStarting".into(), message });
     }
-    told
+    problem
 }
 
 /// Suggested fixes, keyed by substrings of messages from Kubernetes 1.30 to 1.36.

@@ -30,7 +30,7 @@ fn objects<K: DeserializeOwned>(objects: &[Value]) -> Vec<Arc<K>> {
     objects.iter().map(|object| Arc::new(serde_json::from_value(object.clone()).unwrap())).collect()
 }
 
-fn look_at(spec: &str, pods: &[Value], claims: &[Value], answers: &Answers) -> Findings {
+fn findings_of(spec: &str, pods: &[Value], claims: &[Value], answers: &Answers) -> Findings {
     let (cluster, now) = (cluster(spec), NOW.parse().unwrap());
     let scene = Scene {
         cluster: &cluster,
@@ -116,7 +116,7 @@ fn a_container_that_does_not_run_tells_why() {
     ];
     for (state, last, restarts, reason, part) in cases {
         let pod = pod("shop-0-0", 5, contained(state, last, restarts));
-        let found = look_at(", config: {maxmemory: 320mb}", &[pod], &[], &Answers::new());
+        let found = findings_of(", config: {maxmemory: 320mb}", &[pod], &[], &Answers::new());
         assert_eq!(found.problems.len(), 1, "{part}: {found:?}");
         assert_eq!(found.problems[0].reason, reason, "{part}");
         assert!(found.problems[0].message.contains(part), "{part}: {found:?}");
@@ -128,7 +128,7 @@ fn a_container_that_does_not_run_tells_why() {
     since["status"]["conditions"] =
         json!([{ "type": "Ready", "status": "False", "lastTransitionTime": ago(2) }]);
     for pod in [once, since] {
-        assert_eq!(look_at("", std::slice::from_ref(&pod), &[], &Answers::new()).problems, [], "{pod}");
+        assert_eq!(findings_of("", std::slice::from_ref(&pod), &[], &Answers::new()).problems, [], "{pod}");
     }
 }
 
@@ -137,7 +137,7 @@ fn pods_with_the_same_trouble_are_told_together() {
     let ended = json!({ "terminated": { "exitCode": 1, "message": "no space left" } });
     let status = contained(json!({ "waiting": { "reason": "CrashLoopBackOff" } }), ended, 3);
     let pods: Vec<_> = (0..5).map(|ordinal| pod(&format!("shop-0-{ordinal}"), 5, status.clone())).collect();
-    let found = look_at("", &pods, &[], &Answers::new());
+    let found = findings_of("", &pods, &[], &Answers::new());
     let expected = "pods shop-0-0, shop-0-1, shop-0-2 and 2 more keep crashing: exit code 1: no space left";
     assert_eq!(messages(&found.problems), [expected]);
 }
@@ -147,32 +147,32 @@ fn a_pod_without_a_machine_waits_first_and_is_a_problem_then() {
     let why = "0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. no new claims to deallocate, preemption: 0/3 nodes are \
                available: 3 Preemption is not helpful for scheduling.";
     let spec = ", scheduling: {nodeSelector: {disk: nvme}}";
-    let told = "pod shop-0-0 cannot be scheduled: 0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. \
+    let expected_message = "pod shop-0-0 cannot be scheduled: 0/3 nodes are available: 3 node(s) didn't match Pod's node affinity/selector. \
                 (spec.scheduling.nodeSelector)";
-    let found = look_at(spec, &[pod("shop-0-0", 10, unscheduled(why))], &[], &Answers::new());
-    assert_eq!((messages(&found.waits), found.problems.len()), (vec![told], 0));
-    let found = look_at(spec, &[pod("shop-0-0", 60, unscheduled(why))], &[], &Answers::new());
-    assert_eq!((messages(&found.problems), found.waits.len()), (vec![told], 0));
+    let found = findings_of(spec, &[pod("shop-0-0", 10, unscheduled(why))], &[], &Answers::new());
+    assert_eq!((messages(&found.waits), found.problems.len()), (vec![expected_message], 0));
+    let found = findings_of(spec, &[pod("shop-0-0", 60, unscheduled(why))], &[], &Answers::new());
+    assert_eq!((messages(&found.problems), found.waits.len()), (vec![expected_message], 0));
     assert_eq!(found.questions, [], "the pod tells");
     let mut gated = unscheduled(why);
     gated["conditions"][0]["reason"] = json!("SchedulingGated");
-    assert_eq!(look_at(spec, &[pod("shop-0-0", 60, gated)], &[], &Answers::new()), Findings::default());
+    assert_eq!(findings_of(spec, &[pod("shop-0-0", 60, gated)], &[], &Answers::new()), Findings::default());
 }
 
 #[test]
 fn a_secret_that_may_still_come_is_waited_for_first() {
     let spec = ", auth: {secretRef: {name: mine}}";
     let diagnose =
-        |age: i64, answers: &Answers| look_at(spec, &[pod("shop-0-0", age, creating())], &[], answers);
+        |age: i64, answers: &Answers| findings_of(spec, &[pod("shop-0-0", age, creating())], &[], answers);
     assert_eq!(diagnose(3, &Answers::new()), Findings::default());
-    let asked = diagnose(10, &Answers::new()).questions;
-    assert_eq!(asked.len(), 2, "of the Secret, and of the pod");
+    let questions = diagnose(10, &Answers::new()).questions;
+    assert_eq!(questions.len(), 2, "of the Secret, and of the pod");
     let missing: Answers = [(Question::secret("mine"), Answer::Wrong("does not exist".into()))].into();
     let expected = "pod shop-0-0 cannot start: Secret mine (spec.auth.secretRef) does not exist";
     assert_eq!(messages(&diagnose(10, &missing).waits), [expected]);
     assert_eq!(messages(&diagnose(60, &missing).problems), [expected]);
     // The kubelet has not retried since the Secret was created.
-    let of_pod = asked.into_iter().find(|question| *question != Question::secret("mine")).unwrap();
+    let of_pod = questions.into_iter().find(|question| *question != Question::secret("mine")).unwrap();
     let event = "MountVolume.SetUp failed for volume \"config\" : secret \"mine\" not found";
     let made: Answers =
         [(Question::secret("mine"), Answer::Fine), (of_pod, Answer::Wrong(event.into()))].into();
@@ -186,7 +186,7 @@ fn a_volume_that_is_not_there_is_asked_about() {
         json!({ "metadata": { "name": "data-shop-0-0", "uid": "c" }, "status": { "phase": "Pending" } });
     let why = "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims.";
     let pods = [pod("shop-0-0", 60, unscheduled(why))];
-    let found = look_at("", &pods, std::slice::from_ref(&claim), &Answers::new());
+    let found = findings_of("", &pods, std::slice::from_ref(&claim), &Answers::new());
     assert_eq!(found.questions.len(), 1);
     let event = |type_: &str, reason: &str, note: &str, second: i64| event("c", type_, reason, note, second);
     let events = vec![
@@ -194,7 +194,7 @@ fn a_volume_that_is_not_there_is_asked_about() {
         event("Warning", "ProvisioningFailed", "storageclass.storage.k8s.io \"fast-ssd\" not found", 60),
     ];
     let answers: Answers = [(found.questions[0].clone(), inquiry::judge(&found.questions[0], events))].into();
-    let found = look_at("", &pods, &[claim], &answers);
+    let found = findings_of("", &pods, &[claim], &answers);
     let expected = "pod shop-0-0 is waiting for its volume: storageclass.storage.k8s.io \"fast-ssd\" not found; create that StorageClass";
     assert!(found.problems[0].message.starts_with(expected), "{found:?}");
     assert_eq!(found.questions.len(), 1, "it is asked again");

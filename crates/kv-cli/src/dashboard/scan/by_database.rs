@@ -6,20 +6,20 @@ use super::findings::Findings;
 use super::{BATCH, check};
 use crate::Failure;
 use crate::client::{Link, Reply};
-use crate::dashboard::keys::{ask_in, command, key_counts};
+use crate::dashboard::keys::{command, key_counts, query_in};
 use crate::dashboard::sampling::Prefixes;
 
 /// Older nodes load a cold value to measure it, which displaces the working set. Their scan stops after this many
 /// keys, or after 1/`MEMORY_DIVISOR` of their memory usage.
-const MOST_LOADED_KEYS: u64 = 5000;
+const MAX_LOADED_KEYS: u64 = 5000;
 const MEMORY_DIVISOR: u64 = 50;
 
 pub(super) struct DatabaseScan {
     /// The remaining databases and their key counts. The last database is being scanned.
     databases: Vec<(u32, u64)>,
     /// The limits per database.
-    most_keys: Option<u64>,
-    most_bytes: Option<u64>,
+    max_keys: Option<u64>,
+    max_bytes: Option<u64>,
     current: Position,
 }
 
@@ -43,8 +43,8 @@ impl DatabaseScan {
         let databases = key_counts(info);
         let per_database = |limit: u64| limit / databases.len().max(1) as u64;
         Self {
-            most_keys: loads_values.then_some(MOST_LOADED_KEYS).or(budget).map(per_database),
-            most_bytes: loads_values
+            max_keys: loads_values.then_some(MAX_LOADED_KEYS).or(budget).map(per_database),
+            max_bytes: loads_values
                 .then(|| per_database(number("used_memory").unwrap_or(0) / MEMORY_DIVISOR)),
             databases,
             current: Position::default(),
@@ -57,7 +57,7 @@ impl DatabaseScan {
     }
 
     pub const fn loads_values(&self) -> bool {
-        self.most_bytes.is_some()
+        self.max_bytes.is_some()
     }
 
     pub const fn is_done(&self) -> bool {
@@ -73,7 +73,7 @@ impl DatabaseScan {
         if at.listed.is_empty() {
             let scan =
                 command(&format!("SCAN {} COUNT", at.cursor.as_deref().unwrap_or("0")), BATCH.to_string());
-            let page = ask_in(link, db, [scan]).await?.pop().ok_or("the reply to SCAN is missing")?;
+            let page = query_in(link, db, [scan]).await?.pop().ok_or("the reply to SCAN is missing")?;
             check(&page)?;
             (at.cursor, at.listed) = (Some(page.at(0).text().into_owned()), page.at(1).items().to_vec());
         }
@@ -85,8 +85,8 @@ impl DatabaseScan {
             (at.keys, at.bytes) = (at.keys + 1, at.bytes + bytes);
         }
         let is_complete = at.listed.is_empty() && at.cursor.as_deref() == Some("0");
-        let is_at_limit = self.most_keys.is_some_and(|most| at.keys > most)
-            || self.most_bytes.is_some_and(|most| at.bytes > most);
+        let is_at_limit = self.max_keys.is_some_and(|max| at.keys > max)
+            || self.max_bytes.is_some_and(|max| at.bytes > max);
         if is_complete || is_at_limit {
             let weight = if is_complete { 1.0 } else { total as f64 / at.keys as f64 };
             findings.prefixes.merge(std::mem::take(at).prefixes, weight, weight);
@@ -105,7 +105,7 @@ mod tests {
     fn only_an_older_node_with_cold_values_has_a_byte_limit() {
         let limit = |tiering: &str| {
             DatabaseScan::new(&format!("used_memory:100000\r\ndb0:keys=5\r\ndb3:keys=1\r\n{tiering}"), None)
-                .most_bytes
+                .max_bytes
         };
         assert_eq!(limit("tiering_cold_keys:4\r\n"), Some(1000));
         assert_eq!(limit("tiering_cold_keys:4\r\ntiering_memory_usage_loads_values:0\r\n"), None);

@@ -9,7 +9,7 @@ use super::findings::Findings;
 use super::{BATCH, check};
 use crate::Failure;
 use crate::client::{Link, Reply};
-use crate::dashboard::keys::{SlotStats, ask_in, command, databases, unsigned};
+use crate::dashboard::keys::{SlotStats, command, databases, query_in, unsigned};
 use crate::dashboard::sampling::{Sample, Visit, plan};
 
 /// The position of the scan in one slot of one database.
@@ -45,7 +45,7 @@ impl SlotScan {
             .iter()
             .take(1)
             .flat_map(|it| [count_keys(it.slot), list_keys(it.slot, &first_position(it.slot))]);
-        if ask_in(link, 0, probes).await?.iter().any(Reply::has_error) {
+        if query_in(link, 0, probes).await?.iter().any(Reply::has_error) {
             return Ok(None);
         }
         let planned = plan(&slots, budget);
@@ -86,7 +86,7 @@ impl SlotScan {
         for db in &self.databases {
             let count = |visit: &Visit| count_keys(visit.stats.slot);
             let mut cursors = Vec::new();
-            for (visit, reply) in visits.iter().zip(ask_in(link, *db, visits.iter().map(count)).await?) {
+            for (visit, reply) in visits.iter().zip(query_in(link, *db, visits.iter().map(count)).await?) {
                 check(&reply)?;
                 let Some(keys) = unsigned(&reply).filter(|keys| *keys > 0) else { continue };
                 let quota = visit.share.map(|share| (keys as f64 * share).ceil());
@@ -111,7 +111,7 @@ impl SlotScan {
         findings: &mut Findings,
     ) -> Result<(), Failure> {
         let next = |cursor: &Cursor| list_keys(cursor.visit.stats.slot, &cursor.position);
-        let pages = ask_in(link, db, cursors.iter().map(next)).await?;
+        let pages = query_in(link, db, cursors.iter().map(next)).await?;
         let mut keys = Vec::new();
         for (cursor, page) in cursors.iter_mut().zip(&pages) {
             check(page)?;

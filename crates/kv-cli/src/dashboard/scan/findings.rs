@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::check;
 use crate::Failure;
 use crate::client::Link;
-use crate::dashboard::keys::{ask_in, command, unsigned};
+use crate::dashboard::keys::{command, query_in, unsigned};
 use crate::dashboard::questions::shown;
 use crate::dashboard::sampling::Prefixes;
 
@@ -48,7 +48,7 @@ impl Findings {
         db: u32,
         keys: &[&[u8]],
     ) -> Result<Vec<Option<u64>>, Failure> {
-        let replies = ask_in(link, db, keys.iter().map(|key| command("MEMORY USAGE", key))).await?;
+        let replies = query_in(link, db, keys.iter().map(|key| command("MEMORY USAGE", key))).await?;
         replies
             .iter()
             .filter(|reply| !reply.error().is_some_and(|why| why.starts_with("MOVED ")))
@@ -77,7 +77,7 @@ impl Findings {
     pub async fn read_types(&mut self, link: &mut Link) -> Result<(), Failure> {
         for db in self.largest.iter().map(|large| large.db).collect::<BTreeSet<_>>() {
             let new: Vec<_> = self.largest.iter_mut().filter(|it| it.db == db && it.kind.is_none()).collect();
-            let kinds = ask_in(link, db, new.iter().map(|large| command("TYPE", &large.name))).await?;
+            let kinds = query_in(link, db, new.iter().map(|large| command("TYPE", &large.name))).await?;
             for (large, kind) in new.into_iter().zip(kinds) {
                 large.kind = Some(kind.text().into_owned());
             }

@@ -16,7 +16,7 @@ use self::by_database::DatabaseScan;
 use self::by_slot::SlotScan;
 use self::findings::Findings;
 use super::Seen;
-use super::questions::ask;
+use super::questions::query;
 use crate::Failure;
 use crate::annotated::shards;
 use crate::client::{Link, Reply};
@@ -36,8 +36,8 @@ struct Ownership {
 
 impl Ownership {
     async fn read(link: &mut Link, seen: &Seen) -> Result<Self, Failure> {
-        let info = ask(link, &["INFO", "cluster"]).await?.text().into_owned();
-        let nodes = link.ask(&["CLUSTER", "NODES"]).await?.text().into_owned();
+        let info = query(link, &["INFO", "cluster"]).await?.text().into_owned();
+        let nodes = link.query(&["CLUSTER", "NODES"]).await?.text().into_owned();
         let slots = if let Some(line) = nodes.lines().find(|line| line.contains(" myself,")) {
             let ranges = line.split_whitespace().skip(8).filter(|range| !range.starts_with('['));
             Some(ranges.map(str::to_owned).collect::<Vec<_>>())
@@ -129,7 +129,7 @@ impl Scan {
 
 /// Chooses the best kind of scan that the node supports and the user may run.
 async fn begin(link: &mut Link, budget: Option<u64>, findings: &mut Findings) -> Result<Phase, Failure> {
-    let info = ask(link, &["INFO", "keyspace", "memory", "tiering"]).await?;
+    let info = query(link, &["INFO", "keyspace", "memory", "tiering"]).await?;
     let fallback = DatabaseScan::new(&info.text(), budget);
     (findings.total, findings.loads_values) = (fallback.keys(), fallback.loads_values());
     let by_slot = if findings.loads_values { None } else { SlotScan::begin(link, budget, findings).await? };

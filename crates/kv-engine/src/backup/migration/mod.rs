@@ -45,7 +45,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let Some(annotations) = self.provider.annotations() else { return };
         let known = self.backups.migration.record.take();
         let record = record(&wanted.archiving, &annotations, known.as_ref());
-        self.tell(
+        self.emit(
             known
                 .as_ref()
                 .zip(record.as_ref())
@@ -101,7 +101,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     }
 
     /// Persists the next step of the migration, and describes the migration in the plan.
-    pub(super) fn tend_migration(
+    pub(super) fn maintain_migration(
         &mut self,
         heard: &PollResult,
         observed: &Observed,

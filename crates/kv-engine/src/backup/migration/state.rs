@@ -24,8 +24,12 @@ const NO_MIGRATOR: &str =
     "kv-backup is not running or is too old, so the source will accept writes again within a minute";
 
 /// Reads the record from the annotations. Returns `known` instead if they have lost it or an irreversible step.
-pub(crate) fn record(asked: &Archiving, annotations: &Annotations, known: Option<&Record>) -> Option<Record> {
-    let uid = known.map_or(&asked.uid, |known| &known.uid);
+pub(crate) fn record(
+    archiving: &Archiving,
+    annotations: &Annotations,
+    known: Option<&Record>,
+) -> Option<Record> {
+    let uid = known.map_or(&archiving.uid, |known| &known.uid);
     let stored = annotations.get(ANNOTATION).and_then(|text| Record::read(text, uid));
     let is_later = |known: &&Record| {
         stored.as_ref().is_none_or(|stored| {
@@ -72,13 +76,13 @@ fn founding_shards(config: &ShardConfig, specified: u16) -> u16 {
 impl Migrating {
     /// Returns `None` if no migration is under way, or if the cluster already has data.
     pub fn of(
-        asked: &Archiving,
+        archiving: &Archiving,
         annotations: &Annotations,
         record: Option<Record>,
         spec: &PlannerSpec,
         observed: &Observed,
     ) -> Option<Self> {
-        if record.as_ref().map_or(asked.source.is_none(), |record| record.stage == Stage::Released) {
+        if record.as_ref().map_or(archiving.source.is_none(), |record| record.stage == Stage::Released) {
             return None;
         }
         let migrator = configs(observed).filter_map(|config| config.source.clone()).find(is_migration);
@@ -88,8 +92,8 @@ impl Migrating {
         let mut record = match record {
             Some(record) => record,
             None => Record {
-                source: asked.source.clone().filter(|_| !has_own_data)?,
-                uid: asked.uid.clone(),
+                source: archiving.source.clone().filter(|_| !has_own_data)?,
+                uid: archiving.uid.clone(),
                 stage: Stage::Copying,
                 is_routed: migrator.is_some(),
                 shards: first.map_or(spec.shards, |config| founding_shards(config, spec.shards)),
@@ -103,7 +107,7 @@ impl Migrating {
                 abandoned: Default::default(),
             },
         };
-        if let Some(source) = asked.source.as_ref().filter(|_| record.stage <= Stage::Committed) {
+        if let Some(source) = archiving.source.as_ref().filter(|_| record.stage <= Stage::Committed) {
             record.source.clone_from(source);
             if !record.is_routed && !has_own_data {
                 (record.stage, record.is_routed) = (Stage::Copying, source.needs_routing(record.shards));
@@ -118,7 +122,7 @@ impl Migrating {
             record,
             is_founded,
             is_running: true,
-            has_spec: asked.source.is_some(),
+            has_spec: archiving.source.is_some(),
             is_release_requested,
             requested: annotations.get(DECISION).cloned().unwrap_or_default(),
             migrator,

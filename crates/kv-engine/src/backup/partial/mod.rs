@@ -36,16 +36,16 @@ pub(super) struct Partial {
     /// Why the request cannot be carried out.
     refusal: Option<&'static str>,
     /// The last status that events were emitted for.
-    told: Option<Status>,
+    reported: Option<Status>,
 }
 
 /// Why this cluster cannot carry out a request that was made for the KvCluster `uid`.
-fn refusal(uid: &str, asked: &Archiving, is_for_keys: bool) -> Option<&'static str> {
-    match &asked.sites {
-        _ if asked.backup.is_none() => {
+fn refusal(uid: &str, archiving: &Archiving, is_for_keys: bool) -> Option<&'static str> {
+    match &archiving.sites {
+        _ if archiving.backup.is_none() => {
             Some("backups are not configured for this cluster: set spec.backup.store")
         }
-        _ if uid != asked.uid => Some("the request was made for another KvCluster"),
+        _ if uid != archiving.uid => Some("the request was made for another KvCluster"),
         Some(sites) if sites.mode == Mode::ActiveActive && !is_for_keys => Some(
             "a shard of an active-active site gets its data back from the other sites; let it start empty, and restore \
              keys that are still missing with --keys",
@@ -62,7 +62,7 @@ fn refusal(uid: &str, asked: &Archiving, is_for_keys: bool) -> Option<&'static s
 
 impl<P: Platform + 'static> ClusterEngine<P> {
     /// Reads the request and its status. Must precede planning, which needs to know the shard that is restored.
-    pub(super) fn look_at_partial_restore(&mut self) {
+    pub(super) fn observe_partial_restore(&mut self) {
         let annotations = self.provider.annotations().unwrap_or_default();
         let partial = &mut self.backups.partial;
         partial.progress = Request::read(&annotations).map(|request| {
@@ -70,7 +70,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             Progress { status: request.status(&annotations).unwrap_or_else(new), request }
         });
         partial.refusal = partial.progress.as_ref().and_then(|Progress { request, .. }| {
-            refusal(&request.uid, &self.backups.asked, matches!(request.subject, Subject::Keys { .. }))
+            refusal(&request.uid, &self.backups.archiving, matches!(request.subject, Subject::Keys { .. }))
         });
         if let Some(progress) = partial.progress.as_mut().filter(|_| partial.refusal.is_some()) {
             progress.request.action = Action::Cancel;
@@ -99,12 +99,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Whether `restore` is a remedy for a lost shard.
     pub(crate) fn can_restore_in_place(&self) -> bool {
-        refusal(&self.backups.asked.uid, &self.backups.asked, false).is_none()
+        refusal(&self.backups.archiving.uid, &self.backups.archiving, false).is_none()
     }
 
     /// Adjusts the plan and stores the next status. Returns the Restored condition while a shard lacks its data
     /// because of a restore.
-    pub(super) fn tend_partial_restore(
+    pub(super) fn maintain_partial_restore(
         &mut self,
         wanted: &DesiredState,
         heard: &PollResult,
@@ -138,7 +138,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         });
         shard::steer(plan, permit.as_ref());
         self.store_partial_restore(&progress, &next, &facts.worker);
-        self.tell_partial_restore(&progress);
+        self.report_partial_restore(&progress);
         let Some(shard) = progress.restored_shard().filter(|_| !next.phase.is_over()) else {
             return abandoned(plan);
         };
@@ -197,7 +197,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         if request.status(&annotations).is_some_and(|stored| stored != progress.status) {
             return;
         }
-        let has_no_worker = self.backups.asked.backup.is_none() && progress.status.phase.is_over();
+        let has_no_worker = self.backups.archiving.backup.is_none() && progress.status.phase.is_over();
         if *next != progress.status {
             self.start_swap(Job::PartialRestore, &annotations, STATUS.to_owned(), Some(next.text()));
         } else if has_no_worker || progress.is_settled(worker) {
@@ -208,8 +208,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     }
 
     /// Emits an event for each change to the stored status of a confirmed restore.
-    fn tell_partial_restore(&mut self, Progress { request, status }: &Progress) {
-        let before = self.backups.partial.told.replace(status.clone());
+    fn report_partial_restore(&mut self, Progress { request, status }: &Progress) {
+        let before = self.backups.partial.reported.replace(status.clone());
         let Some(before) = before.filter(|before| before != status && request.action != Action::Preview)
         else {
             return;

@@ -94,8 +94,8 @@ fn an_older_kv_backup_fails_the_restore() {
 fn only_the_primary_site_can_be_restored() {
     let refusal = |mode: &str, primary: &str, is_for_keys| {
         let sites = json!({"self": "a", "mode": mode, "primary": primary, "peers": []});
-        let asked = json!({"uid": "u", "backup": {"store": {"url": "file:///backups"}}, "sites": sites});
-        super::refusal("u", &serde_json::from_value(asked).unwrap(), is_for_keys)
+        let requested = json!({"uid": "u", "backup": {"store": {"url": "file:///backups"}}, "sites": sites});
+        super::refusal("u", &serde_json::from_value(requested).unwrap(), is_for_keys)
     };
     assert_eq!(refusal("Standby", "a", false), None);
     assert!(refusal("Standby", "b", true).unwrap().contains("standby"));

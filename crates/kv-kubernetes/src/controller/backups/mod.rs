@@ -38,14 +38,14 @@ const PERIOD: Duration = Duration::from_millis(250);
 const CALM: Duration = Duration::from_secs(2);
 
 /// Maximum number of outstanding backup requests per cluster. Further backups wait.
-const MOST_ORDERS: usize = 16;
+const MAX_ORDERS: usize = 16;
 
 impl Operator {
     /// Reconciles the KvBackups in one namespace or in all namespaces. Never returns, even if the CRD is not
     /// installed.
     pub(super) async fn keep_backups(&self, namespace: Option<&str>, clusters: &Store<KvCluster>) {
         let (backups, writer) = reflector::store();
-        let tend = async {
+        let maintain = async {
             let mut written = BTreeMap::new();
             loop {
                 sleep(PERIOD).await;
@@ -56,7 +56,7 @@ impl Operator {
                 self.publish_backups(&all, clusters, &mut written).await;
             }
         };
-        future::join(self.watch_backups(namespace, writer), tend).await;
+        future::join(self.watch_backups(namespace, writer), maintain).await;
     }
 
     async fn watch_backups(&self, namespace: Option<&str>, writer: Writer<Watched>) {
@@ -64,19 +64,19 @@ impl Operator {
             Some(namespace) => Api::namespaced(self.client.clone(), namespace),
             None => Api::all(self.client.clone()),
         };
-        let mut told = String::new();
+        let mut reported = String::new();
         let events = watcher(api, watch_config()).default_backoff();
         let events = events.modify(|object| object.meta_mut().managed_fields = None).reflect(writer);
-        let tell = events.for_each(|event| {
+        let publish_events = events.for_each(|event| {
             // Log each error once: it repeats indefinitely if the CRD or the RBAC permission is missing.
             if let Err(error) = event
-                && std::mem::replace(&mut told, error.to_string()) != told
+                && std::mem::replace(&mut reported, error.to_string()) != reported
             {
                 tracing::warn!(%error, "cannot watch KvBackups; scheduled backups are not affected");
             }
             future::ready(())
         });
-        tell.await;
+        publish_events.await;
     }
 
     fn provider(&self, key: &Key) -> Option<Arc<KubernetesProvider>> {
@@ -98,7 +98,7 @@ impl Operator {
         }
         for (key, engine) in lock(&self.engines).iter() {
             let mut names = orders.remove(key).unwrap_or_default();
-            names.truncate(MOST_ORDERS);
+            names.truncate(MAX_ORDERS);
             engine.provider.request_backups(names);
         }
     }

@@ -21,8 +21,8 @@ async fn external_ips_are_refused_in_every_service_unless_the_operator_allows_th
     ] {
         let with =
             |ips: &str| with_fields(&fields.replace("IPS", &format!("{{spec: {{externalIPs: [{ips}]}}}}")));
-        let told = kv_api::describe(&closed.check(&with("192.0.2.1")).unwrap_err());
-        assert!(told.starts_with(&format!("spec.{path}.spec.externalIPs: ")), "{told}");
+        let reported = kv_api::describe(&closed.check(&with("192.0.2.1")).unwrap_err());
+        assert!(reported.starts_with(&format!("spec.{path}.spec.externalIPs: ")), "{reported}");
         assert!(open.check(&with("192.0.2.1")).is_ok() && closed.check(&with("")).is_ok());
     }
 }
@@ -45,12 +45,12 @@ async fn a_cluster_that_has_external_ips_from_before_is_still_taken_care_of_and_
         let operator = operator(&server);
         reconcile(Arc::new(object.clone()), Arc::clone(&operator)).await.unwrap();
         assert_eq!(operator.engines(), usize::from(has_run));
-        let told = timeout(Duration::from_secs(60), async {
+        let reported = timeout(Duration::from_secs(60), async {
             while stalled(&server).is_none() {
                 sleep(Duration::from_millis(20)).await;
             }
         });
-        told.await.unwrap();
+        reported.await.unwrap();
         let status = server.body(&Method::PATCH, "kvclusters/shop/status").to_string();
         assert!(status.contains("allowExternalIPs=true"), "{status}");
     }

@@ -26,14 +26,14 @@ pub struct Fields {
 }
 
 /// A KvCluster manifest and the name of its source.
-struct Asked {
+struct Overrides {
     text: String,
     place: String,
     /// Generation of the stored KvCluster from which the manifest was derived.
     generation: Option<i64>,
 }
 
-impl Asked {
+impl Overrides {
     /// Builds a manifest from the stored KvCluster, with `fields` and `password` applied.
     fn changed(cluster: KvCluster, fields: &Fields, password: Option<&str>) -> Result<Self, Failure> {
         let (place, generation) = ("the cluster".to_owned(), cluster.metadata.generation);
@@ -50,25 +50,25 @@ impl Asked {
 
 /// Validates, stores and returns the KvCluster described by `file` and `fields`. A new directory defaults to a
 /// persistent cluster with three shards. Fails if the KvCluster is invalid or the directory is not writable.
-pub(crate) fn admit_asked(
+pub(crate) fn admit_requested(
     layout: &Layout,
     file: Option<&Path>,
     fields: &Fields,
     password: Option<&str>,
 ) -> Result<(KvCluster, PlannerSpec), Failure> {
-    let asked = file.map(|file| keep_login(layout, read(file)?)).transpose()?;
-    let known = if asked.is_some() { None } else { admit::load_cluster(layout)? };
+    let requested = file.map(|file| keep_login(layout, read(file)?)).transpose()?;
+    let known = if requested.is_some() { None } else { admit::load_cluster(layout)? };
     let as_it_is = fields.shards.or(fields.replicas).is_none() && password.is_none();
-    match (asked, known) {
-        (Some(asked), _) if as_it_is => take(layout, &asked),
+    match (requested, known) {
+        (Some(requested), _) if as_it_is => take(layout, &requested),
         (None, Some(known)) if as_it_is => Ok(known),
-        (Some(asked), _) => {
-            let (cluster, _) = admit::parse_manifest(&asked.text, &asked.place)?;
-            take(layout, &asked.with(cluster, fields, password)?)
+        (Some(requested), _) => {
+            let (cluster, _) = admit::parse_manifest(&requested.text, &requested.place)?;
+            take(layout, &requested.with(cluster, fields, password)?)
         }
         (None, known) => {
             let cluster = known.map_or_else(|| kv_api::read(NEW), |(known, _)| Ok(known))?;
-            take(layout, &Asked::changed(cluster, fields, password)?)
+            take(layout, &Overrides::changed(cluster, fields, password)?)
         }
     }
 }
@@ -80,25 +80,25 @@ pub(crate) fn admit_file(
     file: &Path,
     generation: Option<i64>,
 ) -> Result<(KvCluster, PlannerSpec), Failure> {
-    take(layout, &keep_login(layout, Asked { generation, ..read(file)? })?)
+    take(layout, &keep_login(layout, Overrides { generation, ..read(file)? })?)
 }
 
 /// Validates and stores a modified copy of the KvCluster. Fails in the same cases as [`admit_file`].
 pub(super) fn admit_changed(layout: &Layout, cluster: KvCluster) -> Result<(), Failure> {
-    take(layout, &Asked::changed(cluster, &Fields::default(), None)?).map(drop)
+    take(layout, &Overrides::changed(cluster, &Fields::default(), None)?).map(drop)
 }
 
 /// Keeps a password that was given on the command line, unless the file names another one. Otherwise applying a file
 /// could leave the cluster without a password.
-fn keep_login(layout: &Layout, asked: Asked) -> Result<Asked, Failure> {
-    let (mut cluster, _) = admit::parse_manifest(&asked.text, &asked.place)?;
+fn keep_login(layout: &Layout, requested: Overrides) -> Result<Overrides, Failure> {
+    let (mut cluster, _) = admit::parse_manifest(&requested.text, &requested.place)?;
     let known = admit::load_cluster(layout)?.and_then(|(known, _)| known.spec.auth);
     let known = known.and_then(|auth| auth.secret_ref).filter(|secret| secret.name == LOGIN);
     if known.is_none() || cluster.spec.password_secret().is_some() {
-        return Ok(asked);
+        return Ok(requested);
     }
     cluster.spec.auth.get_or_insert_default().secret_ref = known;
-    asked.with(cluster, &Fields::default(), None)
+    requested.with(cluster, &Fields::default(), None)
 }
 
 /// Fails if other hosts could access the cluster without a password.
@@ -114,7 +114,7 @@ pub(crate) fn check_open(bind: Option<IpAddr>, cluster: &KvCluster) -> Result<()
 
 fn take(
     layout: &Layout,
-    Asked { text, place, generation }: &Asked,
+    Overrides { text, place, generation }: &Overrides,
 ) -> Result<(KvCluster, PlannerSpec), Failure> {
     let (cluster, _) = admit::parse_manifest(text, place)?;
     if layout.lock_holder().is_some_and(|pid| pid.unsigned_abs() != std::process::id()) {
@@ -131,11 +131,11 @@ fn take(
     Ok(admit::admit_manifest(layout, text, place, *generation)?)
 }
 
-fn read(file: &Path) -> Result<Asked, Failure> {
+fn read(file: &Path) -> Result<Overrides, Failure> {
     let is_input = file.as_os_str() == "-";
     let place = if is_input { "standard input".into() } else { file.display().to_string() };
     let text = crate::read_manifest(file).map_err(|error| format!("cannot read {place}: {error}"))?;
-    Ok(Asked { text, place, generation: None })
+    Ok(Overrides { text, place, generation: None })
 }
 
 /// Default manifest for a new cluster.
