@@ -14,8 +14,7 @@
 mod compat;
 
 pub mod cli {
-    // `run` is both a function and a module.
-    pub use kv_cli::{Cli, Command, Failure, outcome, run};
+    pub use kv_cli::{Cli, Command, Failure, execute as run, outcome};
     #[cfg(feature = "kubernetes")]
     pub mod crd {
         pub use kv_cli::crd::{Args, run};
@@ -31,6 +30,10 @@ pub mod cli {
     #[cfg(feature = "kubernetes")]
     pub mod plan {
         pub use kv_cli::plan::{Args, run};
+    }
+    #[cfg(all(feature = "kubernetes", target_os = "linux"))]
+    pub mod run {
+        pub use kv_cli::run::{Args, run};
     }
 }
 

@@ -9,7 +9,7 @@ use kv_cli::Cli;
 #[tokio::main]
 async fn main() -> ExitCode {
     kv_types::commit::set(option_env!("KV_COMMIT"));
-    kv_cli::run(Cli::try_parse().unwrap_or_else(|error| suggest_local(error).exit())).await
+    kv_cli::execute(Cli::try_parse().unwrap_or_else(|error| suggest_local(error).exit())).await
 }
 
 /// Suggests `local up` for `up`, and likewise for the other subcommands of `local`.

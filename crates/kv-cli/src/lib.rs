@@ -97,7 +97,7 @@ const IS_HIBERNATED: &str = "the cluster is Hibernated; set spec.state to Runnin
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 /// Runs the selected subcommand. The exit code is 1 on failure.
-pub async fn run(cli: Cli) -> ExitCode {
+pub async fn execute(cli: Cli) -> ExitCode {
     outcome(match cli.command {
         #[cfg(all(feature = "kubernetes", target_os = "linux"))]
         Command::Run(args) => run::run(args).await,
