@@ -26,6 +26,7 @@ const SOURCES: &[&str] = &[
 const SKIPPED: &[&str] = &[
     "tests",
     "tests.rs",
+    "testing.rs",
     "compat",
     "compat.rs",
     "status_reference",
