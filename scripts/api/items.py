@@ -92,8 +92,8 @@ class Items:
             for block in (self.local(name, int(id)) for id in crate["index"]):
                 if block.kind == "impl" and block.inner["trait"]:
                     for id in path_ids([block.inner["for"], block.inner["trait"]]):
-                        if item := self.find(name, id):
-                            self.impls.setdefault(self.unalias(item), []).append(block)
+                        if mentioned := self.find(name, id):
+                            self.impls.setdefault(self.unalias(mentioned), []).append(block)
 
     def local(self, crate: str, id: int) -> Item:
         return Item(crate, id, self.crates[crate]["index"][str(id)])

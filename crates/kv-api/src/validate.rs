@@ -245,6 +245,7 @@ mod tests {
 
     /// Each case lists the `spec` fields and the paths of the invalid ones.
     #[test]
+    #[expect(clippy::too_many_lines, reason = "a table of cases")]
     fn wrong_fields_are_named() {
         let cases: &[(&str, &[&str])] = &[
             ("{shards: 3}", &[]),
