@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::Duration;
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 use mio::Waker;
 
 use crate::outside::{Address, Connection, connect};

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use fork::Fork;
-use kv_core::directive::Settings;
+use kv_types::directive::Settings;
 use rustix::process::{Pid, WaitOptions, waitpid};
 
 use crate::service::is_supervised;

@@ -7,12 +7,12 @@ use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Command, ExitCode};
 
-use kv_core::directive::Effect;
 use kv_node::command::complete_tables;
 use kv_node::config::{self, CommandLine, ConfigError};
 use kv_node::daemon::{self, Side};
 use kv_node::log::{self, FlushAtEnd, Level};
 use kv_node::server::{LoadError, Server, StartError};
+use kv_types::directive::Effect;
 use rustix::fs::fstat;
 
 const HELP: &str = "\
@@ -36,21 +36,21 @@ static ALLOCATOR: kv_heap::Allocator = kv_heap::Allocator;
 
 fn main() -> ExitCode {
     kv_node::memory::use_one_arena();
-    kv_core::commit::set(option_env!("KV_COMMIT"));
+    kv_types::commit::set(option_env!("KV_COMMIT"));
     let _log = FlushAtEnd;
     complete_tables();
     let args: Result<Vec<_>, _> = std::env::args_os().skip(1).map(OsString::into_string).collect();
     match args.map_err(ConfigError::Argument).and_then(|args| config::parse(&args)) {
         Ok(CommandLine::Version) => print(&format!(
             "kv-node server v={} sha={} malloc=kv-heap bits={} build=kv-{}\n",
-            kv_core::REDIS_VERSION,
-            kv_core::commit::get().as_in_redis(),
+            kv_types::REDIS_VERSION,
+            kv_types::commit::get().as_in_redis(),
             usize::BITS,
-            kv_core::VERSION
+            kv_types::VERSION
         )),
         Ok(CommandLine::Help) => {
             let mut text = HELP.to_owned();
-            for directive in kv_core::directive::DIRECTIVES {
+            for directive in kv_types::directive::DIRECTIVES {
                 let note = match directive.effect {
                     Effect::Full => "",
                     Effect::None => "(no effect) ",

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::OnceLock;
 
-use kv_core::directive::Settings;
+use kv_types::directive::Settings;
 
 use crate::command::CommandSpec;
 use crate::command::table::{self, NAME_MAX, Table};

@@ -2,7 +2,7 @@
 //! others.
 //!
 //! A thread passes each reply to the data thread along with the time of the request, which is when the
-//! master's lease starts ([`kv_core::lease`]). It does not poll again until the data thread has consumed the
+//! master's lease starts ([`kv_protocol::lease`]). It does not poll again until the data thread has consumed the
 //! reply. A node with a stuck data thread therefore stops polling, and its lease expires. A node that is
 //! merely busy keeps its lease through heartbeats.
 
@@ -14,10 +14,10 @@ use std::thread;
 use std::time::Duration;
 
 use kv_consensus::PollBackoff;
-use kv_core::control::NodeReport;
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::opinion::Trouble;
-use kv_core::pulse::ReportExtension;
+use kv_protocol::control::NodeReport;
+use kv_protocol::opinion::Trouble;
+use kv_protocol::pulse::ReportExtension;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
 
 #[expect(deprecated)]
 pub use crate::compat::deprecated::PeerPlace as Place;

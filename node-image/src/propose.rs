@@ -6,11 +6,11 @@ use std::{io, thread};
 
 pub use kv_consensus::Proposed;
 use kv_consensus::{Failure, FailureKind, Output, Proposer, Reply, Request};
-use kv_core::control::NodeReport;
-use kv_core::election::Election;
-use kv_core::id::NodeId;
-use kv_core::stop::StopRecord;
+use kv_protocol::control::NodeReport;
+use kv_protocol::election::Election;
+use kv_protocol::stop::StopRecord;
 use kv_runtime::Clock;
+use kv_types::id::NodeId;
 
 #[allow(deprecated)]
 pub use crate::compat::propose::{Proposal, start};

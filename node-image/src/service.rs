@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 
-use kv_core::directive::Settings;
+use kv_types::directive::Settings;
 
 use crate::warning;
 

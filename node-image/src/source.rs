@@ -7,8 +7,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::Duration;
 
-use kv_core::slot::SlotSet;
-use kv_core::source::Writers;
+use kv_types::slot::SlotSet;
+use kv_types::source::Writers;
 
 #[expect(deprecated)]
 pub use crate::compat::deprecated::SourcePlace as Place;

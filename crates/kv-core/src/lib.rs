@@ -16,8 +16,6 @@ pub use kv_types::{
 /// The planner. Given a spec and an observed state, it computes the desired workloads and at most one next step
 /// per shard.
 pub mod plan {
-    #[doc(hidden)]
-    pub use kv_plan::*;
     #[allow(deprecated)]
     pub use kv_plan::{
         Action, Change, ClusterStatus, Condition, ConditionKind, Departure, DiskError, GroupsAnswers,
@@ -26,30 +24,4 @@ pub mod plan {
         ShardStatus, ShardUsage, Site, SourceStatus, Step, Template, Vote, WishEnd, Workload, check, plan,
         plan_with_groups, status, succeed,
     };
-}
-
-// Unreleased paths that the workspace still uses.
-#[doc(hidden)]
-pub use {kv_plan::condition, kv_protocol::continuity, kv_protocol::stop, kv_types::capacity};
-
-#[doc(hidden)]
-pub mod terms {
-    pub use kv_plan::restarts::*;
-    pub use kv_protocol::terms::*;
-}
-
-#[doc(hidden)]
-pub mod sizing {
-    pub use kv_sizing::*;
-    pub use kv_types::capacity::MAXMEMORY_PERCENT;
-
-    pub mod load {
-        pub use kv_protocol::sample::Sample;
-        pub use kv_sizing::load::*;
-    }
-
-    pub mod volume {
-        pub use kv_plan::spec::Replacements;
-        pub use kv_sizing::volume::*;
-    }
 }

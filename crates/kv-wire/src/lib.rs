@@ -4,7 +4,7 @@
 //!
 //! [`Token`] is a zero-copy parser for RESP2 and RESP3 replies. On top of it, [`Scanner`] finds the end of a
 //! reply that arrives in pieces, and [`Value`] represents a complete reply. [`request`] and [`Command`]
-//! encode requests. The server side of the protocol is in `kv_data::resp`.
+//! encode requests. The server side of the protocol is in `kv_value::resp`.
 //!
 //! Each module that uses sockets is behind a feature of the same name: `client` for tokio tasks, `blocking`
 //! for threads, and `health` for HTTP probes and metrics.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::num::IntErrorKind;
 
 use bitflags::bitflags;
-use kv_core::directive::split_args;
+use kv_types::directive::split_args;
 use sha2::{Digest as _, Sha256};
 
 /// The SHA-256 of a password.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use kv_core::users::{DEFAULT, MOST_USERS};
+use kv_protocol::users::{DEFAULT, MOST_USERS};
 
 use super::rule::{Problem, RuleError, has_space};
 use super::{AclError, LineError, User};
@@ -144,7 +144,7 @@ impl Users {
         if name.is_empty() || has_space(name.as_bytes()) {
             return Err(UserError::Name);
         }
-        if [kv_core::control::USER, kv_core::control::REPLICATION_USER].contains(&name) {
+        if [kv_protocol::control::USER, kv_protocol::control::REPLICATION_USER].contains(&name) {
             return Err(UserError::Reserved(name.to_owned()));
         }
         Ok(User::new(name, channels).changed(rules, channels)?)

@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use kv_core::users::DEFAULT;
+use kv_protocol::users::DEFAULT;
 
 use super::{Args, CommandError, CommandResult, Flags, as_asked, help};
 use crate::acl::{self, Problem, Refusal, Refusals, Selector, UserError, Users};

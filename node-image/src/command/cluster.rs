@@ -1,7 +1,7 @@
 //! CLUSTER commands, which clients use to find the node that serves a slot.
 
-use kv_core::id::NodeId;
-use kv_core::shard::ShardConfig;
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::NodeId;
 
 use super::cluster_view::{self as view, Node, check_enabled, nodes};
 use super::{Args, CommandError, CommandResult, cluster_scan, help, slot_migrations, slot_stats};

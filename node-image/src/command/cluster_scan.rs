@@ -8,8 +8,8 @@
 
 use std::sync::LazyLock;
 
-use kv_core::key_groups::KeyGroups;
-use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{SLOT_COUNT, Slot, key_slot};
 
 use super::cluster_view::check_enabled;
 use super::glob::glob_match;

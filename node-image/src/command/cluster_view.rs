@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use kv_core::control::digest;
-use kv_core::id::NodeId;
-use kv_core::shard::{Member, NodeAddress, ShardConfig};
-use kv_core::slot::SLOT_COUNT;
+use kv_protocol::shard::{Member, NodeAddress, ShardConfig};
+use kv_types::digest::digest;
+use kv_types::id::NodeId;
+use kv_types::slot::SLOT_COUNT;
 
 use super::{CommandError, CommandResult};
 use crate::resp::Reply;

@@ -171,9 +171,9 @@ fn authenticate(
         Some(User::Default)
     } else if control.is_empty() || !same_secret(control, password) {
         None
-    } else if is(kv_core::control::USER) {
+    } else if is(kv_protocol::control::USER) {
         Some(User::Operator)
-    } else if is(kv_core::control::REPLICATION_USER) {
+    } else if is(kv_protocol::control::REPLICATION_USER) {
         Some(User::Replica)
     } else {
         None
@@ -268,7 +268,7 @@ fn hello(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
     let mut reply = server.reply(key);
     reply.map(5 + fields.len() + usize::from(!zone.is_empty()));
     reply.field("server").bulk(b"redis");
-    reply.field("version").bulk(kv_core::REDIS_VERSION.as_bytes());
+    reply.field("version").bulk(kv_types::REDIS_VERSION.as_bytes());
     reply.field("proto").integer(proto);
     reply.field("id").unsigned(id);
     for (field, text) in fields {

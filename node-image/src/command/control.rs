@@ -1,16 +1,18 @@
-//! `KV`: the control protocol between the operator and the nodes. See [`kv_core::control`].
+//! `KV`: the control protocol between the operator and the nodes. See [`kv_protocol::control`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_core::control::{Consent, DataState, NodeReport, NodeState, digest};
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::key_groups::advice::Observation;
-use kv_core::shard::{ClusterMap, ShardConfig};
-use kv_core::slot::SlotSet;
-use kv_core::terms::Predecessor;
-use kv_core::users::Table;
-use kv_core::{directive, pulse};
+use kv_protocol::control::{Consent, DataState, NodeReport, NodeState};
+use kv_protocol::pulse;
+use kv_protocol::shard::{ClusterMap, ShardConfig};
+use kv_protocol::terms::Predecessor;
+use kv_protocol::users::Table;
+use kv_types::digest::digest;
+use kv_types::directive;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::key_groups::advice::Observation;
+use kv_types::slot::SlotSet;
 
 use crate::command::admin::shared;
 use crate::command::{Args, CommandError, CommandResult};

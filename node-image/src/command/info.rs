@@ -11,8 +11,8 @@ mod tls;
 
 use std::fmt::Write as _;
 
-use kv_core::opinion::Trouble;
 use kv_data::types::json::{MODULE_NAME, MODULE_VERSION};
+use kv_protocol::opinion::Trouble;
 
 use self::Section::{Bytes, Text};
 use self::Shown::{ByName, Usually, WithAll};
@@ -124,7 +124,7 @@ fn clients(server: &Server, text: &mut String) {
     line!(text, "cluster_connections:0");
     line!(text, "maxclients:{}", server.tunables.maxclients);
     line!(text, "kv_timeout:{}", server.config.settings.number("timeout"));
-    line!(text, "kv_busy_after_ms:{}", server.config.settings.number(kv_core::heartbeat::BUSY_AFTER));
+    line!(text, "kv_busy_after_ms:{}", server.config.settings.number(kv_protocol::heartbeat::BUSY_AFTER));
     line!(text, "client_recent_max_input_buffer:{}", server.clients.peaks.input());
     line!(text, "client_recent_max_output_buffer:{}", server.clients.peaks.output());
     line!(text, "blocked_clients:{blocked}");

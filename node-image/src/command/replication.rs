@@ -2,8 +2,8 @@
 
 use std::num::NonZeroU64;
 
-use kv_core::control::REPLICATION_USER;
-use kv_core::id::{ClusterUid, Epoch, NodeId};
+use kv_protocol::control::REPLICATION_USER;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
 
 use super::{Args, CommandError, CommandResult};
 use crate::replication::{LINEAGE, Mark, Stage};

@@ -1,12 +1,12 @@
 //! Commands for cross-site replicators: `SITESYNC` serves the remote site's replicator, and `KV SITE` serves
-//! the local one. See [`kv_core::sites`] and [`kv_crdt::protocol`].
+//! the local one. See [`kv_protocol::sites`] and [`kv_crdt::protocol`].
 
 use std::cell::RefCell;
 
-use kv_core::id::ClusterUid;
-use kv_core::sites::{Batch, SizedBatch, Sizes};
-use kv_core::slot::SlotSet;
 use kv_data::active::conflicts;
+use kv_protocol::sites::{Batch, SizedBatch, Sizes};
+use kv_types::id::ClusterUid;
+use kv_types::slot::SlotSet;
 use zstd::bulk::Compressor;
 
 use crate::command::control::{json as parse, shard_index, unsigned};

@@ -2,7 +2,7 @@
 //!
 //! Modeled on `CLUSTER GETSLOTMIGRATIONS` in Valkey 9.
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::CommandResult;
 use crate::resp::Reply;

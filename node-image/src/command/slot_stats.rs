@@ -5,7 +5,7 @@
 
 use std::cmp::Reverse;
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::{Args, CommandError, CommandResult};
 use crate::keyspace::SlotSizes;

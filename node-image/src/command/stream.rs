@@ -1,12 +1,12 @@
 //! `KV STREAM`: gives a backup reader the replication stream, marks and snapshots without registering it as a
-//! replica. See [`kv_core::backup::stream`].
+//! replica. See [`kv_protocol::backup::stream`].
 
 use std::time::Duration;
 
-use kv_core::backup::stream::LONGEST_HOLD_MS;
-use kv_core::control::NodeState;
-use kv_core::id::ClusterUid;
-use kv_core::shard::ClusterMap;
+use kv_protocol::backup::stream::LONGEST_HOLD_MS;
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::ClusterMap;
+use kv_types::id::ClusterUid;
 use serde::Serialize;
 
 use crate::command::control::{shard_index, unsigned};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use crate::outside::Address;
 use crate::roster::{NodeRecord, Roster};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use kv_core::election::Election;
-use kv_core::id::NodeId;
-use kv_core::shard::ShardConfig;
+use kv_protocol::election::Election;
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::NodeId;
 
 use crate::outside::Address;
 use crate::propose::{Proposed, spawn};

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use kv_core::control;
+use kv_protocol::control;
 
 use crate::server::Server;
 

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kv_core::directive::{self, DirectiveError, Settings, Value};
+use kv_types::directive::{self, DirectiveError, Settings, Value};
 
 use self::source::Source;
 use crate::persist::fs::NewFile;

@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use kv_core::directive::{self, DirectiveError, Problem, Setting, Settings, Value};
+use kv_types::directive::{self, DirectiveError, Problem, Setting, Settings, Value};
 
 use super::ConfigError;
 use crate::acl;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kv_core::directive;
+use kv_types::directive;
 
 use crate::command::{CommandSpec, Flags};
 

@@ -3,8 +3,8 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use kv_core::control::STOP_GRACE;
-use kv_core::directive::{OutputLimit, Settings, Value};
+use kv_protocol::control::STOP_GRACE;
+use kv_types::directive::{OutputLimit, Settings, Value};
 
 use super::Timing;
 use crate::command::events::Events;
@@ -305,7 +305,7 @@ mod tests {
         let mut settings = Settings::default();
         assert_eq!(Tunables::new(&settings).compact, value::Limits::default());
         let text = "list-max-listpack-size -1\nset-max-intset-entries 7\nhash-max-ziplist-value 1kb\n";
-        settings.load(&kv_core::directive::parse_file(text, "kv.conf").unwrap());
+        settings.load(&kv_types::directive::parse_file(text, "kv.conf").unwrap());
         let compact = Tunables::new(&settings).compact;
         assert_eq!((compact.list_size, compact.set_integers, compact.hash_value), (-1, 7, 1024));
     }
@@ -320,9 +320,9 @@ mod tests {
         };
         assert_eq!(times(&settings, false), [10_000, 25_000, 0]);
         assert_eq!(times(&settings, true), [10_000, 25_000, 2500]);
-        settings.load(&kv_core::directive::parse_file("kv-linger 700", "kv.conf").unwrap());
+        settings.load(&kv_types::directive::parse_file("kv-linger 700", "kv.conf").unwrap());
         assert_eq!(times(&settings, false), [10_000, 25_000, 700]);
-        settings.load(&kv_core::directive::parse_file("kv-linger 0", "kv.conf").unwrap());
+        settings.load(&kv_types::directive::parse_file("kv-linger 0", "kv.conf").unwrap());
         assert_eq!(times(&settings, true), [10_000, 25_000, 0]);
         assert_eq!(patience(&settings, Some(Duration::from_secs(600))).grace, Duration::from_secs(595));
     }
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn an_eviction_never_looks_at_more_keys_than_it_has_time_for() {
         let mut settings = Settings::default();
-        settings.load(&kv_core::directive::parse_file("maxmemory-samples 2000000000", "kv.conf").unwrap());
+        settings.load(&kv_types::directive::parse_file("maxmemory-samples 2000000000", "kv.conf").unwrap());
         assert_eq!(Tunables::new(&settings).eviction_samples, 64);
     }
 }

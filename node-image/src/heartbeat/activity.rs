@@ -11,7 +11,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kv_core::heartbeat::Busy;
+use kv_protocol::heartbeat::Busy;
 
 /// A tick that lasts at least this long counts as busy.
 const LONG_TICK: Duration = Duration::from_millis(100);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use kv_core::id::{Epoch, NodeId};
+use kv_types::id::{Epoch, NodeId};
 use kv_wire::Token;
 use kv_wire::blocking::read_reply;
 use socket2::SockRef;

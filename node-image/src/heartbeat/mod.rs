@@ -1,4 +1,4 @@
-//! Sends and answers heartbeats ([`kv_core::heartbeat`]) off the data thread, so that a long command does not
+//! Sends and answers heartbeats ([`kv_protocol::heartbeat`]) off the data thread, so that a long command does not
 //! cause a lease to expire. Heartbeats also provide a second connection to each peer, so a lost packet stalls
 //! only one of the two.
 //!
@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use kv_consensus::HeartbeatState;
-use kv_core::heartbeat::Heartbeat;
-use kv_core::id::{Epoch, NodeId};
-use kv_core::standing::Standing;
+use kv_protocol::heartbeat::Heartbeat;
+use kv_protocol::standing::Standing;
+use kv_types::id::{Epoch, NodeId};
 
 pub(crate) use activity::{Activity, Running, State};
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kv_core::heartbeat::{Busy, Heartbeat};
-use kv_core::id::NodeId;
+use kv_protocol::heartbeat::{Busy, Heartbeat};
+use kv_types::id::NodeId;
 
 use super::{Heartbeats, Known, State};
 use crate::outside::{Address, Connection, OutsideError, connect};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use kv_core::directive::SharedDirectives;
+use kv_types::directive::SharedDirectives;
 
 use super::checksum;
 use super::fs::NewFile;

@@ -6,8 +6,8 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use kv_core::directive::{self, Change, Directive, Kind, Settings, Value};
-use kv_core::sizing::MAXMEMORY_PERCENT;
+use kv_types::capacity::MAXMEMORY_PERCENT;
+use kv_types::directive::{self, Change, Directive, Kind, Settings, Value};
 use serde::{Deserialize, Serialize};
 
 use super::checksum;

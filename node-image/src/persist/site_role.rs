@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use kv_core::sites::{Record, SiteRole, Stage, Wish};
+use kv_protocol::sites::{Record, SiteRole, Stage, Wish};
 use serde::{Deserialize, Serialize};
 
 use super::{checksum, fs};

@@ -6,9 +6,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::key_groups::protocol::State as Groups;
-use kv_core::shard::{ClusterMap, ShardConfig};
+use kv_protocol::shard::{ClusterMap, ShardConfig};
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::key_groups::protocol::State as Groups;
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
 
@@ -320,8 +320,8 @@ fn parse(text: &[u8]) -> serde_json::Result<(PersistedState, Groups)> {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::shard::Member;
-    use kv_core::slot::SlotSet;
+    use kv_protocol::shard::Member;
+    use kv_types::slot::SlotSet;
 
     use super::*;
     use crate::persist::checksum;

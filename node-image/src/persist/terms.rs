@@ -1,4 +1,4 @@
-//! A node's copy of its shard's [term history](kv_core::terms) and [stop record](kv_core::stop), and the file
+//! A node's copy of its shard's [term history](kv_protocol::terms) and [stop record](kv_protocol::stop), and the file
 //! that stores them.
 //!
 //! A missing or outdated file never stops the node, because the other nodes have copies too.
@@ -6,9 +6,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use kv_core::id::Epoch;
-use kv_core::stop::StopRecord;
-use kv_core::terms::{Position, Term, TermHistory};
+use kv_protocol::stop::StopRecord;
+use kv_protocol::terms::{Position, Term, TermHistory};
+use kv_types::id::Epoch;
 use serde::{Deserialize, Serialize};
 
 use super::checksum;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use kv_core::directive::{self, Settings, Value};
+use kv_types::directive::{self, Settings, Value};
 
 use super::{checksum, fs};
 

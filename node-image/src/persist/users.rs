@@ -6,7 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use kv_core::users::Table;
+use kv_protocol::users::Table;
 use serde::{Deserialize, Serialize};
 
 use super::checksum;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 /// How long to wait for a replica, excluding the time it needs to load its data.
 const TIMEOUT: Duration = Duration::from_secs(60);

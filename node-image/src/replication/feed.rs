@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kv_core::id::{Epoch, NodeId};
+use kv_types::id::{Epoch, NodeId};
 
 use super::SentFile;
 

@@ -12,9 +12,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use kv_core::continuity::{CopyOrigin, SourceState};
-use kv_core::id::{ClusterUid, Epoch, NodeId};
+use kv_protocol::continuity::{CopyOrigin, SourceState};
 use kv_script::Text;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
 use kv_wire::blocking::DialError;
 
 use crate::keyspace::{Keyspace, Tracking};

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::control::LinkState;
-use kv_core::id::NodeId;
+use kv_protocol::control::LinkState;
+use kv_types::id::NodeId;
 
 use super::Attach;
 use crate::server::ClientKey;

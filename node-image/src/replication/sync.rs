@@ -111,7 +111,7 @@ impl SyncJob {
     }
 
     /// Restricts a newly started diskless snapshot to the keys in `slots`.
-    pub(crate) fn restrict(&self, slots: kv_core::slot::SlotSet) {
+    pub(crate) fn restrict(&self, slots: kv_types::slot::SlotSet) {
         if let Way::Stream { walker, .. } = &self.way {
             walker.restrict(slots);
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::id::{Epoch, NodeId};
+use kv_types::id::{Epoch, NodeId};
 
 use crate::peers::clock_ms;
 use crate::server::{PubSub, Side};

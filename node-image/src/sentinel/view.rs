@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use kv_consensus::{Liveness, PeerHealth};
-use kv_core::control::{LinkState, NodeReport, NodeState};
-use kv_core::id::NodeId;
-use kv_core::shard::{Role, ShardConfig};
-use kv_core::slot::SLOT_COUNT;
+use kv_protocol::control::{LinkState, NodeReport, NodeState};
+use kv_protocol::shard::{Role, ShardConfig};
+use kv_types::id::NodeId;
+use kv_types::slot::SLOT_COUNT;
 
 use super::Sentinel;
 use super::state::{Address, Known};
@@ -70,7 +70,7 @@ fn master_name(node: &str, alone: bool) -> &str {
 
 /// Formats an address as `host:port`.
 pub(super) fn joined((host, port): &Address) -> String {
-    kv_core::host::with_port(host, *port)
+    kv_types::host::with_port(host, *port)
 }
 
 impl Routing {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::state::Shown;
 use super::view::View;

@@ -1,6 +1,6 @@
 //! Provides the status and the metrics for the health endpoint.
 
-use kv_core::control::{DataState, LinkState, NodeState};
+use kv_protocol::control::{DataState, LinkState, NodeState};
 
 use crate::health::{Metric, Status};
 use crate::server::counters::hit_rates::estimated_hits;

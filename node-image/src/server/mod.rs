@@ -76,11 +76,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender};
 use std::time::{Duration, Instant};
 
-use kv_core::election::Election;
-use kv_core::id::{Epoch, NodeId};
-use kv_core::source::Source;
+use kv_protocol::election::Election;
 pub use kv_runtime::Clock;
 use kv_script::Functions;
+use kv_types::id::{Epoch, NodeId};
+use kv_types::source::Source;
 use mio::{Events, Poll, Waker};
 
 pub use clients::Clients;
@@ -239,11 +239,11 @@ pub struct Server {
     /// The digest of the last directives from the operator.
     pub config_digest: String,
     /// The directives set by the operator, each with its previous value.
-    pub given: BTreeMap<&'static str, kv_core::directive::Value>,
+    pub given: BTreeMap<&'static str, kv_types::directive::Value>,
     /// The directives that clients have set for the whole cluster.
-    pub(crate) shared_directives: kv_core::directive::SharedDirectives,
+    pub(crate) shared_directives: kv_types::directive::SharedDirectives,
     /// The values of all directives at startup, before client overrides.
-    pub(crate) first_directives: kv_core::directive::Settings,
+    pub(crate) first_directives: kv_types::directive::Settings,
     /// The listeners, and the state that all connections share.
     pub(crate) connections: connections::Connections,
     /// State that determines when requests and replies are held.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::slot::{Slot, SlotSet};
 
 /// Why writes are paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::exchange::Letter;
 

@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use kv_core::control::digest;
-use kv_core::id::NodeId;
+use kv_types::digest::digest;
+use kv_types::id::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::roster::{NodeRecord, Roster};

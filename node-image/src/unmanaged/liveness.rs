@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::exchange::Status;
 use super::roster::majority;

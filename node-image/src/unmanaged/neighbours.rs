@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use kv_core::id::NodeId;
-use kv_core::slot::SlotSet;
+use kv_types::id::NodeId;
+use kv_types::slot::SlotSet;
 
 use super::echoes::Echoes;
 use super::exchange::{Exchange, Heard, Letter, Whom};

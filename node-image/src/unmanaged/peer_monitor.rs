@@ -3,8 +3,8 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::id::NodeId;
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::id::NodeId;
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::exchange::Status;
 use super::liveness::{Liveness, Outage};

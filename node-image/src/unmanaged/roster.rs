@@ -16,10 +16,10 @@ mod votes;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use kv_core::host::is_host;
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::shard::{ClusterMap, Member, NodeAddress, ShardConfig};
-use kv_core::slot::{Slot, SlotSet};
+use kv_protocol::shard::{ClusterMap, Member, NodeAddress, ShardConfig};
+use kv_types::host::is_host;
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::slot::{Slot, SlotSet};
 use serde::{Deserialize, Serialize};
 
 pub use offers::{Answer, FAILOVER, Giving, Offer, Taking};

@@ -3,8 +3,8 @@
 
 use std::fmt::Write as _;
 
-use kv_core::id::{Epoch, NodeId};
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::id::{Epoch, NodeId};
+use kv_types::slot::{Slot, SlotSet};
 
 use super::roster::{ForClients, Open, Roster};
 use crate::command::{CommandError, CommandResult, Flags};

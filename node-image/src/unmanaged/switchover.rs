@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::roster::{NodeRecord, Roster, majority};
 use crate::command::{CommandError, CommandResult};

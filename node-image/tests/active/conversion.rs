@@ -1,8 +1,8 @@
 //! A shard that has keys before it joins an active-active site.
 
-use kv_core::backup::orders::Problem;
 use kv_crdt::note::Note;
 use kv_data::active::is_converting;
+use kv_protocol::backup::orders::Problem;
 use kv_testkit::content::{assert_same, content};
 use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, until};

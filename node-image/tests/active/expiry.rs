@@ -1,9 +1,9 @@
 //! Tests that real nodes expire keys on time during a partition, without destroying what the other site has kept.
 
-use kv_core::slot::SlotSet;
 use kv_data::active::{Migration, Updates};
 use kv_data::keyspace::Policy;
 use kv_testkit::{eventually, until};
+use kv_types::slot::SlotSet;
 
 use super::large::{merge, wait_for_replica};
 use super::link::Master;

@@ -1,10 +1,10 @@
 //! Slots and keys that are too large to copy or delete in one step.
 
-use kv_core::slot::{SlotSet, key_slot};
 use kv_testkit::content::{assert_same, content};
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::{accept, config, send_map};
 use kv_testkit::{Process, until};
+use kv_types::slot::{SlotSet, key_slot};
 use redis::RedisResult;
 
 use super::link::{Master, join};

@@ -1,9 +1,9 @@
 //! A cross-site replicator between individual masters, which tests drive step by step.
 
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::State;
 use kv_testkit::{Process, eventually};
+use kv_types::slot::{Slot, SlotSet};
 use redis::{FromRedisValue, RedisResult, Value};
 
 /// Assigns a node to site `eu` or `us`. `eu` is the primary site.

@@ -1,7 +1,5 @@
 //! Tests with real nodes, covering replication streams, persistence, replicas and slot migration.
 
-use kv_core::id::Epoch;
-use kv_core::slot::{SlotSet, key_slot};
 use kv_crdt::protocol::Conflict;
 use kv_crdt::{Context, Dot, SlotCopy, Wire as _};
 use kv_testkit::content::{assert_same, content};
@@ -9,6 +7,8 @@ use kv_testkit::pair::Pair;
 use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{Process, until};
+use kv_types::id::Epoch;
+use kv_types::slot::{SlotSet, key_slot};
 
 use super::link::{Master, join};
 

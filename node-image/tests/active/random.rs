@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::slot::Slot;
 use kv_data::active::{self, Updates, Walk};
 use kv_data::command::row::Merge;
 use kv_data::command::{Flags, ROWS};
@@ -10,6 +9,7 @@ use kv_data::keyspace::ExpiryMode;
 use kv_data::resp::Protocol;
 use kv_testkit::commands::generate::Generator;
 use kv_testkit::commands::reply::Reply;
+use kv_types::slot::Slot;
 
 use super::site::{Site, heal, pair};
 use crate::commands::content::{Content, contents};

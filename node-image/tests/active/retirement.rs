@@ -1,12 +1,12 @@
 //! Tests of the retirement of old writer IDs.
 
-use kv_core::id::Epoch;
-use kv_core::slot::{Slot, SlotSet, key_slot};
 use kv_crdt::floor::Prefix;
 use kv_crdt::{Context, Wire as _};
 use kv_testkit::content::{assert_same, content};
 use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{CLOCK, until};
+use kv_types::id::Epoch;
+use kv_types::slot::{Slot, SlotSet, key_slot};
 
 use super::large::wait_for_replica;
 use super::link::{Master, join};

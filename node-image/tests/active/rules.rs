@@ -1,6 +1,5 @@
 //! Tests the rules in docs/features/active-active.md, replicating both through streams and through slot copies.
 
-use kv_core::slot::SlotSet;
 use kv_crdt::{Admission, Content, Context, Update, Wire};
 use kv_data::active;
 use kv_data::command::ROWS;
@@ -8,6 +7,7 @@ use kv_data::command::row::Merge;
 use kv_data::keyspace::ExpiryMode;
 use kv_data::resp::Protocol;
 use kv_testkit::commands::reply::Reply;
+use kv_types::slot::SlotSet;
 
 use super::site::{START_MS, Site, heal};
 use crate::commands::node::Node;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::note::Note;
 use kv_crdt::{Admission, Context, SlotCopy, Update, Wire};
 use kv_data::active::{self, Target, Updates};
@@ -11,6 +10,7 @@ use kv_data::keyspace::{ExpiryMode, Keyspace, Policy};
 use kv_data::rdb::{self, AuxFields, Finisher, Format, RdbWriter};
 use kv_data::resp::{Protocol, Reply as Writer};
 use kv_testkit::commands::reply::Reply;
+use kv_types::slot::{Slot, SlotSet};
 
 use crate::commands::content::{Contents, contents};
 use crate::commands::node::DATABASES;

@@ -1,14 +1,14 @@
 //! Restarts and full memory at the sites of a primary and standby pair.
 
-use kv_core::id::Epoch;
-use kv_core::key_groups::KeyGroups;
-use kv_core::sites::{
+use kv_protocol::sites::{
     Batch, Discarded, Forced, Order, Place, Position, Record, Restarts, SiteRole, Stage, Status,
 };
-use kv_core::slot::{SlotSet, key_slot};
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::accept;
 use kv_testkit::{Process, eventually, tiering, until};
+use kv_types::id::Epoch;
+use kv_types::key_groups::KeyGroups;
+use kv_types::slot::{SlotSet, key_slot};
 use serde::de::DeserializeOwned;
 
 use super::link::Master;

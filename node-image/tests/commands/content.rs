@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::slot::SLOT_COUNT;
 use kv_node::keyspace::{At, Keyspace, ResidentEntry};
 use kv_node::persist::rdb::{AuxFields, Finisher, Format, RdbWriter};
 use kv_node::types::bloom::Bloom;
 use kv_node::value::stream::{Marks, StreamId};
 use kv_node::value::{self, Collection, ValueRef, ZSet};
+use kv_types::slot::SLOT_COUNT;
 
 type Bytes = Vec<u8>;
 

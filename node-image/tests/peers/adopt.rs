@@ -7,13 +7,13 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use kv_core::continuity::{COPY_KEPT, DECISION_DIRECTIVE, Decision, copy_id};
-use kv_core::control::{DataState, LinkState, NodeReport};
-use kv_core::shard::ShardConfig;
-use kv_core::source::{Source, Writers};
+use kv_protocol::continuity::{COPY_KEPT, DECISION_DIRECTIVE, Decision, copy_id};
+use kv_protocol::control::{DataState, LinkState, NodeReport};
+use kv_protocol::shard::ShardConfig;
 use kv_testkit::peers;
 use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, Run, until};
+use kv_types::source::{Source, Writers};
 use redis::RedisResult;
 
 const KEYS: usize = 1000;
@@ -141,11 +141,11 @@ fn another_node_goes_on_to_follow_where_the_master_stood() {
         assert_eq!(number(&source, "sync_full"), 1);
         // The old master returns as a replica, and the new master performs the cutover.
         shard.nodes[0].restart();
-        let next = ShardConfig { epoch: kv_core::id::Epoch(34), ..next };
+        let next = ShardConfig { epoch: kv_types::id::Epoch(34), ..next };
         accept(&shard.nodes[1], &next).unwrap();
         cut_over(&shard.nodes[1]);
         until("all is here", || is_complete(&shard.nodes[1]));
-        let next = ShardConfig { epoch: kv_core::id::Epoch(50), source: None, ..next };
+        let next = ShardConfig { epoch: kv_types::id::Epoch(50), source: None, ..next };
         accept(&shard.nodes[1], &next).unwrap();
         set(&shard.nodes[1], "ours").unwrap();
         assert_eq!(number(&source, "sync_full"), 1);
@@ -246,7 +246,7 @@ fn all_databases_are_adopted_and_count_as_keys_outside_the_slots() {
         let () = connection.run(&["MSET", "{x}copied", "1", "stray", "1"]).unwrap();
         let shard = Shard::with(&[], 0, |config| {
             config.source = of(&source, Writers::Pause);
-            config.slots = [kv_core::slot::key_slot(b"x")].into_iter().collect();
+            config.slots = [kv_types::slot::key_slot(b"x")].into_iter().collect();
         });
         let master = &shard.nodes[0];
         until("it counts the key", || problem(master).contains("1 key from the source is outside"));

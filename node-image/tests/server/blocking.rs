@@ -295,6 +295,6 @@ fn clients_follow_the_master_that_they_waited_at() {
     for node in [new, old] {
         accept(node, &next).unwrap();
     }
-    assert_eq!(knows.read(), format!("-MOVED {} 127.0.0.1:{}", kv_core::slot::key_slot(b"x"), new.port));
+    assert_eq!(knows.read(), format!("-MOVED {} 127.0.0.1:{}", kv_types::slot::key_slot(b"x"), new.port));
     assert!(plain.is_closed(), "it is to look for the master, and an error would end a worker");
 }

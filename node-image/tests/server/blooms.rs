@@ -1,9 +1,9 @@
 //! Bloom filters.
 
-use kv_core::slot::{SlotSet, key_slot};
 use kv_testkit::pair::Pair;
 use kv_testkit::wire::{Wire, expect};
 use kv_testkit::{Process, until};
+use kv_types::slot::{SlotSet, key_slot};
 
 #[test]
 fn filters_are_created_filled_and_described() {

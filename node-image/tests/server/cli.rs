@@ -13,9 +13,9 @@ fn the_version_has_the_form_of_redis() {
     let output = kv_node(&["--version"]);
     let text = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success());
-    assert!(text.contains(&format!(" v={} ", kv_core::REDIS_VERSION)), "{text}");
-    kv_core::commit::set(option_env!("KV_COMMIT"));
-    assert!(text.contains(&format!(" sha={} ", kv_core::commit::get().as_in_redis())), "{text}");
+    assert!(text.contains(&format!(" v={} ", kv_types::REDIS_VERSION)), "{text}");
+    kv_types::commit::set(option_env!("KV_COMMIT"));
+    assert!(text.contains(&format!(" sha={} ", kv_types::commit::get().as_in_redis())), "{text}");
 }
 
 #[test]

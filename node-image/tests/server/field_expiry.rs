@@ -1,9 +1,9 @@
 //! Tests for hash field expiry.
 
-use kv_core::slot::{SlotSet, key_slot};
 use kv_testkit::pair::Pair;
 use kv_testkit::wire::{Wire, expect};
 use kv_testkit::{Process, Run, until};
+use kv_types::slot::{SlotSet, key_slot};
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 

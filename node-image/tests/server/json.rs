@@ -1,10 +1,10 @@
 //! JSON documents.
 
-use kv_core::slot::key_slot;
 use kv_testkit::pair::Pair;
 use kv_testkit::tiering::{ALL_COLD, digest, until_all_cold};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
+use kv_types::slot::key_slot;
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
 

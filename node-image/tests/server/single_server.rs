@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::SlotSet;
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{FREE, Process, until};
+use kv_types::slot::SlotSet;
 
 /// Typical queue, cache and lock commands, with keys in many slots. `redis-server` supports all of them.
 const SESSION: &str = "\

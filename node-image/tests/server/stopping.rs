@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use kv_core::control::{DataState, LinkState};
+use kv_protocol::control::{DataState, LinkState};
 use kv_testkit::proxy::Proxy;
 use kv_testkit::shard::{Shard, accept, config, long_lease, send_map_at, streaming};
 use kv_testkit::wire::Wire;

@@ -1,11 +1,11 @@
 //! Client-side caching tests: which clients get which invalidations, and when.
 
-use kv_core::quorum::Acknowledge;
-use kv_core::slot::{SlotSet, key_slot};
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::{Shard, accept, config, long_lease};
 use kv_testkit::wire::{Wire, compare};
 use kv_testkit::{Process, until};
+use kv_types::policy::Acknowledge;
+use kv_types::slot::{SlotSet, key_slot};
 use rustix::process::Signal;
 
 const ALL: &str = r#">["invalidate" _]"#;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::slot::key_slot;
 use kv_testkit::shard::{accept, config, send_map};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
+use kv_types::slot::key_slot;
 
 use super::unmanaged::{Client, id, owners, pair};
 

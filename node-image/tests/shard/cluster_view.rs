@@ -1,11 +1,11 @@
 //! Tests the topology reported to clients: shards, masters and addresses.
 
-use kv_core::shard::{ClusterMap, NodeAddress};
-use kv_core::slot::SlotSet;
+use kv_protocol::shard::{ClusterMap, NodeAddress};
 use kv_testkit::Run;
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::address;
 use kv_testkit::wire::Wire;
+use kv_types::slot::SlotSet;
 
 /// Sends the first node a cluster map with slot owners, hostnames and down nodes.
 fn tell(pair: &Pair, down: &[usize]) {

@@ -4,13 +4,13 @@
 use std::io::Write;
 use std::net::TcpListener;
 
-use kv_core::shard::{ClusterMap, Transfer};
-use kv_core::slot::{SlotSet, key_slot};
+use kv_protocol::shard::{ClusterMap, Transfer};
 use kv_testkit::content::{assert_same, content, fill};
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::address;
 use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{Process, Run, eventually, until};
+use kv_types::slot::{SlotSet, key_slot};
 
 use super::unmanaged::{id, pair};
 

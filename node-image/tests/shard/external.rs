@@ -2,12 +2,12 @@
 
 use std::process::Command;
 
-use kv_core::lease::Failover;
-use kv_core::shard::{ClusterMap, ExternalAddress, NodeAddress, ShardConfig};
+use kv_protocol::shard::{ClusterMap, ExternalAddress, NodeAddress, ShardConfig};
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::{Shard, address};
 use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{FREE, Process, eventually, until};
+use kv_types::policy::Failover;
 
 const PORTS: [&str; 6] =
     ["--sentinel-port", FREE, "--kv-external-port", FREE, "--kv-external-sentinel-port", FREE];

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::key_groups::protocol::{Order, Report, Stage, State};
-use kv_core::key_groups::{KeyGroup, KeyGroups};
-use kv_core::slot::{SlotSet, key_slot};
 use kv_testkit::content::{assert_same, content, fill};
 use kv_testkit::pair::Pair;
 use kv_testkit::shard::{Shard, accept, config};
 use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{Process, Run, eventually, until};
+use kv_types::key_groups::protocol::{Order, Report, Stage, State};
+use kv_types::key_groups::{KeyGroup, KeyGroups};
+use kv_types::slot::{SlotSet, key_slot};
 
 fn groups(prefix: &str) -> KeyGroups {
     vec![KeyGroup::new(prefix, None)].try_into().unwrap()

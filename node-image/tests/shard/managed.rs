@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_core::control::{DataState, NodeState};
-use kv_core::id::Epoch;
-use kv_core::pulse::Answer;
-use kv_core::shard::{ClusterMap, ShardConfig};
-use kv_core::slot::{SLOT_COUNT, SlotSet, key_slot};
+use kv_protocol::control::{DataState, NodeState};
+use kv_protocol::pulse::Answer;
+use kv_protocol::shard::{ClusterMap, ShardConfig};
 use kv_testkit::proxy::Proxy;
 use kv_testkit::shard::{accept, address, config, send_map, send_map_at, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, until};
+use kv_types::id::Epoch;
+use kv_types::slot::{SLOT_COUNT, SlotSet, key_slot};
 
 /// Starts a master and a replica at epoch 1.
 fn shard() -> (Process, Process) {

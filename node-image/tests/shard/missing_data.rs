@@ -1,8 +1,8 @@
 //! A node that should have data, but has not received it yet, never looks like an empty database.
 
-use kv_core::source::{Source, Writers};
 use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, free_port, until};
+use kv_types::source::{Source, Writers};
 
 const READS: [&[&str]; 11] = [
     &["DBSIZE"],

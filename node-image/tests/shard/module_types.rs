@@ -1,9 +1,9 @@
 //! Values of the test-only type in kv-data's `types/example` survive every operation that copies data.
 
-use kv_core::slot::key_slot;
 use kv_testkit::pair::Pair;
 use kv_testkit::tiering::{ALL_COLD, digest, until_all_cold};
 use kv_testkit::{Process, until};
+use kv_types::slot::key_slot;
 
 /// Keys in one slot, and their sizes. Snapshots write the large value incrementally.
 const VALUES: [(&str, u32); 2] = [("{x}small", 5), ("{x}large", 2_000_000)];

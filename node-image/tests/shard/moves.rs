@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kv_core::shard::Transfer;
-use kv_core::slot::{SlotSet, key_slot};
+use kv_protocol::shard::Transfer;
 use kv_testkit::cgroup::Group;
 use kv_testkit::content::of_stream;
 use kv_testkit::pair::Pair;
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, eventually, until};
+use kv_types::slot::{SlotSet, key_slot};
 use redis::{Connection, RedisResult};
 
 fn is_moved<T: std::fmt::Debug>(result: RedisResult<T>) -> bool {

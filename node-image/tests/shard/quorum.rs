@@ -3,13 +3,14 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kv_core::control::NodeReport;
-use kv_core::quorum::{Acknowledge, Electorate};
-use kv_core::shard::ShardConfig;
+use kv_protocol::control::NodeReport;
+use kv_protocol::quorum::Electorate;
+use kv_protocol::shard::ShardConfig;
 use kv_testkit::proxy::Proxy;
 use kv_testkit::shard::{Shard, accept, config, long_lease, send_map, send_map_at};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
+use kv_types::policy::Acknowledge;
 use rustix::process::Signal;
 
 const LONG: u64 = 3_600_000;
@@ -90,7 +91,7 @@ fn a_reply_about_keys_waits_and_one_about_the_server_does_not() {
     writer.send(&["SET", "a", "1"]);
     until("the write waits", || shard.master().info("kv_held_clients") == "1");
 
-    let slot = kv_core::slot::key_slot(b"a");
+    let slot = kv_types::slot::key_slot(b"a");
     let (mut keys, mut digest) = (Wire::connect(shard.master()), Wire::connect(shard.master()));
     keys.send(&words(&format!("CLUSTER GETKEYSINSLOT {slot} 10")));
     digest.send(&["DEBUG", "DIGEST"]);
@@ -392,12 +393,12 @@ fn a_client_whose_large_replies_became_errors_is_read_on() {
 #[test]
 fn a_replica_that_came_back_counts_though_its_old_connection_hangs() {
     let mut shard = Shard::with(&["--repl-timeout", "3600"], 1, |_| {});
-    let ghost = kv_core::id::NodeId::from_bytes([7; 20]);
+    let ghost = kv_types::id::NodeId::from_bytes([7; 20]);
     let master = shard.config.master;
-    let member = kv_core::shard::Member { id: ghost, name: "s-0-9".into(), parent: Some(master) };
+    let member = kv_protocol::shard::Member { id: ghost, name: "s-0-9".into(), parent: Some(master) };
     shard.config.members.push(member);
     shard.config.acknowledge = quorum(3, LONG);
-    shard.config.failover.on_isolation = kv_core::lease::OnIsolation::KeepWriting;
+    shard.config.failover.on_isolation = kv_types::policy::OnIsolation::KeepWriting;
     shard.config.epoch.0 += 1;
     shard.accept();
     let replid = shard.master().report().replid;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kv_core::control::DataState;
+use kv_protocol::control::DataState;
 use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::{Process, Run, until};
 

@@ -1,10 +1,10 @@
 //! Tests what the backup reader receives, and that it does not count as a replica.
 
-use kv_core::backup::stream::{Head, Mark, SnapshotStart};
-use kv_core::quorum::Acknowledge;
+use kv_protocol::backup::stream::{Head, Mark, SnapshotStart};
 use kv_testkit::shard::Shard;
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, eventually, until};
+use kv_types::policy::Acknowledge;
 use redis::{Connection, FromRedisValue, RedisResult};
 use rustix::process::Signal;
 

@@ -1,7 +1,6 @@
 //! Tests that cold values reach replicas and other shards, and that each node stays within its own
 //! `maxmemory`.
 
-use kv_core::slot::key_slot;
 use kv_testkit::cgroup::Group;
 use kv_testkit::content::fill;
 use kv_testkit::pair::Pair;
@@ -11,6 +10,7 @@ use kv_testkit::tiering::{
     fill_large, key, number, until_all_cold, until_within_maxmemory, value, write,
 };
 use kv_testkit::{Process, Run, until};
+use kv_types::slot::key_slot;
 
 const AT_ONCE: [&str; 4] = ["--repl-diskless-sync-delay", "0", "--enable-debug-command", "yes"];
 

@@ -5,11 +5,11 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kv_core::slot::key_slot;
 use kv_testkit::content::{Content, assert_same, content, fill, rounded};
 use kv_testkit::shard::{accept, config, send_map, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, eventually, until};
+use kv_types::slot::key_slot;
 use redis::{Connection, FromRedisValue, RedisResult};
 
 pub fn start(args: &[&str]) -> Process {

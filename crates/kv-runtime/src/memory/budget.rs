@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use kv_cgroup::Memory;
-use kv_data::resp::Shortfall;
 use kv_heap::{HEAP, MAPPED_FROM};
+use kv_value::resp::Shortfall;
 
 pub use super::reservation::{Account, Reservation};
 use crate::memory::gauge::Gauge;
@@ -74,7 +74,7 @@ fn available(memory: Memory, total: usize) -> usize {
     usize::try_from(memory.free.saturating_sub(margin)).unwrap_or(usize::MAX)
 }
 
-/// The node's [`kv_data::resp::Budget`].
+/// The node's [`kv_value::resp::Budget`].
 pub fn check(bytes: usize, held: usize) -> Result<(), Shortfall> {
     measure_and_check(bytes, held, false)
 }

@@ -4,7 +4,7 @@
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kv_data::resp::Shortfall;
+use kv_value::resp::Shortfall;
 
 /// What memory is reserved for.
 #[derive(Clone, Copy, Debug)]

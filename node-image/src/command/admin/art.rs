@@ -17,7 +17,7 @@ pub(super) fn lolwut(server: &mut Server, key: ClientKey, args: Args<'_>) -> Com
         text.extend((0..COLUMNS).map(|_| if server.random.bool() { '/' } else { '\\' }));
         text.push('\n');
     }
-    text.push_str(&format!("kv-node {}, Redis ver. {}\n", kv_core::VERSION, kv_core::REDIS_VERSION));
+    text.push_str(&format!("kv-node {}, Redis ver. {}\n", kv_types::VERSION, kv_types::REDIS_VERSION));
     server.reply(key).verbatim(text);
     Ok(())
 }

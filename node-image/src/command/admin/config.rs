@@ -1,6 +1,6 @@
 //! CONFIG: shows and changes the directives of a running node.
 
-use kv_core::directive::{self, Change, DIRECTIVES, Directive, Effect, Kind, Settings, Value};
+use kv_types::directive::{self, Change, DIRECTIVES, Directive, Effect, Kind, Settings, Value};
 
 use super::{shared, values};
 use crate::command::{Args, CommandError, CommandResult, help};

@@ -2,7 +2,7 @@
 //! operator propagates them (`KV CONFIG SHARED`). A value is discarded permanently once the operator sets the
 //! same directive.
 
-use kv_core::directive::{self, SetBy, SharedDirectives};
+use kv_types::directive::{self, SetBy, SharedDirectives};
 
 use super::config::{PROTECTED, is_live, set_directives};
 use crate::persist::directives as file;

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use kv_core::directive::{self, Directive, Kind, Problem, Value};
+use kv_types::directive::{self, Directive, Kind, Problem, Value};
 
 /// Parses `text` as a value for the directive, or returns the error message.
 pub(super) fn parse(directive: &Directive, text: &str) -> Result<Value, String> {

@@ -36,12 +36,12 @@ fn first_line(path: &str) -> String {
 
 fn describe(server: &Server, mode: &str, port: u16, text: &mut String) {
     let uptime = server.clock.millis_since(server.started.instant) / 1000;
-    line!(text, "redis_version:{}", kv_core::REDIS_VERSION);
+    line!(text, "redis_version:{}", kv_types::REDIS_VERSION);
     line!(text, "server_name:kv-node");
     line!(text, "valkey_version:{VALKEY_VERSION}");
     line!(text, "valkey_release_stage:ga");
-    line!(text, "kv_version:{}", kv_core::VERSION);
-    line!(text, "kv_commit:{}", kv_core::commit::get());
+    line!(text, "kv_version:{}", kv_types::VERSION);
+    line!(text, "kv_commit:{}", kv_types::commit::get());
     // These fields identify a Redis source commit, and this binary is not built from Redis sources.
     line!(text, "redis_git_sha1:00000000");
     line!(text, "redis_git_dirty:0");

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use kv_core::control::LinkState;
+use kv_protocol::control::LinkState;
 
 use super::line;
 use crate::replication::{ParentLink, Stage};

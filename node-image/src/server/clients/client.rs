@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kv_core::directive::OutputLimit;
+use kv_types::directive::OutputLimit;
 use smallvec::SmallVec;
 
 pub use held::Held;

@@ -8,9 +8,9 @@ use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Instant;
 
-use kv_core::directive::Settings;
 use kv_runtime::sockets::{self, GREETED};
 use kv_tls::Mode;
+use kv_types::directive::Settings;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Interest, Poll, Registry, Token};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

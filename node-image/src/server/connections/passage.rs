@@ -8,7 +8,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kv_core::control;
+use kv_protocol::control;
 
 use crate::outside::{Address, connect};
 use crate::server::{Ending, Event, Mailbox, Server};

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use kv_core::control::TlsReport;
-use kv_core::directive::Settings;
+use kv_protocol::control::TlsReport;
 use kv_runtime::sockets;
 use kv_tls::Mode;
+use kv_types::directive::Settings;
 
 use super::Connections;
 use crate::config::Config;

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use super::Counters;
 use crate::command::{Args, CommandSpec};

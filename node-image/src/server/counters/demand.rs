@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use kv_core::load::SlotLoads;
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_types::load::SlotLoads;
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 /// How often the counts are added to the rates.
 const PERIOD: Duration = Duration::from_secs(5);

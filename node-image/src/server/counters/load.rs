@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use kv_core::sizing::load::Sample;
+use kv_protocol::sample::Sample;
 
 use super::hit_rates::estimated_hits;
 use crate::server::Server;

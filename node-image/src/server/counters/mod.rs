@@ -15,7 +15,7 @@ pub(super) mod watching;
 
 use std::time::Instant;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use crate::server::{ClientKey, Clock};
 

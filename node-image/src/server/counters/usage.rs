@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::capacity::{PinnedMemory, estimate_capacity};
-use kv_core::control::{NodeState, Usage};
-use kv_core::id::Epoch;
-use kv_core::load::SlotLoads;
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
+use kv_protocol::control::{NodeState, Usage};
+use kv_types::capacity::{PinnedMemory, estimate_capacity};
+use kv_types::id::Epoch;
+use kv_types::load::SlotLoads;
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use super::Counters;
 use crate::keyspace::Keyspace;

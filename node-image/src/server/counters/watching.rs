@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use kv_core::directive::{self, Directive, Kind};
+use kv_types::directive::{self, Directive, Kind};
 
 use super::Counters;
 use crate::command::{Args, CommandSpec, Flags};

@@ -7,9 +7,9 @@
 
 use std::time::Instant;
 
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::advice::{Constraints, Occasion, SplitScope, Way, error_hint, example_keys};
-use kv_core::slot::{SLOT_COUNT, Slot};
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::advice::{Constraints, Occasion, SplitScope, Way, error_hint, example_keys};
+use kv_types::slot::{SLOT_COUNT, Slot};
 
 use crate::command::{Args, CommandError, CommandResult, CommandSpec};
 use crate::keyspace::Keyspace;

@@ -1,16 +1,16 @@
-//! `KV RESTORE`: writes archived keys while clients are being served. See [`kv_core::backup::keys`].
+//! `KV RESTORE`: writes archived keys while clients are being served. See [`kv_protocol::backup::keys`].
 //!
 //! Progress markers and staged values are stored in the last database, where few applications see them. The token
 //! of a staged value is its expiry time, which increases with every part.
 
 use std::sync::LazyLock;
 
-use kv_core::backup::keys::{Answer, Counts, Job, NAMESPACE, REFUSED};
-use kv_core::id::ClusterUid;
-use kv_core::slot::{SLOT_COUNT, Slot, key_slot};
 use kv_data::rdb::payload;
 use kv_data::resp::Shortfall;
 use kv_data::value::ValueRef;
+use kv_protocol::backup::keys::{Answer, Counts, Job, NAMESPACE, REFUSED};
+use kv_types::id::ClusterUid;
+use kv_types::slot::{SLOT_COUNT, Slot, key_slot};
 
 use super::run::Origin;
 use crate::command::{Args, CommandError, CommandResult, Flags, Handler, table};

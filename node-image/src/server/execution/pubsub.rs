@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use kv_core::id::NodeId;
-use kv_core::slot::key_slot;
+use kv_types::id::NodeId;
+use kv_types::slot::key_slot;
 
 use crate::command::glob::glob_match;
 use crate::command::{Args, CommandError, CommandResult};

@@ -4,12 +4,12 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use kv_core::key_groups::advice::{Occasion, Way, example_keys, prefix};
-use kv_core::slot::Slot;
 use kv_script::{
     Digest, Functions, Given, Host, MOST_MEMORY, Purpose, Ready, ScriptFlags, Scripts, Terms, heed_signals,
     shutdown_reason,
 };
+use kv_types::key_groups::advice::{Occasion, Way, example_keys, prefix};
+use kv_types::slot::Slot;
 
 use super::Execution;
 use super::busy::{Busy, overdue_script};

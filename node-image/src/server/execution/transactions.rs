@@ -2,7 +2,7 @@
 
 use std::collections::btree_map::Entry;
 
-use kv_core::key_groups::advice::Way;
+use kv_types::key_groups::advice::Way;
 
 use super::cost::{Growth, write_copies};
 use super::run::discard_reply;

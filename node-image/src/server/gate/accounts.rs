@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kv_core::users::{DEFAULT, Full, Table};
+use kv_protocol::users::{DEFAULT, Full, Table};
 
 use crate::acl::{self, UserError, Users};
 use crate::config::Config;

@@ -2,7 +2,7 @@
 //! the node's state allows it.
 
 use kv_consensus::Prospect;
-use kv_core::backup::orders::{is_migration, is_restore, is_shard_restore};
+use kv_protocol::backup::orders::{is_migration, is_restore, is_shard_restore};
 
 use super::rights::{Moment, Objection, objection};
 use super::route::{self, Commands, Decision};

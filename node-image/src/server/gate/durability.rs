@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use kv_consensus::{Ack, Durability, Lease, Prospect, Timeout};
-use kv_core::control::{self, NodeState};
+use kv_protocol::control::{self, NodeState};
 
 use crate::server::clients::client::Held;
 use crate::server::shard::Shard;

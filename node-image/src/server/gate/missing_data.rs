@@ -1,7 +1,7 @@
 //! Keeps a node that should have data, but has not received it yet, from looking like an empty database.
 
-use kv_core::backup::orders::{INCOMPLETE_REPLID, is_migration, is_restore, is_shard_restore};
-use kv_core::control::DataState;
+use kv_protocol::backup::orders::{INCOMPLETE_REPLID, is_migration, is_restore, is_shard_restore};
+use kv_protocol::control::DataState;
 
 use crate::command::{Args, CommandError, CommandSpec, Flags};
 use crate::keyspace::Keyspace;

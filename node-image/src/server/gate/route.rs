@@ -6,7 +6,7 @@
 #[cfg(test)]
 mod tests;
 
-use kv_core::slot::Slot;
+use kv_types::slot::Slot;
 
 use super::missing_data::{INCOMPLETE_COPY, reads_dataset};
 use super::verdict::{Verdict, cluster_down};

@@ -1,7 +1,7 @@
 //! The server's state as the routing rules see it.
 
-use kv_core::control::DataState;
-use kv_core::slot::Slot;
+use kv_protocol::control::DataState;
+use kv_types::slot::Slot;
 
 use super::missing_data::{awaited_source, is_incomplete};
 use super::route::{Commands, NodeView};

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 
 use super::Gate;
 use crate::command::{Args, requested_pause};

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use kv_consensus::PeerHealth;
-use kv_core::control::NodeState;
-use kv_core::id::NodeId;
-use kv_core::shard::Role;
-use kv_core::stop::StopRecord;
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::Role;
+use kv_protocol::stop::StopRecord;
+use kv_types::id::NodeId;
 
 use crate::persist::save::SaveError;
 use crate::replication::Feed;

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kv_core::directive::Settings;
+use kv_types::directive::Settings;
 
 use crate::config::{Config, Tunables};
 use crate::persist::StateError;

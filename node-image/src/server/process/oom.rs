@@ -2,7 +2,7 @@
 
 use std::io;
 
-use kv_core::directive::Settings;
+use kv_types::directive::Settings;
 
 use super::Process;
 use crate::config::Config;

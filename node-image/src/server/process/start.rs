@@ -5,12 +5,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, mpsc};
 
-use kv_core::control::{DataState, NodeState};
-use kv_core::directive::{SENTINEL_MASTER_NAMES, Value};
-use kv_core::heartbeat::BUSY_AFTER;
-use kv_core::id::ClusterUid;
-use kv_core::shard::Role;
+use kv_protocol::control::{DataState, NodeState};
+use kv_protocol::heartbeat::BUSY_AFTER;
+use kv_protocol::shard::Role;
 use kv_script::Functions;
+use kv_types::directive::{SENTINEL_MASTER_NAMES, Value};
+use kv_types::id::ClusterUid;
 use mio::{Poll, Waker};
 
 use crate::acl::{AclError, Users};
@@ -144,7 +144,7 @@ impl Server {
             shared,
             config_digest: String::new(),
             given,
-            shared_directives: kv_core::directive::SharedDirectives::default(),
+            shared_directives: kv_types::directive::SharedDirectives::default(),
             first_directives,
             functions: Functions::default(),
             connections,
@@ -286,11 +286,11 @@ fn restore_directives(config: &mut Config) -> (BTreeMap<&'static str, Value>, Ve
 fn greet(config: &Config, port: u16) {
     log::set_level(Level::named(config.settings.text("loglevel")));
     log::set_form(&config.settings);
-    notice!("kv-node is starting, version {}", kv_core::commit::version());
+    notice!("kv-node is starting, version {}", kv_types::commit::version());
     notice!(
         "Redis version={}, kv-node version={}, bits={}, pid={}, just started",
-        kv_core::REDIS_VERSION,
-        kv_core::VERSION,
+        kv_types::REDIS_VERSION,
+        kv_types::VERSION,
         usize::BITS,
         std::process::id()
     );

@@ -3,16 +3,16 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::directive::Settings;
-use kv_core::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
-use kv_core::slot::SlotSet;
 use kv_crdt::floor::{Prefix, Retirable};
 use kv_crdt::lifetime::site_id;
 use kv_crdt::note::Note;
 use kv_crdt::protocol::COMMAND;
 use kv_data::active::{self, Site, Updates};
 use kv_data::command::row::{Details, Merge};
+use kv_protocol::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
 use kv_script::Ready;
+use kv_types::directive::Settings;
+use kv_types::slot::SlotSet;
 
 use super::Replication;
 use super::merges::Merges;

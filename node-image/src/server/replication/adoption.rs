@@ -7,12 +7,12 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::{is_migration, is_restore};
-use kv_core::continuity::{CopyOrigin, DECISION_DIRECTIVE, Decision, copy_id};
-use kv_core::control::NodeState;
-use kv_core::shard::ShardConfig;
-use kv_core::slot::SlotSet;
-use kv_core::source::{Following, Source};
+use kv_protocol::backup::orders::{is_migration, is_restore};
+use kv_protocol::continuity::{CopyOrigin, DECISION_DIRECTIVE, Decision, copy_id};
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::ShardConfig;
+use kv_types::slot::SlotSet;
+use kv_types::source::{Following, Source};
 
 use super::Replication;
 use crate::config::Config;

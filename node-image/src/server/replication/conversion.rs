@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::Problem;
 use kv_crdt::note::Note;
 use kv_data::active::{self, Site, Updates};
+use kv_protocol::backup::orders::Problem;
 
 use super::active::are_replicas_upgraded;
 use super::reader::Purpose;

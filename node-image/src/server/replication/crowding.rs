@@ -3,8 +3,8 @@
 //! are deleted up front only if a tiering volume has no space for both datasets, and the data is either a cache or
 //! up to date on a healthy node of the shard.
 
-use kv_core::control::{DataState, LinkState, NodeReport};
-use kv_core::shard::ShardConfig;
+use kv_protocol::control::{DataState, LinkState, NodeReport};
+use kv_protocol::shard::ShardConfig;
 
 use crate::keyspace::Keyspace;
 use crate::server::storage::damage::master_with_data;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_consensus::{PsyncReply, Source};
-use kv_core::directive::OutputLimit;
+use kv_types::directive::OutputLimit;
 use smallvec::SmallVec;
 
 use super::Replication;

@@ -4,8 +4,8 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use kv_core::control::{DataState, Discarded};
-use kv_core::id::{Epoch, NodeId};
+use kv_protocol::control::{DataState, Discarded};
+use kv_types::id::{Epoch, NodeId};
 
 use super::Replication;
 use super::unsupported::check_snapshot;
@@ -204,7 +204,7 @@ impl Server {
         let settings = &self.config.settings;
         let (hosts, login, peer) = match (self.routing.peer(), link.parent) {
             (Some((uid, shard, id, epoch)), Some(parent)) => {
-                let user = Some(kv_core::control::REPLICATION_USER.into());
+                let user = Some(kv_protocol::control::REPLICATION_USER.into());
                 let password = self.config.control_password.clone();
                 let login = password.map(|password| Login { user, password: password.into() });
                 (self.routing.addresses(parent), login, Some(Peer { uid, shard, id, epoch, parent }))

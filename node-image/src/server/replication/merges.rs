@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::Wire;
 use kv_crdt::chunk::Request;
 use kv_data::active::{self, Receiver, Sender, interrupted};
 use kv_data::transfer::CHUNK;
+use kv_types::slot::{Slot, SlotSet};
 
 use crate::command::CommandError;
 use crate::keyspace::Keyspace;

@@ -37,11 +37,11 @@ pub(crate) struct Replication {
     /// Sequence number of the latest attempt to connect to an upstream.
     link_generation: u64,
     /// How much of the stream this node discarded when it attached to its current master.
-    discarded: Option<kv_core::control::Discarded>,
+    discarded: Option<kv_protocol::control::Discarded>,
     /// The external source that this master replicates from (`spec.source`).
     adoption: Option<adoption::Adoption>,
     /// The IDs of the source when this master last attached to it. They outlast a change of the source's address.
-    origin: kv_core::continuity::CopyOrigin,
+    origin: kv_protocol::continuity::CopyOrigin,
     /// The `FAILOVER` in progress.
     failover: Option<failover::Failover>,
     /// The old data was freed for a full resync that has not completed yet.
@@ -75,7 +75,7 @@ impl Replication {
             link_generation: 0,
             discarded: None,
             adoption: None,
-            origin: kv_core::continuity::CopyOrigin::default(),
+            origin: kv_protocol::continuity::CopyOrigin::default(),
             failover: None,
             is_away: false,
             freshness: Default::default(),
@@ -98,7 +98,7 @@ impl Replication {
     }
 
     #[inline]
-    pub(super) fn discarded(&self) -> Option<kv_core::control::Discarded> {
+    pub(super) fn discarded(&self) -> Option<kv_protocol::control::Discarded> {
         self.discarded
     }
 

@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::control::digest;
-use kv_core::slot::{Slot, SlotSet};
 use kv_crdt::chunk::Chunk;
 use kv_crdt::protocol::{COMMAND, Omission, Progress, State};
 use kv_crdt::{Admission, Context, Reader, SlotCopy, Update, Wire};
 use kv_data::active::{self, Receiver, Site, Target};
+use kv_types::digest::digest;
+use kv_types::slot::{Slot, SlotSet};
 
 use super::merges::{MESSAGE_BYTES, needs_chunks};
 use super::reader::Purpose;

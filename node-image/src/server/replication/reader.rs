@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use kv_core::backup::orders::{is_restore, is_shard_restore};
-use kv_core::backup::stream::{ABSENT_MS, Head, Mark, confirmed};
-use kv_core::control::{DataState, NodeState};
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
-use kv_core::sites::PIECE;
 use kv_crdt::protocol::Omission;
+use kv_protocol::backup::orders::{is_restore, is_shard_restore};
+use kv_protocol::backup::stream::{ABSENT_MS, Head, Mark, confirmed};
+use kv_protocol::control::{DataState, NodeState};
+use kv_protocol::shard::ShardConfig;
+use kv_protocol::sites::PIECE;
+use kv_types::policy::Acknowledge;
 
 use super::omission::omit;
 use crate::command::{CommandError, CommandResult};

@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use kv_core::backup::stream::SnapshotStart;
-use kv_core::slot::SlotSet;
+use kv_protocol::backup::stream::SnapshotStart;
+use kv_types::slot::SlotSet;
 
 use super::reader::Purpose;
 use crate::command::CommandError;

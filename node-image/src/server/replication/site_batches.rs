@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kv_core::sites::PIECE;
-use kv_core::slot::SlotSet;
 use kv_data::resp::Shortfall;
+use kv_protocol::sites::PIECE;
+use kv_types::slot::SlotSet;
 
 use crate::command::{CommandError, CommandResult};
 use crate::keyspace::Keyspace;

@@ -5,8 +5,8 @@
 //! `repl-ping-replica-period`.
 
 use kv_consensus::OwnData;
-use kv_core::control::{DataState, NodeReport};
-use kv_core::shard::Role;
+use kv_protocol::control::{DataState, NodeReport};
+use kv_protocol::shard::Role;
 
 use super::Replication;
 use crate::peers::clock_ms;

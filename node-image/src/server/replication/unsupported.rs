@@ -1,9 +1,9 @@
 //! Rejects a source's data if a part of it would be lost without the user's confirmation.
 
-use kv_core::backup::orders::{is_migration, is_rdb_import, is_restore};
-use kv_core::source::Source;
 use kv_data::rdb::payload::library_name;
+use kv_protocol::backup::orders::{is_migration, is_rdb_import, is_restore};
 use kv_script::{Functions, Text};
+use kv_types::source::Source;
 
 use crate::command::{Args, CommandError, change_libraries};
 use crate::replication::{Attach, Outcome};

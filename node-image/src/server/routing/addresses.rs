@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-use kv_core::id::NodeId;
-use kv_core::shard::{ExternalAddress, NodeAddress};
+use kv_protocol::shard::{ExternalAddress, NodeAddress};
+use kv_types::id::NodeId;
 
 use super::{EndpointType, Routing, Side};
 

@@ -9,13 +9,13 @@ mod addresses;
 use std::net::IpAddr;
 use std::time::Instant;
 
-use kv_core::control::{DataState, NodeState};
-use kv_core::id::{ClusterUid, Epoch, NodeId};
-use kv_core::key_groups::protocol::State as Groups;
-use kv_core::owners::{Owners, Unmoved, known_shards};
-use kv_core::shard::{ClusterMap, InvalidConfig, Role, ShardConfig};
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet, key_slot};
-use kv_core::standing::{Promise, Standing, Unaccepted};
+use kv_protocol::control::{DataState, NodeState};
+use kv_protocol::owners::{Owners, Unmoved, known_shards};
+use kv_protocol::shard::{ClusterMap, InvalidConfig, Role, ShardConfig};
+use kv_protocol::standing::{Promise, Standing, Unaccepted};
+use kv_types::id::{ClusterUid, Epoch, NodeId};
+use kv_types::key_groups::protocol::State as Groups;
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet, key_slot};
 
 use crate::command::CommandSpec;
 use crate::keyspace::Keyspace;

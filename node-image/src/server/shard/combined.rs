@@ -5,10 +5,9 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use kv_consensus::PeerHealth;
-use kv_core::control::NodeReport;
-use kv_core::control::SingleServerUse;
-use kv_core::key_groups::advice::{Observation, Occasion, Record, ScriptRecord, SplitScope, Way};
 use kv_data::command::row::Handling;
+use kv_protocol::control::{NodeReport, SingleServerUse};
+use kv_types::key_groups::advice::{Observation, Occasion, Record, ScriptRecord, SplitScope, Way};
 
 use super::moves::Moves;
 use crate::command::table::details;

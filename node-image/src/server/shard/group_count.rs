@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use kv_core::capacity::SlotBytes;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::Count;
-use kv_core::load::SlotLoads;
-use kv_core::shard::ShardConfig;
-use kv_core::slot::hash_tag;
 use kv_data::keyspace::Entry;
+use kv_protocol::shard::ShardConfig;
+use kv_types::capacity::SlotBytes;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::protocol::Count;
+use kv_types::load::SlotLoads;
+use kv_types::slot::hash_tag;
 
 use crate::keyspace::{At, Keyspace};
 use crate::server::Clock;

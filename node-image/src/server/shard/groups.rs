@@ -1,13 +1,13 @@
 //! This node's key groups, and its part in the protocol for changing them. See
-//! [`kv_core::key_groups::protocol`].
+//! [`kv_types::key_groups::protocol`].
 
 use std::time::{Duration, Instant};
 
-use kv_core::control::NodeState;
-use kv_core::key_groups::KeyGroups;
-use kv_core::key_groups::protocol::{Count, Order, Report, Stage};
-use kv_core::shard::ShardConfig;
-use kv_core::slot::{Slot, SlotSet};
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::ShardConfig;
+use kv_types::key_groups::KeyGroups;
+use kv_types::key_groups::protocol::{Count, Order, Report, Stage};
+use kv_types::slot::{Slot, SlotSet};
 
 use super::Shard;
 use super::group_count::{BATCH, Counter};

@@ -6,9 +6,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kv_consensus::PeerHealth;
-use kv_core::control::NodeState;
-use kv_core::id::{Epoch, NodeId};
-use kv_core::shard::ClusterMap;
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::ClusterMap;
+use kv_types::id::{Epoch, NodeId};
 
 use crate::outside::{Address, connect};
 use crate::server::{Event, Routing, Server};

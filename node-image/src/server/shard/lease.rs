@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use kv_consensus::{Consensus, Context, Liveness, Poll, PollEffect, PollTargets, Proposal, Proposed, Stream};
-use kv_core::control::{self, NodeState};
-use kv_core::election::Election;
-use kv_core::id::{Epoch, NodeId};
-use kv_core::lease::Failover;
-use kv_core::shard::Role;
+use kv_protocol::control::{self, NodeState};
+use kv_protocol::election::Election;
+use kv_protocol::shard::Role;
+use kv_types::id::{Epoch, NodeId};
+use kv_types::policy::Failover;
 
 use crate::command::CommandError;
 use crate::heartbeat::Heartbeats;

@@ -12,7 +12,7 @@ mod role;
 mod terms;
 
 use kv_consensus::Consensus;
-use kv_core::terms::TermHistory;
+use kv_protocol::terms::TermHistory;
 
 use crate::peers::{Peers, clock_ms};
 use crate::persist::terms::TermLog;

@@ -1,9 +1,9 @@
 //! Applies the role assigned by the shard configuration, and builds the node report.
 
-use kv_core::control::{DataState, FedReplica, Link, NodeReport, NodeState};
-use kv_core::id::Epoch;
-use kv_core::lease::Failover;
-use kv_core::shard::Role;
+use kv_protocol::control::{DataState, FedReplica, Link, NodeReport, NodeState};
+use kv_protocol::shard::Role;
+use kv_types::id::Epoch;
+use kv_types::policy::Failover;
 
 use crate::peers::clock_ms;
 use crate::server::write_log::Log;
@@ -217,7 +217,7 @@ impl Server {
             id: self.routing.id(),
             name: identity.name.clone(),
             run_id: self.run_id.clone(),
-            version: kv_core::VERSION.to_owned(),
+            version: kv_types::VERSION.to_owned(),
             uid: identity.uid.clone(),
             shard: identity.shard,
             promised: self.routing.promised(),

@@ -1,9 +1,9 @@
 //! The points at which the server records the start and the end of its terms as master, and its stop record.
 
-use kv_core::control::DataState;
-use kv_core::shard::Role;
-use kv_core::stop::StopRecord;
-use kv_core::terms::{Position, Predecessor, Term};
+use kv_protocol::control::DataState;
+use kv_protocol::shard::Role;
+use kv_protocol::stop::StopRecord;
+use kv_protocol::terms::{Position, Predecessor, Term};
 
 use super::Shard;
 use crate::config::Config;

@@ -5,8 +5,8 @@
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use kv_core::control::LinkState;
 use kv_heap::{HEAP, Plan};
+use kv_protocol::control::LinkState;
 
 use super::footprint::Footprint;
 use super::replica_limit::ReplicaLimit;

@@ -9,9 +9,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use kv_core::control::{DataState, NodeReport};
-use kv_core::id::NodeId;
-use kv_core::shard::ShardConfig;
+use kv_protocol::control::{DataState, NodeReport};
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::NodeId;
 use rustix::io::Errno;
 
 use super::missed_tiering::MissedTiering;
@@ -140,7 +140,8 @@ impl Server {
         }
         let reports = self.gather_reports(&config);
         let master = master_with_data(&config, &reports);
-        if finding == Finding::Unsupported && master.is_none_or(|master| master.version != kv_core::VERSION) {
+        if finding == Finding::Unsupported && master.is_none_or(|master| master.version != kv_types::VERSION)
+        {
             return Err(error.into());
         }
         warning!("{error}");
@@ -198,8 +199,8 @@ impl Server {
 
 #[cfg(test)]
 mod tests {
-    use kv_core::id::{ClusterUid, Epoch, NodeId};
-    use kv_core::slot::SlotSet;
+    use kv_types::id::{ClusterUid, Epoch, NodeId};
+    use kv_types::slot::SlotSet;
 
     use super::*;
 

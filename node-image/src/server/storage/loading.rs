@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-use kv_core::directive::Value;
 use kv_data::command::replicated::{Beside, beside_data};
 use kv_script::{Functions, Policy, Text};
+use kv_types::directive::Value;
 
 use super::missed_tiering::MissedTiering;
 use super::persistence::Persistence;

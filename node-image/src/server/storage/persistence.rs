@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 use std::path::PathBuf;
 use std::time::Instant;
 
-use kv_core::control::DataState;
+use kv_protocol::control::DataState;
 
 use super::Storage;
 use crate::config::{Config, Tunables};
@@ -289,7 +289,7 @@ impl Server {
     /// The auxiliary fields of a snapshot.
     pub(in crate::server) fn snapshot_aux(&self) -> AuxFields {
         AuxFields {
-            redis_ver: Some(kv_core::REDIS_VERSION.to_owned()),
+            redis_ver: Some(kv_types::REDIS_VERSION.to_owned()),
             ctime: i64::try_from(self.clock.unix_ms / 1000).ok(),
             used_mem: Some(self.keyspace.data_bytes() as u64),
             // A node that loads the snapshot may continue the history. That is only valid if all changes were recorded.

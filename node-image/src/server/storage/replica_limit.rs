@@ -1,6 +1,6 @@
 //! Limits a shard without a memory limit by the hosts of its replicas, which cannot reject writes.
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use crate::server::{Clients, Clock};
 

@@ -13,7 +13,7 @@ mod readers;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use crate::server::clients::tracker::{Mode, Tracker, Wishes};
-use kv_core::slot::{SLOT_COUNT, SlotSet};
+use kv_types::slot::{SLOT_COUNT, SlotSet};
 
 use crate::command::{Args, CommandResult, CommandSpec, Flags};
 use crate::config::Tunables;

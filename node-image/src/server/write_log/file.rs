@@ -5,8 +5,8 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use kv_core::directive::{self, Value};
-use kv_core::id::Epoch;
+use kv_types::directive::{self, Value};
+use kv_types::id::Epoch;
 
 use super::runs::{Runs, STEP_BYTES, info_seconds, status};
 use super::{Group, Log};

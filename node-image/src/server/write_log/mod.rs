@@ -4,7 +4,7 @@
 mod file;
 pub(super) mod runs;
 
-use kv_core::id::Epoch;
+use kv_types::id::Epoch;
 
 pub use file::LogFile;
 pub(super) use file::Unfinished;

@@ -1,7 +1,7 @@
 //! `CLUSTER MIGRATESLOTS`, modelled on the Valkey 9 command.
 
-use kv_core::id::NodeId;
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::id::NodeId;
+use kv_types::slot::{Slot, SlotSet};
 
 use crate::command::{Args, CommandError, CommandResult};
 use crate::server::Server;

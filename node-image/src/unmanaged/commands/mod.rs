@@ -4,8 +4,8 @@ mod migrate_slots;
 
 use std::collections::BTreeSet;
 
-use kv_core::id::{Epoch, NodeId};
-use kv_core::slot::Slot;
+use kv_types::id::{Epoch, NodeId};
+use kv_types::slot::Slot;
 
 use crate::command::{Args, CommandError, CommandResult};
 use crate::server::{ClientKey, Server};

@@ -1,7 +1,7 @@
 //! Migration log entries that are derived solely from node records and keys: imports running on this
 //! replica's master, and failed imports whose keys have not been deleted yet.
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use crate::keyspace::Keyspace;
 use crate::server::shard::moves::Moves;

@@ -5,7 +5,7 @@ mod imports;
 mod source;
 mod target;
 
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 
 use crate::keyspace::Keyspace;
 use crate::server::storage::Storage;

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use kv_core::id::NodeId;
-use kv_core::slot::SlotSet;
+use kv_types::id::NodeId;
+use kv_types::slot::SlotSet;
 
 use super::{MAX_RUNNING, has_strays};
 use crate::command::{CommandError, CommandResult};

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::{MAX_RUNNING, has_strays};
 use crate::persist::StateError;

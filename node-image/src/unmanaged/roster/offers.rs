@@ -14,8 +14,8 @@
 //! The two masters never claim the slots at the same time, so their epochs do not matter. A node may take
 //! part in several migrations with disjoint slots.
 
-use kv_core::id::NodeId;
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::id::NodeId;
+use kv_types::slot::{Slot, SlotSet};
 use serde::{Deserialize, Serialize};
 
 use super::{NodeRecord, Roster};

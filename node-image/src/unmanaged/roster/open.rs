@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::id::NodeId;
-use kv_core::slot::{Slot, SlotSet};
+use kv_types::id::NodeId;
+use kv_types::slot::{Slot, SlotSet};
 use serde::{Deserialize, Serialize};
 
 use super::{NodeRecord, Open, Roster};

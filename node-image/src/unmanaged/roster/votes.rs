@@ -7,7 +7,7 @@
 //! vote. A second replica therefore learns of the first one's win before it can collect enough votes, and no
 //! clock is needed.
 
-use kv_core::id::NodeId;
+use kv_types::id::NodeId;
 
 use super::{NodeRecord, Roster};
 
@@ -67,7 +67,7 @@ impl Roster {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use kv_core::slot::SlotSet;
+    use kv_types::slot::SlotSet;
     use proptest::prelude::*;
 
     use super::*;

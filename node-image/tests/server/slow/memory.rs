@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kv_core::control::DataState;
+use kv_protocol::control::DataState;
 use kv_testkit::cgroup::Group;
 use kv_testkit::proxy::Proxy;
 use kv_testkit::shard::{Shard, send_map_at, streaming};

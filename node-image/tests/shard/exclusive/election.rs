@@ -1,11 +1,10 @@
 //! Tests that nodes elect a new master themselves when no operator is running.
 
-use kv_core::control::NodeState;
-use kv_core::lease::{Failover, OnIsolation};
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::ShardConfig;
 use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::{Process, eventually, until};
+use kv_types::policy::{Acknowledge, Failover, OnIsolation};
 use rustix::process::Signal;
 
 fn short(config: &mut ShardConfig) {

@@ -3,14 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::control::{NodeReport, NodeState};
-use kv_core::id::Epoch;
-use kv_core::lease::{Failover, OnIsolation};
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
+use kv_protocol::control::{NodeReport, NodeState};
+use kv_protocol::shard::ShardConfig;
 use kv_testkit::shard::{Shard, accept, config};
 use kv_testkit::wire::Wire;
 use kv_testkit::{CLOCK, Process, Run, until};
+use kv_types::id::Epoch;
+use kv_types::policy::{Acknowledge, Failover, OnIsolation};
 use redis::Connection;
 use rustix::process::Signal;
 

@@ -1,10 +1,10 @@
 //! Tests how nodes detect and report unresponsive peers, and fault injection for game days.
 
-use kv_core::lease::Failover;
-use kv_core::opinion::{self, Opinion, Trouble};
+use kv_protocol::opinion::{self, Opinion, Trouble};
 use kv_testkit::shard::{Shard, send_map_at};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, eventually, until};
+use kv_types::policy::Failover;
 use rustix::process::Signal;
 
 fn shard(args: &[&str]) -> Shard {

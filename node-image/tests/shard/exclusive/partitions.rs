@@ -8,12 +8,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use kv_core::lease::Failover;
-use kv_core::quorum::Acknowledge;
 use kv_testkit::proxy::Proxy;
 use kv_testkit::shard::{Shard, send_map_at};
 use kv_testkit::wire::Wire;
 use kv_testkit::{eventually, until};
+use kv_types::policy::{Acknowledge, Failover};
 
 const NODES: usize = 3;
 

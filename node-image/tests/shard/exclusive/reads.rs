@@ -1,11 +1,10 @@
 //! Under SemiSync and Quorum, a master serves reads only while it holds its lease.
 
-use kv_core::lease::Failover;
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
+use kv_protocol::shard::ShardConfig;
 use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
+use kv_types::policy::{Acknowledge, Failover};
 use rustix::process::Signal;
 
 const QUORUM: Acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 3_600_000 };

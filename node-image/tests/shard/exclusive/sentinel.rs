@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::process::{Child, Command, Stdio};
 
-use kv_core::control::NodeState;
-use kv_core::lease::{Failover, OnIsolation};
-use kv_core::shard::{ClusterMap, ShardConfig};
-use kv_core::slot::SlotSet;
+use kv_protocol::control::NodeState;
+use kv_protocol::shard::{ClusterMap, ShardConfig};
 use kv_testkit::shard::{Shard, accept, address, config, send_map};
 use kv_testkit::wire::Wire;
 use kv_testkit::{FREE, Process, SECRET, eventually, free_port, until};
+use kv_types::policy::{Failover, OnIsolation};
+use kv_types::slot::SlotSet;
 use rustix::process::Signal;
 
 fn shard(replicas: usize) -> Shard {

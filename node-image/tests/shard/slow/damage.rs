@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kv_core::control::NodeState;
+use kv_protocol::control::NodeState;
 use kv_testkit::shard::{Shard, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, tiering, until};

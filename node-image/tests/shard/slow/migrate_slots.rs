@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
-use kv_core::slot::key_slot;
 use kv_testkit::content::{assert_same, fill};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, eventually, until};
+use kv_types::slot::key_slot;
 use rustix::process::Signal;
 
 use crate::shard::unmanaged::{End, first, id, owners, pair, send_all, start};

@@ -1,6 +1,6 @@
 //! Tests that snapshots finish, and are written and loaded in bounded memory, whatever happens to the data meanwhile.
 
-use kv_core::backup::stream::SnapshotStart;
+use kv_protocol::backup::stream::SnapshotStart;
 use kv_testkit::cgroup::Group;
 use kv_testkit::shard::{Shard, long_lease, streaming};
 use kv_testkit::tiering::{

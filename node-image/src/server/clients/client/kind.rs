@@ -34,8 +34,8 @@ impl User {
     pub fn name(self) -> &'static str {
         match self {
             Self::Nobody | Self::Default => "default",
-            Self::Operator => kv_core::control::USER,
-            Self::Replica => kv_core::control::REPLICATION_USER,
+            Self::Operator => kv_protocol::control::USER,
+            Self::Replica => kv_protocol::control::REPLICATION_USER,
         }
     }
 }

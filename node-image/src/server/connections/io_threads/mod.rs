@@ -20,7 +20,7 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use kv_core::directive::Settings;
+use kv_types::directive::Settings;
 use mio::{Poll, Token, Waker};
 
 use self::post::Post;

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::time::Instant;
 
-use kv_core::directive::Settings;
+use kv_types::directive::Settings;
 use mio::{Interest, Poll, Token};
 
 use super::IoThreads;

@@ -2,7 +2,7 @@ use std::net::SocketAddr;
 use std::sync::LazyLock;
 use std::time::Instant;
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 
 use self::Fact::*;
 use super::*;

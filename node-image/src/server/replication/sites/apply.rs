@@ -1,6 +1,6 @@
 //! Applies the batches that the cross-site replicator fetches from the primary site.
 
-use kv_core::sites::{Batch, Position};
+use kv_protocol::sites::{Batch, Position};
 
 use super::error;
 use crate::command::{Args, CommandError, CommandResult, Flags, table};

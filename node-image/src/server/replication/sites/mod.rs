@@ -5,14 +5,14 @@
 
 use std::time::Instant;
 
-use kv_core::backup::stream::Head;
-use kv_core::directive::Settings;
-use kv_core::sites::{
+use kv_data::transfer::effects;
+use kv_protocol::backup::stream::Head;
+use kv_protocol::sites::{
     DIRECTIVES, Local, Masters, Order, Position, Record, Restart, Restarts, SiteRole, Wish,
 };
-use kv_core::slot::SlotSet;
-use kv_core::terms::TermHistory;
-use kv_data::transfer::effects;
+use kv_protocol::terms::TermHistory;
+use kv_types::directive::Settings;
+use kv_types::slot::SlotSet;
 
 pub(in crate::server) use self::apply::{commands, has_lagging_replica};
 use super::reader::{Purpose, Reader};
@@ -51,7 +51,7 @@ pub(crate) struct Site {
     refuses_writes: bool,
     /// The operator has removed the site configuration, but the record has not been removed yet.
     is_detached: bool,
-    /// See the fields of the same names in [`kv_core::sites::Status`].
+    /// See the fields of the same names in [`kv_protocol::sites::Status`].
     staged: u64,
     applied: u64,
     /// The slots that have been only partially copied, if any.

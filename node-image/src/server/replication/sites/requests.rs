@@ -1,9 +1,9 @@
 //! Answers the cross-site replicators' requests for a master's status and stream, and for changes to its record.
 
-use kv_core::backup::stream::SnapshotStart;
-use kv_core::control::digest;
-use kv_core::sites::{Local, Loss, Order, Position, Record, Status};
-use kv_core::slot::SlotSet;
+use kv_protocol::backup::stream::SnapshotStart;
+use kv_protocol::sites::{Local, Loss, Order, Position, Record, Status};
+use kv_types::digest::digest;
+use kv_types::slot::SlotSet;
 
 use super::{Site, error};
 use crate::command::{Args, CommandError, CommandResult, change_libraries};

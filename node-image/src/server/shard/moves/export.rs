@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use kv_core::control::{ExportReport, NodeState};
-use kv_core::directive::Value;
-use kv_core::progress::{Moved, Progress};
-use kv_core::shard::Transfer;
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_crdt::Update;
 use kv_crdt::protocol::COMMAND;
 use kv_data::active::Migration;
 use kv_data::transfer::{Batch, Large, push_updates};
+use kv_protocol::control::{ExportReport, NodeState};
+use kv_protocol::shard::Transfer;
+use kv_types::directive::Value;
+use kv_types::progress::{Moved, Progress};
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use super::databases::{hold_id, push_change, push_mark};
 use super::pace::Pace;

@@ -3,10 +3,10 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use kv_core::control::{Completion, ImportReport};
-use kv_core::id::NodeId;
-use kv_core::shard::{ShardConfig, Transfer};
-use kv_core::slot::{Slot, SlotSet};
+use kv_protocol::control::{Completion, ImportReport};
+use kv_protocol::shard::{ShardConfig, Transfer};
+use kv_types::id::NodeId;
+use kv_types::slot::{Slot, SlotSet};
 
 use super::databases::has_databases;
 use super::{COPIED, Direction, Moves, Partner, State};

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use kv_core::id::NodeId;
-use kv_core::slot::SlotSet;
+use kv_types::id::NodeId;
+use kv_types::slot::SlotSet;
 
 use super::Moves;
 use crate::config::Config;

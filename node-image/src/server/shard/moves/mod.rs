@@ -25,13 +25,13 @@ pub(in crate::server) mod watchers;
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use kv_core::control::NodeState;
-use kv_core::id::NodeId;
-use kv_core::owners;
-use kv_core::progress::Moved;
-use kv_core::shard::{ShardConfig, Transfer};
-use kv_core::slot::{SLOT_COUNT, Slot, SlotSet};
 use kv_data::keyspace::Imports;
+use kv_protocol::control::NodeState;
+use kv_protocol::owners;
+use kv_protocol::shard::{ShardConfig, Transfer};
+use kv_types::id::NodeId;
+use kv_types::progress::Moved;
+use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 
 use crate::command::{Args, CommandSpec};
 use crate::keyspace::Keyspace;

@@ -2,9 +2,9 @@
 
 use std::time::Instant;
 
-use kv_core::owners;
-use kv_core::slot::{Slot, SlotSet};
 use kv_data::active;
+use kv_protocol::owners;
+use kv_types::slot::{Slot, SlotSet};
 
 use super::SLICE;
 use super::import::Import;

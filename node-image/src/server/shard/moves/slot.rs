@@ -11,10 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::path::PathBuf;
 
-use kv_core::slot::Slot;
 use kv_data::command::row::{Access, KeyFlags};
 use kv_data::resp::Shortfall;
 use kv_data::transfer::{Batch, Large, Sent, any_time, in_database, push_removal};
+use kv_types::slot::Slot;
 
 use super::databases::{other_database, push_change};
 use super::throttle::BufferLimits;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use kv_core::slot::SlotSet;
+use kv_types::slot::SlotSet;
 
 use super::Moves;
 use super::export::{Export, Handover, LONGEST};

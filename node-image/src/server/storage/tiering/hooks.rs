@@ -3,9 +3,9 @@
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
-use kv_core::directive::Settings;
 use kv_data::command::Interrupted;
 use kv_disk::OpenError;
+use kv_types::directive::Settings;
 use smallvec::SmallVec;
 
 use super::upkeep::Snapshots;

@@ -16,8 +16,8 @@ mod warming;
 use std::path::Path;
 use std::sync::Arc;
 
-use kv_core::directive::Settings;
 use kv_disk::{OpenError, Store};
+use kv_types::directive::Settings;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 pub(crate) use fetching::Loading;

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
-use kv_core::control::{NodeReport, NodeState, USER};
-use kv_core::heartbeat::Heartbeat;
-use kv_core::lease::Failover;
-use kv_core::quorum::Acknowledge;
-use kv_core::shard::ShardConfig;
+use kv_protocol::control::{NodeReport, NodeState, USER};
+use kv_protocol::heartbeat::Heartbeat;
+use kv_protocol::shard::ShardConfig;
 use kv_testkit::shard::{Shard, accept, config, send_map, streaming};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, eventually, until};
+use kv_types::policy::{Acknowledge, Failover};
 use rustix::process::Signal;
 
 const ENDLESS: &str = "redis.call('incr', KEYS[1]) while true do end";

@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use kv_core::slot::key_slot;
+use kv_types::slot::key_slot;
 
 use super::*;
 use crate::command::{Ctx, Effects, Handler, Settings, table};
