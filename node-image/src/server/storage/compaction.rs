@@ -208,8 +208,10 @@ impl Compaction {
 
     fn read_memory(&mut self, node: &mut Context<'_>) -> Reading {
         let resident = memory::resident().anonymous;
-        let has_transients =
-            node.is_snapshotting || node.is_migrating || node.keyspace.lazyfree_pending() > 0;
+        let has_transients = node.is_snapshotting
+            || node.is_migrating
+            || node.has_unfinished_replies
+            || node.keyspace.lazyfree_pending() > 0;
         let spare: u64 = node.log.spares().map(|spare| spare.bytes() as u64).sum();
         let (used, maxmemory) = (
             node.footprint().used()
@@ -346,6 +348,8 @@ struct Context<'a> {
     spills: bool,
     is_snapshotting: bool,
     is_migrating: bool,
+    /// Such replies can retain deleted data.
+    has_unfinished_replies: bool,
     is_replica: bool,
     /// During a full resync, the incoming data looks like fragmentation, and the old data is about to be
     /// freed.
@@ -389,6 +393,7 @@ impl Server {
             spills: self.storage.spills(),
             is_snapshotting: self.is_walking(),
             is_migrating: self.is_moving(),
+            has_unfinished_replies: self.connections.streaming.is_active(),
             is_replica: self.replication.link().is_some(),
             is_syncing: self.replication.link().is_some_and(|link| link.state() == LinkState::Syncing),
             keyspace: &mut self.keyspace,
