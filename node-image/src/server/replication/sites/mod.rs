@@ -141,8 +141,11 @@ impl Site {
 
     /// Called before `record` is written. A shard that has slots but no record may have restarted empty. One that
     /// started from files may have lost a forced promotion along with the data that preceded it.
-    fn note_missing_data(&mut self, record: &Record, routing: &Routing, clock: Clock) {
-        let lacks_data = self.record().is_none_or(|old| old.predates_promotion(&record.stage));
+    fn note_missing_data(&mut self, record: &Record, is_restart: bool, routing: &Routing, clock: Clock) {
+        // A shard that is still demoted has no sync time, even with all of its data.
+        let is_comparable = |old: &Record| is_restart || old.stage.role != SiteRole::Demoted;
+        let lacks_data =
+            self.record().is_none_or(|old| is_comparable(old) && old.predates_promotion(&record.stage));
         if let Some(config) = routing.config().filter(|_| lacks_data) {
             self.restarts.add(restart(config.shard, record.life, &config.slots, clock));
         }
@@ -425,7 +428,7 @@ impl Site {
         let end = Position { life, offset: log.offset(), ..Position::default() };
         let local = Local { uid: config.uid.clone(), slots: config.slots.clone(), end, ..Local::default() };
         let record = Record::inherit(self.record(), &theirs, slots, &local);
-        self.note_missing_data(&record, routing, clock);
+        self.note_missing_data(&record, false, routing, clock);
         self.note_stream(log, routing, clock);
         self.restarts.inherit(parse_restarts(Some(&theirs), text), slots, clock.unix_ms);
         self.write_record(log, routing, Some(record));
