@@ -26,7 +26,7 @@ pub struct Reading {
     pub host_free: Option<u64>,
     /// Whether there have been no recent writes, which makes even small memory savings worthwhile.
     pub is_calm: bool,
-    /// Memory is temporarily held by a snapshot, a slot migration or values awaiting lazy freeing.
+    /// Memory is temporarily held by a snapshot, a slot migration, an unfinished reply or values awaiting lazy freeing.
     pub has_transients: bool,
 }
 
