@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_protocol::control::{Consent, DataState, NodeReport, NodeState};
+use kv_protocol::control::{Consent, NodeReport, NodeState};
 use kv_protocol::pulse;
 use kv_protocol::shard::{ClusterMap, ShardConfig};
 use kv_protocol::terms::Predecessor;
@@ -154,7 +154,6 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let was_master = server.routing.state() == NodeState::Master;
     let failover = server.routing.config().map(|config| config.failover);
     let predecessor = server.routing.config().map(Predecessor::of);
-    let was_removed = before.is_some() && server.routing.role().is_none();
     server.check_cut_over(&config)?;
     server.hold_replies();
     server.shard.moves.check_transfers(&server.routing, &config)?;
@@ -179,12 +178,6 @@ fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
             predecessor,
             server.clock,
         );
-        // A node that has only loaded its files has already branched off their history.
-        let has_own_id = server.routing.data() != DataState::Live && server.log.history().previous.is_some();
-        if was_removed && master == server.routing.id() && !has_own_id {
-            // The replication ID still belongs to the last master, which may have written more under it.
-            server.log.fork(&mut server.random);
-        }
         server.take_role(was_master, failover);
         server.tick_sentinel();
     }

@@ -106,7 +106,8 @@ impl Server {
 
     /// Stops replicating and starts a new replication history.
     pub(crate) fn follow_nobody(&mut self) {
-        if self.replication.link.is_none() {
+        let was_replica = std::mem::take(&mut self.replication.has_forgotten_upstream);
+        if self.replication.link.is_none() && !was_replica {
             return;
         }
         self.drop_link();
@@ -489,6 +490,6 @@ impl Server {
     /// Removes the link permanently, without becoming a master.
     pub(in crate::server) fn forget_parent(&mut self) {
         self.drop_link();
-        self.replication.link = None;
+        self.replication.has_forgotten_upstream |= self.replication.link.take().is_some();
     }
 }

@@ -34,6 +34,8 @@ use crate::replication::{ParentLink, Stage, SyncJob};
 pub(crate) struct Replication {
     /// The link to the upstream, if this node is a replica.
     link: Option<ParentLink>,
+    /// The link was removed without a promotion, so the replication ID still belongs to the last upstream.
+    has_forgotten_upstream: bool,
     /// Sequence number of the latest attempt to connect to an upstream.
     link_generation: u64,
     /// How much of the stream this node discarded when it attached to its current master.
@@ -72,6 +74,7 @@ impl Replication {
     pub(super) fn new(clock: Clock) -> Self {
         Self {
             link: None,
+            has_forgotten_upstream: false,
             link_generation: 0,
             discarded: None,
             adoption: None,
