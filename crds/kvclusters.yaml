@@ -3113,8 +3113,8 @@ spec:
                             type: string
                           lag:
                             description: >-
-                              How long the node has been behind its upstream, such as `3ms`; absent for a
-                              master.
+                              An upper bound on the age of the oldest write that the node lacks, such as
+                              `120ms`; absent for a master.
                             nullable: true
                             type: string
                           lagBytes:
@@ -3137,7 +3137,7 @@ spec:
                           problem:
                             description: |-
                               Describes a problem with the node: which peers cannot reach it, why it is unresponsive (exited, frozen
-                              or unreachable), or a disk write error. Absent if there is none.
+                              or unreachable), a failing health check, or a disk write error. Absent if there is none.
                             nullable: true
                             type: string
                           role:

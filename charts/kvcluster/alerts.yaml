@@ -8,6 +8,12 @@ KvShardDown:
     and on (namespace, kvcluster) kv_cluster_condition{SCOPE, condition="Degraded"} == 1
   summary: A shard is not accepting writes.
   description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} has {{ $value }} unavailable shard(s). Run `kubectl kv status` for the cause."
+KvNodeUnhealthy:
+  severity: warning
+  for: 15s
+  expr: max by (namespace, kvcluster, reason) (kv_cluster_unhealthy{SCOPE}) == 1
+  summary: A running node is failing its health checks.
+  description: "{{ $labels.namespace }}/{{ $labels.kvcluster }} reports {{ $labels.reason }}. Run `kubectl kv status` for the node and the evidence."
 KvClusterDegraded:
   severity: warning
   for: 5m

@@ -6,9 +6,8 @@ use std::{io, thread};
 
 pub use kv_consensus::Proposed;
 use kv_consensus::{Failure, FailureKind, Output, Proposer, Reply, Request};
-use kv_protocol::control::NodeReport;
 use kv_protocol::election::Election;
-use kv_protocol::stop::StopRecord;
+use kv_protocol::pulse::ReportExtension;
 use kv_runtime::Clock;
 use kv_types::id::NodeId;
 
@@ -59,6 +58,7 @@ fn arguments(request: &Request, shard: &[String; 2]) -> Vec<String> {
         }
         Request::Accept(config) => command("ACCEPT").chain(serde_json::to_string(config)).collect(),
         Request::Pause(epoch, ms) => addressed("PAUSE").chain([epoch.to_string(), ms.to_string()]).collect(),
+        Request::Revoke(epoch) => addressed("REVOKE").chain([epoch.to_string()]).collect(),
     }
 }
 
@@ -83,17 +83,11 @@ fn hand_over_writer_id(
     [from, to]: [NodeId; 2],
     [uid, shard]: &[String; 2],
 ) -> Option<serde_json::Value> {
-    let mut call = |id, words: &[&str]| peers.get_mut(&id)?.call::<Option<serde_json::Value>>(words).ok()?;
+    let mut call = |id, words: &[&str]| {
+        serde_json::from_slice::<Option<serde_json::Value>>(&peers.get_mut(&id)?.call(words).ok()?).ok()?
+    };
     let released = call(from, &["KV", "SITE", "RELEASE", uid, shard])?.to_string();
     call(to, &["KV", "SITE", "ADOPT", uid, shard, &released])
-}
-
-/// A report, with the only field of its extension that elections use.
-#[derive(serde::Deserialize)]
-struct Report {
-    #[serde(flatten)]
-    report: NodeReport,
-    stop: Option<StopRecord>,
 }
 
 struct Peer {
@@ -104,7 +98,10 @@ struct Peer {
 
 impl Peer {
     fn request(&mut self, words: &[&str]) -> Result<Reply, Failure> {
-        self.call(words).map(|Report { report, stop }| Reply { report, stop }).map_err(|error| {
+        let parse = |json: Vec<u8>| {
+            Ok(Reply { report: serde_json::from_slice(&json)?, extension: ReportExtension::read(&json) })
+        };
+        self.call(words).and_then(parse).map_err(|error| {
             let kind = match error {
                 OutsideError::Refused(_) => FailureKind::Refused,
                 _ if error.is_late() => FailureKind::TimedOut,
@@ -115,10 +112,10 @@ impl Peer {
     }
 
     /// Connects if necessary. The connection is closed after any failure other than an error reply.
-    fn call<T: serde::de::DeserializeOwned>(&mut self, words: &[&str]) -> Result<T, OutsideError> {
+    fn call(&mut self, words: &[&str]) -> Result<Vec<u8>, OutsideError> {
         let mut connection =
             self.connection.take().map_or_else(|| connect(&self.address, self.timeout), Ok)?;
-        let result = connection.call_json(words);
+        let result = connection.call(words);
         self.connection = matches!(result, Ok(_) | Err(OutsideError::Refused(_))).then_some(connection);
         result
     }

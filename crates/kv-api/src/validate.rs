@@ -126,6 +126,7 @@ impl KvCluster {
                 durable: self.volume().is_some(),
                 volumes: Default::default(),
                 stops: Default::default(),
+                health: Default::default(),
                 key_groups,
                 config,
             })

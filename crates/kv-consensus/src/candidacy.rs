@@ -9,7 +9,7 @@ use crate::Context;
 const STAGGER_MS: u64 = 500;
 
 /// How long a node waits for the operator before acting on its own, in milliseconds.
-const OPERATOR_WAIT_MS: u64 = 1000;
+pub(crate) const OPERATOR_WAIT_MS: u64 = 1000;
 
 /// How long a switchover request stays valid, in milliseconds. Same as in Redis.
 const REQUEST_TTL_MS: u64 = 5000;
@@ -42,6 +42,8 @@ pub struct Candidacy {
     request: Option<(Role, u64)>,
     /// When the master first reported that it is shutting down or has been asked to switch over.
     leaving_since: Option<u64>,
+    /// Since when a majority has found the master unhealthy, or the election after a revocation has been due.
+    unhealthy_since: Option<u64>,
     /// When this node last accepted a configuration with a new master.
     master_changed: Option<u64>,
 }
@@ -110,6 +112,11 @@ impl Candidacy {
         self.leaving_since = is_leaving.then(|| self.leaving_since.unwrap_or(sent));
     }
 
+    /// Records whether the master needs to be replaced although it is running.
+    pub(crate) fn on_master_health(&mut self, is_unhealthy: bool, now: u64) {
+        self.unhealthy_since = is_unhealthy.then(|| self.unhealthy_since.unwrap_or(now));
+    }
+
     /// Delays the next election, so that the operator can act first.
     pub(crate) fn defer(&mut self, now: u64) {
         self.not_before = self.not_before.max(now + OPERATOR_WAIT_MS);
@@ -131,7 +138,10 @@ impl Candidacy {
         let promotion = self.request.filter(|_| self.requested(cx) == Some(Role::Replica));
         let needs_master = unserved_ms >= timeout
             || promotion.is_some_and(|(_, since)| cx.since(since) >= OPERATOR_WAIT_MS)
-            || self.leaving_since.is_some_and(|since| cx.since(since) >= OPERATOR_WAIT_MS + stagger);
+            || [self.leaving_since, self.unhealthy_since]
+                .into_iter()
+                .flatten()
+                .any(|since| cx.since(since) >= OPERATOR_WAIT_MS + stagger);
         // A master starts an election too if another master was elected while it was frozen or partitioned.
         let is_due = is_outdated || (needs_master && cx.standing.state() != NodeState::Master);
         if !is_due || self.is_proposing || cx.now < self.not_before {

@@ -44,6 +44,15 @@ impl Freshness {
         known.map_or(self.as_of, |(sent, _)| *sent)
     }
 
+    /// A lower bound on the lag of a node with the offset `reached`. Unlike the age of its data, this does not grow
+    /// while the master is unresponsive.
+    #[must_use]
+    pub fn lag_ms(&self, reached: u64) -> u64 {
+        let as_of = self.as_of(reached);
+        let oldest = self.ahead.iter().find(|(sent, _)| *sent > as_of);
+        oldest.zip(self.ahead.back()).map_or(0, |((oldest, _), (newest, _))| newest.saturating_sub(*oldest))
+    }
+
     /// Called when this node starts receiving the stream from a node of its shard. Returns the new state of its
     /// data. The node may have lost acknowledged writes in a restart, so restored data stays restored until it has
     /// everything that the master had at some point after `now`.
@@ -82,7 +91,12 @@ impl Freshness {
         self.ahead.push_back((sent, offset));
         self.ahead.retain(|(sent, _)| *sent > self.as_of);
         if self.ahead.len() > MAX_REPORTS {
-            self.ahead.pop_front();
+            // Drop the report whose neighbors are closest, so that the rest cover the whole lag evenly.
+            let neighbors = self.ahead.iter().zip(self.ahead.iter().skip(2));
+            let gaps = neighbors.map(|((before, _), (after, _))| after.saturating_sub(*before));
+            if let Some((_, index)) = gaps.zip(1..).min() {
+                self.ahead.remove(index);
+            }
         }
     }
 }
@@ -105,6 +119,8 @@ mod tests {
             freshness.record(2000 + n, 1000 + n, 180);
         }
         assert!(freshness.ahead.len() <= MAX_REPORTS);
-        assert_eq!((freshness.as_of(999), freshness.as_of(1999)), (1250, 2999));
+        assert_eq!((freshness.as_of(180), freshness.as_of(1999)), (1250, 2999));
+        assert!((2450..=2500).contains(&freshness.as_of(1500)), "a long lag is still measured");
+        assert_eq!([180, 1999].map(|reached| freshness.lag_ms(reached)), [1499, 0]);
     }
 }

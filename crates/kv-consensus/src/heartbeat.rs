@@ -1,7 +1,10 @@
-//! The leases that are granted and collected through heartbeats. See [`kv_protocol::heartbeat`].
+//! The leases that are granted and collected through heartbeats, and the results of probes. See
+//! [`kv_protocol::heartbeat`] and [`kv_protocol::health`].
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use kv_protocol::health::{Probe, Score, Strain, Verdict, probe_timeout};
 use kv_protocol::heartbeat::{Busy, Heartbeat};
 use kv_protocol::standing::Standing;
 use kv_types::id::{Epoch, NodeId};
@@ -19,6 +22,10 @@ pub(crate) struct Heard {
     pub granted: Option<(Epoch, u64)>,
     /// The epoch and master in the peer's shard configuration.
     config: Option<(Epoch, NodeId)>,
+    /// When the peer last replied, and its strain at that time.
+    strain: Option<(u64, Strain)>,
+    /// The probes of the peer.
+    pub score: Score,
 }
 
 /// The state that the data thread shares with the heartbeat threads.
@@ -33,6 +40,9 @@ pub struct HeartbeatState {
     config: Option<(Epoch, NodeId)>,
     grantee: Option<(Epoch, NodeId)>,
     granted: u64,
+    /// The epoch whose master gets no lease, and until when.
+    revoked: Option<(Epoch, u64)>,
+    down_after_ms: u64,
     heard: BTreeMap<NodeId, Heard>,
 }
 
@@ -42,11 +52,17 @@ impl HeartbeatState {
         self.id = standing.id;
         self.config = standing.config.map(|config| (config.epoch, config.master));
         self.grantee = grantee(standing);
+        self.down_after_ms = standing.config.map_or(0, |config| config.failover.down_after_ms);
     }
 
     /// Stops granting leases until the next [`HeartbeatState::publish`].
     pub fn stop_granting(&mut self) {
         self.grantee = None;
+    }
+
+    /// Grants no lease to the master of `epoch` before `until`. See [`Consensus::revoke`](crate::Consensus::revoke).
+    pub fn revoke(&mut self, epoch: Epoch, until: u64) {
+        self.revoked = Some((epoch, until));
     }
 
     /// Forgets the nodes for which `is_peer` returns false.
@@ -66,6 +82,8 @@ impl HeartbeatState {
         let mut reply = Heartbeat::default();
         (reply.id, reply.config, reply.alive, reply.busy) = (self.id, self.config, alive, busy);
         reply.granted = alive && from.is_some() && from == self.grantee;
+        let is_revoked = |(epoch, until)| from.is_some_and(|(from, _)| from == epoch) && now < until;
+        reply.granted &= !self.revoked.is_some_and(is_revoked);
         if reply.granted {
             self.granted = now;
         }
@@ -76,6 +94,7 @@ impl HeartbeatState {
     pub fn on_reply(&mut self, reply: &Heartbeat, epoch: Epoch, sent: u64) {
         let heard = self.heard.entry(reply.id).or_default();
         heard.config = reply.config;
+        heard.strain = Some((sent, reply.strain.unwrap_or(Strain::UNKNOWN)));
         if reply.alive {
             heard.alive = sent;
             heard.busy = reply.busy.as_ref().map(|_| sent).or(heard.busy);
@@ -83,6 +102,30 @@ impl HeartbeatState {
         if reply.granted {
             heard.granted = Some((epoch, sent));
         }
+    }
+
+    /// The timeout for each step of a probe.
+    #[must_use]
+    pub fn probe_timeout(&self) -> Duration {
+        probe_timeout(self.down_after_ms)
+    }
+
+    /// Whether the peer `id` is this node's master and may be starved, in which case [`Probe::own_cpu_percent`]
+    /// must be measured.
+    #[must_use]
+    pub fn needs_cpu_sample(&self, id: NodeId) -> bool {
+        let is_master = self.config.is_some_and(|(_, master)| master == id);
+        let heard = self.heard(id);
+        is_master
+            && heard.score.verdict() != Verdict::Healthy
+            && heard.strain.is_some_and(|(_, strain)| strain.may_be_starved())
+    }
+
+    /// Records a probe of the peer `id`. Returns the time from the start of this probe to the start of the next.
+    pub fn on_probe(&mut self, id: NodeId, probe: &Probe) -> Duration {
+        let heard = self.heard.entry(id).or_default();
+        heard.score.record(probe, heard.strain, self.down_after_ms);
+        heard.score.interval()
     }
 
     /// What the peer `id` has replied so far.

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`Consensus`] | Whether the master holds its [`Lease`], whether the node may vote, and when it starts an election |
 //! | [`PeerHealth`] | Which members of the shard are down |
-//! | [`HeartbeatState`] | Which leases are granted while the data thread is busy |
+//! | [`HeartbeatState`] | Which leases are granted while the data thread is busy, and which peers fail their probes |
 //! | [`Proposer`] | The steps of an election without an operator |
 //! | [`Durability`] | Which replies may be sent |
 //! | [`Lineage`] | Whether a replica needs a full resync |
@@ -28,13 +28,15 @@ mod lease;
 mod peers;
 mod proposer;
 mod resync;
+mod revocation;
+mod stream;
 mod voter;
 
 use kv_protocol::standing::Standing;
 use kv_types::id::NodeId;
 
 pub use candidacy::{Candidacy, SwitchoverError};
-pub use consensus::{Consensus, PollEffect};
+pub use consensus::{Consensus, LinkAction, PollEffect};
 pub use detector::Liveness;
 pub use durability::{Ack, Durability, Prospect, Release, Timeout};
 pub use freshness::{Freshness, OwnData};
@@ -43,6 +45,8 @@ pub use lease::Lease;
 pub use peers::{PeerHealth, Poll, PollBackoff, PollTargets};
 pub use proposer::{Failure, FailureKind, Output, Proposal, Proposed, Proposer, Reply, Request};
 pub use resync::{Lineage, PsyncReply, ResyncVerdict, Source, may_feed};
+pub use revocation::RevokeError;
+pub use stream::Progress;
 pub use voter::Bound;
 
 /// The node's situation at the time of a call.

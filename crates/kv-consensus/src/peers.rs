@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kv_protocol::control::NodeReport;
+use kv_protocol::health::HealthReport;
 use kv_protocol::opinion::Trouble;
 use kv_protocol::standing::Standing;
 use kv_protocol::stop::StopRecord;
@@ -55,6 +56,8 @@ pub struct Poll {
     pub report: Result<Box<NodeReport>, Trouble>,
     /// The stop record in the peer's report.
     pub stop: Option<StopRecord>,
+    /// The health report in the peer's report.
+    pub health: Option<HealthReport>,
 }
 
 /// Shortens the polling interval for a peer whose configuration is older than this node's. The peer is about to
@@ -78,6 +81,7 @@ impl PollBackoff {
 pub struct PeerHealth {
     reports: BTreeMap<NodeId, (NodeReport, u64)>,
     troubles: BTreeMap<NodeId, Trouble>,
+    pub(crate) health: BTreeMap<NodeId, Option<HealthReport>>,
     pub(crate) members: BTreeMap<NodeId, Liveness>,
     /// When [`PeerHealth::observe`] was last called.
     pub(crate) observed: u64,
@@ -95,6 +99,16 @@ impl PeerHealth {
         self.reports.values()
     }
 
+    /// The health report in a peer's latest report.
+    pub(crate) fn health_of(&self, id: NodeId) -> Option<&HealthReport> {
+        self.health.get(&id)?.as_ref()
+    }
+
+    /// Whether this node has had no reply from the peer in its configured role for `downAfter`.
+    pub(crate) fn is_down(&self, id: NodeId) -> bool {
+        self.liveness(id).is_some_and(|member| member.down_since.is_some())
+    }
+
     /// Why the last poll of a peer failed, or `None` if it succeeded.
     #[must_use]
     pub fn trouble(&self, id: NodeId) -> Option<Trouble> {
@@ -105,6 +119,7 @@ impl PeerHealth {
     pub fn retain(&mut self, peers: &BTreeSet<NodeId>) {
         self.reports.retain(|id, _| peers.contains(id));
         self.troubles.retain(|id, _| peers.contains(id));
+        self.health.retain(|id, _| peers.contains(id));
     }
 
     /// A peer that pings this node is running, even if its host refuses connections.

@@ -5,6 +5,7 @@ use kv_protocol::shard::Role;
 use kv_protocol::standing::Standing;
 use kv_types::id::{Epoch, NodeId};
 
+use crate::revocation::Revocation;
 use crate::{Context, Lease};
 
 /// The node is bound by its master's lease.
@@ -25,6 +26,8 @@ pub(crate) struct Voter {
     /// When the master last polled this node, or when this node was last the master itself.
     polled: u64,
     stall: Option<Stall>,
+    /// The last revocation, which may be over.
+    pub revocation: Option<Revocation>,
 }
 
 /// The last time that this node's event loop was stalled.
@@ -48,6 +51,10 @@ impl Voter {
         }
     }
 
+    pub fn active_revocation(&self, cx: Context<'_>) -> Option<Revocation> {
+        self.revocation.filter(|revocation| revocation.is_active(cx))
+    }
+
     /// A stalled voter may have missed its master's messages, or may have been suspended along with the master,
     /// so it waits two more polling rounds before voting. This happens only once per loss of contact; otherwise a
     /// slow node would never vote.
@@ -67,7 +74,9 @@ impl Voter {
     /// When this node last heard from its master, through a poll, a heartbeat or the replication stream.
     pub fn heard_master(&self, cx: Context<'_>) -> u64 {
         let master = cx.standing.config.map(|config| config.master);
-        let stream = cx.stream.filter(|stream| stream.parent == master);
+        // The stream grants no lease. It only keeps a lost ping from causing an election.
+        let stream =
+            cx.stream.filter(|stream| stream.parent == master && self.active_revocation(cx).is_none());
         self.granted(cx).max(stream.map_or(0, |stream| stream.heard))
     }
 
@@ -81,6 +90,8 @@ impl Voter {
             NodeState::Joining | NodeState::Blank => return None,
         };
         let is_listening = self.stall.is_some_and(|stall| cx.now < stall.until);
+        let is_draining = |it: Revocation| !it.is_drained && cx.now < it.drain_deadline(config.failover);
+        let is_listening = is_listening || self.active_revocation(cx).is_some_and(is_draining);
         (silent_ms < config.failover.lease_ms || is_listening).then_some(Bound { silent_ms })
     }
 }

@@ -53,6 +53,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         let have_configs = self.start_configs(&wanted.spec, plan, observed);
         self.start_steps(&wanted.spec, plan, observed);
+        self.start_revocations(&wanted.spec, observed);
         self.start_maps(plan);
         self.start_groups(observed);
         let have_users = self.start_users(wanted, observed);

@@ -29,6 +29,8 @@ pub enum Job {
     Apply,
     /// Run a shard's next step, or a round of fast probes during its switchover.
     Shard(u16),
+    /// Ask a shard's replicas to stop renewing the lease of their unhealthy master.
+    Revoke(u16),
     /// Send the cluster map to a node.
     Map(NodeId),
     /// Send a node its runtime directives, and synchronize the directives set by clients.
@@ -80,6 +82,7 @@ impl Job {
     pub const fn shard(self) -> Option<u16> {
         match self {
             Self::Shard(shard)
+            | Self::Revoke(shard)
             | Self::SwitchoverRequest(shard)
             | Self::Consent(shard)
             | Self::Rebuild(shard) => Some(shard),
@@ -110,7 +113,7 @@ impl Job {
     pub const fn failure_reason(self) -> &'static str {
         match self {
             Self::Apply => "ApplyFailed",
-            Self::Shard(_) => "StepFailed",
+            Self::Shard(_) | Self::Revoke(_) => "StepFailed",
             Self::Map(_) => "MapRefused",
             Self::Config(_) => "ConfigRefused",
             Self::Groups(_) => "KeyGroupsRefused",
@@ -134,7 +137,7 @@ impl Job {
     /// Retry delay after a failure.
     const fn pause_after_failure(self) -> Duration {
         match self {
-            Self::Shard(_) => Duration::from_millis(200),
+            Self::Shard(_) | Self::Revoke(_) => Duration::from_millis(200),
             Self::Apply
             | Self::Map(_)
             | Self::Config(_)
@@ -176,6 +179,7 @@ impl Job {
             Self::Sample => Some(Duration::from_secs(2)),
             Self::Map(_) | Self::Config(_) | Self::Groups(_) | Self::Users => Some(Duration::from_millis(50)),
             Self::Tls
+            | Self::Revoke(_)
             | Self::StoreStops
             | Self::SendStop(_)
             | Self::Hibernate

@@ -69,6 +69,7 @@ mod rebuilds;
 mod receipts;
 mod report;
 mod resource;
+mod revocations;
 mod seen;
 mod settling;
 mod shardable;
@@ -364,7 +365,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
 
     /// Turns the user's spec into the one that the planner must follow in this pass.
     ///
-    /// Stop records and storage set fields that no other step writes. The order of the other steps matters:
+    /// Stop records, health checks and storage set fields that no other step writes. The order of the other steps matters:
     ///
     /// 1. Key groups are resolved first, because a restore or migration records the groups that it starts with.
     /// 2. A restore overrides the shard count, the key groups and the source with those of its record.
@@ -377,6 +378,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     ) {
         self.track_stops(observed);
         wanted.spec.stops.clone_from(&self.stops);
+        wanted.spec.health = self.sight.prober.evidence();
         capacity::apply_storage(&mut wanted.spec, inventory);
         self.groups.resolve(wanted, observed, || self.provider.annotations().unwrap_or_default());
         self.apply_restore(wanted, observed);

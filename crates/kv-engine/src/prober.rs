@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use kv_plan::spec::NodeEvidence;
 use kv_plan::{NodeObserved, Presence, Site};
 use kv_protocol::sample::Sample;
 use kv_protocol::shard::{NodeAddress, ShardConfig};
@@ -62,6 +63,8 @@ pub struct NodeHandle {
     late: Arc<Notify>,
     /// Notified when a node reports cross-slot requests from its clients.
     combines: Arc<Notify>,
+    /// Notified when the operator starts to check the node's health with new connections.
+    suspected: Arc<Notify>,
 }
 
 impl NodeHandle {
@@ -166,7 +169,33 @@ impl NodeHandle {
 
     /// Polls for reports, and for heartbeats through the second client.
     async fn watch(self, second: NodeClient) {
-        tokio::join!(self.probe_forever(), self.beat_forever(&second), self.list_forever());
+        tokio::join!(
+            self.probe_forever(),
+            self.beat_forever(&second),
+            self.list_forever(),
+            self.check_health_forever()
+        );
+    }
+
+    /// Sends `KV PROBE` on new connections for as long as [`Prober::probe_suspects`] asks for it.
+    async fn check_health_forever(&self) {
+        loop {
+            let next_probe = lock(&self.seen).next_probe();
+            let Some((shard, id, timeout)) = next_probe else {
+                self.suspected.notified().await;
+                continue;
+            };
+            let sent = Instant::now();
+            let outcome = Box::pin(self.client.probe(shard, id, timeout)).await;
+            let (has_changed, next) = lock(&self.seen).record_probe(sent, outcome);
+            if has_changed {
+                self.wake.notify_one();
+            }
+            if lock(&self.seen).needs_heartbeats() {
+                self.late.notify_one();
+            }
+            sleep_until(next).await;
+        }
     }
 
     /// Polls for the key prefixes that clients use together, as long as reports indicate any.
@@ -351,6 +380,7 @@ impl Prober {
                     hurry: Arc::default(),
                     late: Arc::default(),
                     combines: Arc::default(),
+                    suspected: Arc::default(),
                 };
                 tracked.task = Some(tokio::spawn(handle.clone().watch(client())));
                 tracked.handle = Some(handle);
@@ -445,6 +475,28 @@ impl Prober {
             }
         }
         bound
+    }
+
+    /// The results of the health checks, by node.
+    pub(super) fn evidence(&self) -> BTreeMap<NodeId, NodeEvidence> {
+        self.all().filter_map(|tracked| lock(&tracked.seen).evidence()).collect()
+    }
+
+    /// Probes all nodes of each shard that may be unhealthy, and returns whether there is one. Nodes probe each other
+    /// all the time, but new connections to thousands of nodes would cost the operator too much.
+    pub(super) fn probe_suspects(&self) -> bool {
+        let mut has_suspects = false;
+        for nodes in self.shards.values() {
+            let is_suspect = nodes.values().any(|tracked| lock(&tracked.seen).calls_for_probes());
+            has_suspects |= is_suspect;
+            for tracked in nodes.values() {
+                let mut seen = lock(&tracked.seen);
+                if seen.set_probed(is_suspect) {
+                    tracked.handle.iter().for_each(|handle| handle.suspected.notify_one());
+                }
+            }
+        }
+        has_suspects
     }
 
     /// The term history of a shard, merged from the last reports of its voters.

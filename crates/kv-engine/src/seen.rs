@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use kv_plan::NodeObserved;
+use kv_plan::spec::NodeEvidence;
 use kv_protocol::control::{DataState, LinkState, NodeReport, NodeState};
+use kv_protocol::health::{HealthReport, Outcome, Probe, Score, Strain, Verdict, probe_timeout};
 use kv_protocol::heartbeat::Heartbeat;
 use kv_protocol::opinion::{self, Trouble};
 use kv_protocol::pulse::{Answer, Pulse, ReportExtension};
@@ -93,6 +95,14 @@ pub(super) struct Seen {
     pub(super) refuses_heartbeats: bool,
     /// The last reply to `KV COMBINED`.
     pub(super) combinations: Vec<Observation>,
+    /// See [`ReportExtension::health`].
+    health: Option<HealthReport>,
+    /// See [`ReportExtension::data_age_ms`].
+    data_age_ms: Option<u64>,
+    /// When the node last answered a heartbeat, and its strain at that time.
+    strain: Option<(u64, Strain)>,
+    /// The operator's own probes. `None` while it sends none.
+    score: Option<Score>,
 }
 
 /// Whether a node reports that it is a replica in sync with its upstream.
@@ -130,6 +140,10 @@ impl Seen {
             busy: None,
             refuses_heartbeats: false,
             combinations: Vec::new(),
+            health: None,
+            data_age_ms: None,
+            strain: None,
+            score: None,
         }
     }
 
@@ -211,6 +225,10 @@ impl Seen {
             has_changed = self.terms.merge(terms) || self.awaits_initial_sync != *awaits_initial_sync;
             self.awaits_initial_sync = *awaits_initial_sync;
             has_changed |= std::mem::replace(&mut self.stop, *stop) != *stop;
+            if !self.is_newer_than(report) {
+                has_changed |= self.health != extension.health;
+                (self.health, self.data_age_ms) = (extension.health.clone(), extension.data_age_ms);
+            }
         }
         self.record(outcome.map(|(answer, _)| answer)) || has_changed
     }
@@ -229,6 +247,7 @@ impl Seen {
                         if self.digest.as_deref() == Some(&since)
                             && let Some(report) = &mut self.report
                         {
+                            self.data_age_ms = pulse.data_age_ms();
                             pulse.put(report);
                         }
                         (Some(false), true)
@@ -269,6 +288,7 @@ impl Seen {
         self.refuses_heartbeats = outcome.as_ref().map_or(refused, Option::is_none);
         let since = self.busy.take().map(|busy| busy.1);
         if let Some(heartbeat) = outcome.ok().flatten().filter(|heartbeat| Some(heartbeat.id) == self.id()) {
+            self.strain = Some((millis(self.first.elapsed()), heartbeat.strain.unwrap_or(Strain::UNKNOWN)));
             // A node that sends no reports although it is not busy cannot be managed, so its heartbeats count
             // only until `downAfter` has passed since its last reply.
             let is_recent = self.answered.zip(self.down_after()).is_some_and(|(at, max)| now < at + max);
@@ -288,7 +308,51 @@ impl Seen {
 
     /// Whether the node's liveness must be checked with heartbeats instead of reports.
     pub(super) fn needs_heartbeats(&self) -> bool {
-        (self.is_late || self.failures > 0) && !self.refuses_heartbeats
+        let has_bad_probes = self.score.is_some_and(|score| score.verdict() != Verdict::Healthy);
+        (self.is_late || self.failures > 0 || has_bad_probes) && !self.refuses_heartbeats
+    }
+
+    /// The planner's input from the health checks.
+    pub(super) fn evidence(&self) -> Option<(NodeId, NodeEvidence)> {
+        let probed = self.score.map(|score| score.verdict()).unwrap_or_default();
+        Some((
+            self.id()?,
+            NodeEvidence { report: self.health.clone(), data_age_ms: self.data_age_ms, probed },
+        ))
+    }
+
+    /// Whether something suggests that a node of this node's shard is unhealthy, or no peer could notice that.
+    pub(super) fn calls_for_probes(&self) -> bool {
+        let (Some(report), Some(health)) = (self.report.as_deref(), &self.health) else { return false };
+        report.config.is_some()
+            && (health.verdicts.is_empty()
+                || health.verdicts.values().any(|verdict| *verdict != Verdict::Healthy)
+                || report.disk_error.is_some())
+    }
+
+    /// Starts or stops the operator's probes. Returns whether they have just started.
+    pub(super) fn set_probed(&mut self, is_probed: bool) -> bool {
+        let is_probed = is_probed && self.down_after().is_some();
+        let has_started = is_probed && self.score.is_none();
+        self.score = is_probed.then(|| self.score.unwrap_or_default());
+        has_started
+    }
+
+    /// The shard, the ID and the timeout for the next probe, if the node is being probed.
+    pub(super) fn next_probe(&self) -> Option<(u16, NodeId, Duration)> {
+        let report = self.score.and(self.report.as_deref())?;
+        Some((report.shard, report.id, probe_timeout(millis(self.down_after()?))))
+    }
+
+    /// Records a probe that has just ended. Returns whether the verdict has changed, and when to probe again.
+    pub(super) fn record_probe(&mut self, sent: Instant, outcome: Outcome) -> (bool, Instant) {
+        let (Some(down_after), Some(score)) = (self.down_after(), &mut self.score) else {
+            return (false, sent);
+        };
+        let (before, ended) = (score.verdict(), millis(self.first.elapsed()));
+        let probe = Probe { sent: millis(sent - self.first), ended, outcome, own_cpu_percent: 100 };
+        score.record(&probe, self.strain, millis(down_after));
+        (score.verdict() != before, sent + score.interval())
     }
 
     /// Describes why the node is busy, as a phrase that follows its name. Uses a start time rather than a
@@ -323,16 +387,21 @@ impl Seen {
         self.down_at().is_some_and(|at| at <= Instant::now())
     }
 
+    /// Whether the stored report is newer than `report`. Replies to concurrent requests may arrive out of order, even
+    /// if they were sent in the same millisecond.
+    fn is_newer_than(&self, report: &NodeReport) -> bool {
+        let order = |report: &NodeReport| {
+            (report.uptime_ms, report.promised, report.config.as_ref().map(|config| config.epoch))
+        };
+        self.report.as_deref().is_some_and(|old| old.run_id == report.run_id && order(old) > order(report))
+    }
+
     /// Stores a full report. Returns whether anything relevant has changed (`None` if a newer report is
     /// already stored), and whether it comes from the same process.
     fn replace(&mut self, mut report: Box<NodeReport>, digest: Option<String>) -> (Option<bool>, bool) {
         let old = self.report.as_deref();
         let same_life = old.is_some_and(|old| old.run_id == report.run_id);
-        // Replies to concurrent requests may arrive out of order, even if they were sent in the same millisecond.
-        let order = |report: &NodeReport| {
-            (report.uptime_ms, report.promised, report.config.as_ref().map(|config| config.epoch))
-        };
-        if same_life && old.is_some_and(|old| order(old) > order(&report)) {
+        if self.is_newer_than(&report) {
             return (None, true);
         }
         let news = old.is_none_or(|old| matters(old, &report));

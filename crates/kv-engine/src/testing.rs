@@ -24,6 +24,7 @@ pub(crate) fn spec() -> PlannerSpec {
         durable: true,
         volumes: Default::default(),
         stops: Default::default(),
+        health: Default::default(),
         key_groups: Default::default(),
         config: BTreeMap::new(),
     }

@@ -27,6 +27,10 @@ const SERVING: Gauge = ("kv_cluster_shards_serving", "Number of shards that acce
 const NODES: Gauge = ("kv_cluster_nodes", "Desired number of nodes");
 const READY: Gauge =
     ("kv_cluster_nodes_ready", "Number of nodes that are serving or replicating as expected");
+const UNHEALTHY: Gauge = (
+    "kv_cluster_unhealthy",
+    "Present while a running node fails a health check, with the reason of the Ready condition",
+);
 const FAILOVER: Gauge =
     ("kv_cluster_last_failover_timestamp_seconds", "When the latest master failure was detected");
 const LAST_LOSS: Gauge = (
@@ -137,6 +141,9 @@ fn samples(status: &KvClusterStatus) -> Vec<(Gauge, Option<Label>, i64)> {
         let numbers = fraction.split('/').map_while(|number| number.parse().ok());
         samples.extend(gauges.into_iter().zip(numbers).map(|(gauge, number)| (gauge, None, number)));
     }
+    let ready = status.conditions.iter().filter(|one| one.type_ == "Ready");
+    let unhealthy = ready.filter(|one| kv_plan::HEALTH_REASONS.contains(&one.reason.as_str()));
+    samples.extend(unhealthy.map(|one| (UNHEALTHY, Some(("reason", one.reason.clone())), 1)));
     let losses = status.failovers.iter().filter(|receipt| receipt.kind != ReceiptKind::Planned);
     let latest = losses.map(|receipt| receipt.detected.0.as_second()).max();
     samples.extend(latest.map(|time| (FAILOVER, None, time)));
@@ -216,6 +223,19 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_failing_health_check_is_exported_with_its_reason() {
+        for (reason, is_exported) in [("ReplicationStalled", true), ("NodesNotReady", false)] {
+            let ready = json!({
+                "type": "Ready", "status": "False", "reason": reason, "message": "",
+                "lastTransitionTime": "2027-01-01T00:00:00Z",
+            });
+            let conditions = vec![serde_json::from_value(ready).unwrap()];
+            let samples = samples(&KvClusterStatus { conditions, ..KvClusterStatus::default() });
+            assert_eq!(samples.contains(&(UNHEALTHY, Some(("reason", reason.to_owned())), 1)), is_exported);
+        }
+    }
 
     #[test]
     fn the_lag_of_a_silent_link_grows() {

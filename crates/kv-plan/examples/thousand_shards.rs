@@ -87,6 +87,7 @@ fn main() {
             durable: true,
             volumes: Default::default(),
             stops: Default::default(),
+            health: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

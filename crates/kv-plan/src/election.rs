@@ -20,11 +20,17 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
     // The witness is bound by the lease that it granted, unless the master holding it has definitely stopped.
     let released = loss.is_certain() && view.bound_to == Some(config.master);
     let witness = view.bound_ms.is_some_and(|bound| bound == 0 || released);
-    let voters = Voters::of(view, config, witness);
+    let mut voters = Voters::of(view, config, witness);
+    if view.is_master_unhealthy() {
+        voters = voters.except(config.master);
+    }
     if voters.members.is_empty() {
         return founding::found_anew(view, config);
     }
-    let (quorum, best) = (voters.can_elect(|_| true), ranking::best(&voters));
+    // Nodes and the witness stay bound for a moment after a revocation.
+    let lease_runs_out =
+        view.is_master_unhealthy() && Voters::without_master(view, config).can_elect(|_| true);
+    let (quorum, best) = (lease_runs_out || voters.can_elect(|_| true), ranking::best(&voters));
     let awaited = best.and_then(|(_, best)| awaited_master(&voters, config, best));
     if let Some(step) = force::force(view, config, &loss, quorum && best.is_some() && awaited.is_none()) {
         return step;
@@ -59,6 +65,9 @@ pub(super) fn elect(view: &View<'_>, config: &ShardConfig, loss: Loss) -> Step {
         return promote(view, &config, report, epoch, reason);
     }
     if !voters.can_elect(lets_go) {
+        if lease_runs_out {
+            return Step::Wait(Reason::Electing { loss, candidate });
+        }
         let hearing = voters.answering.iter().filter(|(_, other)| !lets_go(other));
         let nodes = hearing.map(|(seen, _)| seen.node.name.clone()).collect();
         return Step::Wait(Reason::HeardByOthers { loss, nodes });

@@ -27,6 +27,7 @@ mod capacity;
 mod claims;
 mod exposure;
 mod free;
+mod health;
 mod hearing;
 mod master;
 mod members;
@@ -50,6 +51,7 @@ mod map;
 mod next;
 mod preflight;
 mod ranking;
+mod revocation;
 mod rollout;
 mod schedule;
 mod shard;
@@ -74,9 +76,13 @@ mod compat;
 pub use groups::{GroupsAnswers, GroupsDelay, GroupsPlan};
 #[doc(hidden)]
 pub use groups::{plan_with_key_groups, resolve_key_groups};
+#[doc(hidden)]
+pub use health::HEALTH_REASONS;
 pub use observed::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, Vote};
 pub use progress::{MoveState, MoveStatus};
 pub use reason::{Change, Departure, DiskError, Loss, Reason};
+#[doc(hidden)]
+pub use revocation::Revocation;
 pub use shard_status::{NodeHealth, NodeStatus, ShardStatus, ShardUsage, SourceStatus};
 #[doc(hidden)]
 pub use status::{Assessment, Diagnostics, Overview, assess};
@@ -108,6 +114,13 @@ use crate::spec::PlannerSpec;
 pub fn plan_failover(spec: &PlannerSpec, observed: &Observed, shard: u16) -> Option<Step> {
     let views = survey(spec, observed);
     views.iter().find(|view| view.index == shard).and_then(next::succeed)
+}
+
+/// The masters whose leases should no longer be renewed, so that a healthier replica can be elected.
+#[must_use]
+#[doc(hidden)]
+pub fn plan_revocations(spec: &PlannerSpec, observed: &Observed) -> Vec<Revocation> {
+    survey(spec, observed).iter().filter_map(revocation::due).collect()
 }
 
 /// Computes the desired workloads and every shard's next step.

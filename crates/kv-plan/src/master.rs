@@ -1,8 +1,10 @@
 //! Determines the state of a shard's master.
 
 use kv_protocol::control::{NodeReport, NodeState};
+use kv_protocol::health::Revocation;
 use kv_protocol::shard::ShardConfig;
 
+use crate::health;
 use crate::observed::{Presence, Vote};
 use crate::reason::Loss;
 use crate::view::{Master, Seen, View, epoch_of};
@@ -16,9 +18,17 @@ pub(super) fn find<'a>(view: &View<'a>, config: &ShardConfig) -> Master<'a> {
     if view.witness.is_some_and(superseded) {
         return Master::Lost(Loss::Superseded { master });
     }
-    match view.node(config.master).and_then(|seen| Some((seen, seen.report?))) {
-        Some((seen, report)) => with_report(config, master, seen, report),
-        None => without_report(view, master),
+    let state = match view.node(config.master).and_then(|seen| Some((seen, seen.report?))) {
+        Some((seen, report)) => with_report(config, master.clone(), seen, report),
+        None => without_report(view, master.clone()),
+    };
+    match state {
+        Master::Serves(..) | Master::Unheard | Master::Lost(Loss::Silent { .. })
+            if health::any_revocation(view, Revocation::Active) =>
+        {
+            Master::Lost(Loss::unhealthy(master))
+        }
+        state => state,
     }
 }
 

@@ -1,12 +1,12 @@
 //! The plan for one shard: its next step and its health.
 
-use kv_protocol::control::DataState;
+use kv_protocol::control::{DataState, NodeReport};
 use kv_types::id::Epoch;
 
 use crate::observed::Presence;
 use crate::step::{Action, ShardPlan, Step};
 use crate::view::View;
-use crate::{switchover, voters, workload};
+use crate::{health, switchover, voters, workload};
 
 /// Builds a shard's plan around its next step.
 pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
@@ -15,7 +15,11 @@ pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
     let serves = leads.filter(|(_, (_, report))| !follows && report.disk_error.is_none());
     let durable = serves.is_some_and(|(config, (_, report))| {
         let degraded = report.durability.is_some_and(|durability| durability.degraded);
-        config.acknowledge == view.spec.acknowledge && !degraded
+        let has_problem =
+            |(_, report): &(_, &NodeReport)| health::replication_problem(view, report).is_some();
+        let behind = view.answering().filter(has_problem).count();
+        let is_short = behind > 0 && config.members.len() < usize::from(config.acknowledge.copies()) + behind;
+        config.acknowledge == view.spec.acknowledge && !degraded && !is_short
     });
     let ready = view.config.map_or(0, |config| {
         let wanted = config.members.iter().filter(|member| view.wants_name(&member.name));

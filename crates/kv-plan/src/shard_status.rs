@@ -8,6 +8,7 @@ use kv_types::host::with_port;
 use kv_types::id::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::health::{self, Finding};
 use crate::hearing;
 use crate::observed::Presence;
 use crate::view::{View, is_following};
@@ -124,7 +125,7 @@ pub struct NodeStatus {
     pub state: NodeHealth,
 
     /// Describes a problem with the node: which peers cannot reach it, why it is unresponsive (exited, frozen
-    /// or unreachable), or a disk write error. Absent if there is none.
+    /// or unreachable), a failing health check, or a disk write error. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 
@@ -136,7 +137,7 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag_bytes: Option<u64>,
 
-    /// How long the node has been behind its upstream, such as `3ms`; absent for a master.
+    /// An upper bound on the age of the oldest write that the node lacks, such as `120ms`; absent for a master.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<String>,
 }
@@ -147,7 +148,7 @@ pub struct NodeStatus {
 pub enum NodeHealth {
     /// The node is serving clients or replicating from its upstream.
     Ready,
-    /// The node is connecting to its upstream or performing a full resync.
+    /// The node is connecting to its upstream, performing a full resync, or falling behind.
     Syncing,
     /// The node is running and waiting to be assigned a role in the shard.
     Joining,
@@ -231,16 +232,19 @@ fn node_status(view: &View<'_>, name: String) -> NodeStatus {
         (true, Some(master), Some(offset)) => Some(master.saturating_sub(offset)),
         _ => None,
     };
-    // If bytes are missing, the replica has been behind since its last acknowledgement.
-    let lag_ms = lag_bytes.and_then(|bytes| if bytes == 0 { Some(0) } else { ack_age(view, member?.id) });
+    // Older releases do not report the age of their data. It is at least that of their last acknowledgment.
+    let data_age = || health::data_age_ms(view, seen?).or_else(|| ack_age(view, member?.id));
+    let lag_ms = lag_bytes.and_then(|bytes| if bytes == 0 { Some(0) } else { data_age() });
     let external = seen.and_then(|seen| seen.node.address.as_ref()?.external.as_ref());
     NodeStatus {
         id: report.map(|report| report.id).or(member.map(|member| member.id)).map(|id| id.to_string()),
         role,
         parent: member.and_then(|member| Some(view.name_of(config?, member.parent?))),
         external: external.map(|external| with_port(&external.host, external.port)),
-        state: health(view, config, &name),
-        problem: seen.and_then(|seen| hearing::problem(view, seen)),
+        state: state(view, config, &name),
+        problem: seen.and_then(|seen| {
+            health::finding(view, seen).map(|found| found.describe()).or_else(|| hearing::problem(view, seen))
+        }),
         offset,
         lag_bytes,
         lag: lag_ms.map(|milliseconds| format!("{milliseconds}ms")),
@@ -253,7 +257,7 @@ fn ack_age(view: &View<'_>, id: NodeId) -> Option<u64> {
     Some(fed.ack_age_ms)
 }
 
-fn health(view: &View<'_>, config: Option<&ShardConfig>, name: &str) -> NodeHealth {
+fn state(view: &View<'_>, config: Option<&ShardConfig>, name: &str) -> NodeHealth {
     let Some(seen) = view.named(name) else { return NodeHealth::Down };
     let Some(report) = seen.report else {
         return match seen.node.presence {
@@ -273,7 +277,11 @@ fn health(view: &View<'_>, config: Option<&ShardConfig>, name: &str) -> NodeHeal
     } else if report.disk_error.is_some() {
         NodeHealth::DiskFull
     } else if member.is_some_and(|(config, member)| view.in_place(config, member)) {
-        NodeHealth::Ready
+        match health::finding(view, seen) {
+            Some(Finding::Replication(_)) => NodeHealth::Syncing,
+            Some(Finding::Probes(symptom, _)) if symptom.is_outage() => NodeHealth::Down,
+            Some(Finding::Probes(..)) | None => NodeHealth::Ready,
+        }
     } else {
         match report.state {
             NodeState::Fenced => NodeHealth::Fenced,

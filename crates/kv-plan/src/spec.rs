@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kv_protocol::health::{HealthReport, Verdict};
 use kv_protocol::lease::Failover;
 use kv_protocol::quorum::Acknowledge;
 use kv_protocol::stop::StopRecord;
 #[allow(deprecated)]
 pub use kv_types::compat::spec::ClusterSpec;
+use kv_types::id::NodeId;
 use kv_types::key_groups::KeyGroups;
 pub use kv_types::policy::{Home, Preferred};
 use kv_types::rebalance::Rebalance;
@@ -40,10 +42,24 @@ pub struct PlannerSpec {
     pub volumes: Replacements,
     /// The stop record of each shard that has one. The proposer fills this in from the nodes' reports.
     pub stops: BTreeMap<u16, StopRecord>,
+    /// The results of the health checks, by node. The proposer fills this in.
+    pub health: BTreeMap<NodeId, NodeEvidence>,
     /// Keys that share a slot because of their prefix.
     pub key_groups: KeyGroups,
     /// Directives for every node, validated against [`kv_types::directive`].
     pub config: BTreeMap<String, String>,
+}
+
+/// What the health checks of one node have found.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[doc(hidden)]
+pub struct NodeEvidence {
+    /// The node's own findings. `None` for releases without health checks.
+    pub report: Option<HealthReport>,
+    /// The age of a replica's data at the time of its last report.
+    pub data_age_ms: Option<u64>,
+    /// The operator's verdict on the node.
+    pub probed: Verdict,
 }
 
 /// The planner's input for replacing volumes.

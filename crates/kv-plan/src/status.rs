@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_protocol::backup::orders::is_migration;
+use kv_protocol::health::Symptom;
 use kv_protocol::quorum::Acknowledge;
 use kv_types::capacity::MemoryReports;
 
 use crate::capacity::{eviction, shortfall};
 use crate::condition::{Condition, ConditionType};
 use crate::free::Free;
+use crate::health::{self, Finding};
 use crate::observed::{NodeObserved, Observed, Template};
 use crate::progress::{self, MoveStatus};
 use crate::reason::Reason;
@@ -16,8 +18,8 @@ use crate::shard_status::{NodeHealth, ShardStatus, shard_status};
 use crate::spec::PlannerSpec;
 use crate::step::{Plan, ShardPlan, Step};
 use crate::survey::survey;
-use crate::view::View;
-use crate::{adoption, spread};
+use crate::view::{Seen, View};
+use crate::{adoption, revocation, spread};
 
 /// The state of a cluster's nodes and slots. Each condition covers only those; the operator also takes proxies,
 /// TLS, restores and `spec.state` into account.
@@ -144,7 +146,9 @@ pub fn assess(
     let views = survey(spec, observed);
     let spare: u32 = views.iter().map(|view| u32::from(view.spare)).sum();
     let total_nodes = u32::from(spec.shards) * u32::from(spec.nodes_per_shard()) + spare;
-    let ready_nodes = plan.shards.iter().map(|shard| u32::from(shard.ready_nodes)).sum();
+    let shards: Vec<_> = views.iter().map(shard_status).collect();
+    let ready_nodes = plan.shards.iter().map(|shard| u32::from(shard.ready_nodes)).sum::<u32>();
+    let ready_nodes = ready_nodes.saturating_sub(views.iter().zip(&shards).map(unready_in_place).sum());
     let wanted = |shard: &&ShardPlan| shard.index < spec.shards;
     let masters = plan.shards.iter().filter(wanted).filter(|shard| shard.takes_writes()).count();
     let unserved = unserved_slots(plan, &views);
@@ -154,7 +158,6 @@ pub fn assess(
         .chain(unserved.clone());
     let problems: Vec<_> = diagnostics.problems.iter().cloned().chain(found).collect();
     let paused = clients_paused(observed, plan);
-    let shards: Vec<_> = views.iter().map(shard_status).collect();
     let facts = Facts {
         spec,
         plan,
@@ -164,6 +167,7 @@ pub fn assess(
         unserved,
         shards: &shards,
         paused,
+        unhealthy: unhealthy_nodes(&views),
         ready_nodes,
         total_nodes,
     };
@@ -200,6 +204,8 @@ struct Facts<'a> {
     shards: &'a [ShardStatus],
     /// Set if users have paused the clients of some masters.
     paused: Option<String>,
+    /// The reason and message if running nodes fail their health checks.
+    unhealthy: Option<(String, String)>,
     ready_nodes: u32,
     total_nodes: u32,
 }
@@ -244,6 +250,16 @@ impl Facts<'_> {
         Some((code, shown.map(|(_, (_, message))| message).chain(more).collect()))
     }
 
+    /// The failing health checks, unless a shard is down for another reason.
+    fn unexplained_unhealthy(&self) -> Option<(String, String)> {
+        let only_waits = |shard: &ShardPlan| {
+            shard.takes_writes()
+                || shard.follows
+                || matches!(shard.step, Step::Wait(Reason::HeardByOthers { .. }))
+        };
+        self.unhealthy.clone().filter(|_| self.plan.shards.iter().all(only_waits))
+    }
+
     fn problem(&self) -> Option<(String, String)> {
         let first = self.problems.first()?;
         let messages: Vec<_> = self.problems.iter().map(|problem| problem.message.as_str()).collect();
@@ -253,6 +269,7 @@ impl Facts<'_> {
     fn ready(&self) -> Condition {
         let well = self.all_is_well();
         let (status, (reason, message)) = match &self.paused {
+            _ if let Some(unhealthy) = self.unexplained_unhealthy() => (false, unhealthy),
             _ if well && let Some(unserved) = &self.unserved => {
                 (false, (unserved.reason.clone(), unserved.message.clone()))
             }
@@ -312,6 +329,7 @@ impl Facts<'_> {
             (reason.unwrap_or_else(|| code.to_owned()), messages.join("; "))
         };
         let (status, (reason, message)) = match (self.problem(), troubled.clone()) {
+            (None, _) if let Some(unhealthy) = self.unexplained_unhealthy() => (true, unhealthy),
             (cause, _) if lacking => (true, outage(cause)),
             (Some(problem), _) => (true, problem),
             // All nodes work, but some cannot reach each other, which could affect the next election.
@@ -381,6 +399,45 @@ impl Facts<'_> {
         let status = short.is_empty();
         Some(Condition { kind: ConditionType::Durable, status, reason: reason.to_owned(), message })
     }
+}
+
+/// The number of nodes that have their configured role, but are not ready because of a failing health check.
+fn unready_in_place((view, status): (&View<'_>, &ShardStatus)) -> u32 {
+    let Some(config) = view.config else { return 0 };
+    let unready =
+        status.nodes.iter().filter(|node| matches!(node.state, NodeHealth::Syncing | NodeHealth::Down));
+    let members = unready.filter_map(|node| config.member(view.named(&node.name)?.id()?));
+    members.filter(|member| view.wants_name(&member.name) && view.in_place(config, member)).map(|_| 1).sum()
+}
+
+/// The reason and message for the running nodes that fail their health checks. Masters come first.
+fn unhealthy_nodes(views: &[View<'_>]) -> Option<(String, String)> {
+    const SHOWN: usize = 3;
+    let describe = |view: &View<'_>, seen: &Seen<'_>| {
+        let (finding, config) = health::finding(view, seen).zip(view.config)?;
+        let is_master = seen.id() == Some(config.master);
+        let may_be_replaced = is_master
+            && config.members.len() > 1
+            && !matches!(finding, Finding::Probes(Symptom::Overloaded, _))
+            && !view.is_master_unhealthy();
+        let obstacle = may_be_replaced.then(|| revocation::obstacle(view, config)).flatten();
+        let obstacle =
+            obstacle.map(|why| format!("; it remains the master because {why}")).unwrap_or_default();
+        Some((
+            !is_master,
+            finding.code(is_master),
+            format!("{} {}{obstacle}", seen.node.name, finding.describe()),
+        ))
+    };
+    let mut all: Vec<_> = views
+        .iter()
+        .flat_map(|view| view.nodes.iter().filter_map(move |seen| describe(view, seen)))
+        .collect();
+    all.sort_by_key(|(is_replica, ..)| *is_replica);
+    let reason = all.first()?.1.to_owned();
+    let more = (all.len() > SHOWN).then(|| format!("and {} more nodes", all.len() - SHOWN));
+    let messages: Vec<_> = all.into_iter().take(SHOWN).map(|(.., message)| message).chain(more).collect();
+    Some((reason, messages.join("; ")))
 }
 
 /// Describes the serving masters whose writes are blocked by `CLIENT PAUSE`.

@@ -4,15 +4,16 @@
 use std::cmp::Reverse;
 
 use kv_protocol::control::{Consent, DataState, LinkState, NodeReport};
+use kv_protocol::health::Revocation;
 use kv_protocol::shard::ShardConfig;
 
 use crate::exposure::{is_reached, strands_clients};
 use crate::observed::Template;
 use crate::reason::{Departure, DiskError, Reason};
-use crate::rollout;
 use crate::step::{Action, Step, WishEnd};
 use crate::view::{Seen, View, epoch_of};
 use crate::voters::next_epoch;
+use crate::{health, rollout};
 
 /// Maximum duration of the master's write pause.
 const PAUSE_MS: u64 = 1000;
@@ -137,14 +138,23 @@ fn departure(
             .or_else(|| rollout::departure(view, config, master, report))
             .or_else(|| requested.map(departure))
             .or_else(|| {
-                let goes = is_away(view, master) && can(&|seen| may_come_home(view, seen, report));
+                let goes = is_away(view, master)
+                    && may_rebalance(view)
+                    && can(&|seen| may_come_home(view, seen, report));
                 goes.then(|| Departure::Homing { master: name.clone() })
             })
             .or_else(|| {
-                let goes = view.calm.is_some() && can(&|seen| seen.id() == view.calm);
+                let goes = view.calm.is_some() && may_rebalance(view) && can(&|seen| seen.id() == view.calm);
                 goes.then(|| Departure::Crowded { master: name.clone() })
             })
     }
+}
+
+/// Whether a switchover may be made only to improve the master's location. It would otherwise return the role to
+/// a node that is unhealthy, or that looks healthy only because it has just lost its load.
+fn may_rebalance(view: &View<'_>) -> bool {
+    !health::any_revocation(view, Revocation::BackingOff)
+        && view.nodes.iter().all(|seen| health::finding(view, seen).is_none())
 }
 
 /// Whether the master should fail back to the preferred location. Deferred while any node is outdated.
@@ -206,7 +216,14 @@ fn successor<'v, 'a>(
     let suits = |seen: &Seen<'_>, report: &NodeReport| {
         let near = master.offset.saturating_sub(report.offset) < MAX_LAG;
         let stays = seen.node.ordinal < view.spec.nodes_per_shard();
-        (seen.has_stable_host(), near && is_reached(seen), near && stays, near && view.prefers(seen))
+        let is_healthy = health::finding(view, seen).is_none();
+        (
+            is_healthy,
+            seen.has_stable_host(),
+            near && is_reached(seen),
+            near && stays,
+            near && view.prefers(seen),
+        )
     };
     let stop = view.stop(config).filter(|stop| master.leaving && stop.epoch == master.write_epoch);
     view.answering()

@@ -134,6 +134,11 @@ impl<'a> View<'a> {
         }
     }
 
+    /// Whether the master is being replaced because it fails its health checks.
+    pub fn is_master_unhealthy(&self) -> bool {
+        matches!(&self.master, Some(Master::Lost(loss)) if loss.is_unhealthy())
+    }
+
     /// The stop record of the master in `config`, if there is one.
     pub fn stop(&self, config: &ShardConfig) -> Option<&'a StopRecord> {
         self.spec.stops.get(&self.index).filter(|stop| stop.master == config.master)

@@ -50,6 +50,22 @@ impl<'v, 'a> Voters<'v, 'a> {
         Self { view, members, voters, answering, electorates, follows, witness }
     }
 
+    /// The voters that can replace the master of `config` without its help, including the witness if there is one.
+    pub fn without_master(view: &'v View<'a>, config: &'v ShardConfig) -> Self {
+        Self::of(view, config, view.bound_ms.is_some()).except(config.master)
+    }
+
+    /// Treats the node `id` as unresponsive.
+    pub fn except(mut self, id: NodeId) -> Self {
+        self.answering.retain(|(_, report)| report.id != id);
+        self
+    }
+
+    /// Sets whether the witness votes.
+    pub fn with_witness(self, witness: bool) -> Self {
+        Self { witness, ..self }
+    }
+
     /// Whether the responsive voters that meet `condition` can elect a master. They must be a majority of every
     /// electorate, and enough of them must hold live data to guarantee that at least one voter has every
     /// acknowledged write.
@@ -88,8 +104,10 @@ impl<'v, 'a> Voters<'v, 'a> {
     /// Names of the voters that do not answer, or could not write their promise to disk.
     pub fn missing(&self) -> Vec<String> {
         let counts = |member: &Member| self.answering.iter().any(|(_, report)| report.id == member.id);
-        let answers = |member: &Member| self.view.node(member.id).is_some_and(|seen| seen.answers);
-        let named = |member: &&Member| match answers(member) {
+        let has_disk_error = |member: &Member| {
+            self.view.answering().any(|(_, report)| report.id == member.id && report.disk_error.is_some())
+        };
+        let named = |member: &&Member| match has_disk_error(member) {
             true => format!("{} (which cannot write to its disk)", member.name),
             false => member.name.clone(),
         };
@@ -112,7 +130,7 @@ impl<'v, 'a> Voters<'v, 'a> {
 ///
 /// A node that persisted its promise but cannot write data may still be elected if it has the newest data. It
 /// then switches over to a node that can write, so nothing is lost.
-fn failed_to_promise(view: &View<'_>, config: &ShardConfig, report: &NodeReport) -> bool {
+pub(super) fn failed_to_promise(view: &View<'_>, config: &ShardConfig, report: &NodeReport) -> bool {
     let known_epoch = view.known_epoch();
     report.disk_error.is_some() && known_epoch > config.epoch && report.promised < known_epoch
 }

@@ -12,6 +12,8 @@ use std::fmt;
 use kv_types::id::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::health::Strain;
+
 /// The directive that carries `spec.failover.busyAfter`, in milliseconds.
 pub const BUSY_AFTER: &str = "kv-busy-after";
 
@@ -32,6 +34,10 @@ pub struct Heartbeat {
     /// What the data thread is doing, if it has been busy for a while.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busy: Option<Busy>,
+    /// How long the data thread has recently kept requests waiting. `None` for older releases.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub strain: Option<Strain>,
 }
 
 /// The work that keeps a data thread from answering.

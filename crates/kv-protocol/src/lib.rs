@@ -17,6 +17,8 @@ mod compat;
 pub mod continuity;
 pub mod control;
 pub mod election;
+#[doc(hidden)]
+pub mod health;
 pub mod heartbeat;
 pub mod lease;
 pub mod opinion;

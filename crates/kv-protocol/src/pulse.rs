@@ -5,6 +5,7 @@ use kv_types::capacity::PinnedMemory;
 use serde::{Deserialize, Serialize};
 
 use crate::control::{NodeReport, Usage, digest};
+use crate::health::HealthReport;
 use crate::stop::StopRecord;
 use crate::terms::TermHistory;
 
@@ -26,6 +27,9 @@ pub struct Pulse {
     /// The offset and the age of each replica's last acknowledgement, in the order of the report.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     replicas: Vec<(u64, u64)>,
+    /// See [`ReportExtension::data_age_ms`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    data_age_ms: Option<u64>,
 }
 
 const fn is_zero(number: &u64) -> bool {
@@ -45,6 +49,13 @@ impl Pulse {
     /// Puts these numbers into a report whose other fields are up to date.
     pub fn put(mut self, report: &mut NodeReport) {
         self.exchange(report);
+    }
+
+    /// See [`ReportExtension::data_age_ms`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn data_age_ms(&self) -> Option<u64> {
+        self.data_age_ms
     }
 
     /// Swaps the numbers with those in a report. Both `take` and `put` use this, so the fields are listed
@@ -103,6 +114,12 @@ pub struct ReportExtension {
     /// The latest stop record that the node knows, unless its data belongs to a later epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop: Option<StopRecord>,
+    /// `None` for releases without health checks.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health: Option<HealthReport>,
+    /// An upper bound on a replica's lag. It is part of the [`Pulse`].
+    #[serde(rename = "dataAgeMs", skip_serializing_if = "Option::is_none")]
+    pub data_age_ms: Option<u64>,
 }
 
 impl ReportExtension {
@@ -150,23 +167,25 @@ const SHORT: &[u8] = br#"{"since":"#;
 /// # Errors
 /// If the report cannot be serialized as JSON.
 pub fn answer(report: NodeReport, since: Option<&str>) -> Result<Vec<u8>, serde_json::Error> {
-    extended_answer(report, &ReportExtension::default(), since)
+    extended_answer(report, ReportExtension::default(), since)
 }
 
 /// Like [`answer`], with the newer fields. Not part of the public API.
 #[doc(hidden)]
 pub fn extended_answer(
     mut report: NodeReport,
-    extension: &ReportExtension,
+    mut extension: ReportExtension,
     since: Option<&str>,
 ) -> Result<Vec<u8>, serde_json::Error> {
-    let pulse = Pulse::take(&mut report);
-    let digest = digest(&serde_json::to_vec(&ExtendedReport { report: &report, extension })?);
+    let pulse = Pulse { data_age_ms: extension.data_age_ms.take(), ..Pulse::take(&mut report) };
+    let digest = digest(&serde_json::to_vec(&ExtendedReport { report: &report, extension: &extension })?);
     if since == Some(&digest) {
         return serde_json::to_vec(&Short { since: digest, pulse });
     }
+    extension.data_age_ms = pulse.data_age_ms;
     pulse.put(&mut report);
-    serde_json::to_vec(&Whole { digest: &digest, report: ExtendedReport { report: &report, extension } })
+    let report = ExtendedReport { report: &report, extension: &extension };
+    serde_json::to_vec(&Whole { digest: &digest, report })
 }
 
 impl Answer {

@@ -3,10 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kv_protocol::control::{Consent, NodeReport, NodeState};
+use kv_protocol::control::{Consent, NodeReport, WRONG_CLUSTER};
 use kv_protocol::pulse;
-use kv_protocol::shard::{ClusterMap, ShardConfig};
-use kv_protocol::terms::Predecessor;
+use kv_protocol::shard::ClusterMap;
 use kv_protocol::users::Table;
 use kv_types::digest::digest;
 use kv_types::directive;
@@ -41,7 +40,12 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
             return Ok(());
         }
         b"prepare" if (5..=7).contains(&args.len()) => server.without_grants(|server| prepare(server, args)),
-        b"accept" if args.len() == 3 => server.without_grants(|server| accept(server, args)),
+        b"accept" if args.len() == 3 => {
+            let config = json(args.at(2), "config")?;
+            server.without_grants(|server| server.accept_config(config))
+        }
+        b"probe" if args.len() == 6 => return probe(server, key, args),
+        b"revoke" if args.len() == 5 => target(server, args).and_then(|epoch| server.revoke_lease(epoch)),
         b"pause" if args.len() == 6 => pause(server, args),
         b"stopped" if args.len() == 5 => stopped(server, args),
         b"persist" if args.len() == 3 || (args.len() == 4 && args.is(3, "cancel")) => {
@@ -106,7 +110,7 @@ fn kv(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         _ => {
             return Err(CommandError::text(
                 "ERR unknown subcommand or wrong number of arguments; try KV REPORT [run-id epoch clock] [SINCE digest] | PING uid shard id epoch | HEARTBEAT [id epoch] | PREPARE uid shard epoch [ENDED | RENEWAL epoch] | ACCEPT \
-                 config | PAUSE uid shard epoch milliseconds | STOPPED uid shard record | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
+                 config | PROBE uid shard id payload | REVOKE uid shard epoch | PAUSE uid shard epoch milliseconds | STOPPED uid shard record | PERSIST uid [CANCEL] | CUTOVER uid shard epoch | IMPORT uid shard epoch from slots | HOLD uid shard epoch to slots \
                  milliseconds | EXPORT uid shard to slots [groups] | PUBLISH channel message [LAST] | MAP map | LEARN map | CONFIG [SHARED] directives | GROUPS uid order | STREAM ... | SITE ... | RESTORE ... | COMBINED [constraints] | COUNTGROUPS groups | DAMAGE | LOAD | RELEASE | TIERING | USERS [[CHECK] table]",
             ));
         }
@@ -147,43 +151,6 @@ fn prepare(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     Ok(())
 }
 
-fn accept(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
-    let config: ShardConfig = json(args.at(2), "config")?;
-    let (epoch, master) = (config.epoch, config.master);
-    let before = server.routing.config().map(|config| config.master);
-    let was_master = server.routing.state() == NodeState::Master;
-    let failover = server.routing.config().map(|config| config.failover);
-    let predecessor = server.routing.config().map(Predecessor::of);
-    server.check_cut_over(&config)?;
-    server.hold_replies();
-    server.shard.moves.check_transfers(&server.routing, &config)?;
-    if server.routing.accept(config)? {
-        crate::notice!("Accepted config for epoch {epoch}");
-        if before != Some(master) {
-            // Close the link even if the upstream is unchanged, because it may still be sending the old
-            // master's stream.
-            server.drop_link();
-            if before.is_some() {
-                server.shard.consensus.candidacy.on_new_master(crate::peers::clock_ms());
-            }
-            if before == Some(server.routing.id()) {
-                server.connections.passages.note_demotion(server.clock.instant);
-            }
-        }
-        server.shard.record_term_change(
-            &server.keyspace,
-            &server.log,
-            &server.routing,
-            was_master,
-            predecessor,
-            server.clock,
-        );
-        server.take_role(was_master, failover);
-        server.tick_sentinel();
-    }
-    Ok(())
-}
-
 pub(super) fn unsigned(args: Args<'_>, index: usize) -> Result<u64, CommandError> {
     u64::try_from(args.integer(index)?).map_err(|_| CommandError::NotInteger)
 }
@@ -200,7 +167,21 @@ fn ping(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     server.routing.check_target(&uid, shard_index(args, 3)?)?;
     let from: NodeId = args.text(4)?.parse().map_err(|error| CommandError::text(format!("ERR {error}")))?;
     let epoch = Epoch(unsigned(args, 5)?);
-    server.step_consensus(|consensus, cx| consensus.on_ping(cx, from, epoch));
+    match server.step_consensus(|consensus, cx| consensus.on_ping(cx, from, epoch)) {
+        true => Ok(()),
+        false => Err(CommandError::text("ERR this node has stopped renewing your lease")),
+    }
+}
+
+/// `KV PROBE`: echoes the payload if this is the expected node, and it could acknowledge a write.
+fn probe(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
+    server.routing.check_target(&ClusterUid(args.text(2)?.to_owned()), shard_index(args, 3)?)?;
+    let id = server.routing.id();
+    if args.text(4)? != id.to_string() {
+        return Err(CommandError::text(format!("{WRONG_CLUSTER} this is the node {id}")));
+    }
+    server.check_usable()?;
+    server.reply(key).bulk(args.at(5));
     Ok(())
 }
 
@@ -450,7 +431,7 @@ fn report_since(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandR
         _ => return Err(CommandError::Syntax),
     }
     let (report, extension) = current_report(server)?;
-    let text = pulse::extended_answer(report, &extension, since)
+    let text = pulse::extended_answer(report, extension, since)
         .map_err(|error| CommandError::text(format!("ERR {error}")))?;
     server.reply(key).bulk(&text);
     Ok(())
@@ -469,6 +450,8 @@ fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExten
             && server.replication.site.awaits_initial_sync(&server.keyspace, &server.routing),
         is_active_active: server.keyspace.is_active(),
         stop: server.shard.stop_record(&server.routing),
+        health: Some(server.query_consensus(|consensus, cx| consensus.health(cx))),
+        data_age_ms: server.replication.data_age_ms(&server.log, &server.routing, server.clock),
     };
     Ok((server.report().ok_or(Refusal::Unmanaged)?, extension))
 }

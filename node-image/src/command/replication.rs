@@ -250,7 +250,8 @@ fn peer(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         )));
     }
     let is_member = server.routing.config().is_some_and(|config| config.member(id).is_some());
-    let is_upstream = server.routing.feeds(id) || (is_member && server.ending.has_stopped_writes());
+    // A replica connects to the master directly if its relay has failed, or the master is stopping.
+    let is_upstream = server.routing.feeds(id) || (is_member && server.routing.may_write());
     if epoch == present && !is_upstream {
         return Err(CommandError::text(
             "NOMASTERLINK the config for this epoch assigns you a different upstream",

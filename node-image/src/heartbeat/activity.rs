@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use kv_protocol::heartbeat::Busy;
 
+use super::strain::StrainMeter;
+
 /// A tick that lasts at least this long counts as busy.
 const LONG_TICK: Duration = Duration::from_millis(100);
 
@@ -39,7 +41,7 @@ pub(crate) enum State {
     Responsive,
     /// Running a long tick.
     Busy(Busy),
-    /// Running a tick that has exceeded `kv-busy-after`.
+    /// Running a command that has exceeded `kv-busy-after`.
     Overdue(Busy),
     /// Sleeping in the middle of a tick.
     Blocked,
@@ -60,6 +62,11 @@ pub(crate) struct Activity {
     tick: AtomicU64,
     busy_after_ms: AtomicU64,
     running: Mutex<Option<Running>>,
+    /// The number of potentially slow commands that have finished in the current tick.
+    finished: AtomicU64,
+    /// The values of `tick` and `finished` that were last observed, and when they were first observed.
+    progress: Mutex<((u64, u64), Instant)>,
+    pub strain: StrainMeter,
     /// The thread's `stat` file in procfs. If it is unavailable, long ticks never count as busy.
     stat: OnceLock<File>,
 }
@@ -71,6 +78,9 @@ impl Default for Activity {
             tick: AtomicU64::new(0),
             busy_after_ms: AtomicU64::new(0),
             running: Mutex::new(None),
+            finished: AtomicU64::new(0),
+            progress: Mutex::new(((IDLE, 0), Instant::now())),
+            strain: StrainMeter::default(),
             stat: OnceLock::new(),
         }
     }
@@ -79,6 +89,7 @@ impl Default for Activity {
 impl Activity {
     /// Registers the calling thread as the thread to monitor.
     pub fn watch_this_thread(&self) {
+        self.strain.watch_this_thread();
         match File::open("/proc/thread-self/stat") {
             Ok(file) => drop(self.stat.set(file)),
             Err(error) => crate::warning!(
@@ -101,6 +112,7 @@ impl Activity {
     pub fn begin_tick(&self, now: Instant) {
         let since = now.saturating_duration_since(self.started);
         self.tick.store(since.as_secs() * 1000 + u64::from(since.subsec_millis()), Relaxed);
+        self.finished.store(0, Relaxed);
     }
 
     #[inline]
@@ -108,8 +120,11 @@ impl Activity {
         self.tick.store(IDLE, Relaxed);
     }
 
-    /// Records the running command and returns the previous one.
+    /// Records the running command and returns the previous one. `None` means that a command has finished.
     pub fn set_running(&self, running: Option<Running>) -> Option<Running> {
+        if running.is_none() {
+            self.finished.store(self.finished.load(Relaxed) + 1, Relaxed);
+        }
         std::mem::replace(&mut self.running.lock().unwrap_or_else(PoisonError::into_inner), running)
     }
 
@@ -119,6 +134,19 @@ impl Activity {
         Some(self.started.elapsed().saturating_sub(Duration::from_millis(began)))
     }
 
+    /// Whether the thread has finished no command for `kv-busy-after`. A pipeline can take longer than that. Reading
+    /// the clock after each command would be expensive, so the time counts from the first call that sees it finished.
+    pub fn is_overdue(&self) -> bool {
+        let Some(length) = self.tick_length() else { return false };
+        let (position, now) = ((self.tick.load(Relaxed), self.finished.load(Relaxed)), Instant::now());
+        let mut progress = self.progress.lock().unwrap_or_else(PoisonError::into_inner);
+        if progress.0 != position {
+            *progress = (position, now);
+        }
+        let stuck_for = if position.1 == 0 { length } else { now.saturating_duration_since(progress.1) };
+        stuck_for >= self.busy_after()
+    }
+
     /// Samples the state of the data thread. Takes a few milliseconds if that thread is blocked.
     pub fn state(&self) -> State {
         for _ in 0..SAMPLES {
@@ -126,8 +154,8 @@ impl Activity {
             if self.computes() {
                 return match length {
                     _ if length < LONG_TICK => State::Responsive,
-                    _ if length < self.busy_after() => State::Busy(self.describe(length)),
-                    _ => State::Overdue(self.describe(length)),
+                    _ if self.is_overdue() => State::Overdue(self.describe(length)),
+                    _ => State::Busy(self.describe(length)),
                 };
             }
             thread::sleep(SAMPLE_INTERVAL);

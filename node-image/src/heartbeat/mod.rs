@@ -1,6 +1,6 @@
 //! Sends and answers heartbeats ([`kv_protocol::heartbeat`]) off the data thread, so that a long command does not
 //! cause a lease to expire. Heartbeats also provide a second connection to each peer, so a lost packet stalls
-//! only one of the two.
+//! only one of the two. Probes run off the data thread too.
 //!
 //! Architecture invariant: a lease is granted and recorded under a single lock. The data thread takes that
 //! lock to stop all grants before it decides whether to make a promise. It therefore sees every granted
@@ -8,7 +8,9 @@
 
 mod activity;
 mod answer;
+mod probe;
 mod send;
+mod strain;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -22,14 +24,21 @@ pub(crate) use activity::{Activity, Running, State};
 
 use crate::peers::{Target, clock_ms};
 
+/// The threads that run for each peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Thread {
+    Heartbeat,
+    Probe,
+}
+
 #[derive(Debug, Default)]
 struct Known {
     state: HeartbeatState,
     /// Whether fault injection (a game day) has partitioned this node from the network.
     is_cut_off: bool,
     targets: BTreeMap<NodeId, Target>,
-    /// Peers that have a running sender thread.
-    senders: BTreeSet<NodeId>,
+    /// The running threads, and their peers.
+    threads: BTreeSet<(Thread, NodeId)>,
     /// Number of inbound connections being served.
     answered: usize,
 }
@@ -68,8 +77,11 @@ impl Heartbeats {
             State::Busy(busy) | State::Overdue(busy) => Some(busy),
             State::Responsive | State::Blocked => None,
         };
+        let strain = self.activity.strain.measure(self.activity.tick_length().unwrap_or_default());
         let mut known = self.known();
-        (!known.is_cut_off).then(|| known.state.reply(from, is_alive, busy, clock_ms()))
+        let mut reply = (!known.is_cut_off).then(|| known.state.reply(from, is_alive, busy, clock_ms()))?;
+        reply.strain = Some(strain);
+        Some(reply)
     }
 
     /// Records the reply to a heartbeat that was sent in `epoch`, unless the peer is no longer a target.

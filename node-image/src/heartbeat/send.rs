@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use kv_protocol::heartbeat::{Busy, Heartbeat};
 use kv_types::id::NodeId;
 
-use super::{Heartbeats, Known, State};
+use super::{Heartbeats, Known, State, Thread};
 use crate::outside::{Address, Connection, OutsideError, connect};
 use crate::peers::{Target, clock_ms};
 use crate::warning;
@@ -24,29 +24,33 @@ const AFTER_REFUSAL: Duration = Duration::from_secs(5);
 const GRACE: Duration = Duration::from_secs(2);
 
 impl Heartbeats {
-    /// Replaces the set of nodes to send heartbeats to. Fails if a thread cannot be spawned.
+    /// Replaces the set of nodes to send heartbeats and probes to. Fails if a thread cannot be spawned.
     pub fn send_to(self: &Arc<Self>, targets: &BTreeMap<NodeId, Target>) -> io::Result<()> {
         let mut known = self.known();
         known.state.retain(|id| targets.contains_key(id));
         known.targets.clone_from(targets);
         self.retargeted.notify_all();
-        for &id in targets.keys() {
-            if !known.senders.contains(&id) {
+        for (kind, id) in targets.keys().flat_map(|id| [(Thread::Heartbeat, *id), (Thread::Probe, *id)]) {
+            if !known.threads.contains(&(kind, id)) {
                 let heartbeats = Arc::clone(self);
-                let builder = thread::Builder::new().name("kv-heartbeat".into()).stack_size(256 * 1024);
-                builder.spawn(move || heartbeats.send_loop(id))?;
-                known.senders.insert(id);
+                let (name, run): (_, fn(&Self, NodeId)) = match kind {
+                    Thread::Heartbeat => ("kv-heartbeat", Self::send_loop),
+                    Thread::Probe => ("kv-probe", Self::probe_loop),
+                };
+                let builder = thread::Builder::new().name(name.into()).stack_size(256 * 1024);
+                builder.spawn(move || run(&heartbeats, id))?;
+                known.threads.insert((kind, id));
             }
         }
         Ok(())
     }
 
     /// Returns the node's connection details, or `None` if it is no longer a target and the thread must exit.
-    fn target(&self, id: NodeId) -> Option<Target> {
+    pub(super) fn target(&self, kind: Thread, id: NodeId) -> Option<Target> {
         let mut known = self.known();
         let target = known.targets.get(&id).cloned();
         if target.is_none() {
-            known.senders.remove(&id);
+            known.threads.remove(&(kind, id));
         }
         target
     }
@@ -54,7 +58,7 @@ impl Heartbeats {
     fn send_loop(&self, id: NodeId) {
         let mut open = None;
         let mut replaced_since = None;
-        while let Some(target) = self.target(id) {
+        while let Some(target) = self.target(Thread::Heartbeat, id) {
             let (state, sent_ms) = (self.activity.state(), clock_ms());
             let mut pause = target.interval;
             let mut is_successor_alive = false;

@@ -28,7 +28,7 @@
 //! | `waiting` | Blocking commands |
 //! | `connections` | Sockets and I/O threads |
 //! | `metrics` | The health endpoint's status and metrics |
-//! | `process` | Startup and shutdown |
+//! | `process` | Startup, shutdown and new shard configurations |
 //! | `cron` | Periodic work |
 //!
 //! # Upward calls
@@ -297,7 +297,7 @@ impl Server {
                     self.pauses.deadline(PauseReason::BackupMark).map_or(next, |until| until.min(next));
                 let now = Instant::now();
                 let next = if self.has_work_soon() { next.min(now + Duration::from_millis(1)) } else { next };
-                self.counters.end_turn(&mut self.stats, now.saturating_duration_since(began));
+                self.end_turn(now.saturating_duration_since(began));
                 Some(next.saturating_duration_since(now))
             } else {
                 None
@@ -314,7 +314,7 @@ impl Server {
                 self.step_consensus(|consensus, cx| consensus.on_stall(cx, late_ms));
             }
             if timeout.is_none() {
-                self.counters.end_turn(&mut self.stats, self.clock.instant.saturating_duration_since(began));
+                self.end_turn(self.clock.instant.saturating_duration_since(began));
             }
             self.stats.turns += 1;
             self.shared.beat();
@@ -349,6 +349,13 @@ impl Server {
                 return Ok(());
             }
         }
+    }
+
+    /// Records the duration of an event loop iteration.
+    #[inline]
+    fn end_turn(&mut self, took: Duration) {
+        self.counters.end_turn(&mut self.stats, took);
+        self.shared.heartbeats.activity.strain.on_tick(took);
     }
 
     /// Serves the clients once from within work that blocks the event loop, such as loading or a busy script. Events
@@ -408,7 +415,11 @@ impl Server {
         match event {
             Event::Terminate { interrupt } => self.terminate(interrupt),
             Event::Attached(generation, outcome) => self.on_attached(generation, outcome),
-            Event::Peer(answer) => self.on_peer(answer),
+            Event::Peer(answer) => {
+                let id = answer.id;
+                self.on_peer(answer);
+                self.follow_successor(id);
+            }
             Event::Proposed(outcome, election) => self.on_proposed(outcome, election),
             Event::Source(of, news) => self.replication.on_source(&of, news, self.clock.instant),
             Event::Told(epoch, ids) => self.shard.herald.on_notified(epoch, ids, self.clock.instant),

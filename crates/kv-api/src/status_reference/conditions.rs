@@ -17,6 +17,13 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[
             ("AllNodesReady", "The cluster is fully available."),
             ("NodesNotReady", "Some nodes are missing or not yet in sync."),
+            ("ReplicaUnhealthy", "A replica is running, but fails its health checks."),
+            (
+                "NodeOverloaded",
+                "A node's load keeps it from answering requests in time. This causes no failover.",
+            ),
+            ("ReplicationStalled", "A replica's stream makes no progress, although its upstream responds."),
+            ("ReplicaLagging", "A replica is more than 10 seconds behind its master."),
             ("ClientsPaused", "`CLIENT PAUSE` is blocking writes on a master."),
             ("ProxiesNotReady", "Fewer proxies are ready than specified."),
             ("NoProxyReady", "Clients cannot reach any proxy."),
@@ -52,8 +59,8 @@ pub(super) const SECTIONS: &[Section] = &[
     Section {
         heading: "### Degraded",
         text: "True when something has failed. New nodes and brief interruptions such as switchovers do \
-                not count. It usually has the reason of a [problem](#problems) or a [shard \
-                operation](#shard-operations). During hibernation it is false with the same reason as \
+                not count. It usually has the reason of a [problem](#problems), a [shard \
+                operation](#shard-operations) or [Ready](#ready). During hibernation it is false with the same reason as \
                 `Ready`, unless there is a problem.",
         reasons: &[
             ("AllWell", "Nothing has failed."),

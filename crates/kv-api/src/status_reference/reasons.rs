@@ -44,6 +44,11 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[
             ("MasterExited", "The master's process has exited."),
             ("MasterSilent", "The master is unresponsive."),
+            (
+                "MasterUnhealthy",
+                "The master is running, but fails its health checks. The message gives the evidence, and says why if \
+                 the master is not being replaced.",
+            ),
             ("MasterRestarted", "The master was restarted."),
             ("MasterReplaced", "The master is being recreated."),
             ("MasterReborn", "The master has returned without its data."),

@@ -7,9 +7,11 @@ mod record;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use kv_plan::{Action, Loss, Reason, Step, plan_failover};
+use kv_plan::spec::NodeEvidence;
+use kv_plan::{Action, Loss, Reason, Revocation, Step, plan_failover, plan_revocations};
 use kv_protocol::control::{Consent, NodeReport};
 use kv_protocol::election::Election;
+use kv_protocol::pulse::ReportExtension;
 use kv_protocol::shard::ShardConfig;
 use kv_protocol::stop::StopRecord;
 use kv_types::id::{Epoch, NodeId};
@@ -24,6 +26,9 @@ const DEADLINE_MS: u64 = 1000;
 
 /// Delay between checks of whether the successor has caught up.
 const RECHECK: Duration = Duration::from_millis(2);
+
+/// Delay between checks of whether a revoked lease has expired.
+const LEASE_RECHECK: Duration = Duration::from_millis(50);
 
 /// Timeout for a node to reply, including the time to persist a promise.
 const TIMEOUT: Duration = Duration::from_millis(700);
@@ -87,6 +92,8 @@ pub enum Request {
     Accept(Box<ShardConfig>),
     /// `KV PAUSE`, with the duration in milliseconds.
     Pause(Epoch, u64),
+    /// `KV REVOKE`
+    Revoke(Epoch),
 }
 
 /// A node's reply to any [`Request`].
@@ -94,8 +101,8 @@ pub enum Request {
 pub struct Reply {
     /// The node's report after the request has taken effect.
     pub report: NodeReport,
-    /// The latest stop record that the node has.
-    pub stop: Option<StopRecord>,
+    /// The newer fields of the report.
+    pub extension: ReportExtension,
 }
 
 /// Why a [`Request`] has no [`Reply`].
@@ -154,6 +161,7 @@ struct Contact {
     /// The latest report; `None` if the node did not reply to the last request.
     report: Option<NodeReport>,
     stop: Option<StopRecord>,
+    evidence: NodeEvidence,
     /// Whether a report request timed out. The node is not asked again, because it would delay every round.
     is_skipped: bool,
 }
@@ -211,7 +219,7 @@ impl Proposer {
             }
             Phase::Observing => {
                 self.phase = Phase::Idle;
-                if let Some(output) = self.plan(unix_ms) {
+                if let Some(output) = self.plan(now, unix_ms) {
                     return output;
                 }
             }
@@ -235,8 +243,9 @@ impl Proposer {
     pub fn on_reply(&mut self, id: NodeId, result: Result<Reply, Failure>) {
         let Some(contact) = self.contacts.get_mut(&id) else { return };
         let failure = match result {
-            Ok(Reply { report, stop }) => {
+            Ok(Reply { report, extension: ReportExtension { stop, health, data_age_ms, .. } }) => {
                 (contact.report, contact.stop) = (Some(report), stop);
+                (contact.evidence.report, contact.evidence.data_age_ms) = (health, data_age_ms);
                 None
             }
             Err(failure) => {
@@ -259,7 +268,7 @@ impl Proposer {
     }
 
     /// Chooses the next step from the reports. Returns `None` if it has started to execute one.
-    fn plan(&mut self, unix_ms: u64) -> Option<Output> {
+    fn plan(&mut self, now: u64, unix_ms: u64) -> Option<Output> {
         self.adopt_newest_config();
         let Proposal { config, has_files, .. } = &self.proposal;
         if self.report(config.master).is_some_and(NodeReport::takes_writes) {
@@ -268,7 +277,18 @@ impl Proposer {
         if *has_files && self.rounds == 0 && self.has_just_reconnected() {
             return Some(self.finish(Proposed::Nothing));
         }
-        let (action, reason) = match plan_failover(&self.spec(), &self.observed(), config.shard) {
+        let (spec, observed) = (self.spec(), self.observed());
+        if let Some(Revocation { epoch, nodes, message, .. }) = plan_revocations(&spec, &observed).pop() {
+            let remaining = [Output::Send(nodes, Request::Revoke(epoch))].into();
+            self.phase = Phase::Executing { reason: message, required: None, remaining };
+            return None;
+        }
+        let (action, reason) = match plan_failover(&spec, &observed, config.shard) {
+            // The revocation expires if the master's lease does not, so this wait is bounded.
+            Some(Step::Wait(Reason::Electing { .. })) => {
+                self.started = now;
+                return Some(Output::Sleep(LEASE_RECHECK));
+            }
             None | Some(Step::Nothing) => return Some(self.finish(self.outcome.clone())),
             Some(Step::Wait(reason)) if reason.is_pressing() => return Some(Output::Sleep(RECHECK)),
             Some(Step::Wait(reason)) => return Some(self.finish(Proposed::Waits(reason.to_string()))),

@@ -67,6 +67,7 @@ impl Proposer {
             durable: true,
             volumes: Default::default(),
             stops: stop.map(|stop| (config.shard, stop)).into_iter().collect(),
+            health: self.contacts.iter().map(|(id, contact)| (*id, contact.evidence.clone())).collect(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         }

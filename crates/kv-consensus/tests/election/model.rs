@@ -174,6 +174,7 @@ impl Model {
             durable: true,
             volumes: Default::default(),
             stops: Default::default(),
+            health: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };

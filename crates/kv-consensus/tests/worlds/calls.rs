@@ -198,16 +198,17 @@ impl World {
     fn serve(&mut self, j: usize, call: &Call) -> Response {
         let (now, from, node) = (self.now, call.caller.0, &mut self.nodes[j]);
         let succeeds = match &call.request {
-            Request::Ping(epoch) => {
-                node.step(now, |consensus, cx| consensus.on_ping(cx, from, *epoch));
-                true
-            }
+            Request::Ping(epoch) => node.step(now, |consensus, cx| consensus.on_ping(cx, from, *epoch)),
             Request::Heartbeat(epoch, is_sender_alive) => {
                 let (is_alive, busy) = (node.is_alive(now), (!node.acts(now)).then(Busy::default));
                 let from = is_sender_alive.then_some((*epoch, from));
                 return Response::Heartbeat(node.heartbeats.reply(from, is_alive, busy, now));
             }
             Request::Election(kv_consensus::Request::Report) => true,
+            Request::Election(kv_consensus::Request::Revoke(epoch)) => {
+                let until = node.step(now, |consensus, cx| consensus.revoke(cx, *epoch));
+                until.map(|until| node.heartbeats.revoke(*epoch, until)).is_ok()
+            }
             Request::Election(kv_consensus::Request::Prepare(epoch, consent)) => {
                 self.prepare(j, *epoch, *consent)
             }
@@ -246,7 +247,7 @@ impl World {
                     }
                     _ => (Err(Trouble::Unreachable), TermHistory::default()),
                 };
-                let poll = Poll { id, sent, epoch: *epoch, report, stop: None };
+                let poll = Poll { id, sent, epoch: *epoch, report, stop: None, health: None };
                 if node.step(now, |consensus, cx| consensus.on_poll(cx, poll)) != PollEffect::NoReport {
                     node.terms.merge(&terms);
                     node.note_freshness(id);
@@ -256,7 +257,9 @@ impl World {
                 let election = node.election.as_mut().expect("an election waits for its requests");
                 election.pending -= 1;
                 let result = match response {
-                    Response::Report(report, _) => Ok(Reply { report: *report, stop: None }),
+                    Response::Report(report, _) => {
+                        Ok(Reply { report: *report, extension: Default::default() })
+                    }
                     Response::Failed(kind) => Err(Failure { kind, message: format!("{kind:?}") }),
                     Response::Heartbeat(_) => panic!("only heartbeat connections carry heartbeats"),
                 };

@@ -97,6 +97,7 @@ impl Climate {
             durable: true,
             volumes: Default::default(),
             stops: Default::default(),
+            health: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         }

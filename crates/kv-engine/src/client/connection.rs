@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_protocol::control::{STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
+use kv_protocol::health::{Outcome, PAYLOAD};
 use kv_protocol::shard::NodeAddress;
-use kv_types::id::{ClusterUid, Epoch};
+use kv_types::id::{ClusterUid, Epoch, NodeId};
 use kv_wire::client::{Client, Error, Options};
 use kv_wire::{Command, Value};
 use tokio::sync::Mutex;
@@ -126,11 +127,33 @@ impl NodeClient {
 
     /// Connects and authenticates.
     pub(super) async fn connect(&self, user: &str, password: &[u8]) -> Result<Client, Error> {
-        let tls = self.dialer.config().map(|config| (config, any_name()));
-        let options = Options { tls, timeout: CONNECT_TIMEOUT, most_bytes: MAX_BYTES };
-        let line = Client::connect((self.address.ip.as_str(), self.address.port), options).await?;
+        let line = self.dial(CONNECT_TIMEOUT).await?;
         line.log_in(user, password, CONNECT_TIMEOUT).await?;
         Ok(line)
+    }
+
+    /// Sends `KV PROBE` to the node `id` on a new connection. The timeout applies to each step.
+    pub(crate) async fn probe(&self, shard: u16, id: NodeId, timeout: Duration) -> Outcome {
+        let mut command = Command::new("KV PROBE");
+        command.arg(&self.uid.0).arg(shard).arg(id).bytes(PAYLOAD);
+        let probe = async {
+            let line = self.dial(timeout).await?;
+            line.log_in(self.user, self.passwords.first().map_or(&[][..], String::as_bytes), timeout).await?;
+            line.call(&command.finish(), timeout).await
+        };
+        match probe.await {
+            Ok(_) => Outcome::Served,
+            Err(Error::Refused(text)) => Outcome::of_error(&text),
+            Err(Error::ConnectTimeout(_) | Error::TlsTimeout(_)) => Outcome::ConnectTimeout,
+            Err(Error::ReplyTimeout(_)) => Outcome::ReplyTimeout,
+            Err(_) => Outcome::Disconnected,
+        }
+    }
+
+    async fn dial(&self, timeout: Duration) -> Result<Client, Error> {
+        let tls = self.dialer.config().map(|config| (config, any_name()));
+        let options = Options { tls, timeout, most_bytes: MAX_BYTES };
+        Client::connect((self.address.ip.as_str(), self.address.port), options).await
     }
 
     pub(super) async fn disconnect(&self) {

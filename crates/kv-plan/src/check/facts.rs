@@ -1,6 +1,7 @@
 //! The facts about a shard that the rules need.
 
 use kv_protocol::control::{DataState, LinkState, NodeReport, NodeState};
+use kv_protocol::health::Revocation;
 use kv_protocol::shard::{Member, ShardConfig};
 use kv_types::id::{Epoch, NodeId};
 
@@ -56,7 +57,9 @@ impl<'a> Facts<'a> {
         // The witness voted for a later master.
         let later = |vote: Vote| vote.epoch > newest.epoch && vote.master != newest.master && !is_void(vote);
         let superseded = self.shard.and_then(|shard| shard.witness).is_some_and(later);
-        self.heard_from(newest.master).filter(|(_, report)| report.state == NodeState::Master && !superseded)
+        self.heard_from(newest.master)
+            .filter(|(_, report)| report.state == NodeState::Master && !superseded)
+            .filter(|_| !self.is_revoked())
     }
 
     /// Whether the current master definitely acknowledges no writes, because it has exited or reports that it
@@ -69,6 +72,16 @@ impl<'a> Facts<'a> {
         let stands_back =
             self.heard_from(config.master).is_some_and(|(_, report)| report.state != NodeState::Master);
         exited || stands_back
+    }
+
+    /// Whether a replica has stopped renewing the lease of a running master, which then counts as unresponsive.
+    pub fn is_revoked(&self) -> bool {
+        let has_revoked = |report: &NodeReport| {
+            let health = self.spec.health.get(&report.id).and_then(|evidence| evidence.report.as_ref());
+            report.config.as_ref() == self.newest
+                && health.is_some_and(|it| it.revocation == Revocation::Active)
+        };
+        !self.has_ended() && self.heard().any(|(_, report)| has_revoked(report))
     }
 
     pub fn must_go(&self, node: &NodeObserved, report: &NodeReport) -> bool {

@@ -66,6 +66,7 @@ impl From<ClusterSpec> for PlannerSpec {
             key_groups,
             volumes: Default::default(),
             stops: Default::default(),
+            health: Default::default(),
         }
     }
 }

@@ -13,11 +13,11 @@ pub enum Loss {
     },
     /// The master has been unresponsive for too long. The message omits the duration, because every new message
     /// would cause another event and status update.
-    #[error("the master {master} is not responding")]
+    #[error("the master {master} is {}", if *.silent_ms == 0 { "failing its health checks" } else { "not responding" })]
     Silent {
         /// The master.
         master: String,
-        /// How long the master has been unresponsive.
+        /// How long the master has been unresponsive. 0 if it is being replaced because it fails its health checks.
         silent_ms: u64,
     },
     /// The master was restarted, and may have lost the last writes.
@@ -59,6 +59,19 @@ pub enum Loss {
 }
 
 impl Loss {
+    /// The replicas have stopped renewing the lease of an unhealthy master. This shares a variant, because the
+    /// enum is released and exhaustive.
+    pub(crate) fn unhealthy(master: String) -> Self {
+        Self::Silent { master, silent_ms: 0 }
+    }
+
+    /// Whether the master is being replaced because it fails its health checks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_unhealthy(&self) -> bool {
+        matches!(self, Self::Silent { silent_ms: 0, .. })
+    }
+
     /// Whether the master definitely acknowledges no more writes. An unresponsive master may still be
     /// reachable by other nodes, and a deleted or replaced pod may still be running on a partitioned host.
     #[must_use]
@@ -78,6 +91,7 @@ impl Loss {
     pub fn code(&self) -> &'static str {
         match self {
             Self::Exited { .. } => "MasterExited",
+            Self::Silent { .. } if self.is_unhealthy() => "MasterUnhealthy",
             Self::Silent { .. } => "MasterSilent",
             Self::Restarted { .. } => "MasterRestarted",
             Self::Replaced { .. } => "MasterReplaced",

@@ -10,6 +10,7 @@
 
 mod capacity;
 mod groups;
+mod health;
 mod scene;
 mod show;
 

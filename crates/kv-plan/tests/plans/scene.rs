@@ -21,6 +21,7 @@
 //! | `spec source=old:6379` | the external source. In a configuration, `source=old:6379` replicates from it and `source=none` stops. `node 0 link=streaming lag=0 cutting-over=yes complete=yes problem=...` sets the master's progress |
 //! | `node 0 export=following`, `export=h1` | the master has sent all keys of the requested slots, or has paused writes to them with the ID `h1`. `import=h1`: all writes before that pause have arrived. `import=lost`: the import has failed |
 //! | `groups ...` | key groups; see `groups.rs` |
+//! | `health ...` | the results of health checks; see `health.rs` |
 //! | `gone 1` | removes the node |
 //! | `apply` | the responsive nodes execute the last plan |
 //! | `show status` | the next output is the status instead of the plan |
@@ -33,7 +34,7 @@ use kv_plan::check::check_plan;
 use kv_plan::spec::{Home, PlannerSpec, Preferred};
 use kv_plan::{
     Action, Diagnostics, Memory, NodeObserved, Observed, Plan, Presence, ShardObserved, Site, Step, Template,
-    Vote, assess, plan_cluster,
+    Vote, assess, plan_cluster, plan_revocations,
 };
 use kv_protocol::control::{
     Completion, Consent, DataState, Durability, ExportReport, ImportReport, Link, LinkState, NodeReport,
@@ -53,7 +54,7 @@ use kv_types::source::{Following, Source, Sources, Writers};
 use kv_types::topology::Topology;
 
 use crate::groups::Groups;
-use crate::show;
+use crate::{health, show};
 
 #[derive(Clone)]
 pub struct Scene {
@@ -82,6 +83,7 @@ impl Default for Scene {
             durable: true,
             volumes: Default::default(),
             stops: Default::default(),
+            health: Default::default(),
             key_groups: Default::default(),
             config: BTreeMap::new(),
         };
@@ -117,7 +119,7 @@ fn uid() -> ClusterUid {
 }
 
 /// The id of the node that a case calls `token`.
-fn id(shard: u16, token: &str) -> NodeId {
+pub fn id(shard: u16, token: &str) -> NodeId {
     let digits = token.trim_end_matches(|c: char| c.is_alphabetic());
     let ordinal: u8 = digits.parse().unwrap_or_else(|_| panic!("no node: {token}"));
     let generation = token.as_bytes().get(digits.len()).map_or(0, |letter| letter - b'a');
@@ -174,12 +176,12 @@ fn source(text: &str) -> Option<Source> {
     Some(Source { host: host.into(), port: number(port), secret: None, tls: None, writers: Writers::Pause })
 }
 
-fn pairs<'a>(words: &[&'a str]) -> Vec<(&'a str, &'a str)> {
+pub fn pairs<'a>(words: &[&'a str]) -> Vec<(&'a str, &'a str)> {
     let pair = |word: &&'a str| word.split_once('=').unwrap_or_else(|| panic!("no KEY=VALUE: {word}"));
     words.iter().map(pair).collect()
 }
 
-fn number<T: std::str::FromStr>(text: &str) -> T {
+pub fn number<T: std::str::FromStr>(text: &str) -> T {
     text.parse().unwrap_or_else(|_| panic!("no number: {text}"))
 }
 
@@ -197,6 +199,7 @@ impl Scene {
                     self.observed.shards[self.shard].nodes.retain(|node| node.ordinal != gone);
                 }
                 "groups" => self.groups.set(&words[1..], &mut self.spec, &self.observed),
+                "health" => health::set(&mut self.spec, words[1], &words[2..]),
                 "apply" => self.apply(),
                 "show" => self.show_status = true,
                 other => panic!("no such line: {other}"),
@@ -216,7 +219,7 @@ impl Scene {
             show::plan(&plan)
         };
         self.plan = Some(plan);
-        text + &self.then()
+        text + &self.then() + &show::revocations(&plan_revocations(&self.spec, &self.observed))
     }
 
     /// Formats the step that follows once all nodes have agreed to a change.

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use kv_plan::{Action, Assessment, NodeHealth, Plan, ShardPlan, Step};
+use kv_plan::{Action, Assessment, NodeHealth, Plan, Revocation, ShardPlan, Step};
 use kv_protocol::control::Consent;
 use kv_protocol::quorum::Acknowledge;
 use kv_protocol::shard::ShardConfig;
@@ -82,6 +82,12 @@ pub fn plan(plan: &Plan) -> String {
     text
 }
 
+pub fn revocations(revocations: &[Revocation]) -> String {
+    let line =
+        |one: &Revocation| format!("revoke {} at {}: {}\n", one.epoch, tokens(&one.nodes), one.message);
+    revocations.iter().map(line).collect()
+}
+
 /// Formats the shard's step if it installs a configuration.
 pub fn accept(shard: &ShardPlan) -> Option<String> {
     match &shard.step {
@@ -147,6 +153,8 @@ pub fn status(assessment: &Assessment) -> String {
             let parent = node.parent.as_deref().map(|parent| format!(" of {parent}")).unwrap_or_default();
             let offset = node.offset.map(|offset| format!(" at {offset}")).unwrap_or_default();
             let lag = node.lag_bytes.map(|bytes| format!(", lag {bytes} bytes")).unwrap_or_default();
+            let age = node.lag.as_ref().filter(|age| *age != "0ms");
+            let lag = lag + &age.map(|age| format!(" and {age}")).unwrap_or_default();
             writeln!(text, "  {} {:?} {role}{parent}{offset}{lag}", node.name, node.state).expect("a text");
             if let Some(problem) = node.problem.as_ref().filter(|_| node.state != NodeHealth::DiskFull) {
                 writeln!(text, "    {problem}").expect("a text");

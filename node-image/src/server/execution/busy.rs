@@ -198,7 +198,7 @@ pub(super) fn overdue_script(
 ) -> Option<&'static str> {
     let config = routing.config()?;
     let busy_after = heartbeats.activity.busy_after();
-    heartbeats.activity.tick_length().filter(|tick| *tick >= busy_after)?;
+    heartbeats.activity.is_overdue().then_some(())?;
     let is_alone = config.voters().all(|voter| voter.id == routing.id());
     let election = Duration::from_millis(config.failover.down_after_ms) + ELECTION;
     // When partial writes would be kept, count only the script's own running time, not earlier work in

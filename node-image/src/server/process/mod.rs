@@ -2,6 +2,7 @@
 
 mod ending;
 mod oom;
+mod shard_config;
 pub(super) mod start;
 
 use std::fs::File;

@@ -44,6 +44,11 @@ impl Replication {
         routing.set_data(self.freshness.on_report(config, own, report, sent));
     }
 
+    /// See [`kv_consensus::Freshness::lag_ms`].
+    pub(in crate::server) fn lag_ms(&self, offset: u64) -> u64 {
+        self.freshness.lag_ms(offset)
+    }
+
     /// Upper bound on how far this replica lags behind the master, in milliseconds. `None` on a master.
     #[must_use]
     pub(crate) fn data_age_ms(&self, log: &Log, routing: &Routing, clock: Clock) -> Option<u64> {

@@ -150,7 +150,8 @@ impl Server {
             return;
         }
         let (id, stop) = (answer.id, answer.extension.stop);
-        let poll = Poll { id, sent: answer.asked_ms, epoch: answer.epoch, report: answer.report, stop };
+        let (sent, health) = (answer.asked_ms, answer.extension.health);
+        let poll = Poll { id, sent, epoch: answer.epoch, report: answer.report, stop, health };
         let effect = self.step_consensus(|consensus, cx| consensus.on_poll(cx, poll));
         if effect == PollEffect::NoReport {
             return;
@@ -164,6 +165,7 @@ impl Server {
         if let Some((report, sent)) = self.shard.consensus.peers.report_of(id) {
             self.replication.note_freshness(&self.log, &mut self.routing, report, *sent);
         }
+        self.check_progress(id);
     }
 
     /// `KV REPORT run-id epoch clock`: the operator grants a lease, starting at `clock`, to the master with

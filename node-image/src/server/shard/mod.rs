@@ -4,6 +4,7 @@
 pub(crate) mod combined;
 mod group_count;
 pub(crate) mod groups;
+mod health;
 mod herald;
 pub(crate) mod lease;
 pub(super) mod migrate;

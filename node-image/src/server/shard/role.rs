@@ -206,6 +206,15 @@ impl Server {
         (has_role || !self.routing.is_managed()) && !self.shard.isolated() && self.storage.loading().is_none()
     }
 
+    /// Why this node cannot store data or votes, if it cannot.
+    pub(super) fn disk_error(&self) -> Option<String> {
+        let of_state = || self.routing.disk_error().map(str::to_owned);
+        self.storage
+            .disk_error(&self.log, &self.tunables)
+            .or_else(of_state)
+            .or_else(|| self.storage.tiering_damage())
+    }
+
     /// Builds the node report. Returns `None` on an unmanaged node.
     #[must_use]
     pub fn report(&self) -> Option<NodeReport> {
@@ -266,11 +275,7 @@ impl Server {
             commands,
             serving_since_ms: self.shard.elections.serving_since,
             election: self.shard.elections.last.clone(),
-            disk_error: self
-                .storage
-                .disk_error(&self.log, &self.tunables)
-                .or(self.routing.disk_error().map(str::to_owned))
-                .or_else(|| self.storage.tiering_damage()),
+            disk_error: self.disk_error(),
             tls: self.tls.report(),
         })
     }

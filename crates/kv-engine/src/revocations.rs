@@ -1,0 +1,31 @@
+//! Probes the shards that may be unhealthy, and revokes the leases of the masters that are. See
+//! [`kv_protocol::health`].
+
+use futures::future::join_all;
+use kv_plan::spec::PlannerSpec;
+use kv_plan::{Observed, Revocation, plan_revocations};
+
+use super::ClusterEngine;
+use super::client::Request;
+use super::jobs::{Done, Job};
+use crate::provider::Platform;
+
+impl<P: Platform + 'static> ClusterEngine<P> {
+    pub(super) fn start_revocations(&mut self, spec: &PlannerSpec, observed: &Observed) {
+        if !self.sight.prober.probe_suspects() {
+            return;
+        }
+        for Revocation { shard, epoch, nodes, message } in plan_revocations(spec, observed) {
+            let nodes: Vec<_> = nodes.into_iter().filter_map(|id| self.sight.prober.node(id)).collect();
+            self.jobs.start(Job::Revoke(shard), async move {
+                let request = Request::Revoke { shard, epoch };
+                let results = join_all(nodes.iter().map(|node| node.call(&request))).await;
+                // The next pass sees which nodes have followed the request.
+                Ok(match results.iter().any(Result::is_ok) {
+                    true => Done::Event { warning: true, reason: "MasterUnhealthy", message },
+                    false => Done::Postponed,
+                })
+            });
+        }
+    }
+}

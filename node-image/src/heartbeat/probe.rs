@@ -1,0 +1,126 @@
+//! Probes the other nodes in the shard as a new client would, using one thread per peer. See
+//! [`kv_protocol::health`].
+
+use std::net::ToSocketAddrs;
+use std::time::{Duration, Instant};
+
+use kv_protocol::health::{Outcome, PAYLOAD, Probe};
+use kv_types::id::NodeId;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::{Heartbeats, Known, Thread};
+use crate::outside::{Address, OutsideError, connect};
+use crate::peers::{Target, clock_ms};
+
+/// How long the thread spins to measure its CPU share. This is longer than the period of a cgroup's CPU quota.
+const SPIN: Duration = Duration::from_millis(150);
+
+/// Minimum interval between such measurements, which use CPU time that replication may need.
+const SPIN_INTERVAL: Duration = Duration::from_secs(3);
+
+impl Heartbeats {
+    pub(super) fn probe_loop(&self, id: NodeId) {
+        let mut hosts = Hosts::default();
+        let mut cpu_sample: Option<(Instant, u8)> = None;
+        while let Some(target) = self.target(Thread::Probe, id) {
+            let started = Instant::now();
+            let mut interval = target.interval;
+            if let Some(host) = hosts.current(&target.address) {
+                let (timeout, sent) = (self.with(|state| state.probe_timeout()), clock_ms());
+                let outcome = probe(id, &target, host, timeout);
+                let ended = clock_ms();
+                cpu_sample.take_if(|(at, _)| at.elapsed() >= SPIN_INTERVAL);
+                if cpu_sample.is_none() && self.with(|state| state.needs_cpu_sample(id)) {
+                    cpu_sample = Some((Instant::now(), own_cpu_percent()));
+                }
+                let own_cpu_percent = cpu_sample.map_or(0, |(_, percent)| percent);
+                let mut known = self.known();
+                if known.targets.contains_key(&id) {
+                    interval = known.state.on_probe(id, &Probe { sent, ended, outcome, own_cpu_percent });
+                }
+                drop(known);
+                if matches!(outcome, Outcome::Disconnected | Outcome::ConnectTimeout) {
+                    hosts.advance();
+                }
+            }
+            let is_same =
+                |known: &mut Known| known.targets.get(&id).is_some_and(|it| it.address == target.address);
+            drop(self.retargeted.wait_timeout_while(
+                self.known(),
+                interval.saturating_sub(started.elapsed()),
+                is_same,
+            ));
+        }
+    }
+}
+
+/// Chooses among a peer's addresses. A probe uses one IP address, so that neither a stale address nor slow DNS
+/// counts as the peer's latency.
+#[derive(Default)]
+struct Hosts {
+    all: Vec<(String, u16)>,
+    current: Option<(String, u16)>,
+}
+
+impl Hosts {
+    fn current(&mut self, address: &Address) -> Option<(String, u16)> {
+        if self.all != address.hosts {
+            self.all.clone_from(&address.hosts);
+            self.current = self.all.first().cloned();
+        }
+        self.current.clone()
+    }
+
+    /// Switches to the next address, since the peer may have restarted with another IP address.
+    fn advance(&mut self) {
+        let resolved = self.all.iter().filter_map(|host| host.to_socket_addrs().ok()?.next());
+        let mut others = resolved.map(|address| Some((address.ip().to_string(), address.port())));
+        if let Some(other) = others.find(|other| *other != self.current) {
+            self.current = other;
+        }
+    }
+}
+
+fn probe(id: NodeId, target: &Target, host: (String, u16), timeout: Duration) -> Outcome {
+    let address = Address { hosts: vec![host], ..target.address.clone() };
+    let (shard, id) = (target.shard.to_string(), id.to_string());
+    let request = [b"KV", &b"PROBE"[..], target.uid.0.as_bytes(), shard.as_bytes(), id.as_bytes(), PAYLOAD];
+    match connect(&address, timeout).and_then(|mut connection| connection.call(&request)) {
+        Ok(_) => Outcome::Served,
+        Err(OutsideError::Refused(reply)) => Outcome::of_error(&reply),
+        Err(error @ OutsideError::Unreachable(_)) if error.is_late() => Outcome::ConnectTimeout,
+        Err(error) if error.is_late() => Outcome::ReplyTimeout,
+        Err(_) => Outcome::Disconnected,
+    }
+}
+
+/// The share of a CPU that a busy thread of this process gets, given its cgroup's limit and the host's other work.
+/// An idle node's scheduling statistics cannot show this.
+fn own_cpu_percent() -> u8 {
+    let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
+    let (started, before) = (Instant::now(), cpu_time());
+    while started.elapsed() < SPIN {
+        std::hint::spin_loop();
+    }
+    let percent = cpu_time().saturating_sub(before).as_micros() * 100 / started.elapsed().as_micros();
+    u8::try_from(percent).unwrap_or(100)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_address_is_tried_only_if_the_name_resolves_to_one() {
+        let host = |name: &str| (name.to_owned(), 7);
+        for (name, expected) in [("127.0.0.2", ["127.0.0.2", "127.0.0.1"]), ("127.0.0.1", ["127.0.0.1"; 2])] {
+            let address = Address { hosts: vec![host("127.0.0.1"), host(name)], ..Address::default() };
+            let mut hosts = Hosts::default();
+            assert_eq!(hosts.current(&address), Some(host("127.0.0.1")));
+            for expected in expected {
+                hosts.advance();
+                assert_eq!(hosts.current(&address), Some(host(expected)));
+            }
+        }
+    }
+}
