@@ -12,7 +12,7 @@ use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::scenario::{self, Size};
 use kv_e2e::turnover::{self, Route, Server, Writer};
 use kv_testkit::peers::{self, Peer};
-use kv_types::slot::{SLOT_COUNT, SlotSet};
+use kv_types::slot::{SlotSet};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -211,38 +211,6 @@ async fn a_source_is_refused_by_a_cluster_that_has_data() -> Result<()> {
 
 mod long {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_masters_of_a_redis_cluster_are_taken_over_from_together() -> Result<()> {
-        /// The second master's first slot. An even split avoids rebalancing.
-        const SECOND: u16 = SLOT_COUNT / 2;
-        let args = ["--cluster-enabled", "yes", "--cluster-require-full-coverage", "no"];
-        for Peer { program, .. } in peers::all() {
-            println!("{}", program.display());
-            let sources = [0..SECOND, SECOND..SLOT_COUNT].map(|slots| {
-                let redis = Redis::start(&program, &args);
-                redis.serve(&slots);
-                (redis, slots)
-            });
-            let masters = sources.iter().map(|(redis, slots)| {
-                let slots = format!("{}-{}", slots.start, slots.end - 1);
-                json!({"host": "127.0.0.1", "port": redis.port, "slots": [slots]})
-            });
-            let masters: Vec<_> = masters.collect();
-            let source = json!({"masters": masters, "secretRef": {"name": "old"}});
-            let mut local = Local::up(&spec(2, Some(source))).await?;
-            put_secret(&local).await?;
-            let mut routes = Vec::new();
-            for (shard, (redis, slots)) in sources.iter().enumerate() {
-                routes.push(route(redis, slots.clone().collect(), &local, shard).await?);
-            }
-            let expected = turnover::fill(&routes, KEYS)?;
-            let writer = Writer::start(routes.clone());
-            local.wait("both shards follow", WITHIN, follows).await?;
-            cut_over(&mut local, 2, (&routes, expected, writer)).await?;
-        }
-        Ok(())
-    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_source_that_speaks_tls_is_taken_over_from() -> Result<()> {

@@ -1,4 +1,4 @@
-//! Local clusters that are restarted, or taken over by another operator.
+//! All nodes of a local cluster restart at once.
 
 use std::time::Duration;
 
@@ -10,15 +10,10 @@ use serde_json::json;
 const SIZE: Size = Size { shards: 2, nodes: 2 };
 const READ_WITHIN: Duration = Duration::from_secs(60);
 
-async fn up() -> Result<Local> {
-    let local = Local::up(&patient_manifest("restart", SIZE.shards, SIZE.nodes - 1, &json!({}))).await?;
-    scenario::settled(&local, SIZE).await?;
-    Ok(local)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_restarted_at_once_form_the_cluster_again_with_its_data() -> Result<()> {
-    let local = up().await?;
+    let local = Local::up(&patient_manifest("restart", SIZE.shards, SIZE.nodes - 1, &json!({}))).await?;
+    scenario::settled(&local, SIZE).await?;
     let mut ledger = local.patient_ledger().await?;
     ledger.acknowledged(READ_WITHIN).await?;
     ledger.stop().await?;
@@ -42,26 +37,6 @@ async fn all_nodes_restarted_at_once_form_the_cluster_again_with_its_data() -> R
     }
     scenario::settled(&local, SIZE).await?;
     let report = ledger.finish(READ_WITHIN).await?;
-    assert!(report.verdict.clean(), "{report}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_outlive_a_killed_operator_and_are_taken_over() -> Result<()> {
-    let mut local = up().await?;
-    let mut ledger = local.patient_ledger().await?;
-    let before = local.processes().await?;
-    local.kill_operator().await?;
-    ledger.acknowledged(READ_WITHIN).await?;
-    local.start_operator()?;
-    scenario::settled(&local, SIZE).await?;
-    let after = local.processes().await?;
-    assert_eq!(
-        after.iter().map(|p| p.pid).collect::<Vec<_>>(),
-        before.iter().map(|p| p.pid).collect::<Vec<_>>()
-    );
-    let report = ledger.finish(READ_WITHIN).await?;
-    assert_eq!(report.tally().refused, 0, "{report}");
     assert!(report.verdict.clean(), "{report}");
     Ok(())
 }

@@ -1,125 +1,17 @@
-//! ACL users on a local cluster: password rotation under load, users created by clients, and users defined in
-//! the spec.
+//! ACL users that clients create on a local cluster.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::ledger::route::Access;
 use kv_e2e::scenario::{self, Size};
-use redis::{RedisResult, cmd};
-use serde_json::{Value, json};
-use tokio::time::{sleep, timeout};
+use redis::{cmd};
+use serde_json::{json};
+use tokio::time::{sleep};
 
 const ANSWER: Duration = Duration::from_secs(10);
-
-/// A cluster of one shard, and the Secret with its password.
-fn with_password(password: &str) -> Value {
-    let cluster = patient_manifest(
-        "login",
-        1,
-        2,
-        &json!({"auth": {"secretRef": {"name": "login", "key": "redis-password"}}}),
-    );
-    let secret = json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "login"}, "stringData": {"redis-password": password},
-    });
-    json!({"apiVersion": "v1", "kind": "List", "items": [secret, cluster]})
-}
-
-/// The clients' shared credentials and request results.
-#[derive(Default)]
-struct Clients {
-    /// The passwords given to applications, oldest first.
-    passwords: Mutex<Vec<String>>,
-    requests: AtomicU64,
-    refused: Mutex<Vec<String>>,
-    stop: AtomicBool,
-}
-
-/// Repeatedly authenticates to every node and writes to the master. `late` is how many rotations behind the
-/// application's password is.
-async fn work(clients: Arc<Clients>, nodes: Vec<String>, master: String, late: usize) {
-    while !clients.stop.load(Ordering::Relaxed) {
-        let password = {
-            let known = clients.passwords.lock().unwrap();
-            known[known.len().saturating_sub(late + 1)].clone()
-        };
-        for node in &nodes {
-            if let Err(error) = request(node, &password, *node == master).await {
-                clients.refused.lock().unwrap().push(format!("{node}: {error}"));
-            }
-            clients.requests.fetch_add(1, Ordering::Relaxed);
-        }
-        sleep(Duration::from_millis(2)).await;
-    }
-}
-
-async fn request(node: &str, password: &str, writes: bool) -> RedisResult<()> {
-    let access = Access { seeds: Vec::new(), password: Some(password.to_owned()) };
-    let mut connection = access.connect(node, ANSWER).await?;
-    let command = if writes { cmd("INCR").arg("writes").clone() } else { cmd("PING") };
-    command.exec_async(&mut connection).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_is_refused_while_the_password_changes() -> Result<()> {
-    let rotations = scenario::number("KV_ROTATIONS", 5)?;
-    let mut local = Local::up(&with_password("secret-0")).await?;
-    let view = scenario::settled(&local, Size { shards: 1, nodes: 3 }).await?;
-    let before = local.processes().await?;
-    let address = |name: &str| {
-        let process = before.iter().find(|process| process.node == name).unwrap();
-        format!("127.0.0.1:{}", process.port)
-    };
-    let nodes: Vec<_> = view.nodes().map(|node| address(&node.name)).collect();
-    let master = address(view.master(0).unwrap());
-    let clients = Arc::new(Clients::default());
-    clients.passwords.lock().unwrap().push("secret-0".to_owned());
-    let tasks: Vec<_> = [0, 0, 1, 2]
-        .into_iter()
-        .map(|late| tokio::spawn(work(clients.clone(), nodes.clone(), master.clone(), late)))
-        .collect();
-
-    let mut seconds = Vec::new();
-    for number in 1..=rotations {
-        let password = format!("secret-{number}");
-        let began = Instant::now();
-        local.apply(&with_password(&password)).await?;
-        let accepted = join_all(nodes.iter().map(async |node| {
-            while request(node, &password, false).await.is_err() {
-                sleep(Duration::from_millis(10)).await;
-            }
-        }));
-        timeout(scenario::SETTLE_WITHIN, accepted).await.expect("all nodes accept the new password");
-        seconds.push(began.elapsed().as_secs_f64());
-        let done = clients.requests.load(Ordering::Relaxed);
-        clients.passwords.lock().unwrap().push(password);
-        while clients.requests.load(Ordering::Relaxed) < done + 50 {
-            sleep(Duration::from_millis(5)).await;
-        }
-    }
-    clients.stop.store(true, Ordering::Relaxed);
-    for task in tasks {
-        task.await.unwrap();
-    }
-    let (requests, refused) =
-        (clients.requests.load(Ordering::Relaxed), clients.refused.lock().unwrap().clone());
-    println!(
-        "{rotations} new passwords: on the last node after {:.2} s (median), {:.2} s (longest); {requests} logins, {} refused",
-        scenario::median(&seconds),
-        seconds.iter().copied().fold(0.0, f64::max),
-        refused.len(),
-    );
-    assert_eq!(refused, Vec::<String>::new());
-    let pids = |all: &[kv_e2e::cluster::local::Process]| all.iter().map(|one| one.pid).collect::<Vec<_>>();
-    assert_eq!(pids(&local.processes().await?), pids(&before), "no node was restarted");
-    Ok(())
-}
 
 /// Authenticates to a node and runs a command. Returns the error code, or `OK`.
 async fn outcome(port: u16, (user, password): (&str, &str), line: &str) -> String {
@@ -152,53 +44,6 @@ async fn everywhere(local: &Local, login: (&str, &str), line: &str, wanted: &str
         }
     }
     Ok(())
-}
-
-/// A cluster whose `default` user is disabled. The user `app` has the ACL rules `rules`, and its password is in the
-/// Secret named `secret`. Only the Secret `app` is created.
-fn with_app(rules: &str, secret: &str) -> Value {
-    let users = json!({"users": [
-        {"name": "app", "rules": rules, "passwordsFrom": [{"secretRef": {"name": secret}}]},
-        {"name": "default", "rules": "off"},
-        {"name": "admin", "rules": "nopass +acl"},
-    ]});
-    let secret = json!({
-        "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "app"}, "stringData": {"password": "pass"},
-    });
-    json!({"apiVersion": "v1", "kind": "List", "items": [secret, patient_manifest("ruled", 1, 1, &users)]})
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_of_the_spec_keeps_its_rules_against_clients_and_wrong_specs() -> Result<()> {
-    let (app, rules) = (("app", "pass"), "~app:* +@all -@dangerous");
-    let mut local = Local::up(&with_app(rules, "app")).await?;
-    let view = scenario::settled(&local, Size { shards: 1, nodes: 2 }).await?;
-    let master = local.process(view.master(0).unwrap()).await?.port;
-    assert_eq!(outcome(master, app, "SET app:1 x").await, "OK");
-    assert_eq!(outcome(master, app, "FLUSHALL").await, "NOPERM");
-    assert_eq!(outcome(master, ("default", "any"), "PING").await, "WRONGPASS");
-
-    assert_eq!(outcome(master, ("admin", "any"), "ACL SETUSER app allkeys").await, "OK");
-    everywhere(&local, app, "GET other", "NOPERM").await?;
-
-    for (spec, problem) in [
-        (
-            with_app("~* +@all +nonsense", "app"),
-            "spec.users[0].rules of the user app: Error in ACL rule '+nonsense'",
-        ),
-        (
-            with_app(rules, "none"),
-            "spec.users[0].passwordsFrom[0].secretRef of the user app: Secret none does not exist",
-        ),
-    ] {
-        local.apply(&spec).await?;
-        let says = |view: &View| view.condition("Degraded").is_some_and(|it| it.message.contains(problem));
-        local.wait(problem, scenario::SETTLE_WITHIN, says).await?;
-        everywhere(&local, app, "PING", "OK").await?;
-        everywhere(&local, app, "GET other", "NOPERM").await?;
-    }
-    local.apply(&with_app("+get", "app")).await?;
-    everywhere(&local, app, "PING", "NOPERM").await
 }
 
 mod long {

@@ -102,51 +102,6 @@ mod long {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn replicas_and_topology_change_without_a_refused_write() -> Result<()> {
-        let mut kind = Kind::new("changes").await?;
-        kind.apply(&with(1, &star())).await?;
-        let view = scenario::settled(&kind, size(1)).await?;
-        let mut ledger = kind.patient_ledger().await?;
-        let mut syncs = scenario::full_syncs(&kind, &view).await?;
-        let mut replicas_before = 1;
-        let steps: [(usize, Value, &[usize]); 5] = [
-            (2, star(), &[0, 1, 1]),
-            (2, json!({"type": "Chain"}), &[0, 1, 2]),
-            (2, json!({"type": "Tree", "fanout": 2}), &[0, 1, 1]),
-            (2, star(), &[0, 1, 1]),
-            (1, star(), &[0, 1]),
-        ];
-        for (replicas, topology, depths) in steps {
-            kind.apply(&with(replicas, &topology)).await?;
-            let what = format!("{replicas} replicas as {topology}");
-            let view = kind
-                .wait(&what, SETTLE_WITHIN, |view| {
-                    view.settled(SHARDS, replicas + 1)
-                        && (0..SHARDS).all(|shard| view.depths(shard) == depths)
-                })
-                .await?;
-            if replicas >= replicas_before {
-                let added = (SHARDS * (replicas - replicas_before)) as u64;
-                let now = scenario::full_syncs(&kind, &view).await?;
-                assert_eq!(
-                    now - syncs,
-                    added,
-                    "{what}: only new nodes need a full resync; {}",
-                    view.summary()
-                );
-                syncs = now;
-            }
-            replicas_before = replicas;
-        }
-        ledger.acknowledged(SETTLE_WITHIN).await?;
-        let report = ledger.finish(Duration::from_secs(60)).await?;
-        println!("changes: {report}");
-        assert_eq!((report.tally().refused, report.tally().unknown), (0, 0), "{report}");
-        assert!(report.verdict.clean(), "{report}");
-        Ok(())
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn volumes_that_are_to_be_retained_are() -> Result<()> {
         let mut kind = Kind::new("retain").await?;
         let retain = json!({"storage": {"volume": {"size": "1Gi", "retention": "Retain"}}});

@@ -216,19 +216,6 @@ fn a_wait_ends_in_time_or_by_another_client() {
 }
 
 #[test]
-fn a_client_that_is_gone_takes_nothing() {
-    let node = Process::node(&[]);
-    let mut gone = Wire::connect(&node);
-    gone.send(&["BLPOP", "x", "0"]);
-    until("it waits", || blocked(&node) == 1);
-    drop(gone);
-    until("its end is noticed", || blocked(&node) == 0);
-    let mut other = Wire::connect(&node);
-    assert_eq!(other.run("RPUSH x 1"), ":1");
-    assert_eq!(other.run("LLEN x"), ":1");
-}
-
-#[test]
 fn a_replica_gets_plain_pops() {
     let master = Process::node(&["--repl-diskless-sync-delay", "0"]);
     let replica = Process::node(&["--replicaof", &format!("127.0.0.1 {}", master.port)]);

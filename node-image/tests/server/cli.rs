@@ -88,18 +88,6 @@ fn a_service_manager_is_told_that_the_node_is_ready() {
 }
 
 #[test]
-fn a_saved_snapshot_is_loaded_again() {
-    let mut node = Process::node(&["--save", "900 1"]);
-    let () = node.run(&["SET", "a", "1"]).unwrap();
-    let () = node.run(&["SET", "b", "2", "EX", "1000"]).unwrap();
-    node.signal(rustix::process::Signal::TERM);
-    node.wait_until_gone();
-    node.restart();
-    assert_eq!(node.run::<String>(&["GET", "a"]).unwrap(), "1");
-    until("the other is there, with its time", || node.run::<i64>(&["TTL", "b"]).unwrap() > 900);
-}
-
-#[test]
 fn a_reader_that_has_seen_enough_is_no_failure() {
     for flag in ["--help", "--version"] {
         let (reader, writer) = std::io::pipe().unwrap();

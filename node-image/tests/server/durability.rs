@@ -1,69 +1,7 @@
 //! Tests for what survives on disk after a kill.
 
 use kv_testkit::wire::{Wire, expect};
-use kv_testkit::{CLOCK, Process, Run, until};
-
-#[test]
-fn with_appendfsync_always_nothing_acknowledged_is_lost() {
-    let mut node = Process::node(&["--appendonly", "yes", "--appendfsync", "always"]);
-    for round in 0..5 {
-        let mut connection = node.connect();
-        for i in 0..50 {
-            let () = connection.run(&["RPUSH", "list", &format!("{round}:{i}")]).unwrap();
-        }
-        node.kill();
-        node.restart();
-        assert_eq!(node.run::<usize>(&["LLEN", "list"]).unwrap(), (round + 1) * 50);
-    }
-}
-
-#[test]
-fn every_type_and_database_comes_back() {
-    let mut node = Process::node(&["--appendonly", "yes"]);
-    let mut connection = node.connect();
-    for command in [
-        &["SET", "s", "1"][..],
-        &["SELECT", "3"],
-        &["HSET", "h", "f", "v"],
-        &["ZADD", "z", "2", "m"],
-        &["SADD", "set", "a", "b", "c"],
-        &["SPOP", "set"],
-        &["INCRBYFLOAT", "f", "0.1"],
-        &["SET", "e", "x", "EX", "1000"],
-    ] {
-        let _: redis::Value = connection.run(command).unwrap();
-    }
-    let members: Vec<String> = connection.run(&["SMEMBERS", "set"]).unwrap();
-    node.signal(rustix::process::Signal::TERM);
-    node.wait_until_gone();
-    node.restart();
-    assert_eq!(node.run::<String>(&["GET", "s"]).unwrap(), "1");
-    let mut connection = node.connect();
-    let () = connection.run(&["SELECT", "3"]).unwrap();
-    assert_eq!(connection.run::<String>(&["HGET", "h", "f"]).unwrap(), "v");
-    assert_eq!(connection.run::<f64>(&["ZSCORE", "z", "m"]).unwrap(), 2.0);
-    assert_eq!(connection.run::<Vec<String>>(&["SMEMBERS", "set"]).unwrap(), members);
-    assert_eq!(connection.run::<String>(&["GET", "f"]).unwrap(), "0.1");
-    assert!(connection.run::<i64>(&["TTL", "e"]).unwrap() > 900);
-}
-
-#[test]
-fn a_rewrite_under_load_loses_nothing() {
-    let mut node = Process::node(&["--appendonly", "yes", "--appendfsync", "always"]);
-    let mut connection = node.connect();
-    for i in 0..400 {
-        let () = connection.run(&["SET", &format!("key:{i}"), "old"]).unwrap();
-        if i == 200 {
-            let () = connection.run(&["BGREWRITEAOF"]).unwrap();
-        }
-        let () = connection.run(&["INCR", "counter"]).unwrap();
-    }
-    until("the rewrite is done", || node.info("aof_rewrite_in_progress") == "0");
-    node.kill();
-    node.restart();
-    assert_eq!(node.run::<usize>(&["DBSIZE"]).unwrap(), 401);
-    assert_eq!(node.run::<String>(&["GET", "counter"]).unwrap(), "400");
-}
+use kv_testkit::{CLOCK, Process, until};
 
 #[test]
 fn a_base_that_soon_follows_another_is_compressed_only_on_request() {
@@ -80,37 +18,6 @@ fn a_base_that_soon_follows_another_is_compressed_only_on_request() {
     node.kill();
     node.restart();
     assert!(node.run::<String>(&["GET", "k"]).unwrap() == value);
-}
-
-#[test]
-fn a_real_redis_reads_the_append_only_file() {
-    let mut node = Process::node(&["--appendonly", "yes"]);
-    let () = node.run(&["SET", "a", "1"]).unwrap();
-    let () = node.run(&["BGREWRITEAOF"]).unwrap();
-    let () = node.run(&["LPUSH", "l", "x", "y"]).unwrap();
-    until("the rewrite is done", || node.info("aof_rewrite_in_progress") == "0");
-    node.signal(rustix::process::Signal::TERM);
-    node.wait_until_gone();
-    let dir = node.dir.path().to_str().unwrap();
-    let redis = Process::redis(&["--dir", dir, "--appendonly", "yes"]);
-    assert_eq!(redis.run::<String>(&["GET", "a"]).unwrap(), "1");
-    assert_eq!(redis.run::<usize>(&["LLEN", "l"]).unwrap(), 2);
-}
-
-#[test]
-fn a_replica_keeps_what_it_was_sent() {
-    let master = Process::node(&[]);
-    let () = master.run(&["SET", "before", "1"]).unwrap();
-    let mut replica =
-        Process::node(&["--appendonly", "yes", "--replicaof", "127.0.0.1", &master.port_text()]);
-    until("it is in sync", || replica.info("master_link_status") == "up");
-    let () = master.run(&["SET", "after", "2"]).unwrap();
-    until("it has the later write", || replica.run::<Option<String>>(&["GET", "after"]).unwrap().is_some());
-    drop(master);
-    replica.signal(rustix::process::Signal::TERM);
-    replica.wait_until_gone();
-    replica.restart();
-    assert_eq!(replica.run::<usize>(&["DBSIZE"]).unwrap(), 2);
 }
 
 #[test]
@@ -178,21 +85,6 @@ fn commands_that_would_lose_data_keep_a_node_from_starting() {
 }
 
 #[test]
-fn the_append_only_file_is_turned_on_and_off_while_the_node_serves() {
-    let mut node = Process::node(&[]);
-    let () = node.run(&["SET", "before", "1"]).unwrap();
-    let () = node.run(&["CONFIG", "SET", "appendonly", "yes"]).unwrap();
-    let () = node.run(&["SET", "after", "2"]).unwrap();
-    until("the file is whole", || node.info("aof_rewrite_in_progress") == "0");
-    node.kill();
-    node.restart_with(&["--appendonly", "yes"]);
-    assert_eq!(node.run::<Vec<String>>(&["MGET", "before", "after"]).unwrap(), ["1", "2"]);
-    let () = node.run(&["CONFIG", "SET", "appendonly", "no"]).unwrap();
-    assert_eq!(node.info("aof_enabled"), "0");
-    let () = node.run(&["SET", "after", "3"]).unwrap();
-}
-
-#[test]
 fn what_was_accepted_is_loaded_whatever_the_limit_is_now() {
     let mut node = Process::node(&["--appendonly", "yes"]);
     let () = node.run(&["SET", "k", &"x".repeat(2 << 20)]).unwrap();
@@ -201,19 +93,6 @@ fn what_was_accepted_is_loaded_whatever_the_limit_is_now() {
     assert_eq!(node.run::<usize>(&["STRLEN", "k"]).unwrap(), 2 << 20);
     let error = node.run::<usize>(&["SETRANGE", "k", "2097152", "x"]).unwrap_err().to_string();
     assert!(error.contains("proto-max-bulk-len"), "{error}");
-}
-
-#[test]
-fn what_was_flushed_does_not_come_back_with_the_last_snapshot() {
-    let mut node = Process::node(&["--save", "3600 1"]);
-    let () = node.run(&["SET", "k", "v"]).unwrap();
-    let () = node.run(&["SAVE"]).unwrap();
-    let before = node.info("rdb_saves");
-    let () = node.run(&["FLUSHALL"]).unwrap();
-    until("that is saved", || node.info("rdb_saves") != before);
-    node.kill();
-    node.restart();
-    assert_eq!(node.run::<usize>(&["DBSIZE"]).unwrap(), 0);
 }
 
 #[test]

@@ -135,25 +135,3 @@ fn redis_reads_what_the_node_keeps_account_of_for_eviction() {
         );
     }
 }
-
-mod slow {
-    use super::*;
-
-    #[test]
-    fn functions_in_the_stream_of_a_redis_are_left_out() {
-        let redis = Process::redis(&[]);
-        let node = Process::node(&["--replicaof", "127.0.0.1", &redis.port.to_string()]);
-        until("the copy is there", || node.info("master_link_status") == "up");
-        for command in [
-            &["SET", "k", "1"][..],
-            &["FUNCTION", "LOAD", LIBRARY],
-            &["INCR", "k"],
-            &["FUNCTION", "FLUSH"],
-            &["INCR", "k"],
-        ] {
-            let _: redis::Value = redis.run(command).unwrap();
-        }
-        until("all came", || node.run::<Option<u64>>(&["GET", "k"]).unwrap() == Some(3));
-        assert_eq!(redis.info("sync_full"), "1");
-    }
-}

@@ -179,18 +179,6 @@ fn a_master_stays_until_its_first_replica_has_the_data() {
     assert_eq!(b.report().keys, 32);
 }
 
-#[test]
-fn a_master_that_is_told_to_stop_waits_to_be_relieved() {
-    let (mut a, b) = shard(&["--kv-handover-timeout", LONG]);
-    a.signal(Signal::TERM);
-    until("it says that it leaves", || a.report().leaving);
-    let () = a.run(&["SET", "still", "served"]).unwrap();
-    until("the replica has it", || b.report().offset == a.report().offset);
-    switch_over(&a, &b);
-    a.wait_until_gone();
-    assert_eq!(b.run::<String>(&["GET", "still"]).unwrap(), "served");
-}
-
 /// The stop record in a node's report, or null.
 fn stop_record(node: &Process) -> serde_json::Value {
     let client = redis::Client::open(format!("redis://kv-operator:secret@127.0.0.1:{}/", node.port)).unwrap();

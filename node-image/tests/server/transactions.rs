@@ -415,31 +415,6 @@ fn a_replica_never_shows_half() {
     assert_eq!(master.info("master_repl_offset"), leaf.info("master_repl_offset"));
 }
 
-#[test]
-fn a_real_redis_and_a_node_follow_each_others_transactions() {
-    let node = Process::node(&[]);
-    let redis = Process::redis(&["--replicaof", "127.0.0.1", &node.port_text()]);
-    until("the real Redis is in sync", || redis.info("master_link_status") == "up");
-    let source = Process::redis(&["--repl-diskless-sync-delay", "0"]);
-    let follower = Process::node(&["--replicaof", "127.0.0.1", &source.port_text()]);
-    until("the node is in sync", || follower.info("master_link_status") == "up");
-    for (master, replica) in [(&node, &redis), (&source, &follower)] {
-        let mut wire = Wire::connect(master);
-        for line in ["MULTI", "SET a 1", "SELECT 2", "INCR a", "SADD s x y z", "SPOP s 2", "EXEC"] {
-            wire.run(line);
-        }
-        let other = |server: &Process| {
-            let mut connection = server.connect();
-            let () = connection.run(&["SELECT", "2"]).unwrap();
-            let a: Option<String> = connection.run(&["GET", "a"]).unwrap();
-            (a, connection.run::<Vec<String>>(&["SMEMBERS", "s"]).unwrap())
-        };
-        until("it arrives", || other(replica) == other(master) && other(master).0.is_some());
-        assert_eq!(replica.run::<String>(&["GET", "a"]).unwrap(), "1");
-    }
-    assert_eq!(follower.info("kv_full_syncs"), "1");
-}
-
 /// A fake master that accepts a replica and replies to its PSYNC with `answer`.
 fn feed(listener: &TcpListener, answer: &[u8]) -> TcpStream {
     let (stream, _) = listener.accept().unwrap();

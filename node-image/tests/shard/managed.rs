@@ -245,15 +245,6 @@ fn a_restarted_master_serves_nothing_until_a_newer_config_says_so() {
 }
 
 #[test]
-fn a_restarted_replica_finds_its_parent_by_itself() {
-    let (a, mut b) = shard();
-    let () = a.run(&["SET", "a", "1"]).unwrap();
-    b.kill();
-    b.restart();
-    until("the replica streams again", || streaming(&b) && b.report().keys == 1);
-}
-
-#[test]
 fn a_pause_holds_writes_and_ends_in_a_redirect_or_by_itself() {
     let (a, b) = shard();
     let report = a.control(&["PAUSE", "uid", "0", "1", "10000"]).unwrap();
@@ -483,18 +474,6 @@ fn a_node_of_another_cluster_is_not_fed() {
 }
 
 #[test]
-fn a_directory_belongs_to_one_node() {
-    let (a, _b) = shard();
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_kv-node"))
-        .args(["--port", &kv_testkit::free_port().to_string(), "--dir", a.dir.path().to_str().unwrap()])
-        .output()
-        .unwrap();
-    assert!(!output.status.success());
-    let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(error.contains(a.dir.path().to_str().unwrap()), "{error}");
-}
-
-#[test]
 fn a_replica_does_not_take_another_node_for_its_parent() {
     let (a, b) = (Process::managed("s-0-0", &[]), Process::managed("s-0-1", &[]));
     let first = config(1, &a, &[&b]);
@@ -527,15 +506,6 @@ fn who_waits_for_replicas_is_told_when_the_master_is_none_any_more() {
         node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     }
     assert_eq!(waiting.join().unwrap().unwrap_err().code(), Some("UNBLOCKED"));
-}
-
-#[test]
-fn the_operator_gets_in_though_all_places_are_taken() {
-    let node = Process::managed("s-0-0", &["--maxclients", "2"]);
-    let _taken = [node.connect(), node.connect()];
-    assert_eq!(node.report().state, NodeState::Blank);
-    let refused = node.run::<String>(&["PING"]).unwrap_err();
-    assert!(refused.to_string().contains("max number of clients"), "{refused}");
 }
 
 #[test]

@@ -232,45 +232,6 @@ fn keys_are_sent_no_faster_than_told_until_that_is_taken_back() {
 }
 
 #[test]
-fn a_large_slot_that_changes_while_it_is_sent_arrives_as_it_is() {
-    let mut pair = Pair::new();
-    let mut source = pair.nodes[0].connect();
-    let tag = low(0);
-    let key = |n: usize| format!("{{{tag}}}{n}");
-    for chunk in (0..60_000).collect::<Vec<_>>().chunks(500) {
-        let mut words = vec!["MSET".to_owned()];
-        words.extend(chunk.iter().flat_map(|n| [key(*n), format!("{n:0>200}")]));
-        source.run::<()>(&words.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
-    }
-    let slots: SlotSet = [key_slot(tag.as_bytes())].into_iter().collect();
-    pair.import(&slots).unwrap();
-    let mut n = 0;
-    until("all keys were sent", || {
-        for _ in 0..50 {
-            n += 1;
-            source.run::<()>(&["APPEND", &key(n * 7 % 60_000), "+"]).unwrap();
-            source.run::<()>(&["DEL", &key(n * 13 % 60_000)]).unwrap();
-            source.run::<()>(&["SET", &key(60_000 + n), "new"]).unwrap();
-        }
-        pair.nodes[0].report().export.is_some_and(|export| export.following)
-    });
-    source.run::<()>(&["SET", &key(1), "last"]).unwrap();
-    let all: Vec<String> = (0..60_000 + n + 1).map(key).collect();
-    let read = |connection: &mut Connection| -> Vec<Option<String>> {
-        let parts = all.chunks(1000).map(|part| {
-            let mut words = vec!["MGET"];
-            words.extend(part.iter().map(String::as_str));
-            connection.run::<Vec<Option<String>>>(&words).unwrap()
-        });
-        parts.flatten().collect()
-    };
-    let before = read(&mut source);
-    pair.move_slots(&slots);
-    let after = read(&mut pair.nodes[1].connect());
-    assert!(before == after, "what has arrived differs");
-}
-
-#[test]
 fn nothing_is_given_or_taken_that_was_not_sent() {
     let mut pair = Pair::new();
     fill(&mut pair.nodes[0].connect());

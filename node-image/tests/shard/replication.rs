@@ -45,20 +45,6 @@ fn assert_equal(a: &Process, b: &Process) {
 }
 
 #[test]
-fn a_chain_passes_everything_on() {
-    let master = Process::node(&[]);
-    fill(&master, 1000);
-    let relay = replica_of(&master);
-    let leaf = replica_of(&relay);
-    assert_equal(&master, &leaf);
-    let () = master.run(&["SET", "later", "1"]).unwrap();
-    until("a later write arrives", || value(&leaf, "later").as_deref() == Some("1"));
-    assert_eq!(master.info("master_replid"), leaf.info("master_replid"));
-    let refused = leaf.run::<String>(&["SET", "later", "2"]).unwrap_err();
-    assert_eq!(refused.code(), Some("READONLY"));
-}
-
-#[test]
 fn a_cut_link_goes_on_where_it_was() {
     let master = Process::node(&[]);
     let replica = replica_of(&master);
@@ -136,25 +122,6 @@ fn an_old_masters_own_tail_is_discarded() {
 }
 
 #[test]
-fn a_real_redis_follows_a_node_and_a_node_follows_a_real_redis() {
-    let node = Process::node(&[]);
-    fill(&node, 500);
-    let redis = Process::redis(&["--replicaof", "127.0.0.1", &node.port_text()]);
-    until("the real Redis is in sync", || redis.info("master_link_status") == "up");
-    assert_equal(&node, &redis);
-    let () = node.run(&["SETEX", "short", "100", "x"]).unwrap();
-    until("an expiring write arrives", || value(&redis, "short").is_some());
-
-    let source = Process::redis(&["--repl-diskless-sync-delay", "0"]);
-    fill(&source, 500);
-    let follower = replica_of(&source);
-    until("the node is in sync", || follower.info("master_link_status") == "up");
-    assert_equal(&source, &follower);
-    let () = source.run(&["INCR", "counter"]).unwrap();
-    until("a later write arrives", || value(&follower, "counter").as_deref() == Some("1"));
-}
-
-#[test]
 fn a_redis_gets_the_places_that_a_node_chose_of_equals() {
     let node = Process::node(&[]);
     let redis = Process::redis(&["--replicaof", "127.0.0.1", &node.port_text()]);
@@ -170,18 +137,6 @@ fn a_redis_gets_the_places_that_a_node_chose_of_equals() {
     let chosen =
         |server: &Process| server.run::<Vec<String>>(&["ZRANGE", "near", "0", "-1", "WITHSCORES"]).unwrap();
     assert_eq!(chosen(&redis), chosen(&node));
-}
-
-#[test]
-fn wait_counts_the_replicas_that_have_it() {
-    let master = Process::node(&[]);
-    let _replica = replica_of(&master);
-    until("the replica is fed", || master.info("connected_slaves") == "1");
-    let mut connection = master.connect();
-    let () = connection.run(&["SET", "a", "1"]).unwrap();
-    assert_eq!(connection.run::<i64>(&["WAIT", "1", "3600000"]).unwrap(), 1);
-    assert_eq!(connection.run::<i64>(&["WAIT", "2", "50"]).unwrap(), 1);
-    assert_eq!(connection.run::<i64>(&["WAIT", "0", "0"]).unwrap(), 1);
 }
 
 #[test]

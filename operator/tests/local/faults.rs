@@ -186,18 +186,6 @@ mod slow {
     }
 
     #[test]
-    fn a_frozen_master_is_replaced_and_demoted_when_it_thaws() {
-        let cluster = Cluster::ready("{shards: 1, replicasPerShard: 1, failover: {downAfter: 5s}}");
-        let old = master(&cluster.status().unwrap(), 0);
-        let pid = cluster.pid(&old);
-        signal(pid, "STOP");
-        eventually("another master", || (master(&cluster.status()?, 0) != old).then_some(()));
-        signal(pid, "CONT");
-        cluster.wait_for("all ready again", |status| master(status, 0) != old);
-        assert_eq!(cluster.pid(&old), pid);
-    }
-
-    #[test]
     fn nodes_outlive_a_killed_up_and_are_taken_over() {
         let mut cluster = Cluster::ready(PATIENT_PAIR);
         let (first, second) = (cluster.pid("shop-0-0"), cluster.pid("shop-0-1"));

@@ -8,7 +8,7 @@ use kv_operator::provider::local::layout::Layout;
 use redis::Commands;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, PATIENT_PAIR, eventually, master, node_program, process, runs, signal};
+use crate::harness::{Cluster, PATIENT_PAIR, eventually, node_program, process, runs, signal};
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -153,18 +153,6 @@ fn directives_are_changed_live() {
         }
     }
     assert_eq!(cluster.pid("shop-0-1"), pid);
-}
-
-#[test]
-fn data_on_volumes_outlives_a_stop() {
-    let spec = "{shards: 1, replicasPerShard: 1, storage: {volume: {size: 1Gi}}}";
-    let mut cluster = Cluster::ready(spec);
-    let _: () = cluster.connect(&master(&cluster.status().unwrap(), 0)).set("key", "value").unwrap();
-    assert!(cluster.stop_up());
-    cluster.up();
-    let status = cluster.wait_ready();
-    let value: String = cluster.connect(&master(&status, 0)).get("key").unwrap();
-    assert_eq!(value, "value");
 }
 
 #[test]

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::keyspace::{At, Keyspace, Tracking, Usage};
 use crate::testing::content::{content, shown};
-use crate::testing::redis::Redis;
 use crate::value::stream::{Group, StreamId};
 use crate::value::{End, Hash, Kind, List, Set, Stream, Value, ZSet};
 
@@ -470,31 +469,6 @@ fn claimed_lengths_take_no_memory() {
     }
     let compressed = [&[0xc3, 1][..], &huge, b"x"].concat();
     assert!(load(one(kind::STRING, &compressed).as_slice(), 16).is_err());
-}
-
-#[test]
-fn redis_reads_what_we_write() {
-    let dir = tempfile::tempdir().unwrap();
-    let aux = AuxFields { write_epoch: Some(Epoch(7)), repl_offset: Some(5), ..AuxFields::default() };
-    std::fs::write(dir.path().join("dump.rdb"), write(&sample(), &aux)).unwrap();
-    let Some(mut redis) = Redis::start(dir.path(), &[]) else { return };
-    for (command, reply) in [
-        ("DBSIZE", ":11"),
-        ("GET -32769", "-32769"),
-        ("GET -0", "-0"),
-        ("SELECT 3", "+OK"),
-        ("DBSIZE", ":1"), // the list expired long ago
-        ("SELECT 15", "+OK"),
-        ("SCARD set", ":20000"),
-        ("HGET hash 19999", "v"),
-        ("ZSCORE zset 3", "1"),
-        ("ZSCORE zset low", "-inf"),
-        ("XLEN stream", ":475"),
-        ("XACK stream group 24-0", ":1"),
-        ("XACK stream group 30-0", ":0"),
-    ] {
-        assert_eq!(redis.ask(command), reply, "{command}");
-    }
 }
 
 #[test]

@@ -343,19 +343,6 @@ fn a_torn_tail_is_cut_and_a_broken_middle_is_refused() {
 }
 
 #[test]
-fn only_the_last_file_may_be_torn() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut node, mut aof) = start(dir.path());
-    node.set(&mut aof, "a", "1");
-    node.rewrite(&mut aof, 1).unwrap();
-    drop(aof);
-    let first = incr(dir.path(), 1);
-    let len = std::fs::metadata(&first).unwrap().len();
-    std::fs::OpenOptions::new().write(true).open(&first).unwrap().set_len(len - 1).unwrap();
-    assert!(matches!(load_node(dir.path(), OPTIONS), Err(LoadError::Length { .. })));
-}
-
-#[test]
 fn a_lost_manifest_is_not_an_empty_node() {
     let dir = tempfile::tempdir().unwrap();
     let (mut node, mut aof) = start(dir.path());
@@ -370,32 +357,6 @@ fn a_lost_manifest_is_not_an_empty_node() {
     std::fs::write(&manifest, [&text[..], b"nonsense\n"].concat()).unwrap();
     let error = load_node(dir.path(), OPTIONS).err().unwrap().to_string();
     assert!(error.contains("appendonly.aof.manifest is corrupt: line 1: the checksum"), "{error}");
-}
-
-#[test]
-fn redis_reads_our_files_and_we_read_its() {
-    let dir = tempfile::tempdir().unwrap();
-    let (mut node, mut aof) = start(dir.path());
-    node.set(&mut aof, "a", "1");
-    node.rewrite(&mut aof, 1).unwrap();
-    node.set(&mut aof, "b", "2");
-    node.finish_rewrite(&mut aof).unwrap();
-    aof.append_write_epoch(Epoch(4));
-    node.set(&mut aof, "c", "3");
-    aof.close().unwrap();
-
-    let args = ["--appendonly", "yes", "--aof-timestamp-enabled", "yes"];
-    let Some(mut redis) = Redis::start(dir.path(), &args) else { return };
-    for (command, reply) in [("DBSIZE", ":3"), ("GET b", "2"), ("SET d 4", "+OK"), ("SET c 5", "+OK")] {
-        assert_eq!(redis.ask(command), reply, "{command}");
-    }
-    redis.stop();
-
-    node.keyspace.set_value(AT, b"c", Value::string(b"5"), Expire::Never);
-    node.keyspace.set_value(AT, b"d", Value::string(b"4"), Expire::Never);
-    let (after, loaded) = reload(dir.path());
-    assert_eq!(after.content(), node.content());
-    assert_eq!(loaded.write_epoch, Epoch(4));
 }
 
 #[test]

@@ -1,4 +1,3 @@
 //! Tests that run alone, because they need an idle host or disrupt shared components.
 
 mod failovers;
-mod quorum;

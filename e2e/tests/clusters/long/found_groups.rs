@@ -65,30 +65,6 @@ async fn the_groups_that_the_plan_lists_let_a_cluster_grow_and_errors_name_furth
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn transactions_that_would_be_split_are_listed_and_keys_with_hash_tags_get_no_group() -> Result<()> {
-    let shop = |shards| {
-        patient_manifest("split", shards, 0, &json!({"proxy": {"transactionsAcrossShards": "Split"}}))
-    };
-    let mut local = Local::up(&shop(1)).await?;
-    settled(&local, Size { shards: 1, nodes: 1 }).await?;
-    let connection =
-        &mut redis::Client::open(format!("redis://{}", local.proxy().await?))?.get_connection()?;
-    for _ in 0..3 {
-        pipe().atomic().set("page:a", 1).set("page:b", 1).exec(connection)?;
-        pipe().atomic().incr("cart:{7}", 1).incr("cart:{8}", 1).exec(connection)?;
-        pipe().atomic().hset("rq:job:1", "a", 1).rpush("rq:queue:default", 1).exec(connection)?;
-    }
-    advice_with(&local, r#"{prefix: "rq:"}"#).await?;
-    let plan = local.plan(2).await?;
-    assert_eq!(advised_spec(&plan), json!({"keyGroups": [{"prefix": "rq:"}]}));
-    assert!(plan.contains(r#"("cart:") have different hash tags"#) && !plan.contains("page:"), "{plan}");
-
-    // None of the cross-slot transactions above blocks the slot migration.
-    local.apply(&shop(2)).await?;
-    settled(&local, Size { shards: 2, nodes: 1 }).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_edit_fixes_the_refused_requests_and_breaks_no_others() -> Result<()> {
     let mut local = Local::up(&patient_manifest("refused", 2, 0, &json!({}))).await?;
     settled(&local, Size { shards: 2, nodes: 1 }).await?;

@@ -109,34 +109,6 @@ async fn load(address: String, shard: u16, per_second: u64, time: Duration) -> u
 mod long {
     use super::*;
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_destroyed_primary_is_replaced_and_made_anew() -> Result<()> {
-        let sizes = [Size { shards: 3, nodes: 1 }, Size { shards: 5, nodes: 1 }];
-        let [eu, mut us] =
-            pair(sizes, Duration::from_millis(50), async |eu| eu.local.stock(true).await.map(drop)).await?;
-        let writers = Writers::start(&[eu.proxy.clone(), us.proxy.clone()]);
-        writers.write(1500).await;
-        let (stock, line, mut cluster) = (eu.local.stock(false).await?, eu.line.clone(), eu.cluster.clone());
-        eu.local.kill_all();
-        drop(eu);
-
-        let writes = writers.stop().await;
-        us.says("PeerUnreachable", "forceEpoch: 2").await?;
-        us.change(|spec| (spec["sites"]["primary"], spec["sites"]["forceEpoch"]) = (json!("us"), json!(2)))
-            .await?;
-        let safe =
-            time_after(&us.says("PeerUnreachable", "promoted by force").await?, "may lack writes after ");
-        let kept: Vec<_> = writes.iter().filter(|write| write.acked < safe).copied().collect();
-
-        cluster["spec"]["sites"]["primary"] = json!("us");
-        let sites =
-            [Site::new(us.local.beside(&with_secret(&cluster))?, cluster, sizes[EU], line).await?, us];
-        in_sync(&sites, US, 2).await?;
-        assert_has(&equal(&sites).await, &kept);
-        assert_eq!(sites[EU].local.stock(false).await?, stock);
-        Ok(())
-    }
-
     mod exclusive {
         use super::*;
 

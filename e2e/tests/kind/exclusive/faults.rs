@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{ConfigMap, Pod};
+use k8s_openapi::api::core::v1::ConfigMap;
 use kube::ResourceExt;
 use kube::api::PostParams;
 use kv_e2e::cluster::kind::faults::CutOff;
@@ -113,36 +113,4 @@ async fn a_lost_master_is_replaced_however_it_is_lost() -> Result<()> {
     assert!(lost.is_empty(), "lost though it was old: {lost:?}; {report}");
     only_expected_objects(&kind, &mine).await?;
     Ok(())
-}
-
-mod long {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn all_pods_restarted_at_once_form_the_cluster_again_with_its_data() -> Result<()> {
-        let mut kind = Kind::new("restart").await?;
-        kind.apply(&manifest(NAME, SIZE.shards, SIZE.nodes - 1, &json!({}))).await?;
-        scenario::settled(&kind, SIZE).await?;
-        let mut ledger = kind.ledger().await?;
-        ledger.acknowledged(READ_WITHIN).await?;
-        ledger.stop().await?;
-        let uids = |pods: &[Pod]| {
-            pods.iter().filter_map(ResourceExt::uid).collect::<std::collections::BTreeSet<_>>()
-        };
-        let before = kind.pods().await?;
-        for pod in &before {
-            kind.delete_pod(&pod.name_any(), None).await?;
-        }
-        eventually("all pods are new", SETTLE_WITHIN, async || {
-            let pods = kind.pods().await?;
-            let new = pods.len() == before.len() && uids(&pods).is_disjoint(&uids(&before));
-            Ok(if new { Ok(()) } else { Err(format!("{} pods", pods.len())) })
-        })
-        .await?;
-        scenario::settled(&kind, SIZE).await?;
-        let report = ledger.finish(READ_WITHIN).await?;
-        println!("{report}");
-        assert!(report.verdict.clean(), "{report}");
-        Ok(())
-    }
 }

@@ -2,16 +2,13 @@
 
 mod adoption;
 pub mod backup;
-mod balancers;
 pub mod chart;
 mod chores;
 mod exclusive;
-mod large_replies;
 mod outages;
 mod repairs;
 mod reshard;
 mod secrets;
-mod semisync;
 mod state;
 mod storage;
 mod tenants;

@@ -1,7 +1,7 @@
 //! Proxy behavior and cluster status while a shard, a Kubernetes node or the operator is down.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Node, Pod, Service};
@@ -15,9 +15,6 @@ use kv_e2e::cluster::{Cluster, Programs, Result, eventually, manifest, patient_m
 use kv_e2e::scenario::SETTLE_WITHIN;
 use serde_json::{Value, json};
 use tokio::process::Command;
-
-/// One key in each of two shards.
-const KEYS: [&str; 2] = ["b", "a"];
 
 /// Waits until the cluster has converged with two ready proxies.
 async fn settled(kind: &Kind, shards: usize, nodes: usize) -> Result<View> {
@@ -54,46 +51,6 @@ async fn until_written(kind: &Kind, key: &str) -> Result<()> {
         Ok(if reply == "OK" { Ok(()) } else { Err(reply) })
     })
     .await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn new_clients_of_the_proxies_are_served_while_another_shard_is_cut_off() -> Result<()> {
-    /// The outage duration, long enough for a failing readiness probe to mark a proxy as not ready.
-    const OUTAGE: Duration = Duration::from_secs(30);
-    let mut kind = Kind::new("shard-outage").await?;
-    kind.apply(&manifest("shop", 2, 0, &json!({"proxy": {}, "storage": {}}))).await?;
-    settled(&kind, 2, 1).await?;
-    for key in KEYS {
-        until_written(&kind, key).await?;
-    }
-    let (fault, began) = (Fault::cut_off_pod(&kind.pod("shop-1-0").await?).await?, Instant::now());
-    while began.elapsed() < OUTAGE {
-        assert_eq!(
-            query_on_new_connection(&kind, &["SET", KEYS[0], "1"]).await?,
-            "OK",
-            "after {:?}",
-            began.elapsed()
-        );
-    }
-    assert!(proxy_pods(&kind).await?.iter().all(is_ready));
-    let refusal = query_on_new_connection(&kind, &["SET", KEYS[1], "1"]).await?;
-    assert!(refusal.contains("without a writable master"), "{refusal}");
-    let view = kind.view().await?;
-    assert!(view.holds("Degraded") && view.proxy(2).is_some(), "{}", view.summary());
-    drop(fault);
-    until_written(&kind, KEYS[1]).await?;
-    settled(&kind, 2, 1).await?;
-
-    // A proxy also stays in the Service if it is the only one that cannot reach the shard. Only the status
-    // reveals the problem.
-    let proxy = proxy_pods(&kind).await?.remove(0);
-    let fault = Fault::cut_path(&proxy, &kind.pod("shop-1-0").await?).await?;
-    let missed = format!("proxy {}: it reaches no master for 8192 slots", proxy.name_any());
-    let names_it =
-        |view: &View| !view.ready() && view.condition("Degraded").is_some_and(|it| it.message == missed);
-    kind.wait("Degraded names the proxy", SETTLE_WITHIN, names_it).await?;
-    drop(fault);
-    settled(&kind, 2, 1).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

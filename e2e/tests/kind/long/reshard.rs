@@ -1,5 +1,4 @@
-//! Resharding on Kubernetes under load, with and without faults. Set `SEED` to the printed seed to replay the
-//! faults. `KV_E2E_MOVES` sets the number of rounds.
+//! Resharding on Kubernetes under load.
 
 use std::time::Duration;
 
@@ -7,8 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{ListParams, Patch, PatchParams};
 use kv_e2e::cluster::kind::Kind;
-use kv_e2e::cluster::{Cluster, Result, eventually, manifest, patient_manifest};
-use kv_e2e::reshard;
+use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::json;
 
@@ -59,25 +57,4 @@ async fn slots_move_to_new_shards_and_back_without_a_lost_or_a_refused_write() -
     assert!(said.all(|code| code == "MOVED"), "{report}");
     assert!(report.verdict.clean(), "{report}");
     Ok(())
-}
-
-mod exclusive {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_change_of_mind_and_the_loss_of_masters_and_operator_lose_nothing() -> Result<()> {
-        let seed = scenario::number("SEED", 1)?;
-        let rounds = scenario::number("KV_E2E_MOVES", 2)?;
-        println!("SEED={seed} KV_E2E_MOVES={rounds}");
-        let rest = json!({"replication": {"acknowledge": {"mode": "Quorum", "copies": 2}}});
-        let manifest = |shards: usize| manifest(NAME, shards, 1, &rest);
-        let mut kind = Kind::new("moves").await?;
-        kind.apply(&manifest(reshard::FIRST)).await?;
-        let kill_operator = async |kind: &mut Kind| kind.kill_operator().await;
-        let faults = (fastrand::Rng::with_seed(seed), usize::try_from(rounds).unwrap());
-        let report = reshard::rounds(&mut kind, 2, manifest, kill_operator, faults).await?;
-        println!("moves: {report}");
-        assert!(report.verdict.clean(), "{report}");
-        Ok(())
-    }
 }

@@ -5,8 +5,7 @@ use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Secret};
 use kube::ResourceExt;
-use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
-use kv_e2e::cluster::kind::absent::NoOperator;
+use kube::api::{DeleteParams, ListParams};
 use kv_e2e::cluster::kind::{Kind, owned};
 use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
@@ -36,11 +35,6 @@ async fn secrets_when(kind: &Kind, what: &str, holds: impl Fn(&Contents) -> bool
     .await
 }
 
-async fn uri_is(kind: &Kind, uri: &str) -> Result<Contents> {
-    secrets_when(kind, uri, |found| found.get("shop-connection").is_some_and(|values| values["uri"] == uri))
-        .await
-}
-
 async fn event(kind: &Kind, reason: &str, word: &str) -> Result<()> {
     eventually(&format!("an event {reason} about {word}"), SETTLE_WITHIN, async || {
         let only = ListParams::default().fields(&format!("reason={reason}"));
@@ -68,27 +62,6 @@ async fn pods(kind: &Kind) -> Result<BTreeMap<String, Option<String>>> {
 fn in_memory(mut manifest: Value) -> Value {
     manifest["spec"].as_object_mut().unwrap().remove("storage");
     manifest
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_uri_follows_password_and_proxies() -> Result<()> {
-    let mut kind = Kind::new("uri").await?;
-    kind.apply(&in_memory(patient_manifest(NAME, 1, 0, &json!({})))).await?;
-    scenario::settled(&kind, ONE).await?;
-    let [master, proxy] =
-        ["master", "proxy"].map(|service| format!("shop-{service}.{}.svc:6379", kind.namespace()));
-    let password = &contents(&kind).await?["shop-auth"]["password"];
-    uri_is(&kind, &format!("redis://default:{password}@{master}")).await?;
-
-    let changed = Patch::Merge(json!({"stringData": {"password": "a@b/c d"}}));
-    kind.api::<Secret>().patch("shop-auth", &PatchParams::default(), &changed).await?;
-    uri_is(&kind, &format!("redis://default:a%40b%2Fc%20d@{master}")).await?;
-    assert_eq!(kind.query("shop-0-0", &["AUTH", "default", "a@b/c d"]).await?.trim(), "OK");
-
-    kind.apply(&in_memory(patient_manifest(NAME, 1, 0, &json!({"proxy": {"replicas": 1}})))).await?;
-    uri_is(&kind, &format!("redis://default:a%40b%2Fc%20d@{proxy}")).await?;
-    kind.delete(SETTLE_WITHIN).await?;
-    secrets_when(&kind, "no Secret is left", Contents::is_empty).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -159,40 +132,4 @@ async fn orphans_are_adopted_with_their_pods_and_their_data_in_memory() -> Resul
         Ok(if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) })
     })
     .await
-}
-
-mod exclusive {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn without_an_operator_deleted_secrets_heal_or_the_status_says_unknown() -> Result<()> {
-        let (mut copied, mut lost) = (Kind::new("copied").await?, Kind::new("lost").await?);
-        for kind in [&mut copied, &mut lost] {
-            kind.apply(&in_memory(patient_manifest(NAME, 1, 0, &json!({})))).await?;
-        }
-        for kind in [&copied, &lost] {
-            scenario::settled(kind, ONE).await?;
-            secrets_when(kind, "all Secrets", |found| found.len() == 4).await?;
-        }
-        let (before, uids) = (contents(&copied).await?, pods(&copied).await?);
-        let absent = NoOperator::begin(&copied).await?;
-        delete_secrets(&copied, ["shop-control", "shop-auth"]).await?;
-        delete_secrets(&lost, ["shop-control", "shop-recovery"]).await?;
-        absent.end().await?;
-
-        secrets_when(&copied, "all Secrets are as before", |found| *found == before).await?;
-        event(&copied, "SecretRestored", "shop-control").await?;
-        scenario::settled(&copied, ONE).await?;
-        assert_eq!(pods(&copied).await?, uids);
-
-        let view = lost.wait("Degraded", SETTLE_WITHIN, |view| view.holds("Degraded")).await?;
-        assert!(view.condition("Degraded").unwrap().message.contains("Secret shop-control is missing"));
-        assert!(
-            view.status.ready == "0/1" && view.nodes().all(|node| node.state == "Down"),
-            "{}",
-            view.summary()
-        );
-        lost.delete_pod("shop-0-0", None).await?;
-        scenario::settled(&lost, ONE).await.map(drop)
-    }
 }

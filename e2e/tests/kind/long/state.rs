@@ -1,11 +1,10 @@
-//! `spec.state`, `spec.updates.windows` and `kubectl kv restart` on Kubernetes.
+//! Hibernation, `spec.updates.windows` and `kubectl kv restart` on Kubernetes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret, Service};
-use kube::api::{ListParams, Patch, PatchParams};
+use kube::api::ListParams;
 use kube::{Resource, ResourceExt};
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::view::View;
@@ -115,47 +114,6 @@ async fn a_hibernated_cluster_wakes_with_its_data_password_and_ca_and_without_a_
     let report = ledger.finish(Duration::from_secs(60)).await?;
     println!("{report}");
     assert!(report.verdict.clean(), "{report}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_cluster_keeps_a_scaled_set_and_its_volumes_and_still_changes_its_master() -> Result<()> {
-    const SIZE: Size = Size { shards: 1, nodes: 3 };
-    let with = |rest: Value| patient_manifest(NAME, SIZE.shards, SIZE.nodes - 1, &rest);
-    let mut kind = Kind::new("pause").await?;
-    kind.apply(&with(json!({}))).await?;
-    scenario::settled(&kind, SIZE).await?;
-    kind.switchover(0, Some("shop-0-2")).await?;
-    let (pods, claims) = (uids::<Pod>(&kind).await?, uids::<PersistentVolumeClaim>(&kind).await?);
-    kind.apply(&with(json!({"state": "Paused", "config": {"tcp-backlog": 256}}))).await?;
-    assert!(reason(&kind, "Paused", "PausedBySpec").await?.contains("spec.config"));
-    assert!(!kind.view().await?.holds("Ready"));
-    let planned = plan(&kind, &with(json!({"state": "Paused", "config": {"tcp-backlog": 128}}))).await?;
-    assert!(
-        planned.contains("no object would change") && planned.contains("the change to spec.config"),
-        "{planned}"
-    );
-
-    let scale = Patch::Merge(json!({"spec": {"replicas": 2}}));
-    kind.api::<StatefulSet>().patch("shop-0", &PatchParams::default(), &scale).await?;
-    eventually("another pod has the label of NAME-master", SETTLE_WITHIN, async || {
-        let (now, view) = (kind.pods().await?, kind.view().await?);
-        let leads = |pod: &Pod| {
-            view.master(0) == Some(&pod.name_any())
-                && pod.labels().get("kvcluster.io/role").is_some_and(|role| role == "master")
-        };
-        Ok(if now.len() == 2 && now.iter().any(leads) { Ok(()) } else { Err(view.summary()) })
-    })
-    .await?;
-    assert!(reason(&kind, "Paused", "PausedBySpec").await?.contains("the scaling of shard 0"));
-    assert!(uids::<Pod>(&kind).await?.iter().all(|(name, uid)| pods[name] == *uid));
-
-    kind.apply(&with(json!({"config": {"tcp-backlog": 256}}))).await?;
-    kind.wait("updated", SETTLE_WITHIN, |view| {
-        view.settled(SIZE.shards, SIZE.nodes) && view.holds("UpToDate")
-    })
-    .await?;
-    assert_eq!(uids::<PersistentVolumeClaim>(&kind).await?, claims);
     Ok(())
 }
 

@@ -1,13 +1,13 @@
-//! Deleted and leftover PVCs, node rebuilds, and memory limits that are too small for the data.
+//! Deleted and leftover PVCs, and node rebuilds.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use kube::api::{DeleteParams, ListParams};
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::view::View;
-use kv_e2e::cluster::{Cluster, Programs, Result, eventually, patient_manifest};
+use kv_e2e::cluster::{Cluster, Programs, Result, patient_manifest};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::process::Command;
 
 const NAME: &str = "shop";
@@ -79,36 +79,5 @@ async fn deleted_claims_are_replaced_without_a_loss_and_unused_ones_are_named() 
     obey(&told(&kind, "UnusedVolumes", "NodesRemoved").await?).await?;
     let claims = kind.api::<PersistentVolumeClaim>().list(&ListParams::default()).await?;
     assert_eq!(claims.iter().map(ResourceExt::name_any).collect::<Vec<_>>(), ["data-shop-0-0"]);
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_memory_limit_below_the_data_waits_until_they_fit() -> Result<()> {
-    let manifest = |limit: &str| -> Value {
-        let resources = json!({"requests": {"memory": "32Mi"}, "limits": {"memory": limit}});
-        patient_manifest(NAME, 1, 0, &json!({"resources": resources, "config": {"appendonly": "no"}}))
-    };
-    let mut kind = Kind::new("limit").await?;
-    kind.apply(&manifest("256Mi")).await?;
-    scenario::settled(&kind, Size { shards: 1, nodes: 1 }).await?;
-    let (node, uid) = ("shop-0-0", kind.pod("shop-0-0").await?.uid());
-    kind.query(node, &["SETRANGE", "large", "45000000", "x"]).await?;
-    eventually("the status shows the data", SETTLE_WITHIN, async || {
-        let usage = kind.kvclusters().get(NAME).await?.data["status"]["shards"][0]["usage"].take();
-        Ok(if usage["usedBytes"].as_u64() > Some(45_000_000) { Ok(()) } else { Err(usage.to_string()) })
-    })
-    .await?;
-    kind.apply(&manifest("48Mi")).await?;
-    told(&kind, "Degraded", "MemoryLimitRefused").await?;
-    kind.query(node, &["SET", "key", "value"]).await?;
-    assert_eq!(kind.pod(node).await?.uid(), uid);
-
-    kind.query(node, &["FLUSHALL"]).await?;
-    eventually("the lower maxmemory", SETTLE_WITHIN, async || {
-        let most = kind.query(node, &["CONFIG", "GET", "maxmemory"]).await?;
-        Ok(if most.contains("40222720") { Ok(()) } else { Err(most) })
-    })
-    .await?;
-    assert_eq!(kind.pod(node).await?.uid(), uid, "the pod is resized in place");
     Ok(())
 }

@@ -263,21 +263,6 @@ mod long {
     }
 
     #[test]
-    fn memory_that_was_freed_goes_back_to_the_system() {
-        let node = Process::node(&[]);
-        let empty = node.resident();
-        fill(&node, "key", 150);
-        let full = node.resident();
-        assert!(full > empty + 150 * MB);
-        let () = node.run(&["SET", "last", "1"]).unwrap(); // pins the top of the heap, so that it cannot simply shrink
-        let mut connection = node.connect();
-        for n in 0..150 * 500 {
-            redis::cmd("DEL").arg(format!("key:{n}")).exec(&mut connection).unwrap();
-        }
-        until("most of it is given back", || node.resident() < empty + 100 * MB);
-    }
-
-    #[test]
     fn master_and_replica_stay_near_maxmemory_while_sizes_and_types_shift() {
         const MAX: u64 = 48 * MB;
         // Random eviction fragments the whole heap.

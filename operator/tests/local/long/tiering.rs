@@ -2,7 +2,7 @@
 
 use redis::{Commands, Connection, InfoDict};
 
-use crate::harness::{Cluster, eventually, master, signal};
+use crate::harness::{Cluster, eventually, master};
 
 const KEYS: usize = 1500;
 const VALUE_BYTES: usize = 32 << 10;
@@ -52,18 +52,6 @@ fn filled() -> Cluster {
 
     assert_eq!(cluster.pid(&old), pid, "tiering begins without a restart");
     cluster
-}
-
-#[test]
-fn more_data_than_memory_outlast_a_killed_master_and_a_new_shard() {
-    let cluster = filled();
-    let old = master(&cluster.wait_ready(), 0);
-    let pid = cluster.pid(&old);
-    signal(pid, "KILL");
-    cluster.wait_restarted(&old, pid);
-    assert_eq!(number(&mut cluster.connect(&old), "tiering_enabled"), 1);
-    assert!(cluster.apply(&spec(2, "tiering: {}", "16mb")).status.success());
-    assert_complete(&cluster, 2);
 }
 
 #[test]

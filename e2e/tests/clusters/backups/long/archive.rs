@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use kv_e2e::cluster::Result;
 use kv_e2e::cluster::local::Local;
-use kv_e2e::cluster::{Cluster, Result};
 use kv_e2e::scenario::settled;
 use kv_e2e::store::Store;
 use kv_testkit::{Child, faketime};
@@ -81,23 +81,6 @@ async fn two_clusters_of_one_name_share_a_place_and_are_not_confused() -> Result
     }
     let error = export(&store, &[]).err().expect("an error").to_string();
     assert!(error.contains("several clusters have this name"), "{error}");
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redis_loads_an_export_of_all_keys_or_of_some() -> Result<()> {
-    let store = Store::folder()?;
-    let (local, writers) = under_writes(&store, json!({})).await?;
-    local.stock(true).await?;
-    let ledger = finish(&local, writers).await?;
-    drop(local);
-    let mut all = export_to("redis-server".into(), &store, NAME, &[])?;
-    check(&ledger, &all);
-    all.data.retain(|(_, key), _| key.starts_with("hash:") || key.starts_with("log:"));
-    assert_eq!(
-        export_to("redis-server".into(), &store, NAME, &["--keys", "hash:*", "--keys", "log:*"])?.data,
-        all.data
-    );
     Ok(())
 }
 

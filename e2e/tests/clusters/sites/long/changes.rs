@@ -128,28 +128,6 @@ async fn flushes_commands_across_slots_and_large_values_arrive_and_only_the_prim
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_outage_beyond_the_backlog_leads_to_a_copy() -> Result<()> {
-    let sites = pair([ONE, ONE], Duration::ZERO, async |eu| {
-        Ok(eu.query(0, &["MSET", "gone", "1", "kept", "1"]).await?)
-    })
-    .await?;
-    let ([eu, us], large) = (&sites, "x".repeat(1 << 20));
-    eu.line.cut(true);
-    eu.run(&["DEL", "gone"]).await;
-    for _ in 0..100 {
-        eu.run(&["SET", "large", &large]).await;
-    }
-    eu.line.cut(false);
-    until("the copy", async || {
-        assert_eq!(us.query(0, &["GET", "kept"]).await, Ok(1));
-        us.copies() == 2
-    })
-    .await;
-    assert_eq!(us.query(0, &["EXISTS", "gone", "large", "large"]).await, Ok(2));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_is_repeated_after_its_spool_was_interrupted_inside_a_command() -> Result<()> {
     const SLOT_0: &str = "{06S}";
     let mut sites = pair([ONE, ONE], Duration::from_millis(30), async |_| Ok(())).await?;

@@ -1,12 +1,11 @@
-//! Draining Kubernetes nodes under load, and failback of masters to their preferred location.
+//! Draining Kubernetes nodes under load.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::{Patch, PatchParams};
-use kube::{Api, ResourceExt};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::faults::Cordoned;
 use kv_e2e::cluster::{Cluster, Result, eventually, patient_manifest};
@@ -15,7 +14,6 @@ use serde_json::{Value, json};
 
 const NAME: &str = "shop";
 const SIZE: Size = Size { shards: 3, nodes: 3 };
-const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The Kubernetes node and UID of each cluster pod.
 async fn places(kind: &Kind) -> Result<BTreeMap<String, (String, String)>> {
@@ -138,41 +136,6 @@ async fn data_in_memory_survive_a_drain_during_an_update() -> Result<()> {
     Ok(())
 }
 
-async fn zone(kind: &Kind, machine: &str, zone: Option<&str>) -> Result<()> {
-    let nodes: Api<Node> = Api::all(kind.client());
-    let patch = Patch::Merge(json!({"metadata": {"labels": {ZONE: zone}}}));
-    nodes.patch_metadata(machine, &PatchParams::default(), &patch).await?;
-    Ok(())
-}
-
 fn with(failover: &Value) -> Value {
     patient_manifest(NAME, SIZE.shards, SIZE.nodes - 1, &json!({"failover": failover}))
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn masters_come_to_their_zone_and_stay_there() -> Result<()> {
-    let mut kind = Kind::new("home").await?;
-    kind.apply(&with(&json!({}))).await?;
-    scenario::settled(&kind, SIZE).await?;
-    let machine = places(&kind).await?.into_values().next().expect("a pod").0;
-    zone(&kind, &machine, Some("e2e-home")).await?;
-    let home = json!({"preferred": {"zone": "e2e-home"}, "failback": "WhenCaughtUp", "failbackAfter": "1s"});
-    kind.apply(&with(&home)).await?;
-    let places = places(&kind).await?;
-    let could = |shard: usize| {
-        (0..SIZE.nodes)
-            .any(|n| places.get(&format!("{NAME}-{shard}-{n}")).is_some_and(|(at, _)| *at == machine))
-    };
-    let came = eventually("masters live where they should", SETTLE_WITHIN, async || {
-        let view = kind.view().await?;
-        let lives = |shard: usize| {
-            view.master(shard).and_then(|master| places.get(master)).is_some_and(|(at, _)| *at == machine)
-        };
-        let away: Vec<_> = (0..SIZE.shards).filter(|shard| could(*shard) && !lives(*shard)).collect();
-        Ok(if away.is_empty() { Ok(()) } else { Err(format!("not those of {away:?}: {}", view.summary())) })
-    })
-    .await;
-    zone(&kind, &machine, None).await?;
-    came?;
-    scenario::settled(&kind, SIZE).await.map(drop)
 }

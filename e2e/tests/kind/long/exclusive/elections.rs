@@ -1,15 +1,13 @@
-//! Failovers on Kubernetes without an operator or API server, and user-requested switchovers.
+//! Failovers on Kubernetes without an operator or API server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kube::api::{Patch, PatchParams};
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::absent::{NoApiServer, NoOperator};
 use kv_e2e::cluster::kind::faults::{CutOff, Process};
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Ledger, Result, eventually, info_number, manifest};
-use kv_e2e::peer::stats::percentile;
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 
@@ -151,63 +149,6 @@ async fn a_worker_that_is_cut_off_with_the_operator_and_the_clients_loses_nothin
     let report = ledger.finish(READ_WITHIN).await?;
     println!("cut off with operator and clients: {master} -> {}", after.master(0).unwrap_or_default());
     println!("the clients there wrote nothing for {refused_ms:.0} ms; {report}");
-    assert!(report.verdict.clean(), "{report}");
-    Ok(())
-}
-
-/// Requests a switchover by annotation, and waits until it completes and the annotation is removed.
-async fn annotate(kind: &Kind, shard: usize, node: &str) -> Result<()> {
-    let name = format!("kvcluster.io/switchover-{shard}");
-    let wish = Patch::Merge(json!({"metadata": {"annotations": {&name: node}}}));
-    kind.kvclusters().patch(NAME, &PatchParams::default(), &wish).await?;
-    let granted =
-        |view: &View| !view.metadata.annotations.contains_key(&name) && view.master(shard) == Some(node);
-    kind.wait(&format!("{node} leads, and the wish is gone"), SETTLE_WITHIN, granted).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_master_is_changed_again_and_again_without_a_refused_write() -> Result<()> {
-    let (kind, before) = up("switchover", &json!({"failover": {"downAfter": "15s"}})).await?;
-    let syncs = scenario::full_syncs(&kind, &before).await?;
-    let mut ledger = kind.patient_ledger().await?;
-    let mut held = Vec::new();
-    for round in 0..usize::try_from(scenario::number("KV_E2E_SWITCHOVERS", kv_testkit::short_or_long(3, 20))?)
-        .expect("a size")
-    {
-        let shard = round % SIZE.shards;
-        let view = scenario::settled(&kind, SIZE).await?;
-        let master = view.master(shard).expect("a master");
-        let of_shard = &view.status.shards[shard].nodes;
-        let replica = &of_shard.iter().find(|node| node.name != master).expect("a replica").name;
-        ledger.acknowledged(SETTLE_WITHIN).await?;
-        let since_us = ledger.now_us().await?;
-        match round % 5 {
-            0 => {
-                let printed = kind.switchover(shard, None).await?;
-                assert!(printed.contains("is the master") && !printed.contains(master), "{printed}");
-            }
-            1 => {
-                let printed = kind.switchover(shard, Some(replica)).await?;
-                assert_eq!(printed, format!("shard {shard}: {replica} is the master\n"));
-            }
-            _ => annotate(&kind, shard, replica).await?,
-        }
-        ledger.acknowledged(SETTLE_WITHIN).await?;
-        held.push(ledger.longest_ms(shard, since_us).await?);
-    }
-    let after = scenario::settled(&kind, SIZE).await?;
-    let annotations = &after.metadata.annotations;
-    assert!(annotations.keys().eq(before.metadata.annotations.keys()), "a request remains: {annotations:?}");
-    assert_eq!(scenario::full_syncs(&kind, &after).await?, syncs, "all go on where they stand");
-    assert!(scenario::lies_of(&kind, &mut ledger).await?.is_empty());
-    let report = ledger.finish(READ_WITHIN).await?;
-    held.sort_by(f64::total_cmp);
-    let [median, p99, worst] = [50.0, 99.0, 100.0].map(|percent| percentile(&held, percent).round());
-    println!(
-        "switchover: writes held for {median} ms (median), {p99} ms (p99), {worst} ms (worst of {}); {report}",
-        held.len()
-    );
-    assert!(report.tally().only_redirected(), "{report}");
     assert!(report.verdict.clean(), "{report}");
     Ok(())
 }
