@@ -7,7 +7,7 @@ use kv_protocol::control::NodeReport;
 use redis::{Connection, FromRedisValue, RedisResult};
 use tempfile::TempDir;
 
-use crate::{Child, binaries, cgroup, eventually, free_port, tiering, timeout};
+use crate::{Child, binaries, cgroup, eventually, free_port, tiering, timeout, until};
 
 /// The node that Cargo builds for the tests of `kv-node`. `KV_TEST_IO_THREADS` sets the default `io-threads` for every node.
 /// `KV_TEST_ALL_COLD` makes nodes spill each command's values to disk right after it runs.
@@ -44,6 +44,20 @@ impl Process {
     /// Starts a real Redis from the Debian redis-server package.
     pub fn redis(args: &[&str]) -> Self {
         Self::start("redis-server", args)
+    }
+
+    /// Starts a real Sentinel that monitors `master` under the name `s`.
+    pub fn sentinel(master: &Self, quorum: &str, args: &[&str]) -> Self {
+        let monitor = [CONF, "--sentinel", "monitor", "s", "127.0.0.1", &master.port_text(), quorum];
+        Self::redis(&[&monitor, args].concat())
+    }
+
+    /// Starts a node that replicates from this server, and waits until it is in sync.
+    #[must_use]
+    pub fn start_replica(&self, args: &[&str]) -> Self {
+        let replica = Self::node(&[args, &["--replicaof", "127.0.0.1", &self.port_text()]].concat());
+        until("the replica is in sync", || replica.info("master_link_status") == "up");
+        replica
     }
 
     /// Starts another Redis-compatible server.

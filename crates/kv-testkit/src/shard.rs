@@ -29,6 +29,16 @@ pub fn accept(node: &Process, config: &ShardConfig) -> redis::RedisResult<kv_pro
     node.control(&["ACCEPT", &serde_json::to_string(config).unwrap()])
 }
 
+/// Makes `new` the master at epoch 2.
+pub fn switch_over(old: &Process, new: &Process) {
+    for node in [old, new] {
+        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
+    }
+    let second = config(2, new, &[old]);
+    accept(new, &second).unwrap();
+    accept(old, &second).unwrap();
+}
+
 pub fn address(node: &Process) -> NodeAddress {
     NodeAddress {
         ip: "127.0.0.1".into(),

@@ -153,12 +153,6 @@ impl Session {
         Tally::sum(self.books.iter().map(|book| Tally::of([&*lock(book)])))
     }
 
-    /// The longest outage that ended after `since_us`, for each shard and for the cluster client writers.
-    #[must_use]
-    pub fn longest_outages(&self, since_us: u64) -> Vec<Outage> {
-        self.outages(since_us, 0, 1)
-    }
-
     /// The outages that ended after `since_us` and lasted at least `min_us`, limited to the `max` longest
     /// per shard.
     #[must_use]

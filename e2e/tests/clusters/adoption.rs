@@ -2,19 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::view::{Node, Shard, View};
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::scenario::{self, Size};
 use kv_e2e::turnover::{self, Route, Server, Writer};
+use kv_testkit::Process;
 use kv_testkit::peers::{self, Peer};
-use kv_types::slot::{SlotSet};
+use kv_types::slot::SlotSet;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 const NAME: &str = "adopted";
 const NODES: usize = 2;
@@ -22,65 +20,9 @@ const SIZE: Size = Size { shards: 1, nodes: NODES };
 const KEYS: u64 = 100_000;
 const WITHIN: Duration = Duration::from_secs(60);
 
-/// A running Redis or Valkey server and its directory.
-struct Redis {
-    process: Child,
-    port: u16,
-    _folder: TempDir,
-}
-
-impl Redis {
-    fn start(program: &Path, more: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        loop {
-            let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-            let mut process = Command::new(program)
-                .args(["--port", &port.to_string(), "--save", "", "--requirepass", "closed", "--dir"])
-                .arg(folder.path())
-                .args(["--repl-diskless-sync-delay", "0"])
-                .args(more)
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .spawn()
-                .unwrap_or_else(|error| panic!("{}: {error}", program.display()));
-            let begin = Instant::now();
-            while begin.elapsed() < WITHIN && process.try_wait().unwrap().is_none() {
-                if connect(port, Some("closed")).is_ok() {
-                    return Self { process, port, _folder: folder };
-                }
-                std::thread::sleep(Duration::from_millis(10));
-            }
-            // Another process took the port, so retry.
-            assert!(begin.elapsed() < WITHIN, "{} does not answer", program.display());
-        }
-    }
-}
-
-impl Redis {
-    /// Assigns slots to a Redis Cluster node and waits until it serves them, which takes at least two seconds
-    /// after startup.
-    fn serve(&self, slots: &std::ops::Range<u16>) {
-        let mut connection = connect(self.port, Some("closed")).unwrap();
-        let mut add = redis::cmd("CLUSTER");
-        add.arg("ADDSLOTSRANGE").arg(slots.start).arg(slots.end - 1);
-        let () = add.query(&mut connection).unwrap();
-        let begin = Instant::now();
-        loop {
-            let info: String = redis::cmd("CLUSTER").arg("INFO").query(&mut connection).unwrap();
-            if info.contains("cluster_state:ok") {
-                return;
-            }
-            assert!(begin.elapsed() < WITHIN, "{info}");
-            std::thread::sleep(Duration::from_millis(10));
-        }
-    }
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+/// Starts a Redis or Valkey server that requires a password.
+fn start_source(program: &str, more: &[&str]) -> Process {
+    Process::other(program, &[&["--requirepass", "closed", "--repl-diskless-sync-delay", "0"], more].concat())
 }
 
 fn connect(port: u16, password: Option<&str>) -> redis::RedisResult<redis::Connection> {
@@ -89,25 +31,29 @@ fn connect(port: u16, password: Option<&str>) -> redis::RedisResult<redis::Conne
     client.get_connection_with_timeout(WITHIN)
 }
 
-/// The cutover route from a source server to a shard's nodes.
-async fn route(source: &Redis, slots: SlotSet, local: &Local, shard: usize) -> Result<Route> {
+/// The cutover route from a source server to the cluster's nodes.
+async fn route(source: &Process, local: &Local) -> Result<Route> {
     let address = |port: u16| format!("127.0.0.1:{port}");
     let source = Server { address: address(source.port), password: Some("closed".into()) };
-    let of_shard = format!("{NAME}-{shard}-");
     // Only running nodes are listed, and any of them may be the master at the end.
-    let answers = |node: &&Node| node.name.starts_with(&of_shard) && node.id.is_some();
+    let answers = |node: &&Node| node.id.is_some();
     local.wait("all nodes run", WITHIN, |view| view.nodes().filter(answers).count() == NODES).await?;
-    let nodes = local.processes().await?.into_iter().filter(|node| node.node.starts_with(&of_shard));
+    let nodes = local.processes().await?.into_iter();
     let nodes: Vec<_> = nodes.map(|node| Server { address: address(node.port), password: None }).collect();
     assert_eq!(nodes.len(), NODES);
-    Ok(Route { slots, source, nodes })
+    Ok(Route { slots: SlotSet::all(), source, nodes })
 }
 
-fn spec(shards: usize, source: Option<Value>) -> Value {
-    patient_manifest(NAME, shards, NODES - 1, &source.map_or(json!({}), |source| json!({"source": source})))
+fn spec(source: Option<Value>) -> Value {
+    patient_manifest(
+        NAME,
+        SIZE.shards,
+        NODES - 1,
+        &source.map_or(json!({}), |source| json!({"source": source})),
+    )
 }
 
-fn alone(redis: &Redis) -> Value {
+fn alone(redis: &Process) -> Value {
     json!({"host": "127.0.0.1", "port": redis.port, "secretRef": {"name": "old"}})
 }
 
@@ -133,11 +79,12 @@ fn follows(view: &View) -> bool {
 /// Removes `spec.source`, and verifies the writes acknowledged by both sides.
 async fn cut_over(
     local: &mut Local,
-    shards: usize,
-    (routes, mut expected, writer): (&[Route], BTreeMap<String, u64>, Writer),
+    routes: &[Route],
+    mut expected: BTreeMap<String, u64>,
+    writer: Writer,
 ) -> Result<()> {
-    local.apply(&spec(shards, None)).await?;
-    let is_over = |view: &View| view.condition("Adopting").is_none() && view.settled(shards, NODES);
+    local.apply(&spec(None)).await?;
+    let is_over = |view: &View| view.condition("Adopting").is_none() && view.settled(SIZE.shards, NODES);
     local.wait("the cluster is one of its own", WITHIN, is_over).await?;
     let outcome = writer.finish(WITHIN)?;
     expected.extend(outcome.kept);
@@ -151,11 +98,11 @@ async fn cut_over(
 async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> {
     for Peer { program, .. } in peers::all() {
         println!("{}", program.display());
-        let redis = Redis::start(&program, &[]);
-        let mut local = Local::up(&spec(1, Some(alone(&redis)))).await?;
+        let redis = start_source(program.to_str().unwrap(), &[]);
+        let mut local = Local::up(&spec(Some(alone(&redis)))).await?;
         put_secret(&local).await?;
 
-        let routes = vec![route(&redis, SlotSet::all(), &local, 0).await?];
+        let routes = vec![route(&redis, &local).await?];
         let expected = turnover::fill(&routes, KEYS)?;
         let writer = Writer::start(routes.clone());
         let view = local.wait("it follows", WITHIN, follows).await?;
@@ -181,7 +128,7 @@ async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> 
         let moved = |view: &View| view.master(0).is_some_and(|now| now != master) && follows(view);
         local.wait("another node follows", WITHIN, moved).await?;
         local.wait("both are in sync", WITHIN, |view| view.status.ready == "2/2").await?;
-        cut_over(&mut local, 1, (&routes, expected, writer)).await?;
+        cut_over(&mut local, &routes, expected, writer).await?;
         let sorted = local.processes().await?.into_iter().filter_map(|node| {
             let mut connection = connect(node.port, None).ok()?;
             redis::cmd("LRANGE").arg(&["sorted:to", "0", "-1"]).query::<Vec<String>>(&mut connection).ok()
@@ -193,18 +140,18 @@ async fn a_redis_is_taken_over_under_writes_and_nothing_is_lost() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_source_is_refused_by_a_cluster_that_has_data() -> Result<()> {
-    let redis = Redis::start(Path::new("redis-server"), &[]);
-    let mut local = Local::up(&spec(1, None)).await?;
+    let redis = start_source("redis-server", &[]);
+    let mut local = Local::up(&spec(None)).await?;
     let view = scenario::settled(&local, SIZE).await?;
     let port = local.process(view.master(0).expect("a master")).await?.port;
     let () = redis::cmd("SET").arg("ours").arg(1).query(&mut connect(port, None)?)?;
-    local.apply(&spec(1, Some(alone(&redis)))).await?;
+    local.apply(&spec(Some(alone(&redis)))).await?;
     let told = |view: &View| view.condition("Degraded").is_some_and(|it| it.reason == "SourceRefused");
     let view = local.wait("the source is refused", WITHIN, told).await?;
     assert!(view.ready(), "{}", view.summary());
     let kept: Option<u64> = redis::cmd("GET").arg("ours").query(&mut connect(port, None)?)?;
     assert_eq!(kept, Some(1));
-    local.apply(&spec(1, None)).await?;
+    local.apply(&spec(None)).await?;
     scenario::settled(&local, SIZE).await?;
     Ok(())
 }
@@ -224,15 +171,13 @@ mod long {
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let (certificate, key, tls_port) = (file("tls.crt"), file("tls.key"), port.to_string());
         let args = ["--tls-port", &tls_port, "--tls-cert-file", &certificate, "--tls-key-file", &key];
-        let redis = Redis::start(
-            Path::new("redis-server"),
-            &[&args[..], &["--tls-ca-cert-file", &certificate]].concat(),
-        );
+        let redis =
+            start_source("redis-server", &[&args[..], &["--tls-ca-cert-file", &certificate]].concat());
 
         let mut source = alone(&redis);
         source["port"] = port.into();
         source["tls"] = json!({"secretRef": {"name": "old-tls"}});
-        let mut local = Local::up(&spec(1, Some(source))).await?;
+        let mut local = Local::up(&spec(Some(source))).await?;
         put_secret(&local).await?;
         let told =
             |view: &View| view.condition("Degraded").is_some_and(|it| it.message.contains("tls.secretRef"));
@@ -243,10 +188,10 @@ mod long {
             std::fs::copy(file(from), secret.join(to))?;
         }
 
-        let routes = vec![route(&redis, SlotSet::all(), &local, 0).await?];
+        let routes = vec![route(&redis, &local).await?];
         let expected = turnover::fill(&routes, KEYS)?;
         let writer = Writer::start(routes.clone());
         local.wait("it follows", WITHIN, follows).await?;
-        cut_over(&mut local, 1, (&routes, expected, writer)).await
+        cut_over(&mut local, &routes, expected, writer).await
     }
 }

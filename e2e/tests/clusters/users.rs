@@ -7,9 +7,9 @@ use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, patient_manifest};
 use kv_e2e::ledger::route::Access;
 use kv_e2e::scenario::{self, Size};
-use redis::{cmd};
-use serde_json::{json};
-use tokio::time::{sleep};
+use redis::cmd;
+use serde_json::json;
+use tokio::time::sleep;
 
 const ANSWER: Duration = Duration::from_secs(10);
 

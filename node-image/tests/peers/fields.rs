@@ -2,8 +2,8 @@
 //! the stream.
 
 use kv_testkit::peers;
+use kv_testkit::until;
 use kv_testkit::wire::Wire;
-use kv_testkit::{Process, until};
 
 const TIMES: &str = "HPEXPIRETIME hash FIELDS 4 a b c d";
 
@@ -18,8 +18,7 @@ fn fields_that_expire_pass_through_a_node() {
         writer.run("HSET hash a 1 b 2 c 3 d 4");
         writer.run("HPEXPIREAT hash 4102444800000 FIELDS 2 a b");
         (0..2000).for_each(|n| _ = writer.run(&format!("HSETEX large PXAT 410244480{n:04} FIELDS 1 f{n} v")));
-        let node = Process::node(&["--replicaof", "127.0.0.1", &source.port_text()]);
-        until("the node follows", || node.info("master_link_status") == "up");
+        let node = source.start_replica(&[]);
         let leaf = last.start(&["--replicaof", "127.0.0.1", &node.port_text()]);
         until("the peer follows", || leaf.info("master_link_status") == "up");
         let mut readers = [Wire::connect(&node), Wire::connect(&leaf)];

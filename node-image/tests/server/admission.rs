@@ -217,8 +217,7 @@ fn renamed_commands_are_known_by_their_new_names() {
 fn a_node_follows_a_redis_that_has_the_same_names_for_commands() {
     let renames = ["--rename-command", "SET", "put"];
     let redis = Process::redis(&[&renames[..], &["--repl-diskless-sync-delay", "0"]].concat());
-    let node = Process::node(&[&renames[..], &["--replicaof", "127.0.0.1", &redis.port_text()]].concat());
-    until("it follows", || node.info("master_link_status") == "up");
+    let node = redis.start_replica(&renames);
     let () = redis.run(&["put", "a", "1"]).unwrap();
     until("the replica has it", || node.run::<String>(&["GET", "a"]).is_ok());
 }

@@ -186,8 +186,7 @@ fn replicas_and_files_have_the_same_bits() {
     let mut master =
         Process::node(&[&DEBUG[..], &["--appendonly", "yes", "--appendfsync", "always"]].concat());
     fill(&master, "in-the-snapshot-");
-    let replica = Process::node(&[&DEBUG[..], &["--replicaof", "127.0.0.1", &master.port_text()]].concat());
-    until("the replica follows", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&DEBUG);
     fill(&master, "in-the-stream-");
     let expected = digest(&master);
     until("the replica has the same", || digest(&replica) == expected);

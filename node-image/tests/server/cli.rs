@@ -37,8 +37,7 @@ fn the_log_says_what_harnesses_wait_for() {
     for text in ["Server initialized", "Ready to accept connections", " PID: "] {
         until(text, || node.log().contains(text));
     }
-    node.signal(rustix::process::Signal::TERM);
-    node.wait_until_gone();
+    node.stop();
     assert!(node.log().contains("bye bye"));
 }
 

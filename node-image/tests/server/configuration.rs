@@ -158,8 +158,7 @@ fn signals_end_the_node_as_directives_say() {
     let signals = ["--shutdown-on-sigterm", "save", "--shutdown-on-sigint", "nosave now"];
     let mut node = Process::node(&signals); // without save points
     let () = node.run(&["SET", "a", "1"]).unwrap();
-    node.signal(Signal::TERM);
-    node.wait_until_gone();
+    node.stop();
     node.restart_with(&["--save", "900 1"]);
     assert_eq!(node.run::<String>(&["GET", "a"]).unwrap(), "1");
     let () = node.run(&["SET", "a", "2"]).unwrap();

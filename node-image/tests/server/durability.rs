@@ -64,8 +64,7 @@ fn nothing_is_acknowledged_after_the_last_save() {
 fn commands_that_would_lose_data_keep_a_node_from_starting() {
     let mut node = Process::node(&["--appendonly", "yes", "--databases", "4"]);
     let () = node.run(&["SET", "a", "1"]).unwrap();
-    node.signal(rustix::process::Signal::TERM);
-    node.wait_until_gone();
+    node.stop();
     let file = node.dir.path().join("appendonlydir/appendonly.aof.1.incr.aof");
     let good = std::fs::read(&file).unwrap();
     for (bad, error) in [

@@ -109,9 +109,7 @@ fn during_an_import_only_its_source_sees_expired_keys_and_only_writes_remove_the
 #[test]
 fn a_writable_replica_removes_its_own_expired_keys_and_not_those_of_its_master() {
     let master = Process::node(&["--enable-debug-command", "yes"]);
-    let replica =
-        Process::node(&["--replicaof", "127.0.0.1", &master.port_text(), "--replica-read-only", "no"]);
-    until("the replica follows", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&["--replica-read-only", "no"]);
     expect(&master, "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK\nMSETEX 1 theirs 1 PXAT 1 -> :1");
     let mut client = Wire::connect(&replica);
     until("the replica has the key", || client.run("DBSIZE") == ":1");
@@ -140,8 +138,7 @@ fn a_client_that_waits_gets_nothing_from_a_key_that_expired_within_its_transacti
 #[test]
 fn a_master_removes_at_its_start_what_has_expired_and_a_replica_waits_for_that() {
     let mut master = Process::node(&["--enable-debug-command", "yes"]);
-    let mut replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    until("the replica follows", || replica.info("master_link_status") == "up");
+    let mut replica = master.start_replica(&[]);
     expect(
         &master,
         "DEBUG SET-ACTIVE-EXPIRE 0 -> +OK\nSET lasting 1 -> +OK\nHSETEX hash PX 1 FIELDS 1 f v -> :1",

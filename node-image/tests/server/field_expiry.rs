@@ -36,8 +36,7 @@ fn times_are_set_kept_and_removed() {
 #[test]
 fn a_field_is_hidden_until_it_is_removed_and_a_replica_gets_the_same_result() {
     let master = Process::node(&[&DEBUG[..], &["--notify-keyspace-events", "Khg"]].concat());
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    until("the replica follows", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&[]);
     let (mut writer, mut reader, mut events) =
         (Wire::connect(&master), Wire::connect(&replica), Wire::connect(&master));
     events.run("SUBSCRIBE __keyspace@0__:h");
@@ -67,8 +66,7 @@ fn a_field_is_hidden_until_it_is_removed_and_a_replica_gets_the_same_result() {
 #[test]
 fn expired_fields_are_overwritten_without_the_loss_of_their_key() {
     let master = Process::node(&[&DEBUG[..], &["--notify-keyspace-events", "Khg"]].concat());
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    until("the replica follows", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&[]);
     let (mut writer, mut reader, mut events) =
         (Wire::connect(&master), Wire::connect(&replica), Wire::connect(&master));
     writer.run("DEBUG SET-ACTIVE-EXPIRE 0");
@@ -158,8 +156,7 @@ fn times_move_with_their_slot() {
 #[test]
 fn a_sorted_copy_of_an_expired_field_is_the_same_at_a_replica() {
     let master = Process::node(&DEBUG);
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    until("the replica follows", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&[]);
     let (mut writer, mut reader) = (Wire::connect(&master), Wire::connect(&replica));
     for command in ["DEBUG SET-ACTIVE-EXPIRE 0", "RPUSH list 1", "HSETEX w1 PX 1 FIELDS 1 f old"] {
         writer.run(command);

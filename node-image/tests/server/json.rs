@@ -1,9 +1,9 @@
 //! JSON documents.
 
+use kv_testkit::Process;
 use kv_testkit::pair::Pair;
 use kv_testkit::tiering::{ALL_COLD, digest, until_all_cold};
 use kv_testkit::wire::Wire;
-use kv_testkit::{Process, until};
 use kv_types::slot::key_slot;
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
@@ -192,8 +192,7 @@ fn documents_are_compact_and_survive_replication_and_restarts() {
     let text = records(2000);
     node.run::<()>(&["JSON.SET", "k", "$", &text]).unwrap();
     assert!(node.run::<usize>(&["MEMORY", "USAGE", "k"]).unwrap() < text.len() * 6 / 5);
-    let replica = Process::node(&[&DEBUG[..], &["--replicaof", "127.0.0.1", &node.port_text()]].concat());
-    until("the replica is in sync", || replica.info("master_link_status") == "up");
+    let replica = node.start_replica(&DEBUG);
     expect(
         &mut Wire::connect(&node),
         "JSON.MSET k $..tags[1] 0.1 new $ {} new a 1 -> +OK\nJSON.DEL k $[?@.visits<500] -> :500\nWAIT 1 0 -> :1",

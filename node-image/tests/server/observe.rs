@@ -206,8 +206,7 @@ fn what_held_the_node_up_is_remembered() {
 #[test]
 fn a_replica_shows_its_monitors_what_the_parent_sends() {
     let master = Process::node(&[]);
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    kv_testkit::until("the replica follows", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&[]);
     let mut monitor = Wire::connect(&replica);
     assert_eq!(monitor.run("MONITOR"), "+OK");
     Wire::connect(&master).run("SET k v");

@@ -1,8 +1,8 @@
 //! Writes that Redis 8.6 and 8.8 added for existing types. The expected replies were observed in Redis 8.8.
 
+use kv_testkit::Process;
 use kv_testkit::tiering::{ALL_COLD, ELEMENTS, LARGE, TIERED, fill_large, number};
 use kv_testkit::wire::{Wire, expect};
-use kv_testkit::{Process, until};
 
 use super::tiering::restarts::rewrite;
 
@@ -99,8 +99,7 @@ fn retries_and_released_entries_survive_replication_and_restarts() {
         client.run(&format!("XNACK {key} g FAIL IDS 1 1 FORCE"));
         let in_snapshot = client.run(&writes[0]);
         rewrite(&node);
-        let replica = Process::node(&["--replicaof", "127.0.0.1", &node.port_text()]);
-        until("the replica is in sync", || replica.info("master_link_status") == "up");
+        let replica = node.start_replica(&[]);
         let ids = [in_snapshot, client.run(&writes[1])];
         client.run(&writes[1]);
         client.run(&format!("XNACK {key} g FAIL IDS 1 2 FORCE"));

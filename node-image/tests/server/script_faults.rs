@@ -2,7 +2,6 @@
 
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, until};
-use rustix::process::Signal;
 
 /// Returns the script's error, or `None` on success. Asserts that the node still responds.
 fn told(node: &Process, script: &str) -> Option<String> {
@@ -134,8 +133,7 @@ fn a_signal_ends_a_node_whose_script_has_written_and_never_ends() {
         redis::cmd("EVAL").arg(script).arg(0).query::<()>(&mut connection).unwrap_err().to_string()
     });
     until("the script runs", || node.log().contains("it runs"));
-    node.signal(Signal::TERM);
-    node.wait_until_gone();
+    node.stop();
     client.join().unwrap();
     node.restart();
     assert_eq!(node.run::<String>(&["GET", "k"]).unwrap(), "written");

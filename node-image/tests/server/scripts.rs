@@ -73,8 +73,7 @@ fn scripts_reply_as_those_of_redis_do() {
 #[test]
 fn what_a_script_writes_reaches_replicas_and_files_as_a_whole() {
     let mut master = Process::node(&["--appendonly", "yes", "--appendfsync", "always"]);
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    until("the replica is in sync", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&[]);
     let script = "redis.call('SET', KEYS[1], 1) redis.call('INCR', KEYS[1]) redis.call('LPUSH', KEYS[2], math.random()) \
         return redis.call('GET', KEYS[1])";
     assert_eq!(master.run::<i64>(&["EVAL", script, "2", "n", "l"]).unwrap(), 2);
@@ -135,8 +134,7 @@ const SHOP: &str = "#!lua name=shop\nlocal prefix = 'item:'\n\
 #[test]
 fn functions_are_where_the_data_are() {
     let mut master = Process::node(&["--appendonly", "yes", "--appendfsync", "always"]);
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    until("the replica is in sync", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&[]);
     assert_eq!(master.run::<String>(&["FUNCTION", "LOAD", SHOP]).unwrap(), "shop");
     master.run::<()>(&["FCALL", "put", "1", "a", "pen"]).unwrap();
     let get = |server: &Process| server.run::<Option<String>>(&["FCALL_RO", "GET", "1", "a"]).ok().flatten();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use kv_protocol::control::{DataState, LinkState};
 use kv_testkit::proxy::Proxy;
-use kv_testkit::shard::{Shard, accept, config, long_lease, send_map_at, streaming};
+use kv_testkit::shard::{Shard, accept, config, long_lease, send_map_at, streaming, switch_over};
 use kv_testkit::wire::Wire;
 use kv_testkit::{FREE, Process, Run, until};
 use rustix::process::Signal;
@@ -16,16 +16,6 @@ use socket2::{Domain, Socket, Type};
 fn shard(args: &[&str]) -> (Process, Process) {
     let mut nodes = Shard::with(args, 1, |_| {}).nodes.into_iter();
     (nodes.next().unwrap(), nodes.next().unwrap())
-}
-
-/// Makes `new` the master at epoch 2.
-fn switch_over(old: &Process, new: &Process) {
-    for node in [old, new] {
-        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
-    }
-    let second = config(2, new, &[old]);
-    accept(new, &second).unwrap();
-    accept(old, &second).unwrap();
 }
 
 /// Whether the readiness probe succeeds.
@@ -56,8 +46,7 @@ fn a_replica_that_is_told_to_stop_answers_until_clients_are_sent_elsewhere() {
         assert_eq!(client.run("READONLY"), "+OK");
         assert_eq!(client.run("GET a"), "\"1\"");
     }
-    b.signal(Signal::TERM);
-    b.wait_until_gone();
+    b.stop();
 }
 
 #[test]
@@ -77,8 +66,7 @@ fn a_master_that_was_relieved_sends_clients_on_and_follows_to_its_end() {
     until("it follows", || streaming(&a));
     let () = b.run(&["SET", "a", "3"]).unwrap();
     until("it has what is written", || b.report().offset == a.report().offset);
-    a.signal(Signal::TERM);
-    a.wait_until_gone();
+    a.stop();
     let () = b.run(&["SET", "a", "4"]).unwrap();
     a.restart();
     until("it follows again", || streaming(&a));
@@ -105,8 +93,7 @@ fn new_clients_of_a_master_that_was_relieved_and_ends_are_connected_through() {
 
     // A blocked client does not delay shutdown.
     client.write_all(b"BLPOP list 0\r\n").unwrap();
-    a.signal(Signal::TERM);
-    a.wait_until_gone();
+    a.stop();
 }
 
 #[test]
@@ -289,8 +276,7 @@ fn a_switchover_that_does_not_end_holds_up_nobody_forever() {
     for node in [&a, &b] {
         node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
     }
-    a.signal(Signal::TERM);
-    a.wait_until_gone();
+    a.stop();
 }
 
 #[test]
@@ -298,8 +284,7 @@ fn a_second_signal_stops_a_leaving_master_at_once() {
     let (mut a, _b) = shard(&["--kv-handover-timeout", LONG]);
     a.signal(Signal::TERM);
     until("it says that it leaves", || a.report().leaving);
-    a.signal(Signal::TERM);
-    a.wait_until_gone();
+    a.stop();
 }
 
 #[test]
@@ -307,8 +292,7 @@ fn a_leaving_master_without_replicas_does_not_wait_for_long() {
     let (mut a, b) = shard(&["--kv-handover-timeout", LONG]);
     drop(b);
     until("the replica is gone", || a.report().replicas.is_empty());
-    a.signal(Signal::TERM);
-    a.wait_until_gone();
+    a.stop();
     assert!(a.log().contains("bye bye"));
 }
 

@@ -141,8 +141,7 @@ fn everything_stays_after_a_restart_and_arrives_at_a_replica() {
         let mut node = Process::node(options);
         fill(&mut node.connect(), "all");
         let before = content(&node);
-        let replica = Process::node(&["--replicaof", "127.0.0.1", &node.port_text()]);
-        until("it is in sync", || replica.info("master_link_status") == "up");
+        let replica = node.start_replica(&[]);
         assert_same(&content(&replica), &before, "the replica");
         // Deliveries and delivery counts are replicated too.
         let groups = "all:stream:groups";
@@ -162,8 +161,7 @@ fn everything_stays_after_a_restart_and_arrives_at_a_replica() {
 #[test]
 fn a_replica_serves_who_waits() {
     let node = Process::node(&[]);
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &node.port_text()]);
-    until("it is in sync", || replica.info("master_link_status") == "up");
+    let replica = node.start_replica(&[]);
     let mut reader = Wire::connect(&replica);
     reader.send(&["XREAD", "BLOCK", "0", "STREAMS", "s", "$"]);
     until("it waits", || blocked(&replica) == 1);

@@ -389,8 +389,7 @@ fn random_transactions_come_out_as_in_redis() {
 fn a_replica_never_shows_half() {
     let master = Process::node(&[]);
     let relay = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    let leaf = Process::node(&["--replicaof", "127.0.0.1", &relay.port_text()]);
-    until("the leaf is in sync", || leaf.info("master_link_status") == "up");
+    let leaf = relay.start_replica(&[]);
     let mut writer = master.connect();
     let mut readers = [relay.connect(), leaf.connect()];
     let value = "v".repeat(20_000);

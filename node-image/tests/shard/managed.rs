@@ -7,7 +7,7 @@ use kv_protocol::control::{DataState, NodeState};
 use kv_protocol::pulse::Answer;
 use kv_protocol::shard::{ClusterMap, ShardConfig};
 use kv_testkit::proxy::Proxy;
-use kv_testkit::shard::{accept, address, config, send_map, send_map_at, streaming};
+use kv_testkit::shard::{accept, address, config, send_map, send_map_at, streaming, switch_over};
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, Run, until};
 use kv_types::id::Epoch;
@@ -255,12 +255,7 @@ fn a_pause_holds_writes_and_ends_in_a_redirect_or_by_itself() {
     until("the write is held", || a.info("blocked_clients") == "1");
     assert_eq!(a.report().offset, report.offset, "nothing is added to the stream");
     until("the replica has it all", || b.report().offset == report.offset);
-    for node in [&a, &b] {
-        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
-    }
-    let second = config(2, &b, &[&a]);
-    accept(&b, &second).unwrap();
-    accept(&a, &second).unwrap();
+    switch_over(&a, &b);
     let moved = writer.join().unwrap().unwrap_err();
     assert_eq!(moved.kind(), redis::ErrorKind::Server(redis::ServerErrorKind::Moved), "{moved}");
 
@@ -302,12 +297,7 @@ fn a_watch_that_never_ends_does_not_block_a_switchover_and_new_ones_begin_at_the
     late.send(&["WATCH", "job"]);
     until("the watch is held", || a.info("blocked_clients") == "1");
     until("the replica has caught up", || b.report().offset == report.offset);
-    for node in [&a, &b] {
-        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
-    }
-    let second = config(2, &b, &[&a]);
-    accept(&b, &second).unwrap();
-    accept(&a, &second).unwrap();
+    switch_over(&a, &b);
     assert!(late.read().starts_with("-MOVED "));
 }
 
@@ -324,12 +314,7 @@ fn a_pause_holds_a_transaction_as_a_whole() {
     until("the transaction is held", || a.info("blocked_clients") == "1");
     assert_eq!(reader.run("EXEC"), "*[$-1]", "reads go on");
     assert_eq!(a.report().offset, report.offset, "nothing is added to the stream");
-    for node in [&a, &b] {
-        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
-    }
-    let second = config(2, &b, &[&a]);
-    accept(&b, &second).unwrap();
-    accept(&a, &second).unwrap();
+    switch_over(&a, &b);
     let moved = writer.read();
     assert!(moved.starts_with("-MOVED "), "{moved}");
     assert_eq!(writer.run("EXEC"), "-ERR EXEC without MULTI");
@@ -427,12 +412,7 @@ fn a_message_of_another_shard_waits_for_a_switchover_and_finds_the_new_master() 
     assert_eq!(other.run("AUTH kv-operator secret"), "+OK");
     other.send(&["KV", "PUBLISH", "news", "1"]);
     until("it is held", || a.info("blocked_clients") == "1");
-    for node in [&a, &b] {
-        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
-    }
-    let second = config(2, &b, &[&a]);
-    accept(&b, &second).unwrap();
-    accept(&a, &second).unwrap();
+    switch_over(&a, &b);
     for listener in &mut listeners {
         assert_eq!(listener.read(), "*[\"message\" \"news\" \"1\"]");
     }
@@ -449,12 +429,7 @@ fn a_node_whose_disk_is_full_says_so_and_can_still_switch_over() {
     until("it says so", || a.report().disk_error.is_some());
     let refused = a.run::<String>(&["SET", "a", "1"]).unwrap_err();
     assert_eq!(refused.code(), Some("MISCONF"), "{refused}");
-    for node in [&a, &b] {
-        node.control(&["PREPARE", "uid", "0", "2", "ENDED"]).unwrap();
-    }
-    let second = config(2, &b, &[&a]);
-    accept(&b, &second).unwrap();
-    accept(&a, &second).unwrap();
+    switch_over(&a, &b);
     assert_eq!(b.run::<String>(&["GET", "kept"]).unwrap(), "1");
     let () = b.run(&["SET", "a", "1"]).unwrap();
     a.limit_files(None);

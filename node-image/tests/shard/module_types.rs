@@ -56,8 +56,7 @@ fn values_survive_a_restart_and_a_full_resync_in_memory_and_on_disk() {
         assert_eq!(node.info("aof_last_bgrewrite_status"), "ok");
         node.stop();
         node.restart();
-        let replica = Process::node(&[&DEBUG[..], &["--replicaof", "127.0.0.1", &node.port_text()]].concat());
-        until("the replica is in sync", || replica.info("master_link_status") == "up");
+        let replica = node.start_replica(&DEBUG);
         for node in [&node, &replica] {
             check(node);
             assert_eq!(digest(node), before);

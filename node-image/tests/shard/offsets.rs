@@ -17,8 +17,7 @@ fn wait(connection: &mut Connection, [replid, offset]: &[String; 2], timeout_ms:
 #[test]
 fn a_client_reads_its_own_writes_at_a_replica_that_is_behind() {
     let master = Process::node(&[]);
-    let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-    until("it follows", || replica.info("master_link_status") == "up");
+    let replica = master.start_replica(&[]);
     let mut reader = replica.connect();
     for n in 0..200 {
         let () = master.run(&["SET", "a", &n.to_string()]).unwrap();

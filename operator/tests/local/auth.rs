@@ -17,12 +17,6 @@ fn ping(connection: &mut Connection, password: Option<&str>) -> RedisResult<Stri
     cmd("PING").query(connection)
 }
 
-fn put(cluster: &Cluster, password: &str) {
-    let folder = cluster.dir().join("secrets/mine");
-    std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join("password"), password).unwrap();
-}
-
 #[test]
 fn a_password_of_a_cluster_that_runs_is_in_force_when_the_status_says_so() {
     let cluster = Cluster::ready(OPEN);
@@ -31,7 +25,7 @@ fn a_password_of_a_cluster_that_runs_is_in_force_when_the_status_says_so() {
     let error = String::from_utf8(refused.stderr).unwrap();
     assert!(!refused.status.success() && error.contains("secrets/mine/password"), "{error}");
 
-    put(&cluster, "one\n");
+    cluster.put_secret("mine", "password", "one\n");
     assert!(cluster.apply(LOCKED).status.success());
     cluster.wait_ready();
     for node in ["shop-0-0", "shop-0-1"] {
@@ -39,7 +33,7 @@ fn a_password_of_a_cluster_that_runs_is_in_force_when_the_status_says_so() {
         ping(&mut cluster.connect(node), Some("one")).unwrap();
     }
 
-    put(&cluster, "two\n");
+    cluster.put_secret("mine", "password", "two\n");
     eventually("the new password", || ping(&mut cluster.connect("shop-0-0"), Some("two")).ok());
     ping(&mut cluster.connect("shop-0-0"), Some("one")).unwrap();
     let at_once = LOCKED.replace("{name: mine}", "{name: mine}, gracePeriod: 0s");
@@ -59,7 +53,7 @@ fn a_password_of_a_cluster_that_runs_is_in_force_when_the_status_says_so() {
 #[test]
 fn a_byte_order_mark_is_no_part_of_a_password_and_a_key_without_a_value_is_told() {
     let mut cluster = Cluster::new();
-    put(&cluster, "\u{feff}one\r\n");
+    cluster.put_secret("mine", "password", "\u{feff}one\r\n");
     cluster.write("{shards: 1, replicasPerShard: 0, auth: {secretRef: {name: mine}}, tls: }");
     cluster.up();
     cluster.wait_ready();

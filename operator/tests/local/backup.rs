@@ -4,7 +4,7 @@
 use redis::{Connection, cmd, pipe};
 use serde_json::Value;
 
-use crate::harness::{Cluster, connect, eventually};
+use crate::harness::Cluster;
 
 /// Prevents spurious failovers on a busy host.
 const PATIENT: &str = "failover: {downAfter: 30s}";
@@ -23,12 +23,7 @@ pub fn spec(shards: u16, replicas: u16, fields: &str) -> String {
 pub fn start(cluster: &mut Cluster, spec: &str) -> Connection {
     cluster.write(spec);
     cluster.up();
-    proxy(cluster)
-}
-
-pub fn proxy(cluster: &Cluster) -> Connection {
-    cluster.wait_for("a proxy", |status| status["cluster"]["status"]["proxy"]["ready"] == "1/1");
-    connect(cluster.base_port + 4500)
+    cluster.proxy()
 }
 
 /// Stops the cluster and deletes everything except its backup store.
@@ -43,17 +38,6 @@ pub fn json(cluster: &Cluster, args: &[&str]) -> Value {
     let output = cluster.run(&[args, &["-o", "json"]].concat());
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
-}
-
-pub fn condition(cluster: &Cluster, type_: &str) -> Option<Value> {
-    let conditions = cluster.status()?["cluster"]["status"]["conditions"].as_array()?.clone();
-    conditions.into_iter().find(|condition| condition["type"] == type_)
-}
-
-/// Waits until a condition has this reason, and returns its message.
-pub fn wait_reason(cluster: &Cluster, type_: &str, reason: &str) -> String {
-    let found = eventually(reason, || condition(cluster, type_).filter(|found| found["reason"] == reason));
-    found["message"].as_str().unwrap().to_owned()
 }
 
 /// Writes 100 numbered keys with this prefix, each with its number as the value.
@@ -89,7 +73,7 @@ fn a_backup_of_a_cluster_that_is_gone_is_restored_into_more_shards() {
     let listed = json(&cluster, &["backups"]);
     assert_eq!(listed["backups"].as_array().unwrap().last(), Some(&backup));
     assert_eq!(listed["restorableFrom"], listed["backups"][0]["time"]);
-    wait_reason(&cluster, "Restorable", "BackedUp");
+    cluster.wait_reason("Restorable", "BackedUp");
     let restore = format!("restore: {{{store}, cluster: shop, backup: {}}}", backup["name"]);
     let refusal = cluster.apply(&spec(1, 0, &restore)).stderr;
     assert!(String::from_utf8_lossy(&refusal).contains("spec.restore: cannot be added"));
@@ -98,7 +82,7 @@ fn a_backup_of_a_cluster_that_is_gone_is_restored_into_more_shards() {
     let mut client = start(&mut cluster, &spec(2, 0, &restore));
     assert_filled(&mut client, &["kept:"]);
     fill(&mut client, "new:");
-    let told = wait_reason(&cluster, "Restored", "RestoreFinished");
+    let told = cluster.wait_reason("Restored", "RestoreFinished");
     assert!(told.contains(backup["time"].as_str().unwrap()), "{told}");
     assert!(!cluster.said().contains("spec.source"));
 }

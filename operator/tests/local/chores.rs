@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Lines, Write};
-use std::process::{Child, ChildStdout, Command, Output, Stdio};
+use std::process::{ChildStdout, Command, Output, Stdio};
 
-use crate::harness::{Cluster, eventually, master, signal};
+use kv_testkit::Child;
+
+use crate::harness::{Cluster, eventually, master, signal, text};
 
 /// Runs `cli` with this input.
 fn cli(cluster: &Cluster, args: &[&str], input: &str) -> Output {
@@ -15,10 +17,6 @@ fn cli(cluster: &Cluster, args: &[&str], input: &str) -> Output {
     // The command may already have rejected its arguments and exited.
     _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     child.wait_with_output().unwrap()
-}
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// Runs commands that must succeed, and returns stdout.
@@ -42,7 +40,8 @@ struct Running(Child, Lines<BufReader<ChildStdout>>);
 
 impl Running {
     fn start(cluster: &Cluster, args: &[&str]) -> Self {
-        let mut child = cluster.command(args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child =
+            Child::spawn(cluster.command(args).stdin(Stdio::piped()).stdout(Stdio::piped())).unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         Self(child, lines)
     }
@@ -54,13 +53,6 @@ impl Running {
     fn query(&mut self, commands: &str, lines: usize) -> String {
         writeln!(self.0.stdin.as_ref().unwrap(), "{commands}").unwrap();
         self.lines(lines)
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
     }
 }
 

@@ -1,9 +1,9 @@
 //! Tests that data loss in a shard restart is reported, with or without a running operator.
 
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use kv_testkit::{short_or_long, timeout};
+use kv_testkit::{Child, short_or_long, timeout};
 use redis::Commands;
 use serde_json::Value;
 
@@ -52,16 +52,6 @@ struct Node {
     command_line: String,
 }
 
-/// A node that the test has restarted, as a kubelet does while no operator runs.
-struct Restarted(Child);
-
-impl Drop for Restarted {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 impl Node {
     fn all(cluster: &Cluster, replicas: usize) -> Vec<Self> {
         let node = |name: String| {
@@ -81,10 +71,11 @@ impl Node {
         eventually("the node exits", || (!runs(self.pid)).then_some(()));
     }
 
-    fn restart(&self) -> Restarted {
+    /// Restarts the node, as a kubelet does while no operator runs.
+    fn restart(&self) -> Child {
         let mut words = self.command_line.split_terminator('\0');
         let mut command = Command::new(words.next().unwrap());
-        Restarted(command.args(words).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
+        Child::spawn(command.args(words).stdout(Stdio::null()).stderr(Stdio::null())).unwrap()
     }
 }
 

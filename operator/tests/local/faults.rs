@@ -223,12 +223,7 @@ mod slow {
         let sound = std::fs::read(&state).unwrap();
         std::fs::write(&state, "{").unwrap();
         signal(cluster.pid(node), "KILL");
-        let told = eventually("the reason", || {
-            let conditions = cluster.status()?["cluster"]["status"]["conditions"].clone();
-            let degraded = conditions.as_array()?.iter().find(|one| one["type"] == "Degraded")?.clone();
-            let message = degraded["message"].as_str()?.to_owned();
-            message.contains("keeps crashing").then_some(message)
-        });
+        let told = cluster.wait_degraded("keeps crashing");
         assert!(told.contains("exited with code 1: ") && told.contains("node.json"), "{told}");
         std::fs::write(&state, sound).unwrap();
         cluster.wait_for("all ready", |status| status["cluster"]["status"]["ready"] == "2/2");

@@ -1,20 +1,15 @@
 //! Tests for key groups: set at creation, and added to or removed from a cluster with data and clients.
 
-use std::process::{Child, Command, Stdio};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use kv_testkit::Process;
 use kv_types::slot::key_slot;
 use redis::{Connection, RedisResult, cmd, pipe};
 
 use crate::harness::{Cluster, connect, eventually, master, node_program, signal};
 
 const GROUPS: &str = "keyGroups: [{prefix: 'rq:'}, {prefix: unacked, hashTag: 'rq:'}]";
-
-fn proxy(cluster: &Cluster) -> Connection {
-    cluster.wait_for("a proxy", |status| status["cluster"]["status"]["proxy"]["ready"] == "1/1");
-    connect(cluster.base_port + 4500)
-}
 
 /// Writes keys from both groups in one transaction.
 fn enqueue(client: &mut Connection, job: u32) -> RedisResult<()> {
@@ -35,7 +30,7 @@ fn groups_hold_from_the_creation_on_and_through_a_restart() {
     let mut cluster = Cluster::ready(&format!(
         "{{shards: 2, replicasPerShard: 0, storage: {{volume: {{size: 1Gi}}}}, config: {{appendfsync: always}}, {GROUPS}}}"
     ));
-    let mut client = proxy(&cluster);
+    let mut client = cluster.proxy();
     (0..20).for_each(|job| enqueue(&mut client, job).unwrap());
     let slot: u16 =
         cmd("CLUSTER").arg(&["KEYSLOT", "unacked_index"]).query(&mut cluster.connect("shop-0-0")).unwrap();
@@ -59,46 +54,30 @@ fn groups_hold_from_the_creation_on_and_through_a_restart() {
     assert_eq!(cluster.said().matches("KeyGroupsInForce").count(), 0, "nothing has changed");
 }
 
-/// A standalone server that is stopped when the test ends.
-struct Source(Child, #[expect(dead_code, reason = "its folder lasts as long as it does")] tempfile::TempDir);
-
-impl Source {
-    fn start(port: u16) -> (Self, Connection) {
-        let (mut server, folder) = (Command::new(node_program()), tempfile::tempdir().unwrap());
-        server.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--repl-diskless-sync-delay", "0"]);
-        let source =
-            Self(server.arg("--dir").arg(folder.path()).stdout(Stdio::null()).spawn().unwrap(), folder);
-        let client = redis::Client::open(("127.0.0.1", port)).unwrap();
-        let mut connection = eventually("the source", || client.get_connection().ok());
-        eventually("it serves", || cmd("DBSIZE").exec(&mut connection).ok());
-        (source, connection)
-    }
-}
-
-impl Drop for Source {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts a standalone server to adopt.
+fn start_source() -> Process {
+    Process::other(
+        node_program().to_str().unwrap(),
+        &["--bind", "127.0.0.1", "--repl-diskless-sync-delay", "0"],
+    )
 }
 
 #[test]
 fn the_shards_of_a_cluster_with_groups_are_restored() {
     let mut cluster = Cluster::new();
-    let ports = [cluster.base_port + 8, cluster.base_port + 9];
-    let mut sources = ports.map(Source::start);
-    let (_, owner) = &mut sources[usize::from(key_slot(b"rq:") >= 8192)];
+    let sources = [start_source(), start_source()];
+    let owner = &mut sources[usize::from(key_slot(b"rq:") >= 8192)].connect();
     (0..40).for_each(|job| enqueue(owner, job).unwrap());
 
     let spec = |source: &str| format!("{{shards: 2, replicasPerShard: 0, {GROUPS}, {source}}}");
-    let [low, high] = ports.map(|port| format!("host: 127.0.0.1, port: {port}"));
+    let [low, high] = sources.each_ref().map(|source| format!("host: 127.0.0.1, port: {}", source.port));
     cluster.write(&spec(&format!(
         "source: {{masters: [{{{low}, slots: [0-8191]}}, {{{high}, slots: [8192-16383]}}]}}"
     )));
     cluster.up();
     eventually("the groups", || cluster.said().contains("KeyGroupsInForce").then_some(()));
     assert!(cluster.apply(&spec("")).status.success());
-    let mut client = proxy(&cluster);
+    let mut client = cluster.proxy();
     eventually("the cut-over", || enqueue(&mut client, 40).ok());
     let jobs: Vec<_> = (0..=40).map(|job| format!("rq:job:{{{job}}}")).collect();
     assert_eq!(cmd("EXISTS").arg(&jobs).query(&mut client), Ok(41));
@@ -107,8 +86,8 @@ fn the_shards_of_a_cluster_with_groups_are_restored() {
 #[test]
 fn groups_apply_to_adopted_data() {
     let mut cluster = Cluster::new();
-    let port = cluster.base_port + 9;
-    let (_source, mut old) = Source::start(port);
+    let source = start_source();
+    let (port, mut old) = (source.port, source.connect());
     enqueue(&mut old, 0).unwrap();
 
     cluster.write(&format!(
@@ -140,7 +119,7 @@ mod slow {
         let cluster = Cluster::ready(
             "{shards: 1, replicasPerShard: 1, rebalance: {batchSlots: 8192}, failover: {downAfter: 30s}}",
         );
-        let mut client = proxy(&cluster);
+        let mut client = cluster.proxy();
         (0..500).for_each(|job| enqueue(&mut client, job).unwrap());
         (0..100).for_each(|n| cmd("SET").arg(format!("other:{n}")).arg(n).exec(&mut client).unwrap());
         let is_done = AtomicBool::new(false);
@@ -175,7 +154,7 @@ mod slow {
     fn several_shards_migrate_the_keys_that_a_change_affects() {
         let spec = |groups: &str| format!("{{shards: 2, replicasPerShard: 0, {groups}}}");
         let cluster = Cluster::ready(&spec("keyGroups: []"));
-        let mut client = proxy(&cluster);
+        let mut client = cluster.proxy();
         let keys = (0..40).map(|n| format!("rq:{n}"));
         let (staying, in_the_way): (Vec<_>, Vec<_>) =
             keys.partition(|key| (key_slot(key.as_bytes()) < 8192) == (key_slot(b"rq:") < 8192));

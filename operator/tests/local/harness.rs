@@ -203,6 +203,37 @@ impl Cluster {
     pub fn connect(&self, node: &str) -> Connection {
         connect(self.port(node))
     }
+
+    /// Waits until the proxy is ready, and connects to it.
+    pub fn proxy(&self) -> Connection {
+        self.wait_for("a proxy", |status| status["cluster"]["status"]["proxy"]["ready"] == "1/1");
+        connect(self.base_port + 4500)
+    }
+
+    pub fn condition(&self, type_: &str) -> Option<Value> {
+        let conditions = self.status()?["cluster"]["status"]["conditions"].as_array()?.clone();
+        conditions.into_iter().find(|condition| condition["type"] == type_)
+    }
+
+    /// Waits until a condition has this reason, and returns its message.
+    pub fn wait_reason(&self, type_: &str, reason: &str) -> String {
+        let found = eventually(reason, || self.condition(type_).filter(|found| found["reason"] == reason));
+        found["message"].as_str().unwrap().to_owned()
+    }
+
+    /// Waits until the message of the Degraded condition contains `text`, and returns the message.
+    pub fn wait_degraded(&self, text: &str) -> String {
+        eventually(text, || {
+            let message = self.condition("Degraded")?["message"].as_str()?.to_owned();
+            message.contains(text).then_some(message)
+        })
+    }
+
+    pub fn put_secret(&self, name: &str, key: &str, value: &str) {
+        let folder = self.dir().join("secrets").join(name);
+        std::fs::create_dir_all(&folder).unwrap();
+        std::fs::write(folder.join(key), value).unwrap();
+    }
 }
 
 impl Drop for Cluster {
@@ -225,6 +256,10 @@ pub fn process<'a>(status: &'a Value, node: &str) -> &'a Value {
 
 pub fn master(status: &Value, shard: usize) -> String {
     status["cluster"]["status"]["shards"][shard]["master"].as_str().unwrap().to_owned()
+}
+
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 pub fn connect(port: u16) -> Connection {

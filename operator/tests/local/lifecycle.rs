@@ -8,11 +8,7 @@ use kv_operator::provider::local::layout::Layout;
 use redis::Commands;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, PATIENT_PAIR, eventually, node_program, process, runs, signal};
-
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).into_owned()
-}
+use crate::harness::{Cluster, PATIENT_PAIR, eventually, node_program, process, runs, signal, text};
 
 #[test]
 fn a_cluster_comes_up_is_shown_and_goes() {
@@ -257,11 +253,10 @@ fn output_that_nobody_reads_is_no_failure() {
 fn a_cluster_that_was_never_started_says_so() {
     let cluster = Cluster::new();
     assert!(cluster.apply("{shards: 1, replicasPerShard: 1}").status.success());
-    let conditions = cluster.status().unwrap()["cluster"]["status"]["conditions"].clone();
-    let degraded = conditions.as_array().unwrap().iter().find(|one| one["type"] == "Degraded").unwrap();
+    let degraded = cluster.condition("Degraded").unwrap();
     assert_eq!((&degraded["status"], &degraded["reason"]), (&json!("True"), &json!("NotRunning")));
     assert!(degraded["message"].as_str().unwrap().contains("kv-operator local up"), "{degraded}");
-    let ready = conditions.as_array().unwrap().iter().find(|one| one["type"] == "Ready").unwrap();
+    let ready = cluster.condition("Ready").unwrap();
     assert_eq!(ready["message"], degraded["message"], "it waits for nobody");
     let table = text(&cluster.run(&["status"]).stdout);
     assert!(!table.contains("waiting for"), "{table}");
@@ -295,8 +290,7 @@ mod slow {
         };
         client(&["PAUSE", "9999999", "WRITE"]);
         eventually("it is not ready", || {
-            let conditions = cluster.status()?["cluster"]["status"]["conditions"].clone();
-            let ready = conditions.as_array()?.iter().find(|one| one["type"] == "Ready")?.clone();
+            let ready = cluster.condition("Ready")?;
             (ready["reason"] == "ClientsPaused" && ready["status"] == "False").then_some(())
         });
         client(&["UNPAUSE"]);

@@ -25,9 +25,7 @@ fn ready_proxy(cluster: &Cluster, before: i32) -> i32 {
 #[test]
 fn the_proxy_is_kept_running_and_logs_in_without_the_default_user() {
     let mut cluster = Cluster::new();
-    let folder = cluster.dir().join("secrets/app");
-    std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join("password"), "sesame").unwrap();
+    cluster.put_secret("app", "password", "sesame");
     let users = "users: [{name: default, rules: 'off'}, {name: app, rules: '~* +@all', passwordsFrom: [{secretRef: {name: app}}]}]";
     cluster.write(&format!("{{shards: 2, replicasPerShard: 0, {users}}}"));
     cluster.up();

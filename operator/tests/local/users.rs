@@ -14,35 +14,17 @@ fn app(rules: &str) -> String {
     spec(&format!("{{name: app, rules: '{rules}', passwordsFrom: [{{secretRef: {{name: app}}}}]}}"))
 }
 
-fn put(cluster: &Cluster, password: &str) {
-    let folder = cluster.dir().join("secrets/app");
-    std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join("password"), password).unwrap();
-}
-
 fn log_in(cluster: &Cluster, node: &str, password: &str) -> RedisResult<()> {
     cmd("AUTH").arg("app").arg(password).query(&mut cluster.connect(node))
-}
-
-/// Waits until the Degraded condition's message contains `text`.
-fn wait_degraded(cluster: &Cluster, text: &str) {
-    eventually(text, || {
-        let status = cluster.status()?;
-        let conditions = status["cluster"]["status"]["conditions"].as_array()?;
-        let degraded = conditions.iter().find(|one| one["type"] == "Degraded")?;
-        degraded["message"].as_str()?.contains(text).then_some(())
-    });
 }
 
 #[test]
 fn a_user_of_the_spec_is_let_in_everywhere_until_the_spec_lacks_it() {
     let cluster = Cluster::ready(&spec(""));
     assert!(cluster.apply(&app("~* &* +@all")).status.success());
-    wait_degraded(
-        &cluster,
-        "spec.users[0].passwordsFrom[0].secretRef of the user app: Secret app does not exist",
-    );
-    put(&cluster, "one");
+    cluster
+        .wait_degraded("spec.users[0].passwordsFrom[0].secretRef of the user app: Secret app does not exist");
+    cluster.put_secret("app", "password", "one");
     cluster.wait_ready();
     NODES.iter().for_each(|node| log_in(&cluster, node, "one").unwrap());
 
@@ -53,8 +35,8 @@ fn a_user_of_the_spec_is_let_in_everywhere_until_the_spec_lacks_it() {
     log_in(&cluster, NODES[1], "one").unwrap();
 
     assert!(cluster.apply(&app("~* &* +nonsense")).status.success());
-    wait_degraded(&cluster, "spec.users[0].rules of the user app: ");
-    put(&cluster, "two");
+    cluster.wait_degraded("spec.users[0].rules of the user app: ");
+    cluster.put_secret("app", "password", "two");
     eventually("the new password, though the rules are wrong", || log_in(&cluster, NODES[0], "two").ok());
 
     assert!(cluster.apply(&spec("")).status.success());

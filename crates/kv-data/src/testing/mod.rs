@@ -2,4 +2,3 @@
 #![allow(clippy::unwrap_used)]
 
 pub mod content;
-pub mod redis;

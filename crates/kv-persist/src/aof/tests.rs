@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use kv_data::keyspace::{At, Expire, Tracking};
 use kv_data::rdb::Format;
-use kv_data::testing::redis::Redis;
 use kv_data::value::Value;
 use kv_runtime::outside::request as resp;
+use kv_testkit::Process;
 
 use crate::aof::*;
 
@@ -370,11 +370,11 @@ fn redis_reads_what_an_interrupted_rewrite_leaves_and_adds_to_it() {
     aof.close().unwrap();
     let manifest = std::fs::read_to_string(location(dir.path()).manifest_path()).unwrap();
     assert!(manifest.contains("appendonly.aof.1.incr.aof seq 1 type i len 45\n"), "{manifest}");
-    let args = ["--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"];
-    let Some(mut redis) = Redis::start(dir.path(), &args) else { return };
-    for (command, reply) in [("DBSIZE", ":2"), ("GET b", "2"), ("SET c 3", "+OK")] {
-        assert_eq!(redis.ask(command), reply, "{command}");
-    }
+    let path = dir.path().to_str().unwrap();
+    let mut redis =
+        Process::redis(&["--dir", path, "--appendonly", "yes", "--auto-aof-rewrite-percentage", "0"]);
+    assert_eq!((redis.run(&["DBSIZE"]), redis.run(&["GET", "b"])), (Ok(2), Ok(2)));
+    let () = redis.run(&["SET", "c", "3"]).unwrap();
     redis.stop();
 
     node.keyspace.set_value(AT, b"c", Value::string(b"3"), Expire::Never);

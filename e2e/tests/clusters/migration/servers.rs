@@ -2,10 +2,10 @@
 
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use kv_testkit::{free_port, until};
+use kv_testkit::{Child, free_port, until};
 use redis::{Connection, FromRedisValue, RedisResult};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -49,8 +49,7 @@ impl Server {
         until("a server starts", || {
             let (port, dir, mut command) = (free_port(), tempfile::tempdir().unwrap(), Command::new(program));
             command.args(arguments(port, dir.path()).split_whitespace()).current_dir(dir.path());
-            let process =
-                command.stdout(Stdio::null()).spawn().unwrap_or_else(|error| panic!("{program}: {error}"));
+            let process = Child::spawn(command.stdout(Stdio::null())).unwrap();
             started.insert(Self { port, process, command, _dir: dir }).listens()
         });
         started.unwrap()
@@ -124,7 +123,7 @@ impl Server {
     /// Starts the server again from the files that it has saved.
     pub fn restart(&mut self) {
         self.kill();
-        self.process = self.command.spawn().unwrap();
+        self.process = Child::spawn(&mut self.command).unwrap();
         assert!(self.listens());
     }
 
@@ -147,11 +146,5 @@ impl Server {
         let mut connection = connect(self.port).unwrap();
         connection.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
         command("PUBLISH probe 1").exec(&mut connection).is_err_and(|error| error.is_timeout())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.process.kill().and(self.process.wait());
     }
 }

@@ -2,6 +2,7 @@
 //! applying anything partially.
 
 use kv_testkit::peers;
+use kv_testkit::tiering::number;
 use kv_testkit::{Process, Run, until};
 
 fn follow(master: &Process, more: &[&str]) -> Process {
@@ -14,10 +15,6 @@ fn master(peer: &peers::Peer) -> Process {
 
 fn get(server: &Process, key: &str) -> Option<String> {
     server.run(&["GET", key]).unwrap()
-}
-
-fn number(server: &Process, field: &str) -> u64 {
-    server.info(field).parse().unwrap()
 }
 
 #[test]

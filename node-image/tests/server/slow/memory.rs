@@ -237,8 +237,7 @@ mod long {
     fn a_master_whose_memory_is_short_waits_for_no_replica_that_hangs() {
         let Some(group) = Group::with_memory(LIMIT) else { return };
         let master = Process::node(&[]);
-        let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-        until("it streams", || replica.info("master_link_status") == "up");
+        let replica = master.start_replica(&[]);
         group.take(master.pid());
         replica.signal(Signal::STOP);
         (0..3).for_each(|_| fill(&master, "key", OLD));

@@ -2,13 +2,13 @@
 //! non-cluster-aware clients.
 
 use std::collections::BTreeMap;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use kv_protocol::control::NodeState;
 use kv_protocol::shard::{ClusterMap, ShardConfig};
 use kv_testkit::shard::{Shard, accept, address, config, send_map};
 use kv_testkit::wire::Wire;
-use kv_testkit::{FREE, Process, SECRET, eventually, free_port, until};
+use kv_testkit::{FREE, Process, SECRET, eventually, until};
 use kv_types::policy::{Failover, OnIsolation};
 use kv_types::slot::SlotSet;
 use rustix::process::Signal;
@@ -86,58 +86,18 @@ fn switch_over(shard: &Shard, epoch: u64, to: usize) {
     send_map(&nodes, &next);
 }
 
-/// A real Redis with a replica and two Sentinels. Tests query the first Sentinel.
-struct Real {
-    _servers: [Process; 2],
-    sentinels: Vec<(Child, u16)>,
-    _dir: tempfile::TempDir,
-}
-
-impl Real {
-    fn start() -> Self {
-        let master = Process::redis(&[]);
-        let replica = Process::redis(&["--replicaof", "127.0.0.1", &master.port_text()]);
-        until("the replica is in sync", || replica.info("master_link_status") == "up");
-        let dir = tempfile::tempdir().unwrap();
-        let start = |name: &str| {
-            let (port, file) = (free_port(), dir.path().join(name));
-            let text = format!(
-                "port {port}\ndir {}\nsentinel monitor s 127.0.0.1 {} 2\n",
-                dir.path().display(),
-                master.port
-            );
-            std::fs::write(&file, text).unwrap();
-            let mut command = Command::new("redis-server");
-            command.arg(&file).arg("--sentinel").stdin(Stdio::null()).stdout(Stdio::null());
-            (command.spawn().unwrap(), port)
-        };
-        let sentinels = vec![start("a.conf"), start("b.conf")];
-        let real = Self { _servers: [master, replica], sentinels, _dir: dir };
-        until("they listen", || real.sentinels.iter().all(|(_, port)| redis_at(*port)));
-        until("they know all", || {
-            let mut wire = real.connect();
-            let all = wire.run("SENTINEL REPLICAS s") + &wire.run("SENTINEL SENTINELS s");
-            all.matches("\"flags\" \"slave\"").count() + all.matches("\"flags\" \"sentinel\"").count() == 2
-        });
-        real
-    }
-
-    fn connect(&self) -> Wire {
-        Wire::to(self.sentinels[0].1)
-    }
-}
-
-fn redis_at(port: u16) -> bool {
-    std::net::TcpStream::connect(("127.0.0.1", port)).is_ok()
-}
-
-impl Drop for Real {
-    fn drop(&mut self) {
-        for (child, _) in &mut self.sentinels {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
+/// Starts two real Sentinels, followed by the Redis master and replica that they monitor.
+fn real_sentinels() -> [Process; 4] {
+    let master = Process::redis(&[]);
+    let replica = Process::redis(&["--replicaof", "127.0.0.1", &master.port_text()]);
+    until("the replica is in sync", || replica.info("master_link_status") == "up");
+    let [first, second] = [(); 2].map(|()| Process::sentinel(&master, "2", &[]));
+    until("they know all", || {
+        let mut wire = Wire::connect(&first);
+        let all = wire.run("SENTINEL REPLICAS s") + &wire.run("SENTINEL SENTINELS s");
+        all.matches("\"flags\" \"slave\"").count() + all.matches("\"flags\" \"sentinel\"").count() == 2
+    });
+    [first, second, master, replica]
 }
 
 /// Masks the server-specific parts of a reply: numbers, ids and states.
@@ -453,8 +413,8 @@ mod long {
 
     #[test]
     fn replies_have_the_form_of_a_real_sentinels() {
-        let (real, shard) = (Real::start(), shard(1));
-        let (mut theirs, mut ours) = (real.connect(), sentinel(shard.master()));
+        let (real, shard) = (real_sentinels(), shard(1));
+        let (mut theirs, mut ours) = (Wire::connect(&real[0]), sentinel(shard.master()));
         for hello in ["HELLO 2", "HELLO 3"] {
             let fields = |reply: String| form(&reply).split("\"version\"").next().unwrap().to_owned();
             assert_eq!(fields(ours.run(hello)), fields(theirs.run(hello)));

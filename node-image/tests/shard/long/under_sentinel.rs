@@ -1,57 +1,7 @@
 //! Tests that a real Sentinel can monitor nodes just like Redis servers.
 
-use std::process::{Child, Command, Stdio};
-
 use kv_testkit::wire::Wire;
-use kv_testkit::{CONF, Process, Run, eventually, free_port, until};
-use tempfile::TempDir;
-
-struct Sentinel {
-    child: Child,
-    port: u16,
-    _dir: TempDir,
-}
-
-impl Sentinel {
-    fn of(master: &Process) -> Self {
-        (0..10).find_map(|_| Self::on(free_port(), master)).expect("a port that nobody else takes")
-    }
-
-    fn on(port: u16, master: &Process) -> Option<Self> {
-        let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join("sentinel.conf");
-        // Sentinel pings once per second and takes another second to reconnect, so the timeout must be at
-        // least 3 s.
-        let text = format!(
-            "port {port}\ndir {}\nsentinel monitor s 127.0.0.1 {} 1\nsentinel down-after-milliseconds s 3000\n\
-             sentinel failover-timeout s 5000\n",
-            dir.path().display(),
-            master.port
-        );
-        std::fs::write(&file, text).unwrap();
-        let mut command = Command::new("redis-server");
-        command.arg(&file).arg("--sentinel").stdin(Stdio::null()).stdout(Stdio::null());
-        let mut sentinel = Self { child: command.spawn().unwrap(), port, _dir: dir };
-        let listens = eventually("it listens, or ends", || {
-            let ended = sentinel.child.try_wait().unwrap().is_some();
-            let listens = std::net::TcpStream::connect(("127.0.0.1", port)).is_ok();
-            (ended || listens).then_some(!ended)
-        });
-        // The listener may be another process that took the port first.
-        (listens && sentinel.run("SENTINEL MASTERS").contains(&master.port_text())).then_some(sentinel)
-    }
-
-    fn run(&self, line: &str) -> String {
-        Wire::to(self.port).run(line)
-    }
-}
-
-impl Drop for Sentinel {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
+use kv_testkit::{CONF, Process, Run, eventually, until};
 
 #[test]
 fn it_makes_a_node_the_master_and_whoever_is_left_its_replicas() {
@@ -61,9 +11,14 @@ fn it_makes_a_node_the_master_and_whoever_is_left_its_replicas() {
         let () = node.run(&["REPLICAOF", "127.0.0.1", &redis.port_text()]).unwrap();
         until("it has a copy", || node.info("master_link_status") == "up");
     }
-    let sentinel = Sentinel::of(&redis);
+    // Sentinel pings once per second and takes another second to reconnect, so the timeout must be at
+    // least 3 s.
+    let down_after = ["--sentinel", "down-after-milliseconds", "s", "3000"];
+    let failover_timeout = ["--sentinel", "failover-timeout", "s", "5000"];
+    let sentinel = Process::sentinel(&redis, "1", &[down_after, failover_timeout].concat());
     until("both are known", || {
-        sentinel.run("SENTINEL REPLICAS s").matches("\"master-link-status\" \"ok\"").count() == 2
+        Wire::connect(&sentinel).run("SENTINEL REPLICAS s").matches("\"master-link-status\" \"ok\"").count()
+            == 2
     });
     let mut client = redis.connect();
     let () = client.run(&["SET", "k", "v"]).unwrap();
@@ -71,7 +26,7 @@ fn it_makes_a_node_the_master_and_whoever_is_left_its_replicas() {
 
     redis.kill();
     let master = eventually("a node leads", || {
-        let address = sentinel.run("SENTINEL GET-MASTER-ADDR-BY-NAME s");
+        let address = Wire::connect(&sentinel).run("SENTINEL GET-MASTER-ADDR-BY-NAME s");
         nodes.iter().position(|node| address.contains(&format!("\"{}\"", node.port)))
     });
     until("it is a master", || nodes[master].info("role") == "master");

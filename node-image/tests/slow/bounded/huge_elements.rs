@@ -122,8 +122,7 @@ fn long_elements_are_loaded_unchanged() {
             node.run::<redis::Value>(&request.replace('@', &long).split(' ').collect::<Vec<_>>()).unwrap()
         };
         cases.iter().for_each(|(write, _)| _ = run(&master, write));
-        let replica = Process::node(&["--replicaof", "127.0.0.1", &master.port_text()]);
-        until("the replica is connected", || replica.info("master_link_status") == "up");
+        let replica = master.start_replica(&[]);
         for (_, read) in cases {
             assert!(run(&replica, read) == run(&master, read), "{read}");
         }

@@ -1,10 +1,10 @@
 //! A master and a replica with AOFs and the operator's default `maxmemory`, and a proxy.
 
 use std::io;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use kv_testkit::cgroup::Group;
-use kv_testkit::{Process, eventually, free_port, until};
+use kv_testkit::{Child, Process, eventually, free_port, until};
 
 use super::client::Client;
 
@@ -142,8 +142,8 @@ impl Shard {
 }
 
 pub struct Proxy {
-    pub child: Child,
     pub port: u16,
+    _child: Child,
     _group: Group,
 }
 
@@ -151,26 +151,18 @@ impl Proxy {
     pub fn start(master: &Process) -> Self {
         let (group, port) = (Group::with_memory(PROXY_LIMIT).unwrap(), free_port());
         let binary = kv_testkit::binaries::find(&["kv-proxy"]).unwrap().join("kv-proxy");
-        let child = Command::new("sh")
+        let mut command = Command::new("sh");
+        command
             .args(["-c", r#"echo $$ >"$0" && exec "$@""#])
             .args([group.process_list(), binary])
             .args(["--config", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/slow/bounded/proxy.yaml")])
             .args(["--health-listen", "127.0.0.1:0", "--listen"])
             .args([port, master.port].map(|port| format!("127.0.0.1:{port}")))
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        let proxy = Self { child, port, _group: group };
+            .stderr(Stdio::null());
+        let proxy = Self { port, _child: Child::spawn(&mut command).unwrap(), _group: group };
         until("the proxy is ready", || {
             Client::connect(port).and_then(|mut it| it.require("GET none")).is_ok()
         });
         proxy
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        _ = self.child.kill();
-        _ = self.child.wait();
     }
 }

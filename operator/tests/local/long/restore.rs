@@ -11,7 +11,7 @@ use redis::cmd;
 use rustix::fs::{CWD, RenameFlags};
 use serde_json::Value;
 
-use crate::backup::{assert_filled, condition, destroy, fill, json, proxy, spec, start, store, wait_reason};
+use crate::backup::{assert_filled, destroy, fill, json, spec, start, store};
 use crate::harness::{Cluster, connect, eventually, node_program, runs, signal};
 
 /// Returns a backed-up cluster that contains `kept:` keys, and its `store` field.
@@ -31,12 +31,6 @@ pub fn archived_time(cluster: &Cluster) -> Timestamp {
     eventually("the store is up to date", || until().filter(|until| *until > now))
 }
 
-fn put_secret(cluster: &Cluster, name: &str, key: &str, value: &str) {
-    let folder = cluster.dir().join("secrets").join(name);
-    std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join(key), value).unwrap();
-}
-
 /// Returns the PID of `kv-backup`, if it is running.
 fn program(cluster: &Cluster) -> Option<i32> {
     let record: Value =
@@ -47,7 +41,7 @@ fn program(cluster: &Cluster) -> Option<i32> {
 #[test]
 fn a_time_and_some_keys_are_restored_and_a_wrong_time_can_be_corrected() {
     let (mut cluster, store) = archived(3, "");
-    let mut client = proxy(&cluster);
+    let mut client = cluster.proxy();
     fill(&mut client, "cart:");
     let time = archived_time(&cluster);
     cmd("FLUSHALL").exec(&mut client).unwrap();
@@ -58,10 +52,10 @@ fn a_time_and_some_keys_are_restored_and_a_wrong_time_can_be_corrected() {
 
     cluster.write(&restore("time: '2001-01-01T00:00:00Z'"));
     cluster.up();
-    wait_reason(&cluster, "Restored", "NoSuchMoment");
-    assert_eq!(condition(&cluster, "Ready").unwrap()["status"], "False");
+    cluster.wait_reason("Restored", "NoSuchMoment");
+    assert_eq!(cluster.condition("Ready").unwrap()["status"], "False");
     assert!(cluster.apply(&restore(&format!("time: '{time}'"))).status.success());
-    assert_filled(&mut proxy(&cluster), &["kept:", "cart:"]);
+    assert_filled(&mut cluster.proxy(), &["kept:", "cart:"]);
     assert!(!cluster.apply(&restore("")).status.success(), "it is too late for a change");
     eventually("kv-backup ends", || program(&cluster).is_none().then_some(()));
     destroy(&mut cluster);
@@ -74,7 +68,7 @@ fn a_time_and_some_keys_are_restored_and_a_wrong_time_can_be_corrected() {
 #[test]
 fn data_that_does_not_fit_is_not_loaded_until_the_nodes_have_room() {
     let (mut cluster, store) = archived(1, "");
-    cmd("SETRANGE").arg("large").arg(12 << 20).arg("x").exec(&mut proxy(&cluster)).unwrap();
+    cmd("SETRANGE").arg("large").arg(12 << 20).arg("x").exec(&mut cluster.proxy()).unwrap();
     archived_time(&cluster);
     destroy(&mut cluster);
     let restore = |most: &str| {
@@ -83,11 +77,11 @@ fn data_that_does_not_fit_is_not_loaded_until_the_nodes_have_room() {
 
     cluster.write(&restore("8mb"));
     cluster.up();
-    let told = wait_reason(&cluster, "Restored", "NoRoomForData");
+    let told = cluster.wait_reason("Restored", "NoRoomForData");
     assert!(told.contains("shard 0 needs about 13 MB for its keys, but only 8 MB are available"), "{told}");
     assert!(cluster.apply(&restore("64mb")).status.success());
-    wait_reason(&cluster, "Restored", "RestoreFinished");
-    assert_eq!(cmd("DBSIZE").query(&mut proxy(&cluster)), Ok(101));
+    cluster.wait_reason("Restored", "RestoreFinished");
+    assert_eq!(cmd("DBSIZE").query(&mut cluster.proxy()), Ok(101));
 }
 
 #[test]
@@ -129,7 +123,7 @@ fn key_groups_come_back_for_good_unless_the_spec_has_its_own() {
     assert!(cluster.apply(&spec(3, 0, "")).status.success());
     cluster.kill_up();
     cluster.up();
-    assert_filled(&mut proxy(&cluster), &["kept:"]);
+    assert_filled(&mut cluster.proxy(), &["kept:"]);
     assert_eq!(slot(&cluster), key_slot(b"kept:"));
     destroy(&mut cluster);
 
@@ -143,7 +137,7 @@ fn with_tls_and_encryption_a_wrong_key_is_named_and_can_be_corrected() {
     const KEY: &str = "a key of at least thirty-two characters";
     let mut cluster = Cluster::new();
     let place = format!("{}, encryption: {{secretRef: {{name: keys}}}}", store(&cluster));
-    put_secret(&cluster, "keys", "key", KEY);
+    cluster.put_secret("keys", "key", KEY);
     cluster.write(&spec(1, 0, &format!("tls: {{}}, backup: {{{place}}}")));
     cluster.up();
     cluster.wait_ready();
@@ -151,12 +145,12 @@ fn with_tls_and_encryption_a_wrong_key_is_named_and_can_be_corrected() {
     json(&cluster, &["backup"]);
     destroy(&mut cluster);
 
-    put_secret(&cluster, "keys", "key", &KEY.to_uppercase());
+    cluster.put_secret("keys", "key", &KEY.to_uppercase());
     cluster.write(&spec(2, 1, &format!("tls: {{}}, restore: {{{place}, cluster: shop}}")));
     cluster.up();
-    let told = wait_reason(&cluster, "Restored", "WrongKey");
-    assert_eq!(wait_reason(&cluster, "Degraded", "RestoreFails"), told);
-    put_secret(&cluster, "keys", "old", KEY);
+    let told = cluster.wait_reason("Restored", "WrongKey");
+    assert_eq!(cluster.wait_reason("Degraded", "RestoreFails"), told);
+    cluster.put_secret("keys", "old", KEY);
     cluster.wait_ready();
     assert_eq!(cluster.run(&["cli", "--", "GET", "secret"]).stdout, b"value\n");
 }
@@ -173,7 +167,7 @@ fn a_restore_goes_on_whenever_its_processes_are_killed() {
     let mut seen = BTreeSet::new();
     while !seen.contains("RestoreFinished") {
         cluster.up();
-        let reason = || Some(condition(&cluster, "Restored")?["reason"].as_str()?.to_owned());
+        let reason = || Some(cluster.condition("Restored")?["reason"].as_str()?.to_owned());
         let reason = eventually("a further step", || reason().filter(|reason| !seen.contains(reason)));
         cluster.kill_up();
         program(&cluster)
@@ -183,14 +177,14 @@ fn a_restore_goes_on_whenever_its_processes_are_killed() {
         seen.insert(reason);
     }
     cluster.up();
-    let mut client = proxy(&cluster);
+    let mut client = cluster.proxy();
     assert_filled(&mut client, &["kept:"]);
 
     cmd("FLUSHALL").exec(&mut client).unwrap();
     fill(&mut client, "new:");
     assert!(cluster.stop_up());
     cluster.up();
-    assert_filled(&mut proxy(&cluster), &["new:"]);
+    assert_filled(&mut cluster.proxy(), &["new:"]);
 }
 
 #[test]
@@ -209,11 +203,11 @@ fn data_on_the_volumes_is_never_replaced() {
     std::fs::create_dir_all(cluster.dir().join(file).parent().unwrap()).unwrap();
     std::fs::write(cluster.dir().join(file), snapshot).unwrap();
     cluster.up();
-    wait_reason(&cluster, "Ready", "ClusterHasData");
+    cluster.wait_reason("Ready", "ClusterHasData");
     eventually("the restore can be removed", || {
         cluster.apply(&spec(1, 0, "")).status.success().then_some(())
     });
-    assert_filled(&mut proxy(&cluster), &["kept:", "own:"]);
+    assert_filled(&mut cluster.proxy(), &["kept:", "own:"]);
 }
 
 #[test]
@@ -224,7 +218,7 @@ fn a_failing_store_leaves_the_cluster_ready_and_drills_run_by_their_schedule() {
     let backup = format!("backup: {{{}, drill: {{cron: '* * * * *'}}}}", store(&cluster));
     fill(&mut start(&mut cluster, &spec(2, 0, &backup)), "kept:");
     let is_fault = |found: &Value| found["status"] == "False" && found["reason"] != "NoBackupYet";
-    let fault = eventually("the store fails", || condition(&cluster, "Restorable").filter(is_fault));
+    let fault = eventually("the store fails", || cluster.condition("Restorable").filter(is_fault));
     let warning = format!("Warning {}", fault["reason"].as_str().unwrap());
     eventually("a warning", || cluster.said().contains(&warning).then_some(()));
     cluster.wait_ready();
@@ -236,7 +230,7 @@ fn a_failing_store_leaves_the_cluster_ready_and_drills_run_by_their_schedule() {
         assert!(Instant::now() < deadline, "no drill has passed");
         std::thread::sleep(Duration::from_millis(200));
     }
-    wait_reason(&cluster, "Restorable", "DrillPassed");
+    cluster.wait_reason("Restorable", "DrillPassed");
 
     let pid = program(&cluster).unwrap();
     cluster.kill_up();
@@ -276,8 +270,8 @@ fn one_manifest_serves_from_the_first_day_whenever_processes_are_killed() {
     let manifest =
         spec(2, 2, &format!("replication: {{acknowledge: {{mode: Quorum}}}}, {}", standing(&cluster)));
     fill(&mut start(&mut cluster, &manifest), "first:");
-    wait_reason(&cluster, "Restored", "NoArchive");
-    wait_reason(&cluster, "Restorable", "BackedUp");
+    cluster.wait_reason("Restored", "NoArchive");
+    cluster.wait_reason("Restorable", "BackedUp");
     archived_time(&cluster);
     let first = archive_name(&cluster);
     destroy(&mut cluster);
@@ -290,14 +284,14 @@ fn one_manifest_serves_from_the_first_day_whenever_processes_are_killed() {
     let mut seen = BTreeSet::new();
     while !seen.contains("RestoreFinished") {
         cluster.up();
-        let reason = || Some(condition(&cluster, "Restored")?["reason"].as_str()?.to_owned());
+        let reason = || Some(cluster.condition("Restored")?["reason"].as_str()?.to_owned());
         seen.insert(eventually("a further step", || reason().filter(|reason| !seen.contains(reason))));
         cluster.kill_up();
         program(&cluster).into_iter().for_each(|pid| signal(pid, "KILL"));
     }
     cluster.up();
-    assert_filled(&mut proxy(&cluster), &["first:"]);
-    fill(&mut proxy(&cluster), "second:");
+    assert_filled(&mut cluster.proxy(), &["first:"]);
+    fill(&mut cluster.proxy(), "second:");
     archived_time(&cluster);
     let second = archive_name(&cluster);
     destroy(&mut cluster);
@@ -305,11 +299,11 @@ fn one_manifest_serves_from_the_first_day_whenever_processes_are_killed() {
     // No write is accepted before the first backup, and kv-backup is not restarted afterwards.
     cluster.up();
     let pid = eventually("kv-backup", || program(&cluster));
-    let mut client = proxy(&cluster);
+    let mut client = cluster.proxy();
     eventually("a write", || cmd("DEL").arg("none").exec(&mut client).ok());
     let (listed, _) = kv_backup(&cluster, &["list"]);
     assert!(listed.contains(&format!("  namespace default, restored from {second}\n")), "{listed}");
-    let told = wait_reason(&cluster, "Restored", "RestoreFinished");
+    let told = cluster.wait_reason("Restored", "RestoreFinished");
     assert!(told.contains("200 keys restored") && !told.contains("warning"), "{told}");
     assert_filled(&mut client, &["first:", "second:"]);
     archived_time(&cluster);
@@ -328,14 +322,14 @@ fn a_recreated_cluster_waits_for_a_restore_of_its_archive() {
     destroy(&mut cluster);
     cluster.write(&spec(2, 0, &format!("backup: {{{store}}}")));
     cluster.up();
-    let message = wait_reason(&cluster, "Ready", "ArchiveHasData");
+    let message = cluster.wait_reason("Ready", "ArchiveHasData");
     for part in [archive.as_str(), "IfArchiveExists", "`kv-operator local start-empty --dir "] {
         assert!(message.contains(part), "{message}");
     }
     assert!(cmd("GET").arg("kept:1").exec(&mut cluster.connect("shop-0-0")).is_err());
     assert!(cluster.apply(&spec(2, 0, &standing(&cluster))).status.success());
-    wait_reason(&cluster, "Restored", "RestoreFinished");
-    assert_filled(&mut proxy(&cluster), &["kept:"]);
+    cluster.wait_reason("Restored", "RestoreFinished");
+    assert_filled(&mut cluster.proxy(), &["kept:"]);
 }
 
 #[test]
@@ -345,16 +339,16 @@ fn starting_empty_next_to_an_archive_warns_and_hides_nothing() {
     destroy(&mut cluster);
     cluster.write(&spec(1, 0, &format!("backup: {{{store}}}")));
     cluster.up();
-    wait_reason(&cluster, "Degraded", "ArchiveHasData");
+    cluster.wait_reason("Degraded", "ArchiveHasData");
     assert!(cluster.run(&["start-empty"]).status.success());
     assert!(!cluster.run(&["start-empty"]).status.success(), "there is nothing left to confirm");
     wait_warning(&cluster, "EarlierArchiveExists", &format!("cluster: {full}"));
     let is_named = |found: &Value| found["message"].as_str().unwrap().contains(&full);
-    eventually("the condition names it", || condition(&cluster, "Restorable").filter(is_named));
+    eventually("the condition names it", || cluster.condition("Restorable").filter(is_named));
 
     let manifest = spec(1, 0, &standing(&cluster));
     assert!(cluster.apply(&manifest).status.success());
-    wait_reason(&cluster, "Restored", "NotNeeded");
+    cluster.wait_reason("Restored", "NotNeeded");
     archived_time(&cluster);
     destroy(&mut cluster);
     assert_filled(&mut start(&mut cluster, &manifest), &["kept:"]);
@@ -375,14 +369,14 @@ fn another_namespace_is_restored_only_on_request_and_then_only_once() {
         let text = std::fs::read_to_string(cluster.file()).unwrap();
         std::fs::write(cluster.file(), text.replace("name: shop", "name: shop, namespace: staging")).unwrap();
         cluster.up();
-        proxy(cluster)
+        cluster.proxy()
     };
     assert_filled(&mut start_in_staging(&mut cluster, ""), &[]);
     wait_warning(&cluster, "RestoreWarning", &foreign);
 
     let named = format!("cluster: {foreign}");
     let mut client = start_in_staging(&mut cluster, &named);
-    wait_reason(&cluster, "Restored", "RestoreFinished");
+    cluster.wait_reason("Restored", "RestoreFinished");
     fill(&mut client, "own:");
     archived_time(&cluster);
     assert_filled(&mut start_in_staging(&mut cluster, &named), &["kept:", "own:"]);
@@ -393,12 +387,12 @@ fn an_archive_that_cannot_be_read_is_not_an_absent_archive() {
     const KEY: &str = "a key of at least thirty-two characters";
     let mut cluster = Cluster::new();
     let backup = format!("backup: {{{}, encryption: {{secretRef: {{name: keys}}}}}}", store(&cluster));
-    put_secret(&cluster, "keys", "key", KEY);
+    cluster.put_secret("keys", "key", KEY);
     fill(
         &mut start(&mut cluster, &spec(1, 0, &format!("{backup}, restore: {{policy: IfArchiveExists}}"))),
         "kept:",
     );
-    wait_reason(&cluster, "Restorable", "BackedUp");
+    cluster.wait_reason("Restorable", "BackedUp");
     archived_time(&cluster);
     let (folder, archive) = (cluster.file().with_file_name("store"), archive_name(&cluster));
     destroy(&mut cluster);
@@ -408,13 +402,13 @@ fn an_archive_that_cannot_be_read_is_not_an_absent_archive() {
     let away = folder.with_file_name("away");
     std::fs::rename(&folder, &away).unwrap();
     std::fs::write(&folder, "no directory").unwrap();
-    put_secret(&cluster, "keys", "key", &KEY.to_uppercase());
+    cluster.put_secret("keys", "key", &KEY.to_uppercase());
     cluster.up();
-    wait_reason(&cluster, "Degraded", "RestoreFails");
+    cluster.wait_reason("Degraded", "RestoreFails");
     rustix::fs::renameat_with(CWD, &away, CWD, &folder, RenameFlags::EXCHANGE).unwrap();
-    wait_reason(&cluster, "Restored", "WrongKey");
-    put_secret(&cluster, "keys", "old", KEY);
-    assert_filled(&mut proxy(&cluster), &["kept:"]);
+    cluster.wait_reason("Restored", "WrongKey");
+    cluster.put_secret("keys", "old", KEY);
+    assert_filled(&mut cluster.proxy(), &["kept:"]);
     wait_warning(&cluster, "RestoreWarning", "does not record this cluster's namespace");
 }
 
@@ -441,8 +435,8 @@ fn a_cluster_that_is_recreated_on_its_volumes_keeps_their_data() {
     }
     cluster.up();
     cluster.wait_ready();
-    wait_reason(&cluster, "Restored", "NotNeeded");
-    assert_filled(&mut proxy(&cluster), &["archived:", "later:"]);
+    cluster.wait_reason("Restored", "NotNeeded");
+    assert_filled(&mut cluster.proxy(), &["archived:", "later:"]);
     archived_time(&cluster);
     assert!(!cluster.said().contains("EarlierArchiveExists"));
     destroy(&mut cluster);
@@ -462,7 +456,7 @@ fn a_restore_of_nothing_says_why() {
     let (_, warned) = kv_backup(&cluster, &["export", "--cluster", "shop", "--keys", "s*"]);
     assert!(warned.contains(counts) && warned.contains("warning: no keys were restored"), "{warned}");
     start(&mut cluster, &spec(2, 0, &format!("restore: {{{store}, cluster: shop, keys: ['s*']}}")));
-    assert!(wait_reason(&cluster, "Restored", "RestoreFinished").contains(counts));
+    assert!(cluster.wait_reason("Restored", "RestoreFinished").contains(counts));
     wait_warning(&cluster, "RestoreWarning", "no keys were restored");
 }
 

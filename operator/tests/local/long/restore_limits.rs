@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::{Connection, cmd, pipe};
 
-use crate::backup::{destroy, json, proxy, spec, start, store, wait_reason};
+use crate::backup::{destroy, json, spec, start, store};
 use crate::harness::{Cluster, node_program};
 use crate::long::restore::archived_time;
 
@@ -73,11 +73,11 @@ fn keys_that_tiering_cannot_spill_are_not_loaded_until_they_fit_in_memory() {
 
     cluster.write(&small);
     cluster.up();
-    let told = wait_reason(&cluster, "Restored", "NoRoomForData");
+    let told = cluster.wait_reason("Restored", "NoRoomForData");
     assert!(told.contains("21 MB of memory") && told.contains("16 MB of memory"), "{told}");
     assert!(cluster.apply(&large).status.success());
-    wait_reason(&cluster, "Restored", "RestoreFinished");
-    assert_eq!(cmd("DBSIZE").query(&mut proxy(&cluster)), Ok(40_000));
+    cluster.wait_reason("Restored", "RestoreFinished");
+    assert_eq!(cmd("DBSIZE").query(&mut cluster.proxy()), Ok(40_000));
 }
 
 #[test]
@@ -100,13 +100,13 @@ fn shards_are_staged_one_at_a_time_if_scratch_space_is_scarce() {
     };
     let mut most = 0;
     std::thread::scope(|scope| {
-        let finished = scope.spawn(|| wait_reason(&cluster, "Restored", "RestoreFinished"));
+        let finished = scope.spawn(|| cluster.wait_reason("Restored", "RestoreFinished"));
         while !finished.is_finished() {
             most = staged().max(most);
             std::thread::sleep(Duration::from_millis(5));
         }
     });
     assert_eq!(most, 1);
-    let values: Vec<String> = cmd("MGET").arg(Vec::from_iter(0..3000)).query(&mut proxy(&cluster)).unwrap();
+    let values: Vec<String> = cmd("MGET").arg(Vec::from_iter(0..3000)).query(&mut cluster.proxy()).unwrap();
     assert!(values.into_iter().eq((0..3000).map(|n| format!("{n:0500}").repeat(2))));
 }

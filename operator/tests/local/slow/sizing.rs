@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use redis::{Commands, Connection};
 use serde_json::Value;
 
-use crate::harness::{Cluster, connect, eventually, master};
+use crate::harness::{Cluster, eventually, master};
 
 const VALUE_BYTES: usize = 10_000;
 const KEYS_PER_MB: usize = 1_000_000 / VALUE_BYTES;
@@ -18,21 +18,11 @@ fn condition(status: &Value, kind: &str) -> Option<(String, String)> {
     Some((found["reason"].as_str()?.to_owned(), found["message"].as_str()?.to_owned()))
 }
 
-/// Waits until the Autoscaling condition has this reason, and returns its message.
-fn autoscaling(cluster: &Cluster, reason: &str) -> String {
-    eventually(reason, || condition(&cluster.status()?, "Autoscaling").filter(|found| found.0 == reason)).1
-}
-
 /// Waits until the operator has seen this much data.
 fn wait_for_usage(cluster: &Cluster, megabytes: u64) {
     cluster.wait_for("the data in the status", |status| {
         status["cluster"]["status"]["shards"][0]["usage"]["usedBytes"].as_u64() > Some(megabytes * 1_000_000)
     });
-}
-
-fn proxy(cluster: &Cluster) -> Connection {
-    cluster.wait_for("a proxy", |status| status["cluster"]["status"]["proxy"]["ready"] == "1/1");
-    connect(cluster.base_port + 4500)
 }
 
 fn keys(megabyte: usize) -> impl Iterator<Item = String> {
@@ -58,7 +48,7 @@ fn grows_and_shrinks(megabytes: Range<usize>, per_second: u32, [least, most]: [&
          config: {{maxmemory-policy: noeviction}}, \
          autoscaling: {{shards: {{min: 1, max: 8}}, memory: {{min: {least}, max: {most}}}, scaleInAfter: 10s}}}}"
     ));
-    let (before, mut connection) = (cluster.wait_ready()["cluster"].take(), proxy(&cluster));
+    let (before, mut connection) = (cluster.wait_ready()["cluster"].take(), cluster.proxy());
     write(&mut connection, 0..megabytes.end, per_second);
     let shards = |status: &Value| status["cluster"]["status"]["shards"].as_array().map_or(0, Vec::len);
     assert!(shards(&cluster.wait_ready()) > 1);
@@ -89,7 +79,7 @@ fn recommendations_change_nothing() {
     };
     let before = maxmemory(&mut connection);
     write(&mut connection, 0..21, 100);
-    assert!(autoscaling(&cluster, "Recommendation").contains("memory per node from 32Mi to"));
+    assert!(cluster.wait_reason("Autoscaling", "Recommendation").contains("memory per node from 32Mi to"));
     assert_eq!(maxmemory(&mut connection), before);
 }
 
@@ -103,7 +93,7 @@ fn a_cache_keeps_its_keys_under_its_first_bounds_unless_they_are_too_low() {
     write(&mut connection, 0..40, 100);
     wait_for_usage(&cluster, 40);
     assert!(cluster.apply(&spec("autoscaling: {memory: {min: 32Mi, max: 1Gi}}")).status.success());
-    autoscaling(&cluster, "ScalingOut");
+    cluster.wait_reason("Autoscaling", "ScalingOut");
     cluster.wait_ready();
     assert_eq!(redis::cmd("DBSIZE").query(&mut connection), Ok(40 * KEYS_PER_MB));
 
@@ -118,7 +108,7 @@ fn a_cache_keeps_its_keys_under_its_first_bounds_unless_they_are_too_low() {
 fn a_single_node_keeps_its_data_when_volumes_are_added_and_removed() {
     let spec = |storage: &str| format!("{{shards: 1, replicasPerShard: 0, {PATIENT}, storage: {storage}}}");
     let mut cluster = Cluster::ready(&spec("{}"));
-    write(&mut proxy(&cluster), 0..2, 100);
+    write(&mut cluster.proxy(), 0..2, 100);
     let has_all_keys = |cluster: &Cluster| {
         let is_alone = |status: &Value| status["processes"].as_array().is_some_and(|all| all.len() == 1);
         let mut connection = cluster.connect(&master(&cluster.wait_for("no temporary node", is_alone), 0));
@@ -177,6 +167,6 @@ mod long {
         );
         // The initial size has space for less than half of this.
         write(&mut cluster.connect("shop-0-0"), 0..70, 4);
-        assert!(autoscaling(&cluster, "VolumeAtMaximum").contains("volume size 256Mi"));
+        assert!(cluster.wait_reason("Autoscaling", "VolumeAtMaximum").contains("volume size 256Mi"));
     }
 }

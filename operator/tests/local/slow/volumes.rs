@@ -24,15 +24,6 @@ fn keys(cluster: &Cluster) -> u32 {
     redis::cmd("DBSIZE").query(&mut cluster.connect(&master(&cluster.wait_ready(), 0))).unwrap()
 }
 
-fn degraded(cluster: &Cluster, reason: &str) -> String {
-    eventually(reason, || {
-        let status = cluster.status()?;
-        let conditions = status["cluster"]["status"]["conditions"].as_array()?;
-        let found = conditions.iter().find(|one| one["type"] == "Degraded" && one["reason"] == reason)?;
-        Some(found["message"].as_str()?.to_owned())
-    })
-}
-
 fn error(output: &Output) -> String {
     assert!(!output.status.success());
     String::from_utf8_lossy(&output.stderr).into_owned()
@@ -47,7 +38,11 @@ fn a_shard_without_its_folders_waits_for_them_or_for_consent() {
     let (nodes, away) = (cluster.dir().join("nodes"), cluster.dir().join("away"));
     std::fs::rename(&nodes, &away).unwrap();
     cluster.up();
-    assert!(degraded(&cluster, "VolumesLost").contains("`kv-operator local start-empty --shard 0 --dir "));
+    assert!(
+        cluster
+            .wait_reason("Degraded", "VolumesLost")
+            .contains("`kv-operator local start-empty --shard 0 --dir ")
+    );
     assert!(cluster.stop_up());
     std::fs::remove_dir_all(&nodes).unwrap();
     std::fs::rename(&away, &nodes).unwrap();
@@ -62,7 +57,7 @@ fn a_shard_without_its_folders_waits_for_them_or_for_consent() {
     std::fs::write(cluster.dir().join("cluster.yaml"), object.to_string()).unwrap();
     std::fs::remove_dir_all(&nodes).unwrap();
     cluster.up();
-    degraded(&cluster, "VolumesLost");
+    cluster.wait_reason("Degraded", "VolumesLost");
     assert!(cluster.run(&["start-empty", "--shard", "0"]).status.success());
     assert_eq!(keys(&cluster), 0);
     assert_eq!(cluster.receipts()[0]["lost"], "All");
@@ -106,10 +101,12 @@ fn with_older_volume_reattached(is_early: bool) -> Cluster {
         cluster.up();
     } else {
         cluster.up();
-        degraded(&cluster, "VolumesLost");
+        cluster.wait_reason("Degraded", "VolumesLost");
         reattach(&mut cluster, "shop-0-1");
     }
-    eventually("the wait", || degraded(&cluster, "VolumesLost").find("waiting for the volumes of shop-0-0"));
+    eventually("the wait", || {
+        cluster.wait_reason("Degraded", "VolumesLost").find("waiting for the volumes of shop-0-0")
+    });
     cluster
 }
 
@@ -137,9 +134,11 @@ fn with_volume_of_a_single_node_reattached() -> Cluster {
     std::fs::rename(nodes.join("shop-0-1"), dir.join("shop-0-1")).unwrap();
     std::fs::remove_dir_all(&nodes).unwrap();
     cluster.up();
-    degraded(&cluster, "VolumesLost");
+    cluster.wait_reason("Degraded", "VolumesLost");
     reattach(&mut cluster, "shop-0-0");
-    eventually("the wait", || degraded(&cluster, "VolumesLost").find("waiting for the volumes of shop-0-1"));
+    eventually("the wait", || {
+        cluster.wait_reason("Degraded", "VolumesLost").find("waiting for the volumes of shop-0-1")
+    });
     cluster
 }
 
@@ -180,7 +179,7 @@ fn no_answer_leaves_out_a_shard_without(folder: &str) {
     assert!(cluster.stop_up());
     std::fs::remove_dir_all(cluster.dir().join(folder)).unwrap();
     cluster.up();
-    degraded(&cluster, "VolumesLost");
+    cluster.wait_reason("Degraded", "VolumesLost");
     let port = cluster.base_port + 4500;
     eventually("the proxy listens", || std::net::TcpStream::connect(("127.0.0.1", port)).ok());
     let mut proxy = connect(port);
@@ -232,7 +231,9 @@ fn a_memory_limit_below_the_data_waits_until_they_fit() {
     });
     assert!(cluster.apply(&spec("16Mi")).status.success());
     assert!(
-        degraded(&cluster, "MemoryLimitRefused").contains("16Mi cannot be applied: it leaves 12Mi for data")
+        cluster
+            .wait_reason("Degraded", "MemoryLimitRefused")
+            .contains("16Mi cannot be applied: it leaves 12Mi for data")
     );
     let _: () = connection.set("key", "value").unwrap();
     let _: () = connection.del("large").unwrap();
@@ -278,7 +279,7 @@ mod long {
             std::fs::remove_dir_all(cluster.dir().join("nodes/shop-1-0")).unwrap();
             cluster.up();
             if !storage.is_empty() {
-                degraded(&cluster, "VolumesLost");
+                cluster.wait_reason("Degraded", "VolumesLost");
                 let output = cluster.run(&["start-empty", "--shard", "1"]);
                 assert!(output.status.success(), "{output:?}");
             }

@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use kv_testkit::proxy::Proxy as Relay;
 use kv_testkit::until;
 
-use crate::support::{Client, Proxy, Relay, Server};
+use crate::support::{Client, Proxy, Server};
 
 /// Waits until a replica's weight metric is labelled with `reason`, and returns the weight.
 fn weight(proxy: &Proxy, replica: &Server, reason: &str) -> f64 {
@@ -33,7 +34,7 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
     const MAX_STALENESS: Duration = Duration::from_secs(1);
     let held_for = std::env::var("KV_HELD_SECONDS").map_or(2, |seconds| seconds.parse().unwrap());
     let master = Server::start("");
-    let relay = Relay::to(master.port);
+    let relay = Relay::new(master.port);
     let (good, held) = (Server::replica_of(master.port), Server::replica_of(relay.port));
     let proxy = Proxy::start(&master, "reads: {from: Replicas, maxStaleness: 1s}");
     let (mut client, mut pooled, mut outside) = (proxy.client(), proxy.client(), master.client());
@@ -42,7 +43,7 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
     until_it_answers(&proxy, &mut client, &good);
     until_it_answers(&proxy, &mut client, &held);
 
-    relay.hold(true);
+    relay.stall(false, true);
     // When each value of the key was replaced.
     let (since, mut replaced, mut oldest) = (Instant::now(), Vec::new(), Duration::ZERO);
     while since.elapsed() < MAX_STALENESS * held_for {
@@ -63,7 +64,7 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
     assert_ne!(client.query("SET own 0\nWAIT 2 300"), "OK, 2");
     client.expect("WAIT 1 0", "1");
 
-    relay.hold(false);
+    relay.stall(false, false);
     assert_eq!(weight(&proxy, &held, "Recovering"), 0.0);
     assert_eq!(weight(&proxy, &held, "InSync"), 1.0);
     until_it_answers(&proxy, &mut client, &held);
@@ -74,12 +75,12 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
 #[test]
 fn a_replica_answers_for_all_keys_but_those_whose_writes_it_lacks() {
     let master = Server::start("");
-    let relay = Relay::to(master.port);
+    let relay = Relay::new(master.port);
     let replica = Server::replica_of(relay.port);
     let proxy = Proxy::start(&master, "reads: {from: Replicas, maxStaleness: 1h}");
     let (mut client, mut pooled) = (proxy.client(), proxy.client());
     until_it_answers(&proxy, &mut client, &replica);
-    relay.hold(true);
+    relay.stall(false, true);
     master.client().expect("SET theirs 1", "OK");
     client.expect("RPUSH own 1\nLLEN own", "1, 1");
     pooled.expect("LLEN own", "1");

@@ -1,7 +1,6 @@
 //! Servers, proxies and clients for the tests. Processes are killed on drop.
 
 mod client;
-mod relay;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -9,7 +8,6 @@ use std::process::{Command, Stdio};
 
 pub use client::Client;
 use kv_testkit::{Child, free_port, until};
-pub use relay::Relay;
 use tempfile::TempDir;
 
 /// A redis-server.

@@ -1,6 +1,5 @@
 //! A cluster loses all its processes and files at once.
 
-
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::{Cluster, Result};
 use kv_e2e::scenario::{SETTLE_WITHIN, settled};
