@@ -36,15 +36,15 @@ fn sources(out: &Path) -> Result<PathBuf, Box<dyn Error>> {
         "[package]\nname = \"sources\"\nedition = \"2024\"\n[lib]\npath = \"Cargo.toml\"\n[dependencies]\n{SOURCES}\n[workspace]\n"
     );
     fs::write(&manifest, text)?;
-    let asked = Command::new(env::var("CARGO")?)
+    let output = Command::new(env::var("CARGO")?)
         .args(["metadata", "--offline", "--format-version", "1", "--manifest-path"])
         .arg(&manifest)
         .output()?;
-    let answer = String::from_utf8(asked.stdout)?;
+    let answer = String::from_utf8(output.stdout)?;
     let paths = answer.split("\"manifest_path\":\"").skip(1).filter_map(|rest| rest.split('"').next());
     let found = paths.map(|path| Path::new(path).with_file_name("lua-5.1.5")).find(|path| path.is_dir());
     found.ok_or_else(|| {
-        format!("cargo metadata did not find {SOURCES}: {}", String::from_utf8_lossy(&asked.stderr)).into()
+        format!("cargo metadata did not find {SOURCES}: {}", String::from_utf8_lossy(&output.stderr)).into()
     })
 }
 

@@ -114,10 +114,10 @@ mod long {
         local.freeze(replica).await?;
         let error = local.switchover_within(0, Some(replica), 5).await.unwrap_err().to_string();
         assert!(error.contains("did not become master of shard 0 within 5 s"), "{error}");
-        let asked = |view: &kv_e2e::cluster::view::View| {
+        let is_requested = |view: &kv_e2e::cluster::view::View| {
             view.condition("Ready").is_some_and(|ready| ready.message.contains("was asked to take over"))
         };
-        local.wait("the operator has seen that", SETTLE_WITHIN, |view| !asked(view)).await?;
+        local.wait("the operator has seen that", SETTLE_WITHIN, |view| !is_requested(view)).await?;
         local.thaw(replica).await?;
         scenario::settled(&local, size).await?;
         assert_eq!(local.view().await?.master(0), Some(&*master), "the wish was taken back");

@@ -171,7 +171,7 @@ impl Tunables {
             },
             full_coverage: settings.bool("cluster-require-full-coverage"),
             game_days: settings.bool("kv-game-days"),
-            patience: patience(settings, grace()),
+            patience: shutdown_timeouts(settings, grace()),
             resync_wait: Duration::from_millis(settings.number("kv-resync-wait-timeout")),
             move_rate: NonZeroU64::new(settings.number("kv-move-rate")),
             expire_effort: u32::try_from(settings.number("active-expire-effort")).unwrap_or(1).clamp(1, 10),
@@ -226,7 +226,7 @@ fn grace() -> Option<Duration> {
 }
 
 /// The shutdown timeouts for a node that will be killed after `grace`.
-fn patience(settings: &Settings, grace: Option<Duration>) -> Patience {
+fn shutdown_timeouts(settings: &Settings, grace: Option<Duration>) -> Patience {
     /// Time reserved for closing files.
     const CLOSING: Duration = Duration::from_secs(5);
     let handover = Duration::from_millis(settings.number("kv-handover-timeout"));
@@ -315,7 +315,7 @@ mod tests {
         let mut settings = Settings::default();
         let times = |settings: &Settings, on_kubernetes: bool| {
             let Patience { handover, grace, linger } =
-                patience(settings, on_kubernetes.then_some(STOP_GRACE));
+                shutdown_timeouts(settings, on_kubernetes.then_some(STOP_GRACE));
             [handover, grace, linger].map(|time| time.as_millis())
         };
         assert_eq!(times(&settings, false), [10_000, 25_000, 0]);
@@ -324,7 +324,10 @@ mod tests {
         assert_eq!(times(&settings, false), [10_000, 25_000, 700]);
         settings.load(&kv_types::directive::parse_file("kv-linger 0", "kv.conf").unwrap());
         assert_eq!(times(&settings, true), [10_000, 25_000, 0]);
-        assert_eq!(patience(&settings, Some(Duration::from_secs(600))).grace, Duration::from_secs(595));
+        assert_eq!(
+            shutdown_timeouts(&settings, Some(Duration::from_secs(600))).grace,
+            Duration::from_secs(595)
+        );
     }
 
     #[test]

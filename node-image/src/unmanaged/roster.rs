@@ -340,8 +340,8 @@ impl Roster {
 
     /// The replicas that are requesting a switchover from this master, with their request numbers.
     pub fn asked(&self) -> impl Iterator<Item = (NodeId, u64)> {
-        let asked = self.replicas().filter_map(|(id, record)| Some((*id, record.asks?)));
-        asked.filter(|(_, (master, _))| *master == self.me).map(|(id, (_, number))| (id, number))
+        let requests = self.replicas().filter_map(|(id, record)| Some((*id, record.asks?)));
+        requests.filter(|(_, (master, _))| *master == self.me).map(|(id, (_, number))| (id, number))
     }
 
     /// Removes a node locally and, through gossip, on the other nodes, and temporarily bans it from being

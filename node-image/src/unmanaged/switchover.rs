@@ -133,14 +133,15 @@ impl Server {
             let moves = roster.has_open() || roster.taking().next().is_some();
             !moves || (echo.revision >= roster.own().revision && echo.has_marks == roster.has_open())
         };
-        let asked = roster
+        let requests = roster
             .asked()
-            .filter(|asked| self.unmanaged.switchover.heeded != Some(*asked) && is_informed(asked.0));
-        let asked: Vec<_> =
-            asked.filter_map(|asked| Some((asked, roster.records().get(&asked.0)?.place()))).collect();
-        for (asked, place) in asked {
+            .filter(|request| self.unmanaged.switchover.heeded != Some(*request) && is_informed(request.0));
+        let requests: Vec<_> = requests
+            .filter_map(|request| Some((request, roster.records().get(&request.0)?.place())))
+            .collect();
+        for (request, place) in requests {
             if self.change_places(place, CHANGE_TIMEOUT + CHANGE_MARGIN) {
-                self.unmanaged.switchover.heeded = Some(asked);
+                self.unmanaged.switchover.heeded = Some(request);
             }
         }
     }

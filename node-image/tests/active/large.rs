@@ -161,8 +161,8 @@ fn refilling_a_hash_that_is_still_arriving_keeps_its_ttl() {
 fn a_merge_needs_little_memory_in_both_masters_and_the_replica() {
     let (eu, us) = (site("eu", &[], 0), site("us", &[], 1));
     fill_slot(eu.master());
-    let most = eu.master().resident() + (12 << 20);
-    let is_within_bounds = |_| eu.nodes.iter().chain(&us.nodes).all(|node| node.resident() < most);
+    let limit = eu.master().resident() + (12 << 20);
+    let is_within_bounds = |_| eu.nodes.iter().chain(&us.nodes).all(|node| node.resident() < limit);
     merge(Master(us.master(), 0), Master(eu.master(), 0), is_within_bounds).unwrap();
     wait_for_replica(us.master(), &us.nodes[1]);
     assert!(is_within_bounds(0));

@@ -321,7 +321,7 @@ mod long {
     #[test]
     fn a_string_takes_at_most_16_bytes_more() {
         const KEYS: usize = 100_000;
-        for (form, most) in [
+        for (form, limit) in [
             ("SET # value-of-16-byte", 16.0),
             ("SET # value-of-16-byte EX 1000", 16.0),
             ("SET # value-of-16-byte; EXPIRE # 1000", 100.0),
@@ -349,7 +349,7 @@ mod long {
                 "{form}: {plain:.1} bytes, and {active:.1} at an active-active site, besides {} for the slots",
                 contexts.0
             );
-            assert!(active - plain <= most, "{form}");
+            assert!(active - plain <= limit, "{form}");
         }
     }
 }

@@ -79,10 +79,10 @@ impl Site {
         let args = Args::new(&words);
         let row = ROWS.iter().copied().flatten().find(|row| args.is(0, row.spec.name)).unwrap();
         let sub = row.subcommands.iter().find(|sub| args.is(1, sub.spec.name.split_once('|').unwrap().1));
-        let asked = sub.map_or((row.spec.keys, row.details), |sub| (sub.spec.keys, sub.details));
+        let command = sub.map_or((row.spec.keys, row.details), |sub| (sub.spec.keys, sub.details));
         let spec = kv_node::command::table::lookup(words[0]).unwrap();
         let (result, mut out) = self.with(false, |site, ctx| {
-            spec.check(args).and_then(|()| site.write(ctx, asked, row.spec.handler, args))
+            spec.check(args).and_then(|()| site.write(ctx, command, row.spec.handler, args))
         });
         if let Err(error) = result {
             out.clear();

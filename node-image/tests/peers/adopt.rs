@@ -197,14 +197,14 @@ fn a_source_that_has_lost_writes_replaces_the_copy_only_after_a_decision() {
 fn break_off(mut stream: TcpStream, cut: &Barrier) {
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = stream.read(&mut buffer) {
-        let asked = String::from_utf8_lossy(&buffer[..count]).to_uppercase();
-        if asked.contains("\r\nPSYNC\r\n") {
+        let request = String::from_utf8_lossy(&buffer[..count]).to_uppercase();
+        if request.contains("\r\nPSYNC\r\n") {
             let replid = "a".repeat(40);
             stream.write_all(format!("+FULLRESYNC {replid} 1\r\n$1000\r\nREDIS0009").as_bytes()).unwrap();
             cut.wait();
             return;
         }
-        let commands = asked.lines().filter(|line| line.starts_with('*')).count();
+        let commands = request.lines().filter(|line| line.starts_with('*')).count();
         stream.write_all("+OK\r\n".repeat(commands).as_bytes()).unwrap();
     }
 }

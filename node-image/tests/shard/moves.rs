@@ -156,7 +156,7 @@ fn every_key_is_there_after_a_move_and_only_there() {
 
 #[test]
 fn how_keys_were_used_moves_with_them() {
-    for (policy, word, most) in [("allkeys-lru", "IDLETIME", 1100), ("allkeys-lfu", "FREQ", 120)] {
+    for (policy, word, limit) in [("allkeys-lru", "IDLETIME", 1100), ("allkeys-lfu", "FREQ", 120)] {
         let mut pair = Pair::with(&["--maxmemory-policy", policy]);
         let mut source = pair.nodes[0].connect();
         let keys = fill(&mut source);
@@ -178,7 +178,7 @@ fn how_keys_were_used_moves_with_them() {
         for key in &keys {
             let told: i64 = target.run(&["OBJECT", word, key]).unwrap();
             // The LFU counter decays by one per minute.
-            assert!((wanted - 5..=most).contains(&told), "{key}: {word} {told}");
+            assert!((wanted - 5..=limit).contains(&told), "{key}: {word} {told}");
         }
     }
 }

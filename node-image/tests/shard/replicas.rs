@@ -41,7 +41,7 @@ fn a_frozen_replica_costs_its_master_no_more_than_the_limit_and_comes_back() {
     frozen.signal(rustix::process::Signal::STOP);
     let mut connection = master.connect();
     let value = "x".repeat(10_000);
-    let mut most = 0;
+    let mut peak = 0;
     // Write 50 MB, which exceeds the kernel buffers plus the limit. The healthy replica never falls far
     // behind.
     for i in 0..50 {
@@ -49,9 +49,9 @@ fn a_frozen_replica_costs_its_master_no_more_than_the_limit_and_comes_back() {
         (0..100).for_each(|_| _ = pipe.cmd("SET").arg(i % 10).arg(&value).ignore());
         let () = pipe.query(&mut connection).unwrap();
         assert!(connection.run::<u64>(&["WAIT", "1", "3600000"]).unwrap() >= 1);
-        most = most.max(master.info("mem_replication_backlog").parse().unwrap());
+        peak = peak.max(master.info("mem_replication_backlog").parse().unwrap());
     }
-    assert!(most <= limit + 3 * 1024 * 1024, "the backlog took {most}");
+    assert!(peak <= limit + 3 * 1024 * 1024, "the backlog took {peak}");
     assert_eq!(master.info("connected_slaves"), "1", "the frozen one was cut off");
     assert_eq!(master.info("client_output_buffer_limit_disconnections"), "1");
     until("the healthy one has everything", || level(&master, &healthy));

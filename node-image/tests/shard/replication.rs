@@ -62,13 +62,13 @@ fn a_cut_link_goes_on_where_it_was() {
 fn send_all_at_once(mut stream: TcpStream) {
     let mut buffer = [0; 4096];
     while let Ok(count @ 1..) = stream.read(&mut buffer) {
-        let asked = String::from_utf8_lossy(&buffer[..count]).to_uppercase();
-        let commands = asked.lines().filter(|line| line.starts_with('*')).count();
-        if asked.contains("\r\nPSYNC\r\n") {
+        let request = String::from_utf8_lossy(&buffer[..count]).to_uppercase();
+        let commands = request.lines().filter(|line| line.starts_with('*')).count();
+        if request.contains("\r\nPSYNC\r\n") {
             let mut reply = format!("+FULLRESYNC {} 0\r\n$18\r\n", "a".repeat(40)).into_bytes();
             reply.extend(b"REDIS0009\xff\0\0\0\0\0\0\0\0*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\nv\r\n");
             stream.write_all(&reply).unwrap();
-        } else if !asked.contains("ACK") {
+        } else if !request.contains("ACK") {
             stream.write_all("+OK\r\n".repeat(commands).as_bytes()).unwrap();
         }
     }

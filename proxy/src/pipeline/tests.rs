@@ -48,7 +48,7 @@ fn event(troubled: bool) -> impl Strategy<Value = Event> {
 #[derive(Default)]
 struct World {
     pipeline: Pipeline<Request>,
-    asked: Vec<Request>,
+    requests: Vec<Request>,
     queues: [VecDeque<(Ticket, Request)>; MASTERS + 1],
     map: u64,
     /// The writes in the order in which they ran.
@@ -68,8 +68,8 @@ impl World {
     fn apply(&mut self, event: Event) {
         match event {
             Event::Ask { key, writes } => {
-                let request = (self.asked.len(), key, writes);
-                self.asked.push(request);
+                let request = (self.requests.len(), key, writes);
+                self.requests.push(request);
                 self.pipeline.push(request, Access { writes, keys: [key].into_iter().collect() });
             }
             Event::Send { prefers_replica } => {
@@ -113,7 +113,7 @@ impl World {
     fn after(events: Vec<Event>) -> Self {
         let mut world = Self::default();
         events.into_iter().for_each(|event| world.apply(event));
-        for _ in 0..=2 * world.asked.len() {
+        for _ in 0..=2 * world.requests.len() {
             world.apply(Event::Send { prefers_replica: false });
             (0..=REPLICA).for_each(|node| world.apply(Event::Run(node)));
         }
@@ -132,7 +132,7 @@ proptest! {
     fn order_holds_and_no_write_runs_twice(events in prop::collection::vec(event(true), 0..60)) {
         let world = World::after(events);
         let answered: Vec<_> = world.outcomes.iter().map(|(request, _)| *request).collect();
-        prop_assert_eq!(&answered, &world.asked, "each request has one outcome, in order");
+        prop_assert_eq!(&answered, &world.requests, "each request has one outcome, in order");
         prop_assert_eq!((world.pipeline.memory(), world.pipeline.holds_replies()), (0, false));
         for key in 0..KEYS {
             let writes: Vec<_> = world.log.iter().filter(|write| write.1 == key).map(|write| write.0).collect();

@@ -182,8 +182,8 @@ impl World {
             0..30 => stories[story].act(self, site),
             30..42 => queue.into_iter().for_each(|queue| queue.act(self, site)),
             42..70 if self.links[&(site, peer)].1 => {
-                let most = [1, 3, usize::MAX][self.random.usize(..3)];
-                self.replicate(site, peer, most);
+                let limit = [1, 3, usize::MAX][self.random.usize(..3)];
+                self.replicate(site, peer, limit);
             }
             70..82 => self.expire(site),
             82..86 => {
@@ -230,14 +230,14 @@ impl World {
         }
     }
 
-    /// Reads up to `most` transactions, and merges the slot if that fails or the backlog has overflowed.
-    fn replicate(&mut self, site: usize, peer: usize, most: usize) {
+    /// Reads up to `limit` transactions, and merges the slot if that fails or the backlog has overflowed.
+    fn replicate(&mut self, site: usize, peer: usize, limit: usize) {
         let is_ahead = |third: usize| !self.sites[site].context().covers_all(&self.sites[third].context());
         let is_third_ahead = self.has_evicted && (0..self.sites.len()).any(|it| it != peer && is_ahead(it));
         let (position, _) = self.links.get_mut(&(site, peer)).expect("a link");
         let [own, other] = self.sites.get_disjoint_mut([site, peer]).expect("two sites");
         let (from, mut is_behind) = (*position, self.random.u8(..4) == 0);
-        while !is_behind && *position < other.stream.len().min(from.saturating_add(most)) {
+        while !is_behind && *position < other.stream.len().min(from.saturating_add(limit)) {
             is_behind = !own.follow(&other.stream[*position]);
             *position += 1;
         }

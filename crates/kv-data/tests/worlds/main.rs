@@ -62,8 +62,8 @@ impl Node {
         let words = [&[name.as_bytes(), KEYS[key]], rest].concat();
         let row = ROWS.iter().copied().flatten().find(|row| row.spec.name == name).expect("a command");
         self.with(now, false, |site, ctx| {
-            let asked = (row.spec.keys, row.details);
-            site.write(ctx, asked, row.spec.handler, Args::new(&words)).expect("a command that succeeds");
+            let command = (row.spec.keys, row.details);
+            site.write(ctx, command, row.spec.handler, Args::new(&words)).expect("a command that succeeds");
         })
     }
 

@@ -208,7 +208,8 @@ impl Log {
     /// data each time. Returns true once closing would be quick, or on timeout.
     pub fn settle(&mut self, now: Instant) -> bool {
         // A long tick between two calls does not reset the timeout.
-        let goes_on = |(_, asked): &(Instant, Instant)| now.saturating_duration_since(*asked) < FORGET;
+        let goes_on =
+            |(_, requested): &(Instant, Instant)| now.saturating_duration_since(*requested) < FORGET;
         let begun = self.settling.filter(goes_on).map_or(now, |(begun, _)| begun);
         self.settling = Some((begun, now));
         self.buffered() as u64 + self.dirty + self.in_sync <= LITTLE
@@ -217,7 +218,7 @@ impl Log {
 
     /// Whether [`Log::settle`] was called within the last second.
     fn settles(&self, now: Instant) -> bool {
-        self.settling.is_some_and(|(_, asked)| now.saturating_duration_since(asked) < SECOND)
+        self.settling.is_some_and(|(_, requested)| now.saturating_duration_since(requested) < SECOND)
     }
 
     /// Returns and resets the number of times a write could not be postponed any longer during a sync.

@@ -62,8 +62,8 @@ impl Cluster {
         }
         if self.now >= self.pods_ready_at {
             // All shards give or take the same amount.
-            let most = MIGRATION_RATE * TICK as f64 / demand.bytes * self.share;
-            self.share += (1.0 / self.size.shards as f64 - self.share).clamp(-most, most);
+            let max_step = MIGRATION_RATE * TICK as f64 / demand.bytes * self.share;
+            self.share += (1.0 / self.size.shards as f64 - self.share).clamp(-max_step, max_step);
         }
         if self.is_balanced() {
             self.pods = self.size.shards;

@@ -39,11 +39,11 @@ pub(crate) struct Passages {
 }
 
 impl Passages {
-    /// Closes each connection once its last request is answered, waiting at most `patience`.
-    pub(in crate::server) fn close(&self, patience: Duration) {
+    /// Closes each connection once its last request is answered, waiting at most `timeout`.
+    pub(in crate::server) fn close(&self, timeout: Duration) {
         let mut state = self.open.state();
         state.is_ending = true;
-        let _ended = self.open.changed.wait_timeout_while(state, patience, |state| state.count > 0);
+        let _ended = self.open.changed.wait_timeout_while(state, timeout, |state| state.count > 0);
     }
 
     /// Records that another node has taken over as master.

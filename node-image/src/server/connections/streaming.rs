@@ -172,10 +172,10 @@ impl Server {
         keys.retain(|&key| {
             let Some(client) = self.clients.get_mut(key) else { return false };
             let Some(rest) = &client.rest else { return false };
-            let patience = if is_full && rest.reply.uses_disk() { STALLED_WHILE_FULL } else { STALLED };
+            let timeout = if is_full && rest.reply.uses_disk() { STALLED_WHILE_FULL } else { STALLED };
             let is_ready = client.takes_more(ahead);
             let is_stalled =
-                (!is_ready || rest.is_pending) && now.saturating_duration_since(client.active) > patience;
+                (!is_ready || rest.is_pending) && now.saturating_duration_since(client.active) > timeout;
             if is_stalled || (1..rest.messages.len() as u64).contains(&client.most_output(&self.tunables)) {
                 self.close_unread(key);
             } else if is_ready {

@@ -147,8 +147,8 @@ impl Server {
     pub(crate) fn await_successor(&mut self, save: Option<bool>, force: bool) -> bool {
         let begins = self.ending == Ending::No && self.offer_place();
         if begins {
-            let patience = Patience { linger: Duration::ZERO, ..self.tunables.patience };
-            let mut leave = Leave::new(self.clock.instant, Duty::Lead, patience);
+            let timeouts = Patience { linger: Duration::ZERO, ..self.tunables.patience };
+            let mut leave = Leave::new(self.clock.instant, Duty::Lead, timeouts);
             leave.is_forced = force;
             self.set_ending(Ending::Leaving { leave, save });
         }
@@ -163,9 +163,9 @@ impl Server {
 
     /// Delays the shutdown if there is something to wait for. Returns false if there is not, or if a shutdown
     /// is already in progress.
-    fn go_on(&mut self, save: Option<bool>, patience: Patience) -> bool {
+    fn go_on(&mut self, save: Option<bool>, timeouts: Patience) -> bool {
         let duty = duty(&self.clients, &self.routing, &self.shard.consensus.peers, self.destroys_data(save));
-        let lingers = !patience.linger.is_zero() && is_sought(&self.routing);
+        let lingers = !timeouts.linger.is_zero() && is_sought(&self.routing);
         let text = match duty {
             Duty::Lead => "waiting for a replica to take over",
             Duty::Fill => "waiting for a replica to sync and take over",
@@ -177,7 +177,7 @@ impl Server {
             return false;
         }
         notice!("Shutdown requested: {text}...");
-        let mut leave = Leave::new(self.clock.instant, duty, patience);
+        let mut leave = Leave::new(self.clock.instant, duty, timeouts);
         self.watch_handover(&mut leave, save);
         self.set_ending(Ending::Leaving { leave, save });
         self.publish();

@@ -46,10 +46,10 @@ impl<'a> Connection<'a> {
     }
 
     fn check_limits(&self, args: &[Vec<u8>]) {
-        let most = self.limits.bulk.max(self.limits.inline);
-        assert!(args.iter().all(|arg| arg.len() <= most), "an argument is too long");
-        let most = self.limits.args.max(self.limits.inline);
-        assert!(args.len() <= most, "there are too many arguments");
+        let limit = self.limits.bulk.max(self.limits.inline);
+        assert!(args.iter().all(|arg| arg.len() <= limit), "an argument is too long");
+        let limit = self.limits.args.max(self.limits.inline);
+        assert!(args.len() <= limit, "there are too many arguments");
     }
 }
 

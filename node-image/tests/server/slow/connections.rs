@@ -14,8 +14,8 @@ const OTHERS: u64 = 2000;
 /// up to `wanted`.
 fn allow(wanted: u64) -> usize {
     let limit = getrlimit(Resource::Nofile);
-    let most = limit.maximum.unwrap_or(u64::MAX);
-    let current = limit.current.unwrap_or(u64::MAX).max(most.min(wanted + OTHERS));
+    let maximum = limit.maximum.unwrap_or(u64::MAX);
+    let current = limit.current.unwrap_or(u64::MAX).max(maximum.min(wanted + OTHERS));
     setrlimit(Resource::Nofile, Rlimit { current: Some(current), maximum: limit.maximum }).unwrap();
     current.saturating_sub(OTHERS).min(wanted) as usize
 }

@@ -269,13 +269,13 @@ fn slowest_sync(dir: &Path, over: &AtomicBool) -> Duration {
 }
 
 /// Runs all writers, with snapshots and rewrites at random times, and crashes the node at a random time
-/// within `most` milliseconds.
+/// within `max_delay_ms` milliseconds.
 fn write_until_struck(
     node: &mut Process,
     disk: Option<&Volume>,
     writers: &mut [Writer],
     random: &mut fastrand::Rng,
-    most: u64,
+    max_delay_ms: u64,
 ) -> Crash {
     let acknowledged: Vec<_> = writers.iter().map(|_| AtomicBool::new(false)).collect();
     let dir = disk.map_or(node.dir.path(), Volume::path).to_path_buf();
@@ -293,7 +293,7 @@ fn write_until_struck(
         while !acknowledged.iter().all(|flag| flag.load(Ordering::Relaxed)) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1)); // poll interval
         }
-        let end = Instant::now() + Duration::from_millis(random.u64(..most));
+        let end = Instant::now() + Duration::from_millis(random.u64(..max_delay_ms));
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             let wait = Duration::from_millis(random.u64(..100));
             std::thread::sleep(wait.min(left)); // the delay is deliberately random
@@ -357,8 +357,8 @@ fn crash_with(policy: &str, bound: Duration, mut volume: Option<Volume>, mut bal
     for round in 0..rounds {
         ballast.iter_mut().for_each(|ballast| ballast.renew(&node, &mut random));
         // Sometimes run long enough for some acknowledged writes to be older than the loss window.
-        let most = if random.u8(..3) == 0 { 250 + 2 * bound.as_millis() as u64 } else { 250 };
-        let crash = write_until_struck(&mut node, volume.as_ref(), &mut writers, &mut random, most);
+        let max_delay_ms = if random.u8(..3) == 0 { 250 + 2 * bound.as_millis() as u64 } else { 250 };
+        let crash = write_until_struck(&mut node, volume.as_ref(), &mut writers, &mut random, max_delay_ms);
         let bound = if bound.is_zero() { bound } else { bound + 2 * crash.slowest_sync };
         volume.iter_mut().for_each(Volume::mount_again);
         while random.u8(..4) == 0 {

@@ -71,8 +71,8 @@ fn data_that_does_not_fit_is_not_loaded_until_the_nodes_have_room() {
     cmd("SETRANGE").arg("large").arg(12 << 20).arg("x").exec(&mut cluster.proxy()).unwrap();
     archived_time(&cluster);
     destroy(&mut cluster);
-    let restore = |most: &str| {
-        spec(1, 0, &format!("config: {{maxmemory: {most}}}, restore: {{{store}, cluster: shop}}"))
+    let restore = |limit: &str| {
+        spec(1, 0, &format!("config: {{maxmemory: {limit}}}, restore: {{{store}, cluster: shop}}"))
     };
 
     cluster.write(&restore("8mb"));

@@ -98,15 +98,15 @@ fn shards_are_staged_one_at_a_time_if_scratch_space_is_scarce() {
         let files = list(scratch.clone()).flat_map(list);
         files.filter(|path| path.metadata().is_ok_and(|file| file.is_file() && file.len() > 900_000)).count()
     };
-    let mut most = 0;
+    let mut peak = 0;
     std::thread::scope(|scope| {
         let finished = scope.spawn(|| cluster.wait_reason("Restored", "RestoreFinished"));
         while !finished.is_finished() {
-            most = staged().max(most);
+            peak = staged().max(peak);
             std::thread::sleep(Duration::from_millis(5));
         }
     });
-    assert_eq!(most, 1);
+    assert_eq!(peak, 1);
     let values: Vec<String> = cmd("MGET").arg(Vec::from_iter(0..3000)).query(&mut cluster.proxy()).unwrap();
     assert!(values.into_iter().eq((0..3000).map(|n| format!("{n:0500}").repeat(2))));
 }

@@ -42,11 +42,11 @@ fn write(connection: &mut Connection, megabytes: Range<usize>, per_second: u32) 
 }
 
 /// Grows the data of a `noeviction` cluster and deletes it again, and restarts the operator at the peak.
-fn grows_and_shrinks(megabytes: Range<usize>, per_second: u32, [least, most]: [&str; 2]) {
+fn grows_and_shrinks(megabytes: Range<usize>, per_second: u32, [min, max]: [&str; 2]) {
     let mut cluster = Cluster::ready(&format!(
-        "{{shards: 1, replicasPerShard: 1, {PATIENT}, resources: {{limits: {{memory: {least}}}}}, \
+        "{{shards: 1, replicasPerShard: 1, {PATIENT}, resources: {{limits: {{memory: {min}}}}}, \
          config: {{maxmemory-policy: noeviction}}, \
-         autoscaling: {{shards: {{min: 1, max: 8}}, memory: {{min: {least}, max: {most}}}, scaleInAfter: 10s}}}}"
+         autoscaling: {{shards: {{min: 1, max: 8}}, memory: {{min: {min}, max: {max}}}, scaleInAfter: 10s}}}}"
     ));
     let (before, mut connection) = (cluster.wait_ready()["cluster"].take(), cluster.proxy());
     write(&mut connection, 0..megabytes.end, per_second);
@@ -58,7 +58,7 @@ fn grows_and_shrinks(megabytes: Range<usize>, per_second: u32, [least, most]: [&
     for megabyte in megabytes.clone() {
         connection.del::<_, ()>(keys(megabyte).collect::<Vec<_>>()).unwrap();
     }
-    let smallest = format!("shards 1, replicas per shard 1, memory per node {least}");
+    let smallest = format!("shards 1, replicas per shard 1, memory per node {min}");
     let after = cluster
         .wait_for(&smallest, |status| condition(status, "Autoscaling").is_some_and(|one| one.1 == smallest));
     println!("{}", cluster.said());

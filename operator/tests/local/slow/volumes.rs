@@ -222,7 +222,7 @@ fn a_memory_limit_below_the_data_waits_until_they_fit() {
             "{{shards: 1, replicasPerShard: 0, proxy: {{replicas: 0}}, resources: {{limits: {{memory: {limit}}}}}}}"
         )
     };
-    let most = |status: &Value| status["cluster"]["status"]["shards"][0]["usage"]["maxBytes"].as_u64();
+    let limit = |status: &Value| status["cluster"]["status"]["shards"][0]["usage"]["maxBytes"].as_u64();
     let cluster = Cluster::ready(&spec("256Mi"));
     let mut connection = cluster.connect("shop-0-0");
     eventually("a write", || connection.setrange::<_, _, ()>("large", 15 << 20, "x").ok());
@@ -237,7 +237,7 @@ fn a_memory_limit_below_the_data_waits_until_they_fit() {
     );
     let _: () = connection.set("key", "value").unwrap();
     let _: () = connection.del("large").unwrap();
-    cluster.wait_for("the lower limit", |status| most(status).is_some_and(|bytes| bytes < 16 << 20));
+    cluster.wait_for("the lower limit", |status| limit(status).is_some_and(|bytes| bytes < 16 << 20));
 }
 
 mod long {

@@ -53,9 +53,9 @@ fn a_replica_that_is_held_back_loses_its_reads_and_gets_them_back() {
         client.expect(&format!("GET own\nSET own {next}\nGET own"), &format!("{}, OK, {next}", next - 1));
         pooled.expect("GET own", &next.to_string());
 
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let seen: usize = client.query("GET theirs").parse().unwrap();
-        oldest = oldest.max(replaced.get(seen).map_or(Duration::ZERO, |at| asked.duration_since(*at)));
+        oldest = oldest.max(replaced.get(seen).map_or(Duration::ZERO, |at| sent_at.duration_since(*at)));
     }
     println!("{} rounds; the oldest read was {oldest:?} behind", replaced.len());
     assert!(oldest <= MAX_STALENESS, "{oldest:?}");

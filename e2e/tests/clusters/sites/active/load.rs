@@ -147,8 +147,8 @@ impl Load {
             5..7 => {
                 let (key, step) = (format!("counter:{}", self.random.u64(..KEYS)), self.random.i64(1..100));
                 let is_known = self.send(site, &Cmd::incr(&key, step)).await.is_some();
-                let (least, most) = self.counters.entry(key).or_default();
-                (*least, *most) = (*least + if is_known { step } else { 0 }, *most + step);
+                let (min, max) = self.counters.entry(key).or_default();
+                (*min, *max) = (*min + if is_known { step } else { 0 }, *max + step);
             }
             _ => {
                 let (key, name) = (format!("hot:{}", self.random.u64(..KEYS)), self.random.u8(..3));
@@ -204,8 +204,7 @@ impl Load {
             found.iter().find(|number| !self.items.contains(number) && !self.uncertain.contains(number));
         let wrong =
             twice.or(lost.map(|number| (*number, "is lost"))).or(back.map(|number| (*number, "was removed")));
-        let counter =
-            self.counters.iter().find(|(key, (least, most))| !(*least..=*most).contains(&value(key)));
+        let counter = self.counters.iter().find(|(key, (min, max))| !(*min..=*max).contains(&value(key)));
         let counter = counter.map(|(key, range)| format!("{key} is {}, and not in {range:?}", value(key)));
         wrong.map(|(number, why)| format!("{number} of {} {why}", item(number).0)).or(counter)
     }

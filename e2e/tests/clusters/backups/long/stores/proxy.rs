@@ -126,12 +126,12 @@ impl Link {
         }
     }
 
-    /// Receives up to `most` bytes at the speed of the link. Fails if an outage begins meanwhile.
-    async fn carry(&self, from: &mut (impl AsyncRead + Unpin), most: usize) -> io::Result<Vec<u8>> {
+    /// Receives up to `limit` bytes at the speed of the link. Fails if an outage begins meanwhile.
+    async fn carry(&self, from: &mut (impl AsyncRead + Unpin), limit: usize) -> io::Result<Vec<u8>> {
         let (mut all, outage_before) = (Vec::new(), self.state().traffic.outage_end);
         loop {
             let size =
-                (&mut *from).take((most - all.len()).min(16 << 10) as u64).read_to_end(&mut all).await?;
+                (&mut *from).take((limit - all.len()).min(16 << 10) as u64).read_to_end(&mut all).await?;
             if size == 0 {
                 return Ok(all);
             }
