@@ -22,17 +22,27 @@ pub enum Checkpoint {
     /// to this epoch, such as the bootstrap, are not reported.
     FirstSeen(Epoch),
     /// The last restart that was checked. The start time distinguishes terms that reuse an epoch.
-    Restart { epoch: Epoch, started_ms: u64 },
+    Restart {
+        epoch: Epoch,
+        started_ms: u64,
+        /// The first epoch of the newest term seen since that restart. The nodes that know of this term may all
+        /// lose their volumes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        last_term: Option<Epoch>,
+    },
 }
 
 impl Checkpoint {
     fn of(term: &Term) -> Self {
-        Self::Restart { epoch: term.epoch, started_ms: term.started_ms }
+        Self::Restart { epoch: term.epoch, started_ms: term.started_ms, last_term: None }
     }
 
+    /// The newest epoch that the shard is known to have reached.
     fn epoch(self) -> Epoch {
-        let (Self::FirstSeen(epoch) | Self::Restart { epoch, .. }) = self;
-        epoch
+        match self {
+            Self::FirstSeen(epoch) => epoch,
+            Self::Restart { epoch, last_term, .. } => last_term.unwrap_or(epoch),
+        }
     }
 }
 
@@ -98,8 +108,8 @@ impl RestartMonitor {
             // If the epoch has decreased, all of these terms are newer than the checkpoint.
             let last =
                 terms.iter().rfind(|term| term.is_restart && (term.epoch..=config.epoch).contains(&epoch));
-            self.checkpoint =
-                Some(last.map_or(Checkpoint::Restart { epoch, started_ms: 0 }, |term| Checkpoint::of(term)));
+            let first = Checkpoint::Restart { epoch, started_ms: 0, last_term: None };
+            self.checkpoint = Some(last.map_or(first, |term| Checkpoint::of(term)));
         }
         let mut restarts = Vec::new();
         for term in self.unchecked(&terms) {
@@ -111,6 +121,9 @@ impl RestartMonitor {
             restarts.push(restart);
         }
         self.last_seen = Some(Position::of(master));
+        if let Some(Checkpoint::Restart { epoch, last_term, .. }) = &mut self.checkpoint {
+            *last_term = terms.last().map(|term| term.epoch).filter(|last| last > epoch).max(*last_term);
+        }
         if !owns_data {
             *self = Self::default();
         }
@@ -118,11 +131,11 @@ impl RestartMonitor {
     }
 
     fn unchecked<'a>(&self, terms: &[&'a Term]) -> Vec<&'a Term> {
-        let Some(checkpoint @ Checkpoint::Restart { epoch, started_ms }) = self.checkpoint else {
+        let Some(Checkpoint::Restart { epoch, started_ms, .. }) = self.checkpoint else {
             return Vec::new();
         };
         // Nodes reuse earlier epochs if their data directories were lost or restored from older copies.
-        let may_reuse_epochs = terms.iter().all(|term| Checkpoint::of(term) != checkpoint);
+        let may_reuse_epochs = terms.iter().all(|term| (term.epoch, term.started_ms) != (epoch, started_ms));
         let is_new = |term: &&Term| {
             term.epoch > epoch
                 || may_reuse_epochs && (term.started_ms > started_ms || terms.last() == Some(term))
@@ -143,13 +156,18 @@ impl RestartMonitor {
             (DataLoss::All, _) => DataLoss::All,
             (_, Some(_)) if start.keys == 0 => DataLoss::All,
             (_, Some(seen)) if seen.offset > start.offset => DataLoss::AtLeast(seen.offset - start.offset),
-            _ if Some(reached.epoch) < known_epoch => DataLoss::Unknown,
+            _ if Some(reached.epoch) < known_epoch || may_follow_unknown_terms(term) => DataLoss::Unknown,
             (loss, _) => loss,
         };
         let end = end.filter(|end| Some(end.epoch) >= known_epoch);
         let keys_before = missing.or(end).or(self.last_seen).map(|position| position.keys);
         Restart { term: term.clone(), loss, keys_before, reuses_epoch: Some(term.epoch) <= known_epoch }
     }
+}
+
+/// Whether the term's election skipped epochs because the missing nodes could have elected another master.
+fn may_follow_unknown_terms(term: &Term) -> bool {
+    term.predecessor.as_ref().is_some_and(|predecessor| term.epoch > predecessor.epoch.skip_ahead())
 }
 
 /// Whether the previous master's report may be too old to contain the end of its term.

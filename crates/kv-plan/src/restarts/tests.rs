@@ -120,6 +120,25 @@ fn an_older_copy_of_the_volume_does_not_pass_as_a_clean_restart() {
 }
 
 #[test]
+fn a_successor_knows_of_a_failover_that_no_remaining_node_has_seen() {
+    let stopped = at(1, 500, 9);
+    let failover = Term { is_restart: false, ..restart(2, 1, stopped) };
+    let mut monitor = RestartMonitor::resume(None, Some(Epoch(1)));
+    assert_eq!(observe(&mut monitor, at(2, 900, 20), &[bootstrap(None), failover]), []);
+    let stored = serde_json::to_string(&monitor.checkpoint()).unwrap();
+    // The status shows the epoch of the only node that still has its volume.
+    let mut successor = RestartMonitor::resume(serde_json::from_str(&stored).unwrap(), Some(Epoch(1)));
+    let clean = [bootstrap(Some(stopped)), restart(17, 1, stopped)];
+    assert_eq!(observe(&mut successor, at(17, 560, 9), &clean), [DataLoss::Unknown]);
+}
+
+#[test]
+fn a_checkpoint_of_an_earlier_release_is_readable() {
+    let stored = r#"{"restart":{"epoch":1,"startedMs":1001}}"#;
+    assert_eq!(serde_json::from_str::<Checkpoint>(stored).unwrap(), Checkpoint::of(&bootstrap(None)));
+}
+
+#[test]
 fn files_share_their_stream_with_later_masters_only_up_to_the_first_failover() {
     let common = |between: &[Term]| {
         let terms = [&[bootstrap(None)], between, &[restart(9, 1, at(1, 200, 5))]].concat();
