@@ -16,6 +16,7 @@ const FAILBACK_MS: u64 = 500;
 
 /// The faults enabled in a simulation. Each seed enables a subset, so that severe faults do not always mask
 /// the others.
+#[derive(Default)]
 pub struct Climate {
     /// Nodes fsync each write before acknowledging it.
     pub syncs: bool,
@@ -129,6 +130,7 @@ impl World {
         say!(self, "all faults end");
         self.faults = false;
         self.network.heal();
+        self.drops_config = |_, _| false;
         self.unseen.clear();
         self.operators.iter_mut().for_each(|operator| operator.unseen.clear());
         self.forgotten.clear();

@@ -31,6 +31,8 @@ pub struct LossOracle {
     /// later restart.
     is_lost_by_failover: bool,
     checkpoint: Option<Checkpoint>,
+    /// The epoch in the cluster status, if the shard has slots. It decreases if the newest config is lost.
+    status_epoch: Option<Epoch>,
     /// The epoch in which an operator first stored a checkpoint. The operator cannot report earlier losses.
     first_epoch: Option<Epoch>,
 }
@@ -172,7 +174,7 @@ impl World {
             let (oracle, history) = (self.losses.entry(shard.index).or_default(), history(config));
             let monitor = monitors
                 .entry(shard.index)
-                .or_insert_with(|| RestartMonitor::resume(oracle.checkpoint, None));
+                .or_insert_with(|| RestartMonitor::resume(oracle.checkpoint, oracle.status_epoch));
             for restart in monitor.observe(config, &seen.nodes, &history) {
                 if restart.loss != DataLoss::None {
                     oracle.reported_ms = oracle.reported_ms.max(restart.term.started_ms);
@@ -180,6 +182,7 @@ impl World {
                 }
             }
             oracle.checkpoint = monitor.checkpoint();
+            oracle.status_epoch = (!config.slots.is_empty()).then_some(config.epoch);
             oracle.first_epoch = oracle.checkpoint.map(|_| oracle.first_epoch.unwrap_or(config.epoch));
             if let Some(term) = oracle.false_proof(&history).cloned() {
                 panic!("nothing is said to be lost at {term:?}: {history:#?}\n{}", self.history());

@@ -16,7 +16,7 @@
 //!
 //! Checked at the end: no guaranteed write is lost (L), each key exists exactly once (K), and the cluster
 //! matches its spec (E). Each seed also simulates an archive (`backups.rs`). Loss reports must be accurate
-//! and complete (`losses.rs`).
+//! and complete (`losses.rs`). `scenarios.rs` scripts the sequences of faults that random worlds reach too rarely.
 //!
 //! `WORLD=7 cargo test -p kv-consensus --test worlds` replays one seed. `SEEDS=20000` sets the number of seeds,
 //! and `FROM=20000` the first seed.
@@ -39,6 +39,7 @@ mod node;
 mod operator;
 mod reads;
 mod replication;
+mod scenarios;
 mod world;
 
 use std::num::NonZero;
@@ -56,17 +57,8 @@ fn simulate(mut world: World) -> World {
     for _ in 0..800 {
         world.tick();
     }
-    world.heal();
-    let mut quiet = 0;
-    for _ in 0..4000 {
-        quiet = if world.tick() { quiet + 1 } else { 0 };
-        if quiet == 60 {
-            world.assert_all_kept();
-            world.assert_losses_reported();
-            return world;
-        }
-    }
-    panic!("it does not become quiet: {:#?}\n{}", world.plans, world.history());
+    world.converge();
+    world
 }
 
 fn number(name: &str) -> Option<u64> {

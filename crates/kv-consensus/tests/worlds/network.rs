@@ -35,6 +35,8 @@ pub struct Network {
     pub cut: BTreeSet<(Place, Place)>,
     /// Directed links that delay all packets by this many milliseconds.
     pub slow: BTreeMap<(Place, Place), u64>,
+    /// Connections that deliver nothing, even if they are opened again.
+    pub blocked: BTreeSet<Route>,
     /// Nodes that accept no new connections. Their established and outgoing connections work.
     pub unconnectable: BTreeSet<Place>,
     pub connections: BTreeMap<Route, Connection>,
@@ -96,15 +98,16 @@ impl World {
 
     /// When data that the end `from` writes to a connection now arrives. `None` if it cannot get through.
     pub fn arrival(&mut self, route: Route, from: Place) -> Option<u64> {
-        if !self.faults || route.0 == route.1 {
+        if route.0 == route.1 {
             return Some(self.now);
         }
         let link = (from, if from == route.0 { route.1 } else { route.0 });
         let is_stalled = self.network.connections.get(&route).is_some_and(|connection| connection.is_stalled);
-        if is_stalled || self.network.cut.contains(&link) || self.one_in(100) {
+        let is_cut = self.network.cut.contains(&link) || self.network.blocked.contains(&route);
+        if is_stalled || is_cut || (self.faults && self.one_in(100)) {
             return None;
         }
-        let retransmission = if self.one_in(20) { self.rng.u64(50..600) } else { 0 };
+        let retransmission = if self.faults && self.one_in(20) { self.rng.u64(50..600) } else { 0 };
         Some(self.now + self.network.slow.get(&link).copied().unwrap_or(0) + retransmission)
     }
 }

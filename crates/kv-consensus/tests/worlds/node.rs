@@ -216,6 +216,13 @@ impl Node {
         (self.inbound, self.feeds, self.moves) = Default::default();
     }
 
+    /// Simulates a clean shutdown, which syncs all writes and records the end of the term.
+    pub fn shut_down(&mut self) {
+        self.synced = self.data.len();
+        self.end_term();
+        self.crash();
+    }
+
     /// Starts a new process, whose replication history `replid` branches off the one in the files.
     pub fn start(&mut self, now: u64, replid: String) {
         let length = self.data.len();

@@ -220,7 +220,9 @@ impl World {
                 *heard = Heard { granted: std::mem::take(&mut heard.granted), ..fresh() };
             }
             if reached {
-                let loads = (node.state() == NodeState::Master).then(|| node.loads.clone());
+                // Loads are expensive to plan with, and matter only if shards are balanced by load.
+                let is_measured = self.spec.rebalance.strategy.measure().is_some();
+                let loads = (is_measured && node.state() == NodeState::Master).then(|| node.loads.clone());
                 heard.report =
                     Some(NodeReport { commands: loads.clone(), loads, ..node.report(&self.uid, self.now) });
                 heard.terms.clone_from(&node.terms);

@@ -44,8 +44,10 @@ pub struct World {
     pub ledger: Ledger,
     pub losses: BTreeMap<u16, LossOracle>,
     pub climate: Climate,
-    /// Whether faults are still being injected.
+    /// Whether random faults are being injected.
     pub faults: bool,
+    /// Selects the configs that never reach a node.
+    pub drops_config: fn(&Node, &ShardConfig) -> bool,
     pub rng: fastrand::Rng,
     pub uid: ClusterUid,
     pub now: u64,
@@ -102,6 +104,7 @@ impl World {
             losses: BTreeMap::new(),
             climate,
             faults: true,
+            drops_config: |_, _| false,
             rng,
             uid: ClusterUid("sim".into()),
             now: 10_000,
@@ -164,6 +167,20 @@ impl World {
         is_settled
     }
 
+    /// Ends all faults, runs until the cluster matches its spec, and checks the final invariants.
+    pub fn converge(&mut self) {
+        self.heal();
+        let mut quiet = 0;
+        for _ in 0..4000 {
+            quiet = if self.tick() { quiet + 1 } else { 0 };
+            if quiet == 60 {
+                self.assert_all_kept();
+                return self.assert_losses_reported();
+            }
+        }
+        panic!("it does not become quiet: {:#?}\n{}", self.plans, self.history());
+    }
+
     /// Starts an event loop iteration on every node whose data thread is free.
     fn wake(&mut self) {
         let now = self.now;
@@ -199,6 +216,9 @@ impl World {
 
     /// Delivers `KV ACCEPT`. Returns whether the node has accepted the config.
     pub fn accept(&mut self, i: usize, config: &ShardConfig) -> bool {
+        if (self.drops_config)(&self.nodes[i], config) {
+            return false;
+        }
         self.send_replies(i);
         let replid = self.new_number().to_string();
         let accepted = self.nodes[i].accept(config, self.now, replid);
@@ -216,9 +236,7 @@ impl World {
             if self.nodes[i].running && self.nodes[i].leaving && self.one_in(30) {
                 // The node shuts down cleanly, and restarts with the current template.
                 let node = &mut self.nodes[i];
-                node.synced = node.data.len();
-                node.end_term();
-                node.crash();
+                node.shut_down();
                 if node.discards_volume {
                     self.lose_volume(i);
                 }
