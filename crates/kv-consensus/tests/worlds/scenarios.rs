@@ -88,8 +88,13 @@ impl World {
 fn a_deposed_master_with_a_longer_stream_is_not_elected() {
     run(3, QUORUM, |world| {
         world.split_off(&[0]);
+        // A burst of writes arrives before the master notices the partition.
+        (0..100).for_each(|_| world.write());
         let second = world.until_failover(0);
         let third = 3 - second;
+        world.until("the operator sees the new master", |world| {
+            world.plans[0].serving && world.plans[0].config == world.nodes[second].config
+        });
         world.split_off(&[second]);
         world.until("the first master has the new config and the longest stream", |world| {
             let (first, third) = (&world.nodes[0], &world.nodes[third]);
