@@ -3,17 +3,15 @@
 use std::collections::BTreeSet;
 
 use kv_protocol::control::{Consent, NodeState};
-use kv_protocol::health::{self, HealthReport, Symptom, Verdict};
 use kv_protocol::shard::{Role, ShardConfig};
 use kv_protocol::standing::Standing;
 use kv_types::id::{Epoch, NodeId};
 use kv_types::policy::Failover;
 
-use crate::candidacy::OPERATOR_WAIT_MS;
-use crate::revocation::{Backoff, Revocation};
+use crate::revocation::Backoff;
 use crate::stream::StreamMonitor;
 use crate::voter::{Bound, Voter};
-use crate::{Candidacy, Context, Lease, PeerHealth, Poll, Progress, Proposal, RevokeError};
+use crate::{Candidacy, Context, Freshness, Lease, PeerHealth, Poll, Proposal};
 
 /// A node's volatile state in the lease and election protocols. The persistent state is its [`Standing`].
 #[derive(Clone, Debug, Default)]
@@ -24,25 +22,17 @@ pub struct Consensus {
     pub peers: PeerHealth,
     /// When this node proposes a new master.
     pub candidacy: Candidacy,
-    voter: Voter,
+    pub(crate) voter: Voter,
     /// The epoch in which this node replicates directly from its master, regardless of the topology.
     direct_in: Option<Epoch>,
     /// The epoch in which this node last bypassed a failing relay, and until when.
-    bypass: Option<(Epoch, u64)>,
-    stream: StreamMonitor,
-    backoff: Backoff,
-}
-
-/// How long a replica stays connected to the master before it tries a relay that has failed again.
-const BYPASS_MS: u64 = 30_000;
-
-/// The consequence of [`Consensus::on_progress`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LinkAction {
-    /// The link has stalled. Close it, and connect again.
-    Reconnect,
-    /// [`Consensus::upstream`] has changed.
-    Reattach,
+    pub(crate) bypass: Option<(Epoch, u64)>,
+    pub(crate) stream: StreamMonitor,
+    /// The offsets in the master's heartbeats.
+    pub(crate) announced: Freshness,
+    /// See [`HealthReport::is_up_to_date`](kv_protocol::health::HealthReport::is_up_to_date).
+    pub(crate) is_up_to_date: bool,
+    pub(crate) backoff: Backoff,
 }
 
 /// The consequence of [`Consensus::on_poll`].
@@ -97,98 +87,6 @@ impl Consensus {
         true
     }
 
-    /// `KV REVOKE`: stops renewing the lease of the master of `epoch`. Returns the time to pass to
-    /// [`HeartbeatState::revoke`](crate::HeartbeatState::revoke).
-    ///
-    /// # Errors
-    /// Fails if this node is not a replica in that epoch, or is backing off.
-    pub fn revoke(&mut self, cx: Context<'_>, epoch: Epoch) -> Result<u64, RevokeError> {
-        let config =
-            cx.standing.config.filter(|config| config.epoch == epoch && config.master != cx.standing.id);
-        let config = config.ok_or(RevokeError::NotReplica)?;
-        let revocation = match self.voter.active_revocation(cx) {
-            Some(active) => active,
-            None if self.revocation(cx) == health::Revocation::BackingOff => {
-                return Err(RevokeError::BackingOff);
-            }
-            None => {
-                self.backoff.on_failover(cx.now);
-                Revocation::new(epoch, cx.now, self.peers.is_down(config.master))
-            }
-        };
-        self.voter.revocation = Some(revocation);
-        Ok(revocation.expiry(config.failover))
-    }
-
-    fn revocation(&self, cx: Context<'_>) -> health::Revocation {
-        if self.voter.active_revocation(cx).is_some() {
-            return health::Revocation::Active;
-        }
-        let symptom = cx.standing.config.and_then(|config| self.verdict(cx, config.master).symptom());
-        self.backoff.state(cx, symptom.is_some_and(Symptom::is_outage))
-    }
-
-    /// This node's verdict on a peer. Pings and heartbeats detect a complete failure sooner than probes do.
-    fn verdict(&self, cx: Context<'_>, id: NodeId) -> Verdict {
-        let heard = cx.heartbeats.heard(id);
-        match heard.score.verdict() {
-            Verdict::Uncertain if self.peers.is_down(id) => Verdict::Unhealthy(Symptom::Unreachable),
-            verdict => verdict,
-        }
-    }
-
-    /// The health of the shard as seen by this node.
-    #[must_use]
-    pub fn health(&self, cx: Context<'_>) -> HealthReport {
-        let peers = cx.standing.config.into_iter().flat_map(ShardConfig::voters).map(|voter| voter.id);
-        HealthReport {
-            verdicts: peers.filter(|id| *id != cx.standing.id).map(|id| (id, self.verdict(cx, id))).collect(),
-            replication: self.stream.problem().filter(|_| cx.standing.state() == NodeState::Replica),
-            revocation: self.revocation(cx),
-        }
-    }
-
-    /// Called on a replica after [`Consensus::on_poll`] has stored a report of the node `id`.
-    pub fn on_progress(&mut self, cx: Context<'_>, id: NodeId, own: Progress) -> Option<LinkAction> {
-        let (config, (report, sent)) = cx.standing.config.zip(self.peers.report_of(id))?;
-        self.stream.lag_ms = own.lag_ms;
-        if let Some(revocation) = self.voter.revocation.as_mut().filter(|_| id == config.master) {
-            revocation.is_drained |= !report.bound && own.offset >= report.offset;
-        }
-        if cx.standing.state() != NodeState::Replica {
-            return None;
-        }
-        let must_reconnect = id == own.upstream && self.stream.on_upstream_report(cx, own, report, *sent);
-        let before = self.upstream(cx.standing);
-        self.bypass.take_if(|(epoch, until)| *epoch != config.epoch || cx.now >= *until);
-        if self.needs_bypass(cx, config, own) {
-            self.bypass = Some((config.epoch, cx.now + BYPASS_MS));
-        }
-        if self.upstream(cx.standing) != before {
-            self.stream = StreamMonitor::default();
-            return Some(LinkAction::Reattach);
-        }
-        must_reconnect.then_some(LinkAction::Reconnect)
-    }
-
-    /// Whether this node's relay does not deliver the master's writes, and the operator has not replaced it.
-    fn needs_bypass(&self, cx: Context<'_>, config: &ShardConfig, own: Progress) -> bool {
-        let relay = config.member(cx.standing.id).and_then(|member| member.parent);
-        // Masters without health checks accept only their configured replicas.
-        let Some(relay) =
-            relay.filter(|id| *id != config.master && self.peers.health_of(config.master).is_some())
-        else {
-            return false;
-        };
-        let has_failed = self.peers.is_down(relay)
-            || self.peers.health_of(relay).is_some_and(|it| it.replication.is_some());
-        let is_behind = own.lag_ms >= config.failover.down_after_ms + OPERATOR_WAIT_MS;
-        match self.bypass {
-            Some(_) => has_failed,
-            None => is_behind && (has_failed || self.stream.is_stalled()),
-        }
-    }
-
     /// Called when an event loop iteration starts `late_ms` after it was due.
     pub fn on_stall(&mut self, cx: Context<'_>, late_ms: u64) {
         self.voter.on_stall(cx, late_ms);
@@ -201,7 +99,7 @@ impl Consensus {
             self.voter.bind(cx.now);
         }
         if was_master && self.lease.is_lapsed() && cx.standing.role() != Some(Role::Master) {
-            self.backoff.on_failover(cx.now);
+            self.backoff.on_failover(cx);
         }
         if cx.standing.role() != Some(Role::Replica) {
             self.stream = StreamMonitor::default();
@@ -263,27 +161,6 @@ impl Consensus {
         let parent = config.member(standing.id)?.parent?;
         let is_direct = [self.direct_in, self.bypass.map(|(epoch, _)| epoch)].contains(&Some(config.epoch));
         Some(if is_direct { config.master } else { parent })
-    }
-
-    /// Whether this node knows enough to propose the replacement of a running master.
-    fn is_master_unhealthy(&self, cx: Context<'_>, config: &ShardConfig) -> bool {
-        let is_against = |id: &NodeId| {
-            let verdict = match *id == cx.standing.id {
-                true => Some(self.verdict(cx, config.master)),
-                false => self.peers.health_of(*id).and_then(|it| it.verdicts.get(&config.master).copied()),
-            };
-            *id != config.master && verdict.is_some_and(Verdict::is_failing)
-        };
-        let electorate = config.electorate();
-        match self.revocation(cx) {
-            health::Revocation::Active => self.bound(cx).is_none(),
-            health::Revocation::Allowed => {
-                self.bound(cx).is_some()
-                    && electorate.voters.iter().filter(|id| is_against(id)).count()
-                        >= electorate.majority(false)
-            }
-            health::Revocation::BackingOff => false,
-        }
     }
 
     /// Called periodically. Returns a proposal if this node should start an election: because

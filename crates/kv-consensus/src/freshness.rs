@@ -86,9 +86,12 @@ impl Freshness {
         }
     }
 
-    fn record(&mut self, sent: u64, offset: u64, reached: u64) {
+    /// Records that the master had `offset` at the time `sent`.
+    pub(crate) fn record(&mut self, sent: u64, offset: u64, reached: u64) {
         self.as_of = self.as_of(reached);
-        self.ahead.push_back((sent, offset));
+        if self.ahead.back() != Some(&(sent, offset)) {
+            self.ahead.push_back((sent, offset));
+        }
         self.ahead.retain(|(sent, _)| *sent > self.as_of);
         if self.ahead.len() > MAX_REPORTS {
             // Drop the report whose neighbors are closest, so that the rest cover the whole lag evenly.

@@ -8,6 +8,7 @@ use kv_protocol::health::{Probe, Score, Strain, Verdict, probe_timeout};
 use kv_protocol::heartbeat::{Busy, Heartbeat};
 use kv_protocol::standing::Standing;
 use kv_types::id::{Epoch, NodeId};
+use kv_types::policy::Failover;
 
 use crate::voter::grantee;
 
@@ -20,6 +21,12 @@ pub(crate) struct Heard {
     pub busy: Option<u64>,
     /// Epoch and time of the last lease that the peer granted to this node.
     pub granted: Option<(Epoch, u64)>,
+    /// The same for the leases that the peer granted in its own heartbeats.
+    pub granted_inbound: Option<(Epoch, u64)>,
+    /// When the peer last said that it has revoked its master's lease.
+    pub revoked: Option<u64>,
+    /// The time of the peer's latest offset, its epoch at that time, and the offset.
+    pub offset: Option<(u64, Epoch, u64)>,
     /// The epoch and master in the peer's shard configuration.
     config: Option<(Epoch, NodeId)>,
     /// When the peer last replied, and its strain at that time.
@@ -42,7 +49,7 @@ pub struct HeartbeatState {
     granted: u64,
     /// The epoch whose master gets no lease, and until when.
     revoked: Option<(Epoch, u64)>,
-    down_after_ms: u64,
+    failover: Failover,
     heard: BTreeMap<NodeId, Heard>,
 }
 
@@ -52,7 +59,7 @@ impl HeartbeatState {
         self.id = standing.id;
         self.config = standing.config.map(|config| (config.epoch, config.master));
         self.grantee = grantee(standing);
-        self.down_after_ms = standing.config.map_or(0, |config| config.failover.down_after_ms);
+        self.failover = standing.config.map(|config| config.failover).unwrap_or_default();
     }
 
     /// Stops granting leases until the next [`HeartbeatState::publish`].
@@ -60,9 +67,9 @@ impl HeartbeatState {
         self.grantee = None;
     }
 
-    /// Grants no lease to the master of `epoch` before `until`. See [`Consensus::revoke`](crate::Consensus::revoke).
-    pub fn revoke(&mut self, epoch: Epoch, until: u64) {
-        self.revoked = Some((epoch, until));
+    /// Adopts [`Consensus::revoked`](crate::Consensus::revoked).
+    pub fn set_revoked(&mut self, revoked: Option<(Epoch, u64)>) {
+        self.revoked = revoked;
     }
 
     /// Forgets the nodes for which `is_peer` returns false.
@@ -82,18 +89,57 @@ impl HeartbeatState {
         let mut reply = Heartbeat::default();
         (reply.id, reply.config, reply.alive, reply.busy) = (self.id, self.config, alive, busy);
         reply.granted = alive && from.is_some() && from == self.grantee;
-        let is_revoked = |(epoch, until)| from.is_some_and(|(from, _)| from == epoch) && now < until;
-        reply.granted &= !self.revoked.is_some_and(is_revoked);
+        reply.revoked = self.is_revoked(now);
+        reply.granted &= !reply.revoked;
         if reply.granted {
             self.granted = now;
         }
+        let is_overdue = |(epoch, id): (Epoch, NodeId)| {
+            let granted = self.heard(id).granted.map_or(0, |(_, sent)| sent);
+            self.grantee == Some((epoch, self.id)) && now.saturating_sub(granted) > self.failover.lease_ms / 3
+        };
+        reply.requests_lease = alive && from.is_some_and(is_overdue);
         reply
+    }
+
+    fn is_revoked(&self, now: u64) -> bool {
+        self.revoked
+            .zip(self.config)
+            .is_some_and(|((revoked, until), (epoch, _))| revoked == epoch && now < until)
+    }
+
+    /// Decides whether the heartbeat that this node is about to send in `epoch` grants a lease. `previous` is the
+    /// last reply on the same connection. This node's data thread must be alive.
+    #[must_use]
+    pub fn grant_on_request(&mut self, previous: &Heartbeat, epoch: Epoch, now: u64) -> bool {
+        let grants =
+            previous.requests_lease && self.grantee == Some((epoch, previous.id)) && !self.is_revoked(now);
+        if grants {
+            self.granted = now;
+        }
+        grants
+    }
+
+    /// Records the lease in a heartbeat from this voter. `requested` is when this node created its previous reply
+    /// on the same connection.
+    pub fn on_inbound_grant(&mut self, (epoch, voter): (Epoch, NodeId), requested: u64) {
+        let heard = self.heard.entry(voter).or_default();
+        heard.granted_inbound = heard.granted_inbound.max(Some((epoch, requested)));
+    }
+
+    /// Records the offset in a heartbeat from this peer.
+    pub fn on_offset(&mut self, (epoch, peer): (Epoch, NodeId), offset: u64, now: u64) {
+        self.heard.entry(peer).or_default().offset = Some((now, epoch, offset));
     }
 
     /// Records the reply to a heartbeat that was sent in `epoch` at the time `sent`.
     pub fn on_reply(&mut self, reply: &Heartbeat, epoch: Epoch, sent: u64) {
         let heard = self.heard.entry(reply.id).or_default();
         heard.config = reply.config;
+        heard.revoked = reply.revoked.then_some(sent);
+        heard.offset = heard
+            .offset
+            .max(reply.config.zip(reply.offset).map(|((epoch, _), offset)| (sent, epoch, offset)));
         heard.strain = Some((sent, reply.strain.unwrap_or(Strain::UNKNOWN)));
         if reply.alive {
             heard.alive = sent;
@@ -107,7 +153,7 @@ impl HeartbeatState {
     /// The timeout for each step of a probe.
     #[must_use]
     pub fn probe_timeout(&self) -> Duration {
-        probe_timeout(self.down_after_ms)
+        probe_timeout(self.failover.down_after_ms)
     }
 
     /// Whether the peer `id` is this node's master and may be starved, in which case [`Probe::own_cpu_percent`]
@@ -124,7 +170,7 @@ impl HeartbeatState {
     /// Records a probe of the peer `id`. Returns the time from the start of this probe to the start of the next.
     pub fn on_probe(&mut self, id: NodeId, probe: &Probe) -> Duration {
         let heard = self.heard.entry(id).or_default();
-        heard.score.record(probe, heard.strain, self.down_after_ms);
+        heard.score.record(probe, heard.strain, self.failover.down_after_ms);
         heard.score.interval()
     }
 
@@ -155,6 +201,35 @@ mod tests {
     use kv_types::slot::SlotSet;
 
     use super::*;
+
+    #[test]
+    fn a_voter_grants_in_its_own_heartbeat_only_on_request_and_under_the_same_rules() {
+        let [voter, master] = [1, 2].map(|n| NodeId::from_bytes([n; 20]));
+        let config =
+            ShardConfig::new(ClusterUid("u".into()), 0, Epoch(7), master, Vec::new(), SlotSet::all());
+        let state = |id, promised| {
+            let mut state = HeartbeatState::default();
+            state.publish(Standing { id, promised, renewing: false, config: Some(&config), confirmed: true });
+            state
+        };
+        let (mut of_master, from) = (state(master, Epoch(7)), Some((Epoch(7), voter)));
+        let grant = state(voter, Epoch(7)).reply(Some((Epoch(7), master)), true, None, 1000);
+        of_master.on_reply(&grant, Epoch(7), 1000);
+        let unasked = of_master.reply(from, true, None, 1400);
+        let request = of_master.reply(from, true, None, 1600);
+        assert!(
+            !of_master.reply(from, false, None, 1600).requests_lease,
+            "a hung master must lose its lease"
+        );
+
+        let mut of_voter = state(voter, Epoch(7));
+        assert!(!of_voter.grant_on_request(&unasked, Epoch(7), 1650));
+        assert!(!state(voter, Epoch(8)).grant_on_request(&request, Epoch(7), 1850));
+        assert!(of_voter.grant_on_request(&request, Epoch(7), 1850));
+        of_voter.set_revoked(Some((Epoch(7), 5000)));
+        assert!(!of_voter.grant_on_request(&request, Epoch(7), 2100));
+        assert_eq!(of_voter.granted(), 1850);
+    }
 
     #[test]
     fn only_a_living_voter_without_a_newer_promise_grants_and_only_to_its_master() {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kv_protocol::control::NodeState;
 use kv_protocol::lease;
 use kv_types::id::{Epoch, NodeId};
-use kv_types::policy::Failover;
+use kv_types::policy::{Failover, OnIsolation};
 
 use crate::Context;
 
@@ -67,6 +67,9 @@ impl Lease {
 
     /// Called periodically. Checks the lease, and updates [`Lease::is_isolated`].
     pub fn tick(&mut self, cx: Context<'_>) {
+        if self.until == u64::MAX {
+            self.recount(cx);
+        }
         self.check(cx);
         let lease_ms = cx.standing.config.map_or(0, |config| config.failover.lease_ms);
         self.isolated = self.lapsed_since.is_some_and(|since| cx.since(since) >= lease_ms);
@@ -107,9 +110,18 @@ impl Lease {
     /// The expiry according to all poll and heartbeat replies so far. `None` unless this node is the master.
     fn expiry(&self, cx: Context<'_>) -> Option<u64> {
         let config = cx.standing.config.filter(|_| cx.standing.state() == NodeState::Master)?;
+        // Such a master needs no grants, but must stop for a successor that it knows about.
+        let has_revoked =
+            |id| cx.heartbeats.heard(id).revoked.is_some_and(|at| cx.since(at) < config.failover.lease_ms);
+        if config.failover.on_isolation == OnIsolation::KeepWriting
+            && config.voters().any(|voter| has_revoked(voter.id))
+        {
+            return Some(0);
+        }
         let granted = |id: NodeId| {
             let by_heartbeat = cx.heartbeats.heard(id).granted.filter(|(epoch, _)| *epoch == config.epoch);
-            self.granted.get(&id).copied().max(by_heartbeat.map(|(_, sent)| sent))
+            let inbound = cx.heartbeats.heard(id).granted_inbound.filter(|(epoch, _)| *epoch == config.epoch);
+            self.granted.get(&id).copied().max(by_heartbeat.max(inbound).map(|(_, sent)| sent))
         };
         Some(lease::until(config, cx.standing.id, granted, self.witness))
     }

@@ -11,10 +11,16 @@ use crate::Context;
 
 /// The first backoff, as a multiple of `downAfter`. It doubles with each failover, up to [`MAX_DOUBLINGS`] times.
 const FIRST_BACKOFF: u64 = 5;
-const MAX_DOUBLINGS: u32 = 6;
+const MAX_DOUBLINGS: u32 = 9;
 
-/// The backoff starts over after this many milliseconds without a failover.
+/// The minimum number of doublings if the successor was never healthy, which suggests load that follows the master.
+const DOUBLINGS_WITHOUT_RELIEF: u32 = 6;
+
+/// The backoff starts over once it has been over for this many milliseconds.
 const RESET_MS: u64 = 30 * 60 * 1000;
+
+/// The maximum time that a replica waits for the rest of a stream that keeps arriving, in milliseconds.
+const MAX_DRAIN_MS: u64 = 2 * health::MAX_LAG_MS;
 
 /// Why a node rejects `KV REVOKE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,20 +35,40 @@ pub enum RevokeError {
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Revocation {
-    epoch: Epoch,
-    pub since: u64,
-    /// Whether there is no reason to wait for more of the master's stream.
+    pub epoch: Epoch,
+    since: u64,
+    /// The master's offset at that time, if it is known.
+    first_offset: Option<u64>,
+    /// When the stream last delivered writes that the replica was waiting for.
+    progressed: u64,
+    /// Whether the replica has all writes that the master will have acknowledged.
     pub is_drained: bool,
 }
 
 impl Revocation {
-    pub fn new(epoch: Epoch, now: u64, is_drained: bool) -> Self {
-        Self { epoch, since: now, is_drained }
+    pub fn new(epoch: Epoch, now: u64, first_offset: Option<u64>) -> Self {
+        Self { epoch, since: now, first_offset, progressed: now, is_drained: false }
     }
 
-    /// When the replica stops waiting for the rest of the stream.
-    pub fn drain_deadline(&self, failover: Failover) -> u64 {
-        self.since + failover.lease_ms + failover.down_after_ms
+    /// Called periodically. `reached` is the time and offset of the master's last heartbeat, if this replica has
+    /// reached that offset.
+    pub fn tick(&mut self, cx: Context<'_>, failover: Failover, reached: Option<(u64, u64)>) {
+        self.is_drained |= reached.is_some_and(|(at, offset)| {
+            let is_idle = Some(offset) == self.first_offset;
+            at >= self.since + if is_idle { failover.lease_ms / 2 } else { failover.lease_ms }
+        });
+        if let Some(stream) = cx.stream.filter(|_| self.is_draining(cx.now, failover)) {
+            self.progressed = stream.heard.min(self.since + MAX_DRAIN_MS);
+        }
+    }
+
+    /// Whether the replica is waiting for the rest of the stream, and therefore does not vote.
+    pub fn is_draining(&self, now: u64, failover: Failover) -> bool {
+        !self.is_drained && now < self.drain_deadline(failover)
+    }
+
+    fn drain_deadline(&self, failover: Failover) -> u64 {
+        self.progressed.max(self.since + failover.lease_ms) + failover.down_after_ms
     }
 
     /// When the replica renews the lease again if no election has succeeded.
@@ -60,24 +86,38 @@ impl Revocation {
 /// Limits how often this node helps to replace a master that is still running.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Backoff {
-    /// When the last failover began, and how many preceded it without a long pause.
+    /// When the last failover began, and how often the backoff had doubled by then.
     last: Option<(u64, u32)>,
+    /// Since when the master has been healthy.
+    healthy_since: Option<u64>,
+    /// Whether a master has been healthy for a while since the last failover.
+    has_helped: bool,
 }
 
 impl Backoff {
-    pub fn on_failover(&mut self, now: u64) {
-        let recent = self.last.filter(|(at, _)| now.saturating_sub(*at) < RESET_MS);
-        self.last = Some((now, recent.map_or(0, |(_, count)| MAX_DOUBLINGS.min(count + 1))));
+    pub fn on_failover(&mut self, cx: Context<'_>) {
+        let recent = self.end(cx, self.doublings()).is_some_and(|end| cx.since(end) < RESET_MS);
+        let doublings = if recent { MAX_DOUBLINGS.min(self.doublings() + 1) } else { 0 };
+        *self = Self { last: Some((cx.now, doublings)), ..Self::default() };
     }
 
-    /// The backoff does not grow if the master `has_outage`, because a failover cannot make that worse.
-    pub fn state(&self, cx: Context<'_>, has_outage: bool) -> health::Revocation {
-        let first_ms = cx.standing.config.map_or(0, |config| FIRST_BACKOFF * config.failover.down_after_ms);
-        match self.last {
-            Some((at, count)) if cx.since(at) < first_ms << if has_outage { 0 } else { count } => {
-                health::Revocation::BackingOff
-            }
-            _ => health::Revocation::Allowed,
-        }
+    /// Called periodically with this node's view of the master.
+    pub fn tick(&mut self, now: u64, failover: Failover, is_master_healthy: bool) {
+        self.healthy_since = is_master_healthy.then(|| self.healthy_since.unwrap_or(now));
+        self.has_helped |= self.healthy_since.is_some_and(|since| now >= since + 2 * failover.down_after_ms);
+    }
+
+    /// The backoff does not grow if the master `is_unusable`, because a failover cannot make that worse.
+    pub fn is_over(&self, cx: Context<'_>, is_unusable: bool) -> bool {
+        self.end(cx, if is_unusable { 0 } else { self.doublings() }).is_none_or(|end| cx.now >= end)
+    }
+
+    fn doublings(&self) -> u32 {
+        let min = if self.has_helped { 0 } else { DOUBLINGS_WITHOUT_RELIEF };
+        self.last.map_or(0, |(_, doublings)| doublings.max(min))
+    }
+
+    fn end(&self, cx: Context<'_>, doublings: u32) -> Option<u64> {
+        Some(self.last?.0 + ((FIRST_BACKOFF * cx.standing.config?.failover.down_after_ms) << doublings))
     }
 }

@@ -90,7 +90,7 @@ impl Voter {
             NodeState::Joining | NodeState::Blank => return None,
         };
         let is_listening = self.stall.is_some_and(|stall| cx.now < stall.until);
-        let is_draining = |it: Revocation| !it.is_drained && cx.now < it.drain_deadline(config.failover);
+        let is_draining = |it: Revocation| it.is_draining(cx.now, config.failover);
         let is_listening = is_listening || self.active_revocation(cx).is_some_and(is_draining);
         (silent_ms < config.failover.lease_ms || is_listening).then_some(Bound { silent_ms })
     }

@@ -74,7 +74,15 @@ impl Replica {
     }
 
     fn revoke(&mut self) -> Result<u64, RevokeError> {
-        self.step(|consensus, cx| consensus.revoke(cx, Epoch(1)))
+        self.step(|consensus, cx| consensus.revoke(cx, Epoch(1)).map(|()| consensus.revoked(cx).unwrap().1))
+    }
+
+    /// Delivers a heartbeat of the master a quarter of a second later.
+    fn hear_offset(&mut self, announced: u64) {
+        self.now += 250;
+        self.heartbeats.on_offset((Epoch(1), id(0)), announced, self.now);
+        let offset = self.offset;
+        self.step(|consensus, cx| consensus.tick_health(cx, "", offset));
     }
 
     fn grants_lease(&mut self) -> bool {
@@ -120,6 +128,8 @@ fn a_revocation_without_an_election_expires_and_each_further_one_waits_twice_as_
     let mut replica = Replica::with_upstream(0);
     for backoff_ms in [10_000, 20_000, 40_000] {
         let (start, expiry) = (replica.now, replica.revoke().unwrap());
+        // The master is healthy for a while.
+        (0..20).for_each(|_| replica.hear_offset(100));
         replica.now = expiry - 1;
         assert_eq!(replica.revoke(), Ok(expiry), "a repeated request does not extend it");
         assert!(!replica.is_bound(), "the wait for the stream is bounded");
@@ -130,6 +140,44 @@ fn a_revocation_without_an_election_expires_and_each_further_one_waits_twice_as_
         replica.now += 1;
         assert_eq!(replica.health().revocation, Revocation::Allowed);
     }
+}
+
+#[test]
+fn a_failover_that_brought_no_relief_is_not_repeated_for_ten_minutes() {
+    let mut replica = Replica::with_upstream(0);
+    replica.revoke().unwrap();
+    replica.now += 600_000;
+    assert_eq!(replica.revoke(), Err(RevokeError::BackingOff));
+    replica.now += 40_000;
+    assert!(replica.revoke().is_ok());
+}
+
+#[test]
+fn a_replica_waits_for_a_slow_stream_as_long_as_it_keeps_arriving() {
+    let mut replica = Replica::with_upstream(0);
+    replica.poll(replica.report(0, 100), None);
+    replica.hear_offset(130);
+    replica.revoke().unwrap();
+    while replica.offset < 140 {
+        assert!(replica.is_bound() && !replica.grants_lease(), "at offset {}", replica.offset);
+        (replica.heard, replica.offset) = (replica.now, replica.offset + 1);
+        replica.hear_offset(140);
+    }
+    assert!(!replica.is_bound());
+}
+
+#[test]
+fn a_replica_that_cannot_reach_its_master_knows_from_heartbeats_whether_it_is_up_to_date() {
+    let mut replica = Replica::with_upstream(0);
+    replica.poll(replica.report(0, 100), None);
+    replica.hear_offset(101);
+    assert!(!replica.health().is_up_to_date, "it may have been behind for long");
+    replica.offset = 101;
+    (0..400).for_each(|_| replica.hear_offset(101));
+    (0..39).for_each(|_| replica.hear_offset(102));
+    assert!(replica.health().is_up_to_date);
+    replica.hear_offset(102);
+    assert!(!replica.health().is_up_to_date);
 }
 
 #[test]

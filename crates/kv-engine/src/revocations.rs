@@ -3,7 +3,7 @@
 
 use futures::future::join_all;
 use kv_plan::spec::PlannerSpec;
-use kv_plan::{Observed, Revocation, plan_revocations};
+use kv_plan::{MASTER_UNHEALTHY, Observed, Revocation, plan_revocations};
 
 use super::ClusterEngine;
 use super::client::Request;
@@ -22,7 +22,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 let results = join_all(nodes.iter().map(|node| node.call(&request))).await;
                 // The next pass sees which nodes have followed the request.
                 Ok(match results.iter().any(Result::is_ok) {
-                    true => Done::Event { warning: true, reason: "MasterUnhealthy", message },
+                    true => Done::Event { warning: true, reason: MASTER_UNHEALTHY, message },
                     false => Done::Postponed,
                 })
             });

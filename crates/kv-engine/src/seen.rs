@@ -9,10 +9,11 @@ use jiff::Timestamp;
 use kv_plan::NodeObserved;
 use kv_plan::spec::NodeEvidence;
 use kv_protocol::control::{DataState, LinkState, NodeReport, NodeState};
-use kv_protocol::health::{HealthReport, Outcome, Probe, Score, Strain, Verdict, probe_timeout};
+use kv_protocol::health::{HealthReport, Outcome, Probe, Revocation, Score, Strain, Verdict, probe_timeout};
 use kv_protocol::heartbeat::Heartbeat;
 use kv_protocol::opinion::{self, Trouble};
 use kv_protocol::pulse::{Answer, Pulse, ReportExtension};
+use kv_protocol::shard::ShardConfig;
 use kv_protocol::stop::StopRecord;
 use kv_protocol::terms::TermHistory;
 use kv_types::capacity::PinnedMemory;
@@ -32,6 +33,12 @@ pub(super) const PERIOD: Duration = Duration::from_millis(250);
 
 /// Probe interval for in-sync replicas, on which no decision currently depends.
 const RESTING: Duration = Duration::from_millis(350);
+
+/// Probe interval for replicas that suspect their master.
+const URGENT: Duration = Duration::from_millis(80);
+
+/// Interval between health probes of a healthy node that has no peers.
+const ROUTINE: Duration = Duration::from_secs(2);
 
 /// Number of consecutive refused connections after which a process is considered to have exited, if it has
 /// responded before and the provider reports it as running. Other nodes must not disagree: a node that
@@ -199,6 +206,7 @@ impl Seen {
     pub(super) fn period(&self) -> Duration {
         let is_resting = self.steady.is_some() && self.failures == 0;
         let max = if is_resting { RESTING } else { PERIOD };
+        let max = if self.may_depose_master() { URGENT } else { max };
         let config = self.report.as_ref().and_then(|report| report.config.as_ref());
         config.map_or(max, |config| {
             let failover = &config.failover;
@@ -206,6 +214,14 @@ impl Seen {
                 if self.grant.is_some() { failover.ask_every_ms() } else { failover.down_after_ms / 4 };
             max.min(Duration::from_millis(needed))
         })
+    }
+
+    /// Whether this node's next report may start or finish the replacement of its master.
+    fn may_depose_master(&self) -> bool {
+        let (Some(report), Some(health)) = (self.report.as_deref(), &self.health) else { return false };
+        let is_in_doubt =
+            |config: &ShardConfig| health.verdicts.get(&config.master) == Some(&Verdict::Suspect);
+        health.revocation == Revocation::Active || report.config.as_ref().is_some_and(is_in_doubt)
     }
 
     /// Like [`Seen::record`], for a reply that may include the newer report fields.
@@ -226,7 +242,11 @@ impl Seen {
             self.awaits_initial_sync = *awaits_initial_sync;
             has_changed |= std::mem::replace(&mut self.stop, *stop) != *stop;
             if !self.is_newer_than(report) {
-                has_changed |= self.health != extension.health;
+                // Occasional slow probes matter only while the operator is looking for a healthy successor.
+                has_changed |= match self.score {
+                    Some(_) => self.health != extension.health,
+                    None => notable(self.health.as_ref()) != notable(extension.health.as_ref()),
+                };
                 (self.health, self.data_age_ms) = (extension.health.clone(), extension.data_age_ms);
             }
         }
@@ -326,8 +346,9 @@ impl Seen {
         let (Some(report), Some(health)) = (self.report.as_deref(), &self.health) else { return false };
         report.config.is_some()
             && (health.verdicts.is_empty()
-                || health.verdicts.values().any(|verdict| *verdict != Verdict::Healthy)
-                || report.disk_error.is_some())
+                || health.verdicts.values().any(|verdict| verdict.is_notable())
+                || report.disk_error.is_some()
+                || self.failures > 0)
     }
 
     /// Starts or stops the operator's probes. Returns whether they have just started.
@@ -352,7 +373,9 @@ impl Seen {
         let (before, ended) = (score.verdict(), millis(self.first.elapsed()));
         let probe = Probe { sent: millis(sent - self.first), ended, outcome, own_cpu_percent: 100 };
         score.record(&probe, self.strain, millis(down_after));
-        (score.verdict() != before, sent + score.interval())
+        let is_routine = score.verdict() == Verdict::Healthy
+            && self.health.as_ref().is_some_and(|it| it.verdicts.is_empty());
+        (score.verdict() != before, sent + if is_routine { ROUTINE } else { score.interval() })
     }
 
     /// Describes why the node is busy, as a phrase that follows its name. Uses a start time rather than a
@@ -472,6 +495,13 @@ impl Seen {
     }
 }
 
+/// A health report without the verdicts that need no reaction.
+fn notable(health: Option<&HealthReport>) -> Option<HealthReport> {
+    let mut health = health?.clone();
+    health.verdicts.retain(|_, verdict| verdict.is_notable());
+    Some(health)
+}
+
 /// Interns a slot set to save memory, since many clusters divide their slots in the same way.
 fn shared(slots: SlotSet) -> SlotSet {
     /// Maximum number of interned sets.
@@ -520,7 +550,6 @@ pub(super) mod tests {
     use super::*;
     use crate::prober::STANDS_FOR;
     use kv_protocol::control::Link;
-    use kv_protocol::shard::ShardConfig;
     use kv_types::id::ClusterUid;
     use kv_types::slot::SlotSet;
 

@@ -10,10 +10,14 @@ use crate::view::{Seen, View};
 /// The name of the observer that is not a node.
 const OPERATOR: &str = "the operator";
 
+/// The reason of conditions, events and failover records for a master that fails its health checks.
+#[doc(hidden)]
+pub const MASTER_UNHEALTHY: &str = "MasterUnhealthy";
+
 /// The reasons of the `Ready` condition that report a failing health check.
 #[doc(hidden)]
 pub const HEALTH_REASONS: [&str; 5] =
-    ["MasterUnhealthy", "ReplicaUnhealthy", "NodeOverloaded", "ReplicationStalled", "ReplicaLagging"];
+    [MASTER_UNHEALTHY, "ReplicaUnhealthy", "NodeOverloaded", "ReplicationStalled", "ReplicaLagging"];
 
 /// Why a running node is unhealthy.
 pub(super) enum Finding {
@@ -118,8 +122,10 @@ pub(super) fn verdicts<'a>(view: &View<'a>, id: NodeId, except: NodeId) -> Vec<(
 pub(super) fn probes(view: &View<'_>, id: NodeId) -> Option<Finding> {
     let all = verdicts(view, id, id);
     let bad: Vec<_> = all.iter().filter_map(|(name, verdict)| Some((*name, verdict.symptom()?))).collect();
-    // Nodes come first, because they compare the node's CPU share with their own.
-    let (_, symptom) = bad.first().filter(|_| 2 * bad.len() > all.len())?;
+    // Replicas compare their master's CPU share with their own. For any other node, only the operator judges it.
+    let is_master = view.config.is_some_and(|config| config.master == id);
+    let (_, symptom) =
+        if is_master { bad.first() } else { bad.last() }.filter(|_| 2 * bad.len() > all.len())?;
     Some(Finding::Probes(*symptom, bad.iter().map(|(name, _)| (*name).to_owned()).collect()))
 }
 

@@ -77,7 +77,7 @@ pub use groups::{GroupsAnswers, GroupsDelay, GroupsPlan};
 #[doc(hidden)]
 pub use groups::{plan_with_key_groups, resolve_key_groups};
 #[doc(hidden)]
-pub use health::HEALTH_REASONS;
+pub use health::{HEALTH_REASONS, MASTER_UNHEALTHY};
 pub use observed::{NodeObserved, Observed, Presence, ShardObserved, Site, Template, Vote};
 pub use progress::{MoveState, MoveStatus};
 pub use reason::{Change, Departure, DiskError, Loss, Reason};

@@ -4,7 +4,7 @@
 //! and the ordinary election follows. This module therefore affects no safety rule.
 
 use kv_protocol::control::{DataState, NodeReport};
-use kv_protocol::health::{MAX_LAG_MS, ReplicationProblem, Revocation as State, Verdict};
+use kv_protocol::health::{MAX_LAG_MS, Revocation as State, Verdict};
 use kv_protocol::shard::ShardConfig;
 use kv_types::id::{Epoch, NodeId};
 
@@ -60,7 +60,12 @@ pub(super) fn due(view: &View<'_>) -> Option<Revocation> {
         None => health::probes(view, config.master).map(|finding| finding.describe()),
     };
     let (master, evidence) = (view.name_of(config, config.master), evidence.unwrap_or("is unhealthy".into()));
-    let message = format!("replacing the master {master}, which {evidence}");
+    let is_behind = |(_, report): &(_, &NodeReport)| health::replication_problem(view, report).is_some();
+    let mut message = format!("replacing the master {master}, which {evidence}");
+    if voters.answering.iter().all(is_behind) && !config.holds_replies() {
+        let seconds = MAX_LAG_MS / 1000;
+        message += &format!("; no replica is receiving its writes, so up to {seconds} s of them may be lost");
+    }
     (!nodes.is_empty()).then_some(Revocation { shard: view.index, epoch: config.epoch, nodes, message })
 }
 
@@ -105,7 +110,7 @@ pub(super) fn obstacle(view: &View<'_>, config: &ShardConfig) -> Option<Obstacle
     let state = |report: &NodeReport| health::revocation(view, report);
     if healthier.is_empty() {
         Some(Obstacle::NoHealthierReplica)
-    } else if !healthier.iter().any(|(seen, report)| is_up_to_date(view, config, seen, report)) {
+    } else if !healthier.iter().any(|(seen, report)| is_up_to_date(view, seen, report)) {
         Some(Obstacle::ReplicasBehind)
     } else if !voters.can_elect(|report| state(report).is_some()) {
         Some(Obstacle::NoQuorum)
@@ -116,13 +121,9 @@ pub(super) fn obstacle(view: &View<'_>, config: &ShardConfig) -> Option<Obstacle
     }
 }
 
-/// Whether a replica lacks at most [`MAX_LAG_MS`] of what the master is known to have written.
-fn is_up_to_date(view: &View<'_>, config: &ShardConfig, seen: &Seen<'_>, report: &NodeReport) -> bool {
-    let master = view.node(config.master).and_then(|master| Some((master.node.silent_ms, master.report?)));
-    let Some((silent_ms, master)) = master else {
-        return health::replication_problem(view, report) != Some(ReplicationProblem::Lagging);
-    };
-    let is_recent =
-        health::data_age_ms(view, seen).is_some_and(|age| age.saturating_sub(silent_ms) < MAX_LAG_MS);
-    report.replid == master.replid && (report.offset >= master.offset || is_recent)
+/// Whether a replica lacks at most [`MAX_LAG_MS`] of writes. The master's own report proves nothing, because the
+/// master may have served its clients since. Older masters send no offsets in their heartbeats.
+fn is_up_to_date(view: &View<'_>, seen: &Seen<'_>, report: &NodeReport) -> bool {
+    health::report_of(view, report.id).is_some_and(|health| health.is_up_to_date)
+        || health::data_age_ms(view, seen).is_some_and(|age| age < MAX_LAG_MS)
 }

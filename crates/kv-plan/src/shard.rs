@@ -1,6 +1,7 @@
 //! The plan for one shard: its next step and its health.
 
 use kv_protocol::control::{DataState, NodeReport};
+use kv_protocol::shard::ShardConfig;
 use kv_types::id::Epoch;
 
 use crate::observed::Presence;
@@ -15,11 +16,7 @@ pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
     let serves = leads.filter(|(_, (_, report))| !follows && report.disk_error.is_none());
     let durable = serves.is_some_and(|(config, (_, report))| {
         let degraded = report.durability.is_some_and(|durability| durability.degraded);
-        let has_problem =
-            |(_, report): &(_, &NodeReport)| health::replication_problem(view, report).is_some();
-        let behind = view.answering().filter(has_problem).count();
-        let is_short = behind > 0 && config.members.len() < usize::from(config.acknowledge.copies()) + behind;
-        config.acknowledge == view.spec.acknowledge && !degraded && !is_short
+        config.acknowledge == view.spec.acknowledge && !degraded && has_enough_copies(view, config)
     });
     let ready = view.config.map_or(0, |config| {
         let wanted = config.members.iter().filter(|member| view.wants_name(&member.name));
@@ -38,6 +35,16 @@ pub(super) fn plan(view: &View<'_>, step: Step) -> ShardPlan {
         wish: view.config.and_then(|config| switchover::request_outcome(view, config)),
         new_nodes: u16::try_from(new).unwrap_or(u16::MAX),
     }
+}
+
+/// Whether enough replicas could confirm the next write. Only the master's direct replicas can.
+fn has_enough_copies(view: &View<'_>, config: &ShardConfig) -> bool {
+    let confirms = |(_, report): &(_, &NodeReport)| {
+        let is_direct = config.member(report.id).is_some_and(|member| member.parent == Some(config.master));
+        is_direct && report.data == DataState::Live && health::replication_problem(view, report).is_none()
+    };
+    !config.holds_replies()
+        || view.answering().filter(confirms).count() + 1 >= usize::from(config.acknowledge.copies())
 }
 
 /// Whether the step installs a configuration that needs the witness's vote. A bootstrap always does, so that a

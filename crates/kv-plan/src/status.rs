@@ -391,7 +391,7 @@ impl Facts<'_> {
                     Acknowledge::SemiSync { .. } => {
                         "writes are being acknowledged without waiting for replicas, which are not keeping up"
                     }
-                    _ => "writes are not yet being acknowledged with the configured durability",
+                    _ => "writes cannot currently be acknowledged with the configured durability",
                 };
                 ("NotDurable", format!("shard {first}{more}: {text}"))
             }

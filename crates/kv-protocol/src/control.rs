@@ -9,7 +9,7 @@
 //! | `KV REPORT` | None |
 //! | `KV REPORT run-id epoch clock` | The operator, as a witness, grants a lease to the master with this run ID and epoch. The lease starts at `clock` on the master's clock |
 //! | `KV PING uid shard id epoch` | Sent by the node `id`. If it is the master of this epoch, the reply grants it a lease |
-//! | `KV HEARTBEAT [id epoch]` | Like `KV PING`, but handled by a separate thread; see [`heartbeat`](crate::heartbeat) |
+//! | `KV HEARTBEAT [id epoch [GRANT\|OFFSET n]]` | Like `KV PING`, but handled by a separate thread; see [`heartbeat`](crate::heartbeat) |
 //! | `KV PROBE uid shard id payload` | None. The node `id` echoes the payload, or fails with `UNUSABLE` if it could not acknowledge a write |
 //! | `KV REVOKE uid shard epoch` | The replica stops renewing its master's lease for a few seconds, but keeps replicating |
 //! | `KV PREPARE uid shard epoch [ENDED\|RENEWAL epoch]` | The node promises the epoch. Without `ENDED` or `RENEWAL`, it rejects the request (`STICKY`) if it has heard from the master within the lease duration |

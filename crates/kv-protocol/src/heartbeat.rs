@@ -5,6 +5,13 @@
 //! the arguments, the sender states that it is alive too. As with `KV PING`, the reply grants a lease if the
 //! sender is the master of that epoch. The first reply on a connection never grants one.
 //!
+//! A master whose own heartbeats do not reach a voter asks for a lease in its replies to that voter. The voter
+//! grants it by appending `GRANT` to its next request on the same connection. That lease starts at the time of
+//! the reply. A master that cannot open connections therefore keeps serving.
+//!
+//! Otherwise, the sender appends the offset of its last write as `OFFSET n`, if the receiver's replies have one. A
+//! replica therefore knows what it lacks for as long as either of the two connections works.
+//!
 //! Older releases reject the command, so their nodes appear unresponsive while busy.
 
 use std::fmt;
@@ -29,6 +36,18 @@ pub struct Heartbeat {
     pub alive: bool,
     /// Whether the sender was granted a lease.
     pub granted: bool,
+    /// Whether the replying node is the master, and asks the sender for a lease.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub requests_lease: bool,
+    /// Whether the replying node has stopped renewing its master's lease.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub revoked: bool,
+    /// The replication offset of the node's last write.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offset: Option<u64>,
     /// The epoch and master in the node's shard configuration; `None` if the node has no configuration.
     pub config: Option<(Epoch, NodeId)>,
     /// What the data thread is doing, if it has been busy for a while.

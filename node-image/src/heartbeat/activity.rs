@@ -67,6 +67,7 @@ pub(crate) struct Activity {
     /// The values of `tick` and `finished` that were last observed, and when they were first observed.
     progress: Mutex<((u64, u64), Instant)>,
     pub strain: StrainMeter,
+    data_offset: AtomicU64,
     /// The thread's `stat` file in procfs. If it is unavailable, long ticks never count as busy.
     stat: OnceLock<File>,
 }
@@ -81,6 +82,7 @@ impl Default for Activity {
             finished: AtomicU64::new(0),
             progress: Mutex::new(((IDLE, 0), Instant::now())),
             strain: StrainMeter::default(),
+            data_offset: AtomicU64::new(0),
             stat: OnceLock::new(),
         }
     }
@@ -101,6 +103,16 @@ impl Activity {
 
     pub fn set_busy_after(&self, milliseconds: u64) {
         self.busy_after_ms.store(milliseconds, Relaxed);
+    }
+
+    /// Publishes the offset of the last write. Call this before acknowledging that write.
+    #[inline]
+    pub fn set_data_offset(&self, offset: u64) {
+        self.data_offset.store(offset, Relaxed);
+    }
+
+    pub fn data_offset(&self) -> u64 {
+        self.data_offset.load(Relaxed)
     }
 
     /// `kv-busy-after`.

@@ -11,6 +11,7 @@ use kv_wire::blocking::read_reply;
 use socket2::SockRef;
 
 use super::Heartbeats;
+use crate::peers::clock_ms;
 use crate::resp::{Protocol, Reply};
 use crate::tls::Socket;
 
@@ -53,18 +54,37 @@ impl Heartbeats {
     fn answer_all(&self, socket: Socket) -> io::Result<()> {
         let mut socket = BufReader::with_capacity(MAX_BYTES, socket);
         let mut from = None;
-        while let Some(heartbeat) = self.reply(from, self.activity.state()) {
+        loop {
+            let replied = clock_ms();
+            let Some(heartbeat) = self.reply(from, self.activity.state()) else { return Ok(()) };
             let mut reply = Vec::new();
             Reply::new(&mut reply, Protocol::Resp2).bulk(&serde_json::to_vec(&heartbeat)?);
             socket.get_mut().write_all(&reply)?;
-            from = sender(&read_reply(&mut socket, MAX_BYTES)?.0)?;
+            let addition;
+            (from, addition) = sender(&read_reply(&mut socket, MAX_BYTES)?.0)?;
+            let mut known = self.known();
+            match from.filter(|(_, id)| known.targets.contains_key(id)).zip(addition) {
+                Some((from, Addition::Grant)) if heartbeat.requests_lease => {
+                    known.state.on_inbound_grant(from, replied)
+                }
+                Some((from, Addition::Offset(offset))) => known.state.on_offset(from, offset, clock_ms()),
+                _ => {}
+            }
         }
-        Ok(())
     }
 }
 
-/// Parses the epoch and ID from `KV HEARTBEAT [id epoch]`. Fails for any other request.
-fn sender(mut request: &[u8]) -> io::Result<Option<(Epoch, NodeId)>> {
+/// The optional last arguments of a heartbeat.
+enum Addition {
+    Grant,
+    Offset(u64),
+}
+
+/// The sender's epoch and ID.
+type Sender = (Epoch, NodeId);
+
+/// Parses `KV HEARTBEAT [id epoch [GRANT | OFFSET n]]`. Fails for any other request.
+fn sender(mut request: &[u8]) -> io::Result<(Option<Sender>, Option<Addition>)> {
     let invalid = || io::Error::new(ErrorKind::InvalidData, "only KV HEARTBEAT [id epoch] is allowed");
     let Ok(Token::Array(count)) = Token::take(&mut request) else { return Err(invalid()) };
     let word = |_| match Token::take(&mut request) {
@@ -74,8 +94,16 @@ fn sender(mut request: &[u8]) -> io::Result<Option<(Epoch, NodeId)>> {
     let words: Vec<_> = (0..count).map(word).collect::<Option<_>>().ok_or_else(invalid)?;
     match words.as_slice() {
         [_, name, ..] if !name.eq_ignore_ascii_case("heartbeat") => Err(invalid()),
-        [_, _] => Ok(None),
-        [_, _, id, epoch] => epoch.parse().ok().map(Epoch).zip(id.parse().ok()).map(Some).ok_or_else(invalid),
+        [_, _] => Ok((None, None)),
+        [_, _, id, epoch, rest @ ..] => {
+            let addition = match rest {
+                [] => None,
+                ["GRANT"] => Some(Addition::Grant),
+                ["OFFSET", offset] => Some(Addition::Offset(offset.parse().map_err(|_| invalid())?)),
+                _ => return Err(invalid()),
+            };
+            Ok((Some(epoch.parse().ok().map(Epoch).zip(id.parse().ok()).ok_or_else(invalid)?), addition))
+        }
         _ => Err(invalid()),
     }
 }

@@ -80,7 +80,7 @@ impl Heartbeats {
         let strain = self.activity.strain.measure(self.activity.tick_length().unwrap_or_default());
         let mut known = self.known();
         let mut reply = (!known.is_cut_off).then(|| known.state.reply(from, is_alive, busy, clock_ms()))?;
-        reply.strain = Some(strain);
+        (reply.strain, reply.offset) = (Some(strain), Some(self.activity.data_offset()));
         Some(reply)
     }
 

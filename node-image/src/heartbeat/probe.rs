@@ -27,7 +27,7 @@ impl Heartbeats {
             let mut interval = target.interval;
             if let Some(host) = hosts.current(&target.address) {
                 let (timeout, sent) = (self.with(|state| state.probe_timeout()), clock_ms());
-                let outcome = probe(id, &target, host, timeout);
+                let (outcome, is_echoed) = probe(id, &target, host, timeout);
                 let ended = clock_ms();
                 cpu_sample.take_if(|(at, _)| at.elapsed() >= SPIN_INTERVAL);
                 if cpu_sample.is_none() && self.with(|state| state.needs_cpu_sample(id)) {
@@ -41,6 +41,9 @@ impl Heartbeats {
                 drop(known);
                 if matches!(outcome, Outcome::Disconnected | Outcome::ConnectTimeout) {
                     hosts.advance();
+                } else if !is_echoed && outcome == Outcome::Served {
+                    // A stale name may lead to another cluster's node, which rejects the password.
+                    hosts = Hosts::default();
                 }
             }
             let is_same =
@@ -81,17 +84,19 @@ impl Hosts {
     }
 }
 
-fn probe(id: NodeId, target: &Target, host: (String, u16), timeout: Duration) -> Outcome {
+/// Returns the outcome, and whether the payload came back.
+fn probe(id: NodeId, target: &Target, host: (String, u16), timeout: Duration) -> (Outcome, bool) {
     let address = Address { hosts: vec![host], ..target.address.clone() };
     let (shard, id) = (target.shard.to_string(), id.to_string());
     let request = [b"KV", &b"PROBE"[..], target.uid.0.as_bytes(), shard.as_bytes(), id.as_bytes(), PAYLOAD];
-    match connect(&address, timeout).and_then(|mut connection| connection.call(&request)) {
-        Ok(_) => Outcome::Served,
+    let outcome = match connect(&address, timeout).and_then(|mut connection| connection.call(&request)) {
+        Ok(_) => return (Outcome::Served, true),
         Err(OutsideError::Refused(reply)) => Outcome::of_error(&reply),
         Err(error @ OutsideError::Unreachable(_)) if error.is_late() => Outcome::ConnectTimeout,
         Err(error) if error.is_late() => Outcome::ReplyTimeout,
         Err(_) => Outcome::Disconnected,
-    }
+    };
+    (outcome, false)
 }
 
 /// The share of a CPU that a busy thread of this process gets, given its cgroup's limit and the host's other work.

@@ -62,8 +62,11 @@ impl Heartbeats {
             let (state, sent_ms) = (self.activity.state(), clock_ms());
             let mut pause = target.interval;
             let mut is_successor_alive = false;
-            match send(&mut open, &target, state.is_alive()) {
+            match self.send(&mut open, &target, state.is_alive()) {
                 Ok(heartbeat) if heartbeat.id == id => {
+                    self.activity
+                        .strain
+                        .on_heartbeat(Duration::from_millis(clock_ms().saturating_sub(sent_ms)));
                     self.on_reply(&heartbeat, target.epoch, sent_ms);
                     is_successor_alive = heartbeat.alive
                         && heartbeat
@@ -88,26 +91,44 @@ impl Heartbeats {
             drop(self.retargeted.wait_timeout_while(self.known(), pause, is_same));
         }
     }
+
+    /// Sends one heartbeat, reusing the open connection if the target's address has not changed. `is_alive`
+    /// refers to the local node.
+    fn send(
+        &self,
+        open: &mut Option<Open>,
+        target: &Target,
+        is_alive: bool,
+    ) -> Result<Heartbeat, OutsideError> {
+        let open = match open.take().filter(|open| open.address == target.address) {
+            Some(present) => open.insert(present),
+            None => {
+                let connection = connect(&target.address, target.timeout)?;
+                connection.set_timeout(TIMEOUT).map_err(OutsideError::Unsent)?;
+                open.insert(Open { address: target.address.clone(), connection, previous: None })
+            }
+        };
+        let (me, epoch) = (target.me.to_string(), target.epoch.to_string());
+        let offset = self.activity.data_offset().to_string();
+        let mut words = vec!["KV", "HEARTBEAT"];
+        words.extend([me.as_str(), epoch.as_str()].into_iter().filter(|_| is_alive));
+        if let Some(previous) = open.previous.take().filter(|_| is_alive) {
+            if self.with(|state| state.grant_on_request(&previous, target.epoch, clock_ms())) {
+                words.push("GRANT");
+            } else if previous.offset.is_some() {
+                words.extend(["OFFSET", &offset]);
+            }
+        }
+        Ok(open.previous.insert(open.connection.call_json(&words)?).clone())
+    }
 }
 
-/// Sends one heartbeat, reusing the open connection if the target's address has not changed. `is_alive`
-/// refers to the local node.
-fn send(
-    open: &mut Option<(Address, Connection)>,
-    target: &Target,
-    is_alive: bool,
-) -> Result<Heartbeat, OutsideError> {
-    let (_, connection) = match open.take().filter(|(address, _)| *address == target.address) {
-        Some(present) => open.insert(present),
-        None => {
-            let fresh = connect(&target.address, target.timeout)?;
-            fresh.set_timeout(TIMEOUT).map_err(OutsideError::Unsent)?;
-            open.insert((target.address.clone(), fresh))
-        }
-    };
-    let (me, epoch) = (target.me.to_string(), target.epoch.to_string());
-    let sender: &[&str] = if is_alive { &[&me, &epoch] } else { &[] };
-    connection.call_json(&[&["KV", "HEARTBEAT"], sender].concat())
+/// A heartbeat connection.
+struct Open {
+    address: Address,
+    connection: Connection,
+    /// The last reply.
+    previous: Option<Heartbeat>,
 }
 
 /// Exits the process, which is the only way to interrupt a command. The new master has all acknowledged

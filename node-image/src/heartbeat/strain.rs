@@ -1,8 +1,9 @@
 //! Measures how long the data thread keeps requests waiting, and whether it computes, waits for a CPU or sleeps
-//! in that time. Observers use this to tell load from a fault.
+//! in that time, and whether the node's traffic fills its link. Observers use this to tell load from a fault.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,11 @@ const LONG_TICK: Duration = Duration::from_millis(20);
 
 /// A measurement covers the current period and the previous one.
 const PERIOD: Duration = Duration::from_secs(1);
+
+/// The link counts as full if the node transfers this many bytes per second while its heartbeats are this slow. A
+/// faulty link delays heartbeats too, but then carries little.
+const HEAVY_TRAFFIC: u64 = 512 * 1024;
+const SLOW_HEARTBEAT: Duration = Duration::from_millis(40);
 
 /// The data thread's total time on a CPU, and waiting for one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,11 +35,21 @@ struct Period {
     /// The longest of the long iterations that ended in this period, and their sum.
     longest: Duration,
     total: Duration,
+    /// The bytes that the node has received and sent.
+    traffic: u64,
+    has_slow_heartbeat: bool,
 }
 
 impl Period {
     fn new(started: Instant, cpu: CpuTime) -> Self {
-        Self { started, cpu, longest: Duration::ZERO, total: Duration::ZERO }
+        Self {
+            started,
+            cpu,
+            longest: Duration::ZERO,
+            total: Duration::ZERO,
+            traffic: 0,
+            has_slow_heartbeat: false,
+        }
     }
 }
 
@@ -43,6 +59,8 @@ pub(crate) struct StrainMeter {
     periods: Mutex<[Period; 2]>,
     /// The thread's `schedstat` file in procfs. If it is unavailable, all delays count as load.
     schedstat: OnceLock<File>,
+    /// The last argument of [`StrainMeter::on_traffic`].
+    total_bytes: AtomicU64,
 }
 
 impl Default for StrainMeter {
@@ -50,6 +68,7 @@ impl Default for StrainMeter {
         Self {
             periods: Mutex::new([Period::new(Instant::now(), CpuTime::default()); 2]),
             schedstat: OnceLock::new(),
+            total_bytes: AtomicU64::new(0),
         }
     }
 }
@@ -75,6 +94,18 @@ impl StrainMeter {
         }
     }
 
+    /// Records the total number of bytes that the node has received and sent.
+    pub fn on_traffic(&self, total_bytes: u64) {
+        let [_, current] = &mut *self.periods();
+        current.traffic += total_bytes.saturating_sub(self.total_bytes.swap(total_bytes, Relaxed));
+    }
+
+    /// Records the round-trip time of a heartbeat that was answered.
+    pub fn on_heartbeat(&self, round_trip: Duration) {
+        let [_, current] = &mut *self.periods();
+        current.has_slow_heartbeat |= round_trip >= SLOW_HEARTBEAT;
+    }
+
     /// The recent strain. `tick` is the duration of the current iteration so far.
     pub fn measure(&self, tick: Duration) -> Strain {
         let (now, cpu) = (Instant::now(), self.cpu_time());
@@ -90,7 +121,10 @@ impl StrainMeter {
             running: cpu.running.saturating_sub(previous.cpu.running),
             waiting: cpu.waiting.saturating_sub(previous.cpu.waiting),
         };
+        let seconds = now.saturating_duration_since(previous.started).as_secs().max(1);
+        let is_heavy = (previous.traffic + current.traffic) / seconds >= HEAVY_TRAFFIC;
         Strain {
+            is_link_full: is_heavy && (previous.has_slow_heartbeat || current.has_slow_heartbeat),
             longest_ms: u64::try_from(longest.as_millis()).unwrap_or(u64::MAX),
             cpu_percent: cpu.map_or(Some(100), |cpu| cpu_percent(since(cpu), delayed)),
         }
@@ -130,6 +164,18 @@ mod tests {
                 cpu_percent(CpuTime { running: ms(running), waiting: ms(waiting) }, ms(delayed)),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn a_link_is_full_only_if_heavy_traffic_comes_with_slow_heartbeats() {
+        for (bytes, round_trip_ms, expected) in
+            [(1 << 40, 300, true), (1 << 40, 1, false), (9000, 300, false)]
+        {
+            let meter = StrainMeter::default();
+            meter.on_traffic(bytes);
+            meter.on_heartbeat(Duration::from_millis(round_trip_ms));
+            assert_eq!(meter.measure(Duration::ZERO).is_link_full, expected);
         }
     }
 

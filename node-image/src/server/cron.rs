@@ -90,6 +90,7 @@ impl Server {
         self.tick_clients();
         self.connections.close_misdirected(&mut self.clients, self.clock.instant);
         self.answer_waits();
+        self.tick_health();
         self.tick_lease();
         self.tick_usage();
         self.tick_memory();

@@ -206,8 +206,9 @@ impl World {
             }
             Request::Election(kv_consensus::Request::Report) => true,
             Request::Election(kv_consensus::Request::Revoke(epoch)) => {
-                let until = node.step(now, |consensus, cx| consensus.revoke(cx, *epoch));
-                until.map(|until| node.heartbeats.revoke(*epoch, until)).is_ok()
+                let result = node.step(now, |consensus, cx| consensus.revoke(cx, *epoch));
+                node.heartbeats.set_revoked(node.consensus.revoked(node.context(now)));
+                result.is_ok()
             }
             Request::Election(kv_consensus::Request::Prepare(epoch, consent)) => {
                 self.prepare(j, *epoch, *consent)

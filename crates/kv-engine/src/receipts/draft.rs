@@ -4,7 +4,7 @@
 use jiff::Timestamp;
 use kv_api::object::MicroTime;
 use kv_api::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
-use kv_plan::{Action, Reason, ShardObserved};
+use kv_plan::{Action, MASTER_UNHEALTHY, Reason, ShardObserved};
 use kv_protocol::control::DataState;
 use kv_protocol::election::{self, Cause, Election};
 use kv_protocol::shard::ShardConfig;
@@ -195,6 +195,8 @@ impl Draft {
                 (Proposer::Nodes, Some(promised), accepted, candidates)
             }
         };
+        // An unhealthy master reports that it accepts writes long after its clients have been affected.
+        let last_served = last_served.or(self.last_served).filter(|_| self.reason != MASTER_UNHEALTHY);
         Receipt {
             shard: config.shard,
             from,
@@ -206,7 +208,7 @@ impl Draft {
             node,
             epoch_before,
             epoch: config.epoch.0,
-            last_served: last_served.or(self.last_served),
+            last_served,
             detected: self.detected,
             promised,
             accepted,

@@ -91,7 +91,7 @@ impl Loss {
     pub fn code(&self) -> &'static str {
         match self {
             Self::Exited { .. } => "MasterExited",
-            Self::Silent { .. } if self.is_unhealthy() => "MasterUnhealthy",
+            Self::Silent { .. } if self.is_unhealthy() => crate::MASTER_UNHEALTHY,
             Self::Silent { .. } => "MasterSilent",
             Self::Restarted { .. } => "MasterRestarted",
             Self::Replaced { .. } => "MasterReplaced",

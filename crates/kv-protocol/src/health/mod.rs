@@ -31,10 +31,8 @@ const SLOW_MS: u64 = 190;
 /// The maximum number of event loop iterations that a probe waits for.
 const ITERATIONS: u64 = 5;
 
-/// Points that a slow and a failed probe add to a score, and that a good probe subtracts. With these values, 25%
-/// packet loss reaches the threshold in a few seconds, and 1% reaches it about once in 50,000 probes.
-const SLOW_POINTS: u8 = 1;
-const FAILED_POINTS: u8 = 2;
+/// The points that a good probe subtracts from a score, and the score's limits. Together with [`Outcome::points`],
+/// they let 25% packet loss reach the threshold in a few seconds, and 1% less than once in 10,000 probes.
 const GOOD_POINTS: u8 = 2;
 const THRESHOLD: u8 = 6;
 const MAX_POINTS: u8 = 8;
@@ -75,9 +73,11 @@ impl Symptom {
 pub enum Verdict {
     /// All recent probes were good.
     Healthy,
-    /// There are too few probes, or some recent ones were bad.
+    /// There are too few probes, or a recent one was slow.
     #[default]
     Uncertain,
+    /// A probe has just failed, or several were slow. The operator then sends its own probes.
+    Suspect,
     /// Most recent probes were bad, including the last.
     Unhealthy(Symptom),
     /// Most recent probes were bad, but the last was good.
@@ -89,9 +89,15 @@ impl Verdict {
     #[must_use]
     pub fn symptom(self) -> Option<Symptom> {
         match self {
-            Self::Healthy | Self::Uncertain => None,
+            Self::Healthy | Self::Uncertain | Self::Suspect => None,
             Self::Unhealthy(symptom) | Self::Recovering(symptom) => Some(symptom),
         }
+    }
+
+    /// Whether the verdict is more than the occasional lost packet would cause.
+    #[must_use]
+    pub fn is_notable(self) -> bool {
+        !matches!(self, Self::Healthy | Self::Uncertain)
     }
 
     /// Whether the node is failing now, for a reason that would not affect another node.
@@ -129,13 +135,15 @@ pub enum Revocation {
 
 /// The part of a node's report that describes the health of its shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub struct HealthReport {
     /// The node's verdicts on the other voters.
     pub verdicts: BTreeMap<NodeId, Verdict>,
     /// A problem with the node's own replication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<ReplicationProblem>,
+    /// Whether the replica has all writes that its master's heartbeats had announced [`MAX_LAG_MS`] ago.
+    pub is_up_to_date: bool,
     /// Whether the node renews its master's lease.
     pub revocation: Revocation,
 }
@@ -148,11 +156,14 @@ pub struct Strain {
     pub longest_ms: u64,
     /// The share of a CPU that the thread got while it had work, or `None` if it was mostly asleep.
     pub cpu_percent: Option<u8>,
+    /// Whether the node's own traffic appears to fill its network link.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_link_full: bool,
 }
 
 impl Strain {
     /// Assumed for releases that report no strain, so that their load is never mistaken for a fault.
-    pub const UNKNOWN: Self = Self { longest_ms: u64::MAX, cpu_percent: Some(100) };
+    pub const UNKNOWN: Self = Self { longest_ms: u64::MAX, cpu_percent: Some(100), is_link_full: false };
 
     /// Whether an observer with a whole CPU would consider the node starved.
     #[must_use]
@@ -187,6 +198,15 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// The points for a bad probe. One lost packet is enough to make it slow, or to delay its handshake by a second.
+    fn points(self) -> u8 {
+        match self {
+            Self::Served => 1,
+            Self::ConnectTimeout => 2,
+            Self::Rejected | Self::Full | Self::Disconnected | Self::ReplyTimeout => 3,
+        }
+    }
+
     /// Classifies an error reply. Any other error, such as that of a release without `KV PROBE`, proves that the
     /// node serves new connections.
     #[must_use]
@@ -241,8 +261,7 @@ impl Points {
         if self.points == 0 {
             self.since = probe.sent;
         }
-        let points = if probe.outcome == Outcome::Served { SLOW_POINTS } else { FAILED_POINTS };
-        self.points = MAX_POINTS.min(self.points + points);
+        self.points = MAX_POINTS.min(self.points + probe.outcome.points());
         if self.points >= THRESHOLD && probe.ended.saturating_sub(self.since) >= min_duration_ms {
             self.symptom = self.symptom.or(symptom);
         }
@@ -276,7 +295,7 @@ impl Score {
     pub fn interval(&self) -> Duration {
         match self.verdict {
             Verdict::Healthy | Verdict::Unhealthy(_) => INTERVAL,
-            Verdict::Uncertain | Verdict::Recovering(_) => SHORT_INTERVAL,
+            Verdict::Uncertain | Verdict::Suspect | Verdict::Recovering(_) => SHORT_INTERVAL,
         }
     }
 
@@ -299,6 +318,7 @@ impl Score {
             (None, Some(load)) if symptom == Some(load) => Verdict::Unhealthy(load),
             (None, Some(load)) if self.verdict.symptom() == Some(load) => Verdict::Recovering(load),
             _ if self.good_probes >= GOOD_PROBES && is_steady => Verdict::Healthy,
+            _ if self.delays.points > Outcome::Served.points() => Verdict::Suspect,
             _ => Verdict::Uncertain,
         };
     }
@@ -322,7 +342,9 @@ impl Score {
             return None;
         }
         let cause = strain.filter(|strain| strain.longest_ms.saturating_mul(ITERATIONS) >= extra_ms);
-        Some(cause.map_or(symptom, |strain| strain.symptom(probe.own_cpu_percent)))
+        let of_network =
+            if strain.is_some_and(|strain| strain.is_link_full) { Symptom::Overloaded } else { symptom };
+        Some(cause.map_or(of_network, |strain| strain.symptom(probe.own_cpu_percent)))
     }
 }
 

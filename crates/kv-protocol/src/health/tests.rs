@@ -43,12 +43,13 @@ impl Observer {
 
 #[test]
 fn the_symptom_follows_from_the_outcome_and_the_strain() {
-    let strain = |longest_ms, cpu_percent| Strain { longest_ms, cpu_percent };
+    let strain = |longest_ms, cpu_percent| Strain { longest_ms, cpu_percent, is_link_full: false };
     let idle = strain(1, Some(100));
     for (outcome, took_ms, strain, own_cpu_percent, expected) in [
         (Outcome::ConnectTimeout, 1000, idle, 100, Symptom::Unreachable),
         (Outcome::Disconnected, 0, strain(900, Some(100)), 100, Symptom::Unreachable),
         (Outcome::ReplyTimeout, 1000, idle, 100, Symptom::Unresponsive),
+        (Outcome::ReplyTimeout, 1000, Strain { is_link_full: true, ..idle }, 100, Symptom::Overloaded),
         (Outcome::Rejected, 1, idle, 100, Symptom::RejectsWrites),
         (Outcome::Full, 1, idle, 100, Symptom::Overloaded),
         (Outcome::Served, 400, idle, 100, Symptom::Slow),
@@ -79,7 +80,7 @@ fn a_verdict_needs_down_after_even_if_probes_fail_immediately() {
     let mut observer = Observer::healthy();
     let start = observer.now;
     while observer.now < start + DOWN_AFTER_MS {
-        assert_eq!(observer.probe(Outcome::Disconnected, 0), Verdict::Uncertain);
+        assert_eq!(observer.probe(Outcome::Disconnected, 0), Verdict::Suspect);
     }
     assert!(observer.probe(Outcome::Disconnected, 0).is_failing());
 }
@@ -87,7 +88,7 @@ fn a_verdict_needs_down_after_even_if_probes_fail_immediately() {
 #[test]
 fn the_end_of_a_long_command_is_not_a_failure() {
     let mut observer =
-        Observer { strain: Strain { longest_ms: 9000, cpu_percent: Some(99) }, ..Observer::healthy() };
+        Observer { strain: Strain { longest_ms: 9000, ..Strain::UNKNOWN }, ..Observer::healthy() };
     observer.repeat(9, Outcome::ReplyTimeout, 1000);
     observer.strain = Strain::default();
     assert!(!observer.probe(Outcome::Served, 500).is_failing());

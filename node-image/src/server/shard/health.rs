@@ -4,6 +4,7 @@ use kv_consensus::{LinkAction, Progress};
 use kv_protocol::health::UNUSABLE;
 use kv_types::id::{Epoch, NodeId};
 
+use super::lease::with_context;
 use crate::command::CommandError;
 use crate::server::Server;
 use crate::warning;
@@ -20,10 +21,27 @@ impl Server {
     /// `KV REVOKE`: stops renewing the lease of the master of `epoch`.
     pub(crate) fn revoke_lease(&mut self, epoch: Epoch) -> Result<(), CommandError> {
         let revoked = self.step_consensus(|consensus, cx| consensus.revoke(cx, epoch));
-        let until = revoked.map_err(|error| CommandError::text(error.to_string()))?;
-        self.shared.heartbeats.with(|heartbeats| heartbeats.revoke(epoch, until));
+        revoked.map_err(|error| CommandError::text(error.to_string()))?;
+        self.share_revocation();
         warning!("The master is failing its health checks: no longer renewing its lease");
         Ok(())
+    }
+
+    /// Tells the heartbeat threads whether the master's lease is revoked.
+    fn share_revocation(&self) {
+        let revoked = self.query_consensus(|consensus, cx| consensus.revoked(cx));
+        self.shared.heartbeats.with(|heartbeats| heartbeats.set_revoked(revoked));
+    }
+
+    /// Called periodically.
+    pub(in crate::server) fn tick_health(&mut self) {
+        let (consensus, history) = (&mut self.shard.consensus, self.log.history());
+        with_context(&self.routing, self.replication.link(), &self.shared.heartbeats, |cx| {
+            consensus.tick_health(cx, &history.replid, history.offset());
+        });
+        self.share_revocation();
+        let bytes = self.stats.input_bytes + self.stats.output_bytes + self.stats.replication_bytes;
+        self.shared.heartbeats.activity.strain.on_traffic(bytes);
     }
 
     /// Compares this replica's progress with the latest report of the node `id`, and repairs a stalled link.
