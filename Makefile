@@ -14,6 +14,8 @@ export KV_KIND_NAME ?= kvcluster
 export KV_COMMIT := $(shell scripts/build/commit)
 # The tools that the tests need, by Debian package name.
 TOOLS := redis-tools redis-server curl e2fsprogs faketime openssl procps util-linux
+# Only root can inject network faults.
+TOOLS += $(if $(filter 0,$(shell id -u)),iproute2 iptables)
 # Applies the environment settings that a command prints. Without the assignment, `eval` would hide the command's failure.
 load_env = settings=$$($(1)); eval "$$settings"
 # Puts the binaries of the given packages on PATH, installing them if necessary.
@@ -240,16 +242,16 @@ bench-history: build ## Check that a million operations on a local cluster are l
 
 .PHONY: bench-detection
 bench-detection: tools build ## With downAfter 500ms: time to replace a master, and false failovers (SHARDS=20 MINUTES=60); needs root
-	$(call tools_env,$(TOOLS) iproute2 iptables)
+	$(TOOLS_ENV)
 	$(BIN)/kv-e2e bench detection --minutes 0 --moves 0
-	scripts/bench/with-loss $(BIN)/kv-e2e bench detection --shards $(or $(SHARDS),20) --minutes $(or $(MINUTES),60)
+	$(BIN)/kv-e2e bench detection --packet-loss 1 --shards $(or $(SHARDS),20) --minutes $(or $(MINUTES),60)
 
 .PHONY: bench-sentinel
-bench-sentinel: tools build ## Compare failover times with Valkey under three Sentinels
+bench-sentinel: tools build ## Compare failovers and partial failures with Valkey under three Sentinels (ROWS=NAME,...); needs root
 	$(TOOLS_ENV)
 	KV_PEER=$$(scripts/install/peer)
 	export KV_PEER
-	$(BIN)/kv-e2e bench sentinel
+	$(BIN)/kv-e2e bench sentinel $(if $(ROWS),--rows $(ROWS))
 
 .PHONY: bench-backup
 bench-backup: tools micromamba build ## Compare backup and restore with BGSAVE and an upload on Valkey (MEGABYTES=1000,5000)

@@ -17,6 +17,7 @@ pub mod peer;
 pub mod plain;
 pub mod reshard;
 pub mod rotation;
+pub mod sandbox;
 pub mod scenario;
 pub mod sentinel;
 pub mod stock;

@@ -141,12 +141,9 @@ enum Bench {
         #[arg(long)]
         quorum: bool,
     },
-    /// Compare local failover times with Valkey and three sentinels (set KV_PEER to the valkey-server path).
-    Sentinel {
-        /// Runs of each fault.
-        #[arg(long, default_value_t = 5)]
-        rounds: usize,
-    },
+    /// Compare failovers and partial failures with Valkey and three Sentinels (set KV_PEER to the valkey-server
+    /// path). Requires root.
+    Sentinel(sentinel::Options),
     /// Repeatedly kill, freeze and partition local masters, half in Quorum mode and half in Async mode.
     Failovers {
         /// Number of failovers.
@@ -167,8 +164,11 @@ enum Bench {
         /// Random seed for requests and faults.
         #[arg(long, default_value_t = 1)]
         seed: u64,
+        /// Also inject partial failures of the network, CPU and file descriptors. Requires root.
+        #[arg(long)]
+        partial_failures: bool,
     },
-    /// Measure failover time and false failovers under load, with downAfter set to 500ms.
+    /// Measure failover time and false failovers under load, with downAfter set to 500ms. Requires root.
     Detection {
         /// Shards under load.
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..))]
@@ -188,6 +188,9 @@ enum Bench {
         /// Runs of each fault.
         #[arg(long, default_value_t = 10)]
         rounds: usize,
+        /// Percentage of packets to drop.
+        #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(..100))]
+        packet_loss: u8,
     },
     /// Measure the master's replication overhead in Star and Tree topologies.
     Fanout {
@@ -328,24 +331,29 @@ async fn bench(what: Bench) -> Result<(), String> {
     let page = match what {
         Bench::Local { rounds } => measure::local(rounds).await,
         Bench::Kind { rounds, quorum } => measure::kind(rounds, quorum).await,
-        Bench::Sentinel { rounds } => match peer::program() {
-            Ok(peer) => sentinel::compare(&peer, rounds).await,
-            Err(error) => Err(error),
-        },
+        Bench::Sentinel(options) => {
+            let blocking =
+                tokio::task::spawn_blocking(move || sentinel::compare(&peer::program()?, &options));
+            blocking.await.map_err(|error| error.to_string())?
+        }
         Bench::Failovers { count, seed } => failovers::measure(count, seed).await,
-        Bench::History { operations, faults, seed } => {
+        Bench::History { operations, faults, seed, partial_failures } => {
             history::run(history::Options {
                 operations,
                 faults,
                 pause: Duration::ZERO,
                 seed,
                 group_size: None,
+                partial_failures,
             })
             .await
         }
-        Bench::Detection { shards, replicas, minutes, moves, spinners, rounds } => {
+        Bench::Detection { shards, replicas, minutes, moves, spinners, rounds, packet_loss } => {
             let size = Size { shards: shards.into(), nodes: usize::from(replicas) + 1 };
-            detection::measure(detection::Trial { size, minutes, moves, spinners, rounds }).await
+            let down_after = Duration::from_millis(500);
+            let trial = detection::Trial { size, minutes, moves, spinners, rounds, down_after, packet_loss };
+            let blocking = tokio::task::spawn_blocking(move || detection::measure(trial));
+            blocking.await.map_err(|error| error.to_string())?
         }
         Bench::Fanout { rounds, seconds } => {
             let blocking = tokio::task::spawn_blocking(move || fanout::measure(rounds, seconds));

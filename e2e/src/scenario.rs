@@ -17,6 +17,11 @@ use crate::ledger::route::Access;
 /// separately. On a busy host, kind alone can take two minutes to provision the volumes of several tests.
 pub const SETTLE_WITHIN: Duration = Duration::from_secs(300);
 
+/// A script that runs for `ARGV[1]` milliseconds on any host, and then increments `KEYS[1]`.
+pub const SPIN: &str = "local function ms() local time = redis.call('time') return time[1] * 1000 + time[2] / 1000 end \
+                        local deadline = ms() + ARGV[1] repeat until ms() >= deadline \
+                        return redis.call('incr', KEYS[1])";
+
 /// Maximum age of an unreplicated write that may be lost with a failed master.
 const TAIL_US: u64 = 2_000_000;
 

@@ -24,6 +24,7 @@ use super::view::View;
 use super::{Cluster, Error, Ledger, POLL, Programs, Result, ledger_pace};
 use crate::ledger::route::Access;
 use crate::ledger::{Clock, Options, Session};
+use crate::sandbox::{Host, Sandbox};
 use crate::scenario::SETTLE_WITHIN;
 use crate::stock;
 
@@ -46,7 +47,7 @@ pub struct Local {
     variables: Vec<(String, String)>,
     alone: Option<Arc<OwnedSemaphorePermit>>,
     containers: Option<Arc<Containers>>,
-    _port_reservation: TcpListener,
+    port_reservation: Option<TcpListener>,
 }
 
 /// Allows only one cluster at a time, because `cargo test` runs tests concurrently and cores are scarce.
@@ -79,6 +80,19 @@ pub struct Process {
     pub sentinel_port: u16,
     /// The node's data directory.
     pub dir: String,
+}
+
+impl Process {
+    /// The process as the target of a partial failure.
+    #[must_use]
+    pub fn host(&self) -> Host {
+        const HEALTH_PORT_OFFSET: u16 = 1500;
+        Host {
+            pid: self.pid,
+            port: self.port,
+            other_ports: vec![self.port + HEALTH_PORT_OFFSET, self.sentinel_port],
+        }
+    }
 }
 
 impl Local {
@@ -143,6 +157,21 @@ impl Local {
         Ok(local)
     }
 
+    /// Like [`Local::up_unwatched`], but the nodes and the operator are hosts of the sandbox. Each sandbox can
+    /// have one cluster.
+    ///
+    /// # Errors
+    /// If a binary is missing or cannot be started.
+    pub fn up_sandboxed(manifest: &Value, sandbox: &Sandbox) -> Result<Self> {
+        let programs = sandbox.programs()?;
+        let variables = vec![("KV_NODE".to_owned(), programs.path("kv-node").display().to_string())];
+        let mut local = Self::start(manifest, programs, variables, None, None)?;
+        local.watcher.abort();
+        // All ports are free in a sandbox, and a large cluster needs the one that the reservation occupies.
+        local.port_reservation = None;
+        Ok(local)
+    }
+
     /// Starts a second cluster with the same binaries, environment variables and memory limits.
     ///
     /// # Errors
@@ -165,7 +194,7 @@ impl Local {
         containers: Option<Arc<Containers>>,
     ) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-e2e-").tempdir()?;
-        let (base_port, _port_reservation) = kv_testkit::reserve_cluster_ports();
+        let (base_port, port_reservation) = kv_testkit::reserve_cluster_ports();
         let said = Arc::new(Mutex::new(Vec::new()));
         let (master_sender, master) = watch::channel(None);
         let watcher = tokio::spawn(observe(
@@ -185,7 +214,7 @@ impl Local {
             variables,
             alone,
             containers,
-            _port_reservation,
+            port_reservation: Some(port_reservation),
         };
         std::fs::write(local.manifest_file(), manifest.to_string())?;
         local.start_operator()?;
@@ -428,8 +457,21 @@ impl Local {
         }
     }
 
+    /// Copies the logs of the operator and the nodes to a new temporary directory, and returns its path.
+    fn save_logs(&self) -> Result<PathBuf> {
+        let saved = tempfile::Builder::new().prefix("kv-logs-").tempdir()?.keep();
+        std::fs::copy(self.folder.path().join("operator.log"), saved.join("operator.log"))?;
+        for node in std::fs::read_dir(self.dir().join("nodes"))?.flatten() {
+            std::fs::copy(
+                node.path().join("node.log"),
+                saved.join(node.file_name()).with_added_extension("log"),
+            )?;
+        }
+        Ok(saved)
+    }
+
     /// Connects to a node, retrying in case it is busy or restarting.
-    async fn connect(&self, node: &str) -> Result<MultiplexedConnection> {
+    pub(crate) async fn connect(&self, node: &str) -> Result<MultiplexedConnection> {
         let until = Instant::now() + SETTLE_WITHIN;
         loop {
             let address = format!("127.0.0.1:{}", self.process(node).await?.port);
@@ -522,6 +564,11 @@ impl Drop for Local {
         if std::thread::panicking() {
             eprintln!("the operator's log ends with:\n{}", self.log());
         }
+        if std::env::var_os("KV_E2E_KEEP").is_some() {
+            let saved =
+                self.save_logs().map_or_else(|error| error.to_string(), |path| path.display().to_string());
+            eprintln!("kv-e2e: logs of {}: {saved}", std::thread::current().name().unwrap_or_default());
+        }
         if let Some(mut operator) = self.operator.take() {
             let pid = operator.id().and_then(|pid| i32::try_from(pid).ok());
             let stopped = pid.is_some_and(|pid| signal(pid, Signal::SIGTERM).is_ok());
@@ -556,7 +603,7 @@ fn processes_in(folder: &std::path::Path) -> Vec<(i32, Vec<String>)> {
     std::fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(naming).collect()
 }
 
-fn signal(pid: i32, which: Signal) -> Result<()> {
+pub(crate) fn signal(pid: i32, which: Signal) -> Result<()> {
     if pid <= 1 {
         return Err(Error::Unexpected(format!("no process has the id {pid}")));
     }

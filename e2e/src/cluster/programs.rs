@@ -8,7 +8,7 @@ use super::{Error, Result};
 
 /// The directory that contains `kv-operator` and `kv-node`.
 #[derive(Clone, Debug)]
-pub struct Programs(pub(super) PathBuf);
+pub struct Programs(pub(crate) PathBuf);
 
 impl Programs {
     /// Uses `KV_BIN_DIR` if set, or else the build directory of the running binary.

@@ -51,6 +51,16 @@ pub struct Status {
     pub moves: Vec<Move>,
     /// The proxies.
     pub proxy: Option<Proxies>,
+    /// The most recent failovers and switchovers.
+    pub failovers: Vec<Failover>,
+}
+
+/// A failover record.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Failover {
+    /// Why the master was replaced.
+    pub reason: String,
 }
 
 /// The proxies of a cluster.
@@ -148,6 +158,8 @@ pub struct Node {
     pub parent: Option<String>,
     /// The node's state, such as `Ready`.
     pub state: String,
+    /// The age of a replica's data, such as `1.5s`.
+    pub lag: Option<String>,
 }
 
 impl View {

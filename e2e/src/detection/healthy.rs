@@ -1,39 +1,54 @@
 //! Measures false failovers: how often a healthy master is replaced under stress.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::time::{Duration, Instant};
 
 use kv_types::slot::key_slot;
 use tokio::time::sleep;
 
-use super::processor::{Spinners, Throttle};
-use super::{Trial, spec, start};
+use super::Trial;
 use crate::cluster::local::Local;
 use crate::cluster::view::View;
 use crate::cluster::{Cluster, Error, Result};
+use crate::sandbox::Sandbox;
+use crate::sandbox::cpu::{CpuLimit, Spinners};
 use crate::scenario::{self, Size};
 
 /// A slow script that fills a set on its first run, and sorts it on later runs.
 const SLOW: &str = "if redis.call('exists', KEYS[1]) == 1 then return #redis.call('sort', KEYS[1], 'alpha') end \
                     for i = 1, 300000 do redis.call('sadd', KEYS[1], 'member:' .. i) end";
+/// How many shards run the slow script while one runs a pipeline. With 20 shards, each gets both in turn.
+const SLOW_COMMANDS_PER_PIPELINE: usize = 6;
+/// Percentage of a core that each node gets.
+const CPU_PERCENT: u8 = 25;
 /// Size in bytes of the collection to migrate.
 const COLLECTION: i64 = 500 << 20;
 /// Timeout for one migration of the collection.
 const MOVE_WITHIN: Duration = Duration::from_secs(600);
 
+/// The result of a run without faults.
+pub struct FalseFailovers {
+    /// How many masters were replaced.
+    pub count: usize,
+    /// The count and the load, as a sentence.
+    pub summary: String,
+}
+
 /// A cluster with CPU-throttled nodes, whose failovers are counted.
 struct Watched {
+    /// The limit of each process ID. Dropped first, so that the nodes stop quickly.
+    limits: BTreeMap<i32, CpuLimit>,
     local: Local,
-    /// Dropped after the cluster, because only empty cgroups can be removed.
-    throttle: Throttle,
     view: View,
     failovers: usize,
 }
 
 impl Watched {
-    async fn start(size: Size) -> Result<Self> {
-        let local = start(size).await?;
-        let view = scenario::settled(&local, size).await?;
-        Ok(Self { local, throttle: Throttle::default(), view, failovers: 0 })
+    async fn start(sandbox: &Sandbox, trial: Trial, shards: usize) -> Result<Self> {
+        let local = Local::up_sandboxed(&trial.spec(shards), sandbox)?;
+        let view = scenario::settled(&local, Size { shards, ..trial.size }).await?;
+        Ok(Self { limits: BTreeMap::new(), local, view, failovers: 0 })
     }
 
     /// Runs a command on a shard's master.
@@ -41,10 +56,25 @@ impl Watched {
         self.local.run(self.view.master(shard).unwrap_or_default(), args).await
     }
 
+    /// Sends a shard's master one pipeline of many writes, and of scripts that together exceed `busyAfter`.
+    async fn run_pipeline(&self, shard: usize, tag: &str) -> Result<()> {
+        let mut pipeline = redis::pipe();
+        for number in 0..10_000 {
+            pipeline.set(format!("{tag}{number}"), number);
+        }
+        for _ in 0..80 {
+            pipeline.cmd("EVAL").arg(scenario::SPIN).arg(1).arg(format!("{tag}scripts")).arg(250);
+        }
+        let mut connection = self.local.connect(self.view.master(shard).unwrap_or_default()).await?;
+        Ok(pipeline.exec_async(&mut connection).await?)
+    }
+
     /// Throttles new nodes, and counts the masters that have changed since the last call.
     async fn check(&mut self) -> Result<()> {
         for process in self.local.processes().await? {
-            self.throttle.take(process.pid)?;
+            if let Entry::Vacant(entry) = self.limits.entry(process.pid) {
+                entry.insert(CpuLimit::new(process.pid, CPU_PERCENT)?);
+            }
         }
         let now = self.local.view().await?;
         let masters = |shard| self.view.master(shard).zip(now.master(shard));
@@ -58,46 +88,62 @@ impl Watched {
     }
 }
 
-/// Counts failovers while the shards take turns running a slow command and saving a snapshot.
-pub(super) async fn with_slow_commands(Trial { size, minutes, spinners, .. }: Trial) -> Result<String> {
-    let mut cluster = Watched::start(size).await?;
-    let sets = (0..size.shards).map(|shard| key_of(&cluster.view, shard)).collect::<Result<Vec<_>>>()?;
+/// Counts failovers while the shards take turns running a slow command, a snapshot and a long pipeline.
+pub(super) async fn with_slow_commands(sandbox: &Sandbox, trial: Trial) -> Result<FalseFailovers> {
+    let Trial { size, minutes, spinners, .. } = trial;
+    let mut cluster = Watched::start(sandbox, trial, size.shards).await?;
+    let keys = (0..size.shards).map(|shard| key_of(&cluster.view, shard)).collect::<Result<Vec<_>>>()?;
     let _spinners = Spinners::start(spinners);
-    let (began, mut sorted, mut longest) = (Instant::now(), 0, Duration::ZERO);
+    let (began, mut sorted, mut pipelines, mut longest) = (Instant::now(), 0, 0, Duration::ZERO);
+    let mut turns = keys.iter().enumerate().cycle();
     cluster.check().await?;
-    for (shard, key) in
-        sets.iter().enumerate().cycle().take_while(|_| began.elapsed().as_secs() < minutes * 60)
+    while began.elapsed().as_secs() < minutes * 60
+        && let Some((shard, key)) = turns.next()
     {
-        let sent = Instant::now();
         // A command may fail because its master was replaced. That failover is counted separately.
-        if cluster.run(shard, &["EVAL", SLOW, "1", key]).await.is_ok() {
-            (sorted, longest) = (sorted + 1, longest.max(sent.elapsed()));
-        }
-        let _refused = cluster.run(shard, &["BGSAVE"]).await;
-        sleep(Duration::from_secs(1)).await;
+        let slow_commands = async {
+            for (shard, key) in turns.by_ref().take(SLOW_COMMANDS_PER_PIPELINE) {
+                let sent = Instant::now();
+                if cluster.run(shard, &["EVAL", SLOW, "1", key]).await.is_ok() {
+                    (sorted, longest) = (sorted + 1, longest.max(sent.elapsed()));
+                }
+                let _refused = cluster.run(shard, &["BGSAVE"]).await;
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+        let (pipeline, ()) = tokio::join!(cluster.run_pipeline(shard, key), slow_commands);
+        pipelines += usize::from(pipeline.is_ok());
         cluster.check().await?;
     }
-    Ok(format!(
-        "{} healthy masters were replaced in {:.1} shard-hours ({} shards of {} nodes), with {sorted} slow commands of up to \
-         {:.1} s, and a snapshot after each.",
-        cluster.failovers,
+    if cluster.failovers == 0 && (sorted == 0 || pipelines == 0) {
+        return Err(Error::Unexpected(format!(
+            "only {sorted} slow commands and {pipelines} pipelines succeeded"
+        )));
+    }
+    // The failover records also show a master that lost and regained its role between two checks.
+    let count = cluster.failovers.max(cluster.view.status.failovers.len());
+    let summary = format!(
+        "{count} healthy masters were replaced in {:.1} shard-hours ({} shards of {} nodes), with {pipelines} long \
+         pipelines, {sorted} slow commands of up to {:.1} s, and a snapshot after each.",
         size.shards as f64 * began.elapsed().as_secs_f64() / 3600.0,
         size.shards,
         size.nodes,
         longest.as_secs_f64(),
-    ))
+    );
+    Ok(FalseFailovers { count, summary })
 }
 
 /// Counts failovers while a large collection migrates back and forth between two shards.
-pub(super) async fn with_moves(Trial { size, moves, spinners, .. }: Trial) -> Result<String> {
-    let mut cluster = Watched::start(Size { shards: 2, ..size }).await?;
+pub(super) async fn with_moves(sandbox: &Sandbox, trial: Trial) -> Result<String> {
+    let Trial { size, moves, spinners, .. } = trial;
+    let mut cluster = Watched::start(sandbox, trial, 2).await?;
     let key = fill_collection(&cluster).await?;
     let _spinners = Spinners::start(spinners);
     let began = Instant::now();
     cluster.check().await?;
     for shards in [1, 2].into_iter().cycle().take(moves) {
         let end = Instant::now() + MOVE_WITHIN;
-        cluster.local.apply(&spec(Size { shards, ..size })).await?;
+        cluster.local.apply(&trial.spec(shards)).await?;
         while !cluster.view.settled(shards, size.nodes) && Instant::now() < end {
             sleep(Duration::from_secs(1)).await;
             cluster.check().await?;

@@ -1,8 +1,7 @@
-//! Measures failure detection with `downAfter: 500ms`: how quickly an unresponsive master is replaced, and
-//! how often a healthy one is replaced by mistake.
+//! Measures failure detection: how quickly an unresponsive master is replaced, and how often a healthy one is
+//! replaced by mistake. Requires root.
 
 mod healthy;
-mod processor;
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -13,7 +12,9 @@ use tokio::time::sleep;
 use crate::cluster::local::Local;
 use crate::cluster::{Cluster, Error, Result, manifest};
 use crate::ledger::route::Access;
+use crate::sandbox::Sandbox;
 use crate::scenario::{self, SETTLE_WITHIN, Size};
+pub use healthy::FalseFailovers;
 
 /// Benchmark parameters. A count of 0 skips the corresponding part.
 #[derive(Clone, Copy, Debug)]
@@ -29,19 +30,23 @@ pub struct Trial {
     pub spinners: usize,
     /// Number of times to freeze a master, and to partition a master.
     pub rounds: usize,
+    /// The value of `spec.failover.downAfter`.
+    pub down_after: Duration,
+    /// The percentage of all packets to drop.
+    pub packet_loss: u8,
 }
 
 /// Measures all parts, and returns the figures as Markdown.
 ///
 /// # Errors
 /// If a cluster does not start or recover.
-pub async fn measure(trial: Trial) -> Result<String> {
+pub fn measure(trial: Trial) -> Result<String> {
     let mut parts = Vec::new();
     if trial.rounds > 0 {
         let mut table =
             "| the master is | times | another one takes writes after: median | longest |\n|---|---|---|---|"
                 .to_owned();
-        for (fault, times) in replacements(Size { shards: 1, ..trial.size }, trial.rounds).await? {
+        for (fault, times) in in_sandbox(trial, replacements)? {
             let (median, longest) = (scenario::median(&times), times.iter().copied().fold(0.0, f64::max));
             // Writing to a `String` cannot fail.
             let _ = write!(table, "\n| {fault} | {} | {median:.0} ms | {longest:.0} ms |", times.len());
@@ -49,30 +54,46 @@ pub async fn measure(trial: Trial) -> Result<String> {
         parts.push(table);
     }
     if trial.minutes > 0 {
-        parts.push(healthy::with_slow_commands(trial).await?);
+        parts.push(under_load(trial)?.summary);
     }
     if trial.moves > 0 {
-        parts.push(healthy::with_moves(trial).await?);
+        parts.push(in_sandbox(trial, healthy::with_moves)?);
     }
     Ok(parts.join("\n\n"))
 }
 
-fn spec(size: Size) -> Value {
-    let rest = json!({"failover": {"downAfter": "500ms", "gameDays": "Allowed"}});
-    manifest("detection", size.shards, size.nodes - 1, &rest)
+/// Counts the failovers of a healthy cluster under CPU contention, slow scripts, long pipelines and snapshots.
+///
+/// # Errors
+/// If the cluster does not start.
+pub fn under_load(trial: Trial) -> Result<FalseFailovers> {
+    in_sandbox(trial, healthy::with_slow_commands)
 }
 
-async fn start(size: Size) -> Result<Local> {
-    let local = Local::up(&spec(size)).await?;
-    scenario::settled(&local, size).await?;
-    Ok(local)
+fn in_sandbox<T: Send>(
+    trial: Trial,
+    part: impl AsyncFnOnce(&Sandbox, Trial) -> Result<T> + Send,
+) -> Result<T> {
+    Sandbox::run(async |sandbox| {
+        let _loss = sandbox.lose_packets(trial.packet_loss)?;
+        part(sandbox, trial).await
+    })
+}
+
+impl Trial {
+    fn spec(&self, shards: usize) -> Value {
+        let down_after = format!("{}ms", self.down_after.as_millis());
+        let rest = json!({"failover": {"downAfter": down_after, "gameDays": "Allowed"}});
+        manifest("detection", shards, self.size.nodes - 1, &rest)
+    }
 }
 
 /// For each fault type, the times in milliseconds from injection to the first write on a new master.
-async fn replacements(size: Size, rounds: usize) -> Result<[(&'static str, Vec<f64>); 2]> {
-    let local = start(size).await?;
+async fn replacements(sandbox: &Sandbox, trial: Trial) -> Result<[(&'static str, Vec<f64>); 2]> {
+    let size = Size { shards: 1, ..trial.size };
+    let local = Local::up_sandboxed(&trial.spec(size.shards), sandbox)?;
     let (mut frozen, mut cut_off) = (Vec::new(), Vec::new());
-    for round in 0..2 * rounds {
+    for round in 0..2 * trial.rounds {
         let view = scenario::settled(&local, size).await?;
         let master = view.master(0).unwrap_or_default();
         let replicas = local.processes().await?.into_iter().filter(|process| process.node != master);

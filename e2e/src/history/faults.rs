@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::cluster::local::Local;
 use crate::cluster::view::View;
 use crate::cluster::{Cluster, Result, manifest};
+use crate::sandbox::{self, Sandbox};
 use crate::scenario::{self, Size};
 
 /// The initial cluster size. One more shard is periodically added and removed.
@@ -22,8 +23,8 @@ const RESHARD_EVERY: usize = 4;
 /// Duration of a partition: long enough for the new master to accept writes.
 const CUT_OFF_MS: u64 = 2000;
 
-/// How long a replaced master stays frozen, so that it queues requests that must observe newer writes.
-const FROZEN_ON: Duration = Duration::from_millis(500);
+/// How long a fault continues after the master is replaced, so that the old master gets requests that must observe newer writes.
+const AFTER_FAILOVER: Duration = Duration::from_millis(500);
 
 /// How long to wait for a fault to cause a failover. On a busy host, it may not cause one.
 const CHANGE_WITHIN: Duration = Duration::from_secs(10);
@@ -35,7 +36,22 @@ pub(super) enum Fault {
     /// The master is partitioned from other nodes and the operator, but still reachable by clients.
     Partition,
     Switchover,
+    /// Lasts until shortly after the master is replaced, or for [`CHANGE_WITHIN`].
+    Partial(sandbox::Fault),
 }
+
+/// The partial failures that can be healed.
+const PARTIAL: [sandbox::Fault; 9] = [
+    sandbox::Fault::DroppedStreams,
+    sandbox::Fault::SlowStreams(2),
+    sandbox::Fault::NoInbound,
+    sandbox::Fault::NoNewConnections,
+    sandbox::Fault::NoOutbound,
+    sandbox::Fault::LargePacketsDropped,
+    sandbox::Fault::PacketLoss(25),
+    sandbox::Fault::CpuLimit(2),
+    sandbox::Fault::NoFileDescriptors,
+];
 
 pub(super) fn cluster(shards: usize, is_grouped: bool) -> Value {
     let rest = json!({
@@ -78,8 +94,8 @@ impl Faults {
         self.reshards + self.counts.values().sum::<usize>()
     }
 
-    /// Injects one round of faults, and waits for the cluster to converge.
-    pub(super) async fn round(&mut self, local: &mut Local) -> Result<()> {
+    /// Injects one round of faults, and waits for the cluster to converge. Partial failures need a `sandbox`.
+    pub(super) async fn round(&mut self, local: &mut Local, sandbox: Option<&Sandbox>) -> Result<()> {
         self.rounds += 1;
         let mut within_ms = 200;
         let reshards = self.rounds % RESHARD_EVERY == 2;
@@ -91,12 +107,13 @@ impl Faults {
             local.apply(&cluster(self.size.shards, self.regroups && self.rounds % 2 == 1)).await?;
             within_ms = if self.regroups { 4000 } else { 2000 };
         }
-        let drawn: Vec<_> =
-            (0..FIRST.shards).map(|shard| (shard, self.draw(), self.random.u64(..within_ms))).collect();
+        let drawn: Vec<_> = (0..FIRST.shards)
+            .map(|shard| (shard, self.draw(sandbox.is_some()), self.random.u64(..within_ms)))
+            .collect();
         let local = &*local;
         let inflicted = drawn.into_iter().map(async |(shard, fault, after_ms)| {
             tokio::time::sleep(Duration::from_millis(after_ms)).await;
-            inflict(local, shard, fault).await.map(|happened| happened.then_some(fault))
+            inflict(local, sandbox, shard, fault).await.map(|happened| happened.then_some(fault))
         });
         for fault in try_join_all(inflicted).await?.into_iter().flatten() {
             *self.counts.entry(fault).or_default() += 1;
@@ -104,9 +121,12 @@ impl Faults {
         scenario::settled(local, self.size).await.map(drop)
     }
 
-    fn draw(&mut self) -> Fault {
+    fn draw(&mut self, includes_partial: bool) -> Fault {
         if self.next.is_empty() {
             self.next = vec![Fault::Kill, Fault::Freeze, Fault::Partition, Fault::Switchover];
+            if includes_partial {
+                self.next.extend(PARTIAL.map(Fault::Partial));
+            }
             self.random.shuffle(&mut self.next);
         }
         self.next.pop().unwrap_or(Fault::Kill)
@@ -115,7 +135,7 @@ impl Faults {
 
 /// Returns whether the fault was injected. The shard may currently have no master, or may reject a
 /// switchover.
-async fn inflict(local: &Local, shard: usize, fault: Fault) -> Result<bool> {
+async fn inflict(local: &Local, sandbox: Option<&Sandbox>, shard: usize, fault: Fault) -> Result<bool> {
     let before = local.view().await?;
     let Some(master) = before.master(shard) else { return Ok(false) };
     let changed = async |within| {
@@ -133,12 +153,18 @@ async fn inflict(local: &Local, shard: usize, fault: Fault) -> Result<bool> {
         Fault::Freeze => {
             local.freeze(master).await?;
             changed(CHANGE_WITHIN).await;
-            tokio::time::sleep(FROZEN_ON).await;
+            tokio::time::sleep(AFTER_FAILOVER).await;
             local.thaw(master).await?;
         }
         Fault::Partition => {
             local.run(master, &["KVFAULT", "ISOLATE", &CUT_OFF_MS.to_string()]).await?;
             changed(Duration::from_millis(CUT_OFF_MS)).await;
+        }
+        Fault::Partial(fault) => {
+            let Some(sandbox) = sandbox else { return Ok(false) };
+            let _fault = sandbox.inject(&local.process(master).await?.host(), fault)?;
+            changed(CHANGE_WITHIN).await;
+            tokio::time::sleep(AFTER_FAILOVER).await;
         }
         Fault::Switchover => {
             return Ok(local.switchover_within(shard, None, CHANGE_WITHIN.as_secs()).await.is_ok());

@@ -17,6 +17,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::local::Local;
 use crate::cluster::{Error, Result};
+use crate::sandbox::Sandbox;
 use crate::scenario;
 use client::{Client, Kind, Shared};
 use faults::Faults;
@@ -38,6 +39,8 @@ pub struct Options {
     pub seed: u64,
     /// If set, each round of faults adds or removes a key group with the history's keys and this many others.
     pub group_size: Option<u64>,
+    /// Whether to inject partial failures too, which requires root.
+    pub partial_failures: bool,
 }
 
 /// Records and checks a history. Returns the verdict and a summary of the faults.
@@ -50,7 +53,12 @@ pub async fn run(options: Options) -> Result<String> {
         return Err(Error::Unexpected("the linearizability checker requires Go 1.24: install it".into()));
     }
     let began = Instant::now();
-    let (history, faults) = record(options).await?;
+    let (history, faults) = if options.partial_failures {
+        let sandboxed = move || Sandbox::run(async |sandbox| record(options, Some(sandbox)).await);
+        tokio::task::spawn_blocking(sandboxed).await.map_err(std::io::Error::from)??
+    } else {
+        record(options, None).await?
+    };
     let seconds = began.elapsed().as_secs();
     let mut folder = tempfile::Builder::new().prefix("kv-history-").tempdir()?;
     let path = folder.path().join("history");
@@ -66,10 +74,14 @@ pub async fn run(options: Options) -> Result<String> {
     ))
 }
 
-async fn record(options: Options) -> Result<(Vec<Operation>, Faults)> {
+async fn record(options: Options, sandbox: Option<&Sandbox>) -> Result<(Vec<Operation>, Faults)> {
     let mut random = Rng::with_seed(options.seed);
     let mut faults = Faults::new(random.fork(), options.group_size.is_some());
-    let mut local = Local::up(&faults::cluster(faults::FIRST.shards, false)).await?;
+    let manifest = faults::cluster(faults::FIRST.shards, false);
+    let mut local = match sandbox {
+        Some(sandbox) => Local::up_sandboxed(&manifest, sandbox)?,
+        None => Local::up(&manifest).await?,
+    };
     scenario::settled(&local, faults::FIRST).await?;
     let shared = Arc::new(Shared::new(local.access().await?, local.proxy().await?));
     let idle_keys = options.group_size.unwrap_or(0);
@@ -82,7 +94,7 @@ async fn record(options: Options) -> Result<(Vec<Operation>, Faults)> {
     }
     let per_fault = options.operations.div_ceil(options.faults.max(1) as u64);
     while faults.total() < options.faults.max(1) {
-        faults.round(&mut local).await?;
+        faults.round(&mut local, sandbox).await?;
         let completed = shared.complete(per_fault.saturating_mul(faults.total() as u64)).await?;
         eprintln!("{} faults, {completed} operations", faults.total());
     }

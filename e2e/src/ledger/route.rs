@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use kv_types::slot::{SLOT_COUNT, Slot, SlotSet};
 use redis::aio::MultiplexedConnection;
+use redis::io::tcp::TcpSettings;
 use redis::{AsyncConnectionConfig, Client, IntoConnectionInfo, RedisResult, Value};
 
 use super::Error;
@@ -81,7 +82,8 @@ impl Access {
         if let Some(password) = &self.password {
             redis = redis.set_password(password);
         }
-        info = info.set_redis_settings(redis);
+        // Like most client libraries, avoid Nagle's algorithm, which would delay requests that span several packets.
+        info = info.set_redis_settings(redis).set_tcp_settings(TcpSettings::default().set_nodelay(true));
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(connect))
             .set_response_timeout(Some(answer));

@@ -1,32 +1,49 @@
-//! A local single-shard cluster, accessed through its Sentinel ports.
+//! A local single-shard cluster in a sandbox, accessed through its Sentinel ports.
 
-use nix::sys::signal::Signal;
 use serde_json::Value;
 
 use super::World;
 use super::writer::MASTER;
 use crate::cluster::local::Local;
-use crate::cluster::{Error, Result, manifest};
+use crate::cluster::view::View;
+use crate::cluster::{Cluster, Result, manifest};
+use crate::sandbox::{Host, Sandbox};
 use crate::scenario::{self, Size};
-
-const SIZE: Size = Size { shards: 1, nodes: 3 };
 
 /// The cluster, stopped on drop.
 pub struct Ours {
-    local: Local,
-    sentinels: Vec<String>,
+    /// The operator and the nodes.
+    pub local: Local,
+    size: Size,
+    /// The nodes' Sentinel addresses.
+    pub sentinels: Vec<String>,
 }
 
 impl Ours {
     /// Starts the cluster, with the extra spec fields in `more`.
     ///
-    /// # Errors If the cluster does not become ready.
-    pub async fn start(more: &Value) -> Result<Self> {
-        let local = Local::up(&manifest(MASTER, SIZE.shards, SIZE.nodes - 1, more)).await?;
-        scenario::settled(&local, SIZE).await?;
+    /// # Errors
+    /// If the cluster does not become ready.
+    pub async fn start(sandbox: &Sandbox, replicas: usize, more: &Value) -> Result<Self> {
+        let local = Local::up_sandboxed(&manifest(MASTER, 1, replicas, more), sandbox)?;
+        let size = Size { shards: 1, nodes: replicas + 1 };
+        scenario::settled(&local, size).await?;
         let processes = local.processes().await?;
         let sentinels = processes.iter().map(|one| format!("127.0.0.1:{}", one.sentinel_port)).collect();
-        Ok(Self { local, sentinels })
+        Ok(Self { local, size, sentinels })
+    }
+
+    /// Waits until the cluster has converged. Returns the nodes' names and hosts with the master first, and a direct
+    /// replica second.
+    ///
+    /// # Errors
+    /// On timeout.
+    pub async fn nodes(&self) -> Result<Vec<(String, Host)>> {
+        let view = scenario::settled(&self.local, self.size).await?;
+        let (master, parents) = (view.master(0), view.parents());
+        let mut processes = self.local.processes().await?;
+        processes.sort_by_key(|one| (Some(&*one.node) != master, parents.get(&*one.node).copied() != master));
+        Ok(processes.iter().map(|one| (one.node.clone(), one.host())).collect())
     }
 }
 
@@ -35,16 +52,32 @@ impl World for Ours {
         self.sentinels.clone()
     }
 
-    async fn settled(&mut self) -> Result<String> {
-        let view = scenario::settled(&self.local, SIZE).await?;
-        let master = view.master(0).ok_or_else(|| Error::Unexpected("there is no master".into()))?;
-        Ok(format!("127.0.0.1:{}", self.local.process(master).await?.port))
+    async fn settled(&mut self) -> Result<Vec<Host>> {
+        Ok(self.nodes().await?.into_iter().map(|(_, host)| host).collect())
     }
 
-    async fn signal(&mut self, master: &str, signal: Signal) -> Result<()> {
-        let processes = self.local.processes().await?;
-        let of = processes.iter().find(|one| master.ends_with(&format!(":{}", one.port)));
-        let node = of.ok_or_else(|| Error::Unexpected(format!("no node listens at {master}")))?;
-        self.local.signal(&node.node, signal).await
+    async fn complaint(&self, _: &Host) -> Option<String> {
+        complaint(&self.local.view().await.ok()?)
     }
+}
+
+impl Drop for Ours {
+    fn drop(&mut self) {
+        // A graceful stop could wait for a node that a fault has broken.
+        self.local.kill_all();
+    }
+}
+
+/// The condition, node state or failover record that shows a problem in a cluster that has had no earlier failover.
+fn complaint(view: &View) -> Option<String> {
+    let mut conditions = [("Ready", "False"), ("Degraded", "True")]
+        .into_iter()
+        .filter_map(|(kind, status)| view.condition(kind).filter(|condition| condition.status == status));
+    let condition =
+        conditions.next().map(|it| format!("{}={} {}: {}", it.kind, it.status, it.reason, it.message));
+    let node =
+        || view.nodes().find(|node| node.state != "Ready").map(|it| format!("{} is {}", it.name, it.state));
+    condition
+        .or_else(node)
+        .or_else(|| view.status.failovers.first().map(|it| format!("failover: {}", it.reason)))
 }

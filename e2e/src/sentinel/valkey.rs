@@ -1,26 +1,32 @@
-//! A typical non-cluster Valkey deployment: three servers, three sentinels, and a supervisor that restarts
-//! exited servers.
+//! A typical non-cluster Valkey deployment: three servers with an AOF, three sentinels, and a supervisor that
+//! restarts exited servers. Each sentinel is a separate host, which the faults of a server do not affect.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use kv_testkit::free_port;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use futures::future::join_all;
+use redis::{FromRedisValue, RedisResult};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
-use super::World;
 use super::writer::MASTER;
+use super::{Topology, World};
 use crate::cluster::{Error, POLL, Result};
-use crate::ledger::route::Access;
+use crate::ledger::route::{Access, CONNECT};
+use crate::sandbox::{Host, Sandbox};
 use crate::scenario::SETTLE_WITHIN;
 
-const SERVERS: usize = 3;
+/// The first server starts as the master.
+const SERVERS: [u16; 3] = [6379, 6380, 6381];
+const SENTINELS: [u16; 3] = [26379, 26380, 26381];
 const QUORUM: usize = 2;
 /// Delay before restarting an exited server, matching that of our nodes.
 const RESTART: Duration = Duration::from_secs(1);
+
+/// A sentinel's description of a server.
+type Facts = BTreeMap<String, String>;
 
 /// A server or sentinel.
 struct Process {
@@ -33,61 +39,52 @@ struct Process {
 /// Server and sentinel processes, killed on drop.
 pub struct Valkey {
     program: PathBuf,
+    topology: Topology,
     servers: Vec<Process>,
     sentinels: Vec<Process>,
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 impl Valkey {
     /// Starts all servers and sentinels.
     ///
     /// # Errors If a process cannot be started.
-    pub fn start(program: &Path) -> Result<Self> {
+    pub fn start(sandbox: &Sandbox, program: &Path, topology: Topology) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("kv-sentinel-").tempdir()?;
-        let mut this =
-            Self { program: program.to_owned(), servers: Vec::new(), sentinels: Vec::new(), _folder: folder };
-        let mut first = None;
-        for _ in 0..SERVERS {
-            let port = free_port();
-            let replicaof = first.map(|first| format!("replicaof 127.0.0.1 {first}\n")).unwrap_or_default();
-            let text = format!("save \"\"\nprotected-mode no\nrepl-diskless-sync-delay 0\n{replicaof}");
+        let program = sandbox.wrap(program)?;
+        let mut this = Self { program, topology, servers: Vec::new(), sentinels: Vec::new(), folder };
+        let [master, middle, _] = SERVERS;
+        let upstreams = [None, Some(master), Some(if topology == Topology::Chain { middle } else { master })];
+        for (port, upstream) in SERVERS.into_iter().zip(upstreams) {
+            let replicaof = upstream.map(|port| format!("replicaof 127.0.0.1 {port}\n")).unwrap_or_default();
+            let text = format!("save \"\"\nappendonly yes\nrepl-diskless-sync-delay 0\n{replicaof}");
             let server = this.spawn(port, &text, &[])?;
             this.servers.push(server);
-            first = first.or(Some(port));
         }
-        let first = first.unwrap_or_default();
-        for _ in 0..SERVERS {
+        for port in SENTINELS {
             let text = format!(
-                "sentinel monitor {MASTER} 127.0.0.1 {first} {QUORUM}\n\
+                "sentinel monitor {MASTER} 127.0.0.1 {master} {QUORUM}\n\
                  sentinel down-after-milliseconds {MASTER} 2000\n\
                  sentinel failover-timeout {MASTER} 10000\n"
             );
-            let sentinel = this.spawn(free_port(), &text, &["--sentinel"])?;
+            let sentinel = this.spawn(port, &text, &["--sentinel"])?;
             this.sentinels.push(sentinel);
         }
         Ok(this)
     }
 
     fn spawn(&self, port: u16, text: &str, more: &[&str]) -> Result<Process> {
-        let dir = self._folder.path().join(port.to_string());
+        let dir = format!("{}/{port}", self.folder.path().display());
         std::fs::create_dir(&dir)?;
-        let file = dir.join("conf");
-        let own =
-            format!("port {port}\nbind 127.0.0.1\ndir {}\nlogfile {}/log\n", dir.display(), dir.display());
-        std::fs::write(&file, own + text)?;
-        let mut arguments = vec![file.display().to_string()];
+        let file = format!("{dir}.conf");
+        std::fs::write(&file, format!("bind 127.0.0.1\nprotected-mode no\n{text}"))?;
+        let mut arguments = vec![file, "--port".into(), port.to_string(), "--dir".into(), dir];
         arguments.extend(more.iter().map(|one| (*one).to_owned()));
         let child = run(&self.program, &arguments)?;
         Ok(Process { port, arguments, child, ended: None })
     }
 
-    fn pid(&self, address: &str) -> Result<Pid> {
-        let of = |process: &&Process| address.ends_with(&format!(":{}", process.port));
-        let pid = self.servers.iter().find(of).and_then(|process| process.child.id());
-        let pid = pid.and_then(|pid| i32::try_from(pid).ok()).filter(|pid| *pid > 1);
-        pid.map(Pid::from_raw).ok_or_else(|| Error::Unexpected(format!("no server runs at {address}")))
-    }
-
+    /// Not called during a fault, because a master that returns just as it is being replaced would lose writes.
     fn restart_ended(&mut self) -> Result<()> {
         for server in &mut self.servers {
             if server.child.try_wait()?.is_none() {
@@ -100,40 +97,55 @@ impl Valkey {
         Ok(())
     }
 
-    /// The master's address, if all sentinels agree on it and all replicas are in sync.
-    async fn settled_now(&self) -> redis::RedisResult<Option<String>> {
+    /// The master's port, if all sentinels agree on it and all replicas are in sync.
+    async fn settled_now(&self) -> RedisResult<Option<u16>> {
+        // Sentinels know only the master's direct replicas.
+        let direct = if self.topology == Topology::Chain { "1" } else { "2" };
         let mut named = Vec::new();
-        for sentinel in self.sentinels() {
-            let mut connection = Access::default().connect(&sentinel, Duration::from_secs(1)).await?;
-            let mut command = redis::cmd("SENTINEL");
-            command.arg("MASTER").arg(MASTER);
-            let facts: std::collections::BTreeMap<String, String> =
-                command.query_async(&mut connection).await?;
-            let fact = |name: &str| facts.get(name).cloned().unwrap_or_default();
-            let complete =
-                fact("num-other-sentinels") == "2" && fact("num-slaves") == "2" && fact("flags") == "master";
-            named.push(complete.then(|| format!("{}:{}", fact("ip"), fact("port"))));
+        for sentinel in SENTINELS {
+            let facts: Facts = query(sentinel, &["SENTINEL", "MASTER", MASTER]).await?;
+            let expected = [("num-other-sentinels", "2"), ("num-slaves", direct), ("flags", "master")];
+            let is_complete = expected.iter().all(|(name, value)| fact(&facts, name) == *value);
+            named.push(fact(&facts, "port").parse().ok().filter(|_| is_complete));
         }
         named.dedup();
-        let [Some(master)] = named.as_slice() else { return Ok(None) };
-        let mut connection = Access::default().connect(master, Duration::from_secs(1)).await?;
-        let info: String = redis::cmd("INFO").arg("replication").query_async(&mut connection).await?;
-        let in_sync = info.matches("state=online").count() == SERVERS - 1 && info.contains("role:master");
-        Ok(in_sync.then(|| master.clone()))
+        let (mut online, mut masters) = (0, Vec::new());
+        for server in SERVERS {
+            let info: String = query(server, &["INFO", "replication"]).await?;
+            online += info.matches("state=online").count();
+            masters.extend(info.contains("role:master").then_some(Some(server)));
+        }
+        Ok(match *named {
+            [master] if online == SERVERS.len() - 1 && masters == [master] => master,
+            _ => None,
+        })
+    }
+
+    fn hosts(&self, master: u16) -> Vec<Host> {
+        let host = |server: &Process| {
+            Some(Host {
+                pid: server.child.id()?.try_into().ok()?,
+                port: server.port,
+                other_ports: Vec::new(),
+            })
+        };
+        let mut hosts: Vec<Host> = self.servers.iter().filter_map(host).collect();
+        hosts.sort_by_key(|host| host.port != master);
+        hosts
     }
 }
 
 impl World for Valkey {
     fn sentinels(&self) -> Vec<String> {
-        self.sentinels.iter().map(|sentinel| format!("127.0.0.1:{}", sentinel.port)).collect()
+        SENTINELS.iter().map(|port| format!("127.0.0.1:{port}")).collect()
     }
 
-    async fn settled(&mut self) -> Result<String> {
+    async fn settled(&mut self) -> Result<Vec<Host>> {
         let began = Instant::now();
         loop {
             self.restart_ended()?;
             let last = match self.settled_now().await {
-                Ok(Some(master)) => return Ok(master),
+                Ok(Some(master)) => return Ok(self.hosts(master)),
                 Ok(None) => "not all replicas are in sync".to_owned(),
                 Err(error) => error.to_string(),
             };
@@ -145,9 +157,39 @@ impl World for Valkey {
         }
     }
 
-    async fn signal(&mut self, master: &str, signal: Signal) -> Result<()> {
-        kill(self.pid(master)?, signal).map_err(|error| Error::Io(error.into()))
+    /// Any flag of any sentinel counts, and so does any failure status in a server's `INFO`.
+    async fn complaint(&self, master: &Host) -> Option<String> {
+        let sentinels = join_all(SENTINELS.map(|port| sentinel_complaint(port, master.port)));
+        let (sentinels, servers) = tokio::join!(sentinels, join_all(SERVERS.map(server_complaint)));
+        sentinels.into_iter().chain(servers).flatten().next()
     }
+}
+
+async fn sentinel_complaint(sentinel: u16, master: u16) -> Option<String> {
+    let named: Facts = query(sentinel, &["SENTINEL", "MASTER", MASTER]).await.ok()?;
+    if fact(&named, "port") != master.to_string() {
+        return Some("a new master".to_owned());
+    }
+    let replicas: Vec<Facts> = query(sentinel, &["SENTINEL", "REPLICAS", MASTER]).await.ok()?;
+    let mut flags = replicas.iter().chain([&named]).map(|facts| fact(facts, "flags"));
+    flags.find(|flags| flags.contains(',')).map(str::to_owned)
+}
+
+async fn server_complaint(server: u16) -> Option<String> {
+    let info: String = query(server, &["INFO", "replication", "persistence"]).await.ok()?;
+    info.lines()
+        .find(|line| line.ends_with("_status:down") || line.ends_with("_status:err"))
+        .map(str::to_owned)
+}
+
+fn fact<'a>(facts: &'a Facts, name: &str) -> &'a str {
+    facts.get(name).map_or("", String::as_str)
+}
+
+/// The timeout is short, so that an unreachable server does not delay the other queries much.
+async fn query<T: FromRedisValue>(port: u16, words: &[&str]) -> RedisResult<T> {
+    let mut connection = Access::default().connect(&format!("127.0.0.1:{port}"), CONNECT).await?;
+    redis::Cmd::new().arg(words).query_async(&mut connection).await
 }
 
 fn run(program: &Path, arguments: &[String]) -> Result<Child> {

@@ -1,45 +1,106 @@
-//! A Sentinel client used for both systems. It discovers the master and writes consecutive numbers to it.
-//! After an error it rediscovers the master and skips that number, whose outcome is unknown.
+//! A Sentinel client used for both systems. It discovers the master and writes a new key at regular intervals.
+//! After an error it rediscovers the master and skips that key, whose outcome is unknown.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use redis::aio::MultiplexedConnection;
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Error, Result};
+use super::outage::Outage;
+use crate::cluster::{Error, Result, eventually};
 use crate::ledger::route::{Access, CONNECT};
 
 /// The name that sentinels know the master by.
 pub const MASTER: &str = "shop";
 /// Write timeout, after which the client rediscovers the master.
 const ANSWER: Duration = Duration::from_millis(500);
-/// Interval between the starts of consecutive writes.
-const PACE: Duration = Duration::from_millis(2);
 /// Retry interval when no sentinel reports a master.
 const ASK_AGAIN: Duration = Duration::from_millis(20);
-/// Timeout for writes to resume.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for finding the master, and for its replies, outside of measurements.
+const PATIENCE: Duration = Duration::from_secs(60);
 /// Keys per read pipeline.
 const CHUNK: usize = 500;
 
-type Acknowledged = Arc<Mutex<Vec<(u64, Instant)>>>;
+/// How a client writes.
+#[derive(Clone, Copy, Debug)]
+pub struct Workload {
+    /// Interval between the starts of consecutive writes.
+    pace: Duration,
+    value_bytes: usize,
+    keeps_connection: bool,
+}
+
+impl Workload {
+    /// Frequent small writes, for measuring short outages precisely.
+    pub const RAPID: Self = Self { pace: Duration::from_millis(2), value_bytes: 8, keeps_connection: true };
+    /// A client with a connection pool, which reconnects only after an error.
+    pub const POOLED: Self =
+        Self { pace: Duration::from_millis(20), value_bytes: 4000, keeps_connection: true };
+    /// A client that discovers the master and connects for each write, as short-lived processes do.
+    pub const RECONNECTING: Self =
+        Self { pace: Duration::from_millis(100), keeps_connection: false, ..Self::POOLED };
+
+    fn value(&self, number: u64) -> String {
+        format!("{number:0width$}", width = self.value_bytes)
+    }
+}
+
+/// An acknowledged write.
+#[derive(Clone, Copy)]
+struct Write {
+    number: u64,
+    at: Instant,
+    /// The port of the server that acknowledged the write.
+    port: u16,
+}
+
+/// The state that is shared with the writing task.
+struct Shared {
+    sentinels: Vec<String>,
+    workload: Workload,
+    /// Distinguishes this writer's keys from those of other writers.
+    id: u32,
+    acknowledged: Mutex<Vec<Write>>,
+}
+
+impl Shared {
+    fn acknowledged(&self) -> MutexGuard<'_, Vec<Write>> {
+        self.acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn key(&self, number: u64) -> String {
+        format!("{}:{number}", self.id)
+    }
+}
 
 /// A background writer, stopped on drop.
 pub struct Writer {
-    sentinels: Vec<String>,
-    acknowledged: Acknowledged,
+    shared: Arc<Shared>,
     task: JoinHandle<()>,
 }
 
 impl Writer {
     /// Starts writing.
     #[must_use]
-    pub fn start(sentinels: Vec<String>) -> Self {
-        let acknowledged = Acknowledged::default();
-        let task = tokio::spawn(write(sentinels.clone(), acknowledged.clone()));
-        Self { sentinels, acknowledged, task }
+    pub fn start(sentinels: &[String], workload: Workload) -> Self {
+        let (sentinels, id) = (sentinels.to_vec(), fastrand::u32(..));
+        let shared = Arc::new(Shared { sentinels, workload, id, acknowledged: Mutex::default() });
+        Self { task: tokio::spawn(write(shared.clone())), shared }
+    }
+
+    /// The number of acknowledged writes.
+    #[must_use]
+    pub fn acknowledged(&self) -> usize {
+        self.shared.acknowledged().len()
+    }
+
+    /// The data ports of the servers that have acknowledged writes, with an entry for each change of master.
+    #[must_use]
+    pub fn masters(&self) -> Vec<u16> {
+        let mut ports: Vec<u16> = self.shared.acknowledged().iter().map(|write| write.port).collect();
+        ports.dedup();
+        ports
     }
 
     /// Waits for `more` further acknowledged writes.
@@ -47,48 +108,55 @@ impl Writer {
     /// # Errors
     /// On timeout.
     pub async fn wait_for_more(&self, more: usize) -> Result<()> {
-        let (wanted, began) = (lock(&self.acknowledged).len() + more, Instant::now());
-        while lock(&self.acknowledged).len() < wanted {
-            if began.elapsed() > TIMEOUT {
-                let last = format!("{} writes", lock(&self.acknowledged).len());
-                return Err(Error::TooLate {
-                    what: format!("{more} more writes"),
-                    waited_s: TIMEOUT.as_secs(),
-                    last,
-                });
-            }
-            tokio::time::sleep(ASK_AGAIN).await;
-        }
-        Ok(())
+        let wanted = self.acknowledged() + more;
+        eventually(&format!("{wanted} writes"), kv_testkit::timeout(), async || {
+            let count = self.acknowledged();
+            Ok(if count >= wanted { Ok(()) } else { Err(format!("{count} writes")) })
+        })
+        .await
+    }
+
+    /// When the write with this zero-based index was acknowledged.
+    #[must_use]
+    pub fn time_of(&self, index: usize) -> Option<Instant> {
+        self.shared.acknowledged().get(index).map(|write| write.at)
     }
 
     /// The longest gap between acknowledged writes that ended after `since`, in milliseconds.
-    #[must_use]
-    pub fn longest_ms(&self, since: Instant) -> f64 {
-        let acknowledged = lock(&self.acknowledged);
+    pub(super) fn longest_ms(&self, since: Instant) -> f64 {
+        let acknowledged = self.shared.acknowledged();
         let pairs = acknowledged.iter().zip(acknowledged.iter().skip(1));
-        let gaps = pairs.filter(|(_, (_, at))| *at > since).map(|((_, from), (_, to))| *to - *from);
+        let gaps = pairs.filter(|(_, next)| next.at > since).map(|(write, next)| next.at - write.at);
         gaps.max().unwrap_or_default().as_secs_f64() * 1000.0
     }
 
-    /// Stops writing. Returns the number of acknowledged writes, and how many of them the master is missing.
+    /// Stops writing, and returns the outage between `since` and now.
+    pub(super) fn stop(&self, since: Instant) -> Outage {
+        self.task.abort();
+        Outage::between(since, Instant::now(), self.shared.acknowledged().iter().map(|write| write.at))
+    }
+
+    /// Stops writing, and returns how many acknowledged writes the master is missing.
     ///
     /// # Errors
     /// If the master cannot be read.
-    pub async fn finish(self) -> Result<(usize, usize)> {
+    pub async fn lost(&self) -> Result<usize> {
         self.task.abort();
-        let numbers: Vec<u64> = lock(&self.acknowledged).iter().map(|(number, _)| *number).collect();
-        let mut master = master(&self.sentinels).await.map_err(Error::Unexpected)?;
-        let mut missing = BTreeSet::new();
-        for chunk in numbers.chunks(CHUNK) {
-            let mut gets = redis::pipe();
-            chunk.iter().for_each(|number| _ = gets.get(format!("n:{number}")));
-            let values: Vec<Option<u64>> = gets.query_async(&mut master).await?;
-            let pairs = chunk.iter().zip(values);
-            missing
-                .extend(pairs.filter(|(number, value)| *value != Some(**number)).map(|(number, _)| *number));
-        }
-        Ok((numbers.len(), missing.len()))
+        let Shared { sentinels, workload, .. } = &*self.shared;
+        let writes = self.shared.acknowledged().clone();
+        // The read is repeated if a failover interrupts it.
+        eventually("a master that serves reads", PATIENCE, async || {
+            let (mut master, mut lost) = (Discovery::new(sentinels).wait_for_master().await?, 0);
+            for chunk in writes.chunks(CHUNK) {
+                let mut gets = redis::pipe();
+                chunk.iter().for_each(|write| _ = gets.get(self.shared.key(write.number)));
+                let values: Vec<Option<String>> = gets.query_async(&mut master).await?;
+                let pairs = chunk.iter().zip(values);
+                lost += pairs.filter(|(write, value)| *value != Some(workload.value(write.number))).count();
+            }
+            Ok(Ok(lost))
+        })
+        .await
     }
 }
 
@@ -98,47 +166,67 @@ impl Drop for Writer {
     }
 }
 
-fn lock(acknowledged: &Acknowledged) -> MutexGuard<'_, Vec<(u64, Instant)>> {
-    acknowledged.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-async fn write(sentinels: Vec<String>, acknowledged: Acknowledged) {
-    let mut ticks = tokio::time::interval(PACE);
+async fn write(shared: Arc<Shared>) {
+    let workload = shared.workload;
+    let mut ticks = tokio::time::interval(workload.pace);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    let (mut connection, mut number) = (None, 0_u64);
-    loop {
+    let (mut discovery, mut kept) = (Discovery::new(&shared.sentinels), None);
+    for number in 0.. {
         ticks.tick().await;
-        if connection.is_none() {
-            connection = master(&sentinels).await.ok();
+        if kept.is_none() {
+            kept = discovery.master(ANSWER).await.ok();
         }
-        let Some(open) = connection.as_mut() else {
+        let Some((port, mut master)) = kept.take() else {
             tokio::time::sleep(ASK_AGAIN).await;
             continue;
         };
-        number += 1;
         let mut set = redis::cmd("SET");
-        set.arg(format!("n:{number}")).arg(number);
-        match set.query_async::<()>(open).await {
-            Ok(()) => lock(&acknowledged).push((number, Instant::now())),
-            Err(_) => connection = None,
+        if set.arg(shared.key(number)).arg(workload.value(number)).exec_async(&mut master).await.is_ok() {
+            shared.acknowledged().push(Write { number, at: Instant::now(), port });
+            kept = workload.keeps_connection.then_some((port, master));
         }
     }
 }
 
-/// Queries the sentinels in order, and connects to the first reported master that confirms its role.
-async fn master(sentinels: &[String]) -> std::result::Result<MultiplexedConnection, String> {
-    let mut last = "there is no sentinel".to_owned();
-    for sentinel in sentinels {
-        match named_by(sentinel).await {
-            Ok(Some(connection)) => return Ok(connection),
-            Ok(None) => last = format!("{sentinel} did not report a valid master"),
-            Err(error) => last = format!("{sentinel}: {error}"),
-        }
-    }
-    Err(last)
+/// Finds the master as Sentinel's client specification prescribes.
+pub(super) struct Discovery {
+    /// The first one has most recently reported a valid master.
+    sentinels: Vec<String>,
 }
 
-async fn named_by(sentinel: &str) -> redis::RedisResult<Option<MultiplexedConnection>> {
+impl Discovery {
+    pub(super) fn new(sentinels: &[String]) -> Self {
+        Self { sentinels: sentinels.to_vec() }
+    }
+
+    /// Queries the sentinels in order, and connects to the first reported master that confirms its role. Returns
+    /// the master's port and the connection, whose reply timeout is `answer`.
+    pub(super) async fn master(&mut self, answer: Duration) -> Result<(u16, MultiplexedConnection)> {
+        let mut last = "there is no sentinel".to_owned();
+        for (index, sentinel) in self.sentinels.iter().enumerate() {
+            match named_by(sentinel, answer).await {
+                Ok(Some(master)) => {
+                    self.sentinels.rotate_left(index);
+                    return Ok(master);
+                }
+                Ok(None) => last = format!("{sentinel} did not report a valid master"),
+                Err(error) => last = format!("{sentinel}: {error}"),
+            }
+        }
+        Err(Error::Unexpected(last))
+    }
+
+    /// Retries until there is a master, and returns a connection with a long reply timeout.
+    pub(super) async fn wait_for_master(self) -> Result<MultiplexedConnection> {
+        let find = async || Ok(Ok(Self::new(&self.sentinels).master(PATIENCE).await?.1));
+        eventually("a master", PATIENCE, find).await
+    }
+}
+
+async fn named_by(
+    sentinel: &str,
+    answer: Duration,
+) -> redis::RedisResult<Option<(u16, MultiplexedConnection)>> {
     let access = Access::default();
     let mut sentinel_connection = access.connect_within(sentinel, CONNECT, ANSWER).await?;
     let mut command = redis::cmd("SENTINEL");
@@ -147,9 +235,9 @@ async fn named_by(sentinel: &str) -> redis::RedisResult<Option<MultiplexedConnec
     else {
         return Ok(None);
     };
-    let mut named = access.connect_within(&format!("{host}:{port}"), CONNECT, ANSWER).await?;
+    let mut named = access.connect_within(&format!("{host}:{port}"), CONNECT, answer).await?;
     let role: redis::Value = redis::cmd("ROLE").query_async(&mut named).await?;
     let is_master = matches!(&role, redis::Value::Array(parts)
         if matches!(parts.first(), Some(redis::Value::BulkString(role)) if role == b"master"));
-    Ok(is_master.then_some(named))
+    Ok(is_master.then_some((port, named)))
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kv_e2e::cluster::Result;
 use kv_e2e::history::{self, Options, checker};
+use kv_e2e::sandbox::Sandbox;
 use kv_e2e::scenario::number;
 use kv_testkit::short_or_long;
 
@@ -25,6 +26,7 @@ async fn a_history_with_faults_of_every_kind_is_linearizable() -> Result<()> {
             pause: Duration::from_millis(30),
             seed: number("SEED", 1)?,
             group_size: None,
+            partial_failures: false,
         };
         println!("{}", history::run(options).await?);
     }
@@ -39,9 +41,28 @@ mod long {
         let (pause, seed) = (Duration::from_millis(30), number("SEED", 1)?);
         println!(
             "{}",
-            history::run(Options { operations: 5000, faults: 18, pause, seed, group_size: Some(100_000) })
-                .await?
+            history::run(Options {
+                operations: 5000,
+                faults: 18,
+                pause,
+                seed,
+                group_size: Some(100_000),
+                partial_failures: false
+            })
+            .await?
         );
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn a_history_with_partial_failures_is_linearizable() -> Result<()> {
+        if has_go() && Sandbox::is_available_or_skip() {
+            let (operations, faults) = short_or_long((5000, 16), (20_000, 60));
+            let (pause, seed) = (Duration::from_millis(30), number("SEED", 1)?);
+            let options =
+                Options { operations, faults, pause, seed, group_size: None, partial_failures: true };
+            println!("{}", history::run(options).await?);
+        }
         Ok(())
     }
 
