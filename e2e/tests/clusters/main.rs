@@ -15,6 +15,7 @@ mod migration;
 mod moves;
 mod one_server;
 mod operator;
+mod partial_failures;
 mod planned_stops;
 mod proxy;
 mod proxy_keys;

@@ -1,0 +1,108 @@
+//! Tests that saturate a core, or assert that the default timeouts cause no failover.
+
+use std::time::Duration;
+
+use kv_e2e::cluster::Result;
+use kv_e2e::ledger::route::Access;
+use kv_e2e::sandbox::{Fault, Host, Sandbox};
+use kv_e2e::scenario::SPIN;
+use kv_e2e::sentinel::load::Load;
+use kv_e2e::sentinel::writer::{Workload, Writer};
+use kv_testkit::timeout;
+use serde_json::json;
+
+use super::Shard;
+
+/// Several times as long as it takes to replace an unhealthy master.
+const ENDURE: Duration = Duration::from_secs(30);
+
+#[test]
+fn a_starved_master_is_replaced() -> Result<()> {
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, 1, json!({})).await?;
+        let _load = Load::start(&shard.cluster.sentinels).await?;
+        let writer = shard.writer(Workload::RECONNECTING).await?;
+        let _fault = sandbox.inject(shard.master(), Fault::CpuLimit(2))?;
+        shard.replaced(&writer).await
+    })
+}
+
+#[test]
+fn a_pipeline_that_outlasts_busy_after_causes_no_failover() -> Result<()> {
+    const SCRIPTS: u64 = 30;
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, 1, json!({"failover": {"busyAfter": "3s"}})).await?;
+        let mut pipeline = redis::pipe();
+        for _ in 0..SCRIPTS {
+            pipeline.cmd("EVAL").arg(SPIN).arg(1).arg("counter").arg(700);
+        }
+        let mut master = Access::default().connect(&shard.master().address(), timeout()).await?;
+        let replies: redis::RedisResult<Vec<u64>> = pipeline.query_async(&mut master).await;
+        shard.assert_no_failover().await?;
+        assert_eq!(replies?, Vec::from_iter(1..=SCRIPTS));
+        Ok(())
+    })
+}
+
+/// Asserts that the shard keeps its master and loses no write while `faults` are in effect.
+async fn endure<T>(shard: &Shard, faults: T) -> Result<()> {
+    let writer = Writer::start(&shard.cluster.sentinels, Workload::POOLED);
+    tokio::time::sleep(ENDURE).await;
+    drop(faults);
+    writer.wait_for_more(3).await?;
+    shard.cluster.nodes().await?;
+    shard.assert_no_failover().await?;
+    assert_eq!(writer.lost().await?, 0);
+    Ok(())
+}
+
+/// Only the host that `observer` selects cannot reach the master.
+fn one_observer_causes_no_failover(replicas: usize, observer: fn(&Shard) -> u16) -> Result<()> {
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, replicas, json!({})).await?;
+        endure(&shard, sandbox.inject(shard.master(), Fault::UnreachableFrom(observer(&shard)))?).await
+    })
+}
+
+#[test]
+fn one_of_two_replicas_that_cannot_reach_the_master_causes_no_failover() -> Result<()> {
+    one_observer_causes_no_failover(2, |shard| shard.nodes[1].1.port)
+}
+
+#[test]
+fn the_only_replica_that_cannot_reach_the_master_causes_no_failover() -> Result<()> {
+    one_observer_causes_no_failover(1, |shard| shard.nodes[1].1.port)
+}
+
+#[test]
+fn an_operator_that_cannot_reach_the_master_causes_no_failover() -> Result<()> {
+    [1, 2].into_iter().try_for_each(|replicas| one_observer_causes_no_failover(replicas, |_| Host::OPERATOR))
+}
+
+#[test]
+fn packet_loss_on_all_nodes_causes_no_failover() -> Result<()> {
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, 2, json!({})).await?;
+        endure(&shard, sandbox.lose_packets(25)?).await
+    })
+}
+
+#[test]
+fn nodes_that_all_cannot_open_connections_cause_no_failover() -> Result<()> {
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, 2, json!({})).await?;
+        // The nodes must have connected to each other, which convergence does not imply.
+        shard.writer(Workload::RECONNECTING).await?.wait_for_more(20).await?;
+        endure(&shard, sandbox.block_new_connections_between_hosts()?).await
+    })
+}
+
+#[test]
+fn a_saturated_master_with_the_same_cpu_limit_as_its_replicas_stays() -> Result<()> {
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, 2, json!({})).await?;
+        let load = Load::start(&shard.cluster.sentinels).await?;
+        let limits = shard.nodes.iter().map(|(_, host)| sandbox.inject(host, Fault::CpuLimit(10)));
+        endure(&shard, (load, limits.collect::<Result<Vec<_>>>()?)).await
+    })
+}
