@@ -287,6 +287,17 @@ fn semisync_degrades_when_replicas_do_not_keep_up_and_recovers_when_they_do() {
     until("it recovers", || !degraded(&shard));
 }
 
+#[test]
+fn semisync_degrades_even_if_the_client_gives_up_before_the_timeout() {
+    let shard = shard(1, Acknowledge::SemiSync { replicas: 1, timeout_ms: 1000 });
+    shard.nodes[1].signal(Signal::STOP);
+    let mut client = Wire::connect(shard.master());
+    client.send(&["SET", "a", "1"]);
+    until("the write has run", || shard.master().report().keys == 1);
+    drop(client);
+    until("it degrades", || degraded(&shard));
+}
+
 /// The degraded state from SemiSync does not carry over to Quorum.
 #[test]
 fn a_degraded_master_that_gets_quorum_waits_for_copies() {

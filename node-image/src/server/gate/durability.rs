@@ -18,6 +18,9 @@ pub struct HeldReplies {
     pub(in crate::server) progress: Durability,
     /// Clients with held replies.
     waiting: Vec<ClientKey>,
+    /// An offset that a client began to wait for, and when. It outlives the client, so that SemiSync degrades even if
+    /// every client gives up before the timeout.
+    awaited: Option<(u64, Instant)>,
     /// Reads can skip the admission check: the last tick found no reason to block them, and the role has not
     /// changed since.
     admits_reads: bool,
@@ -64,7 +67,7 @@ impl HeldReplies {
         offset: u64,
         was_master: bool,
     ) {
-        self.admits_reads = false;
+        (self.admits_reads, self.awaited) = (false, None);
         self.progress.on_config(routing.standing(), offset, was_master);
         if routing.state() != NodeState::Master {
             self.fail_held(clients, "this node is no longer the master");
@@ -143,10 +146,15 @@ impl Server {
         }
         let (held, lease) = (&mut self.gate.durability, &self.shard.consensus.lease);
         held.release_held(&mut self.clients, lease, release.offset);
+        held.awaited.take_if(|(awaited, _)| *awaited <= release.offset);
         if release.offset < offset || lease.is_lapsed() {
             let dirty = !release.covers_reads || self.tunables.dirty_reads;
             // Do not use the tick's cached time, or a long command would use up its own reply's timeout.
-            self.clients.hold_queued(release.offset, dirty, Instant::now(), &mut held.waiting);
+            let now = Instant::now();
+            self.clients.hold_queued(release.offset, dirty, now, &mut held.waiting);
+            if !held.waiting.is_empty() {
+                held.awaited.get_or_insert((offset, now));
+            }
         }
         held.admits_reads = !release.awaits_lease;
         if release.awaits_lease {
@@ -164,7 +172,7 @@ impl Server {
         if self.gate.durability.prospect(&self.routing, &self.shard, self.clock) == Prospect::Bad {
             self.retry_held();
         }
-        if self.gate.durability.waiting.is_empty() {
+        if self.gate.durability.waiting.is_empty() && self.gate.durability.awaited.is_none() {
             return;
         }
         let busy_after = self.shared.heartbeats.activity.busy_after();
@@ -176,7 +184,9 @@ impl Server {
         late.retain(|&key| {
             self.clients.get(key).and_then(|client| client.held.as_deref()).is_some_and(is_late)
         });
-        if late.is_empty() {
+        let is_overdue =
+            held.awaited.take_if(|(_, since)| now.saturating_duration_since(*since) >= timeout).is_some();
+        if late.is_empty() && !is_overdue {
             return;
         }
         let why = match held.progress.on_timeout(self.routing.standing(), lease) {
