@@ -571,7 +571,7 @@ spec:
                   gameDays:
                     default: Forbidden
                     description: |-
-                      Whether `kubectl kv gameday` may kill nodes, or briefly freeze or isolate them, to show the effect on
+                      Whether `kubectl kv gameday` may kill nodes, or briefly freeze, isolate or impair them, to show the effect on
                       clients. If Forbidden, nodes reject fault injection.
                     enum:
                     - Forbidden
@@ -1104,6 +1104,21 @@ spec:
                         minimum: 2
                         nullable: true
                         type: integer
+                      maxLag:
+                        description: |-
+                          For Async and SemiSync: the most that a failover may lose, from 100ms to 1h. While the oldest write that no
+                          replica has is older than this, new writes wait for `timeout` and are then rejected with NOREPLICAS. Reads
+                          continue. With a single replica, this also happens while that replica restarts. Default: no limit.
+                        maxLength: 16
+                        nullable: true
+                        pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
+                        type: string
+                        x-kubernetes-validations:
+                        - message: >-
+                            spec.replication.acknowledge.maxLag must be from 100ms to 1h, written as a
+                            number followed by ms, s, m (minutes), h, d or w
+                          rule: >-
+                            self.matches('^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$') && !self.matches('[dw]') && duration(self) >= duration('100ms') && duration(self) <= duration('1h')
                       mode:
                         default: Async
                         description: |-
@@ -1127,7 +1142,9 @@ spec:
                         type: integer
                       timeout:
                         default: 1s
-                        description: How long a reply may wait for replicas, from 10ms to 60s. Async ignores it.
+                        description: >-
+                          How long a write may wait for replicas, from 10ms to 60s. Async uses it only
+                          with `maxLag`.
                         maxLength: 16
                         pattern: ^[0-9]+([.][0-9]+)?(ms|s|m|h|d|w)([0-9]+([.][0-9]+)?(ms|s|m|h))*$
                         type: string
@@ -1143,6 +1160,10 @@ spec:
                       rule: "!has(self.replicas) || self.mode == 'SemiSync'"
                     - message: spec.replication.acknowledge.copies is only valid with mode Quorum
                       rule: "!has(self.copies) || self.mode == 'Quorum'"
+                    - message: >-
+                        spec.replication.acknowledge.maxLag is not valid with mode Quorum, which loses
+                        no acknowledged write
+                      rule: "!has(self.maxLag) || self.mode != 'Quorum'"
                   topology:
                     default:
                       type: Star
@@ -2650,6 +2671,10 @@ spec:
                 spec.replicasPerShard must be at least 1 unless
                 spec.replication.acknowledge.mode is Async
               rule: self.replication.acknowledge.mode == 'Async' || self.replicasPerShard > 0
+            - message: >-
+                spec.replicasPerShard must be at least 1 while
+                spec.replication.acknowledge.maxLag is set
+              rule: "!has(self.replication.acknowledge.maxLag) || self.replicasPerShard > 0"
             - message: spec.replication.acknowledge.replicas must be at most spec.replicasPerShard
               rule: "!has(self.replication.acknowledge.replicas) || self.replication.acknowledge.replicas <= self.replicasPerShard"
             - message: >-

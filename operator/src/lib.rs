@@ -49,19 +49,20 @@ pub mod controller {
 pub mod crd {
     pub use kv_api::compat::resource::{KvCluster, read};
     pub use kv_api::compat::spec::{
-        Auth, External, Failover, KvClusterSpec, Proxy, Service, Source, Storage, Tls, Volume,
+        Acknowledge, Auth, External, Failover, KvClusterSpec, Proxy, Replication, Service, Source, Storage,
+        Tls, Volume,
     };
     pub use kv_api::{
-        Access, AccessUser, Acknowledge, AcknowledgeMode, Candidate, ClientCertificateMode,
-        ClientCertificates, ExternalStatus, ExternalType, Failback, GameDays, InvalidField, IpFamily,
-        IpFamilyPolicy, IssuerRef, KvClusterStatus, Lost, MachineAddress, Metadata, MoveState, MoveStatus,
-        MoveStep, NetworkPolicy, NodeHealth, NodeStatus, OnIsolation, OnQuorumLoss, PROXY_PASSWORD_KEY,
-        PROXY_USER, PasswordPlace, PasswordSource, Placeholders, Plaintext, PodTemplate, Preferred, Proposer,
-        ProxyInstance, ProxyResources, ProxyStatus, ReadError, Reads, ReadsFrom, Rebalance,
-        RebalanceStrategy, Receipt, ReceiptKind, Replication, Resources, Retention, Scalar, Scheduling,
-        SecretKeyRef, SecretRef, ServiceTemplate, ShardStatus, ShardUsage, SingleServerClients, SourceMaster,
-        SourceStatus, State, TaintEffect, Toleration, TolerationOperator, Topology, TopologyType, User,
-        UserFrom, Writers, describe, duration, is_cluster, objects, quantity, secrets,
+        Access, AccessUser, AcknowledgeMode, Candidate, ClientCertificateMode, ClientCertificates,
+        ExternalStatus, ExternalType, Failback, GameDays, InvalidField, IpFamily, IpFamilyPolicy, IssuerRef,
+        KvClusterStatus, Lost, MachineAddress, Metadata, MoveState, MoveStatus, MoveStep, NetworkPolicy,
+        NodeHealth, NodeStatus, OnIsolation, OnQuorumLoss, PROXY_PASSWORD_KEY, PROXY_USER, PasswordPlace,
+        PasswordSource, Placeholders, Plaintext, PodTemplate, Preferred, Proposer, ProxyInstance,
+        ProxyResources, ProxyStatus, ReadError, Reads, ReadsFrom, Rebalance, RebalanceStrategy, Receipt,
+        ReceiptKind, Resources, Retention, Scalar, Scheduling, SecretKeyRef, SecretRef, ServiceTemplate,
+        ShardStatus, ShardUsage, SingleServerClients, SourceMaster, SourceStatus, State, TaintEffect,
+        Toleration, TolerationOperator, Topology, TopologyType, User, UserFrom, Writers, describe, duration,
+        is_cluster, objects, quantity, secrets,
     };
     #[cfg(feature = "kubernetes")]
     pub use kv_api::{definition, definition_template, definition_yaml, reference};

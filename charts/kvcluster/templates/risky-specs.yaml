@@ -37,6 +37,10 @@ spec:
     message: >-
       Quorum needs all nodes of a shard, so writes stop during every rolling update and node failure:
       add a replica
+  - expression: "!variables.spec.?replication.?acknowledge.?maxLag.hasValue() || variables.replicas > 1"
+    message: >-
+      maxLag needs a replica, so with only one, writes stop during every rolling update and node failure that outlasts it:
+      add a replica
   - expression: >-
       variables.spec.?resources.?limits.?memory.hasValue() || has(variables.bounds.memory)
       || string(variables.spec.?config.?maxmemory.orValue('0')) != '0'

@@ -11,6 +11,7 @@ pub const NEWER_FIELDS: &[&str] = &[
     "spec.auth.secretRef.key",
     "spec.autoscaling",
     "spec.backup",
+    "spec.replication.acknowledge.maxLag",
     "spec.restore",
     "spec.failover.busyAfter",
     "spec.keyGroups",

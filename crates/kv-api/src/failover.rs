@@ -87,7 +87,7 @@ pub struct Failover {
     )]
     pub failback_after: String,
 
-    /// Whether `kubectl kv gameday` may kill nodes, or briefly freeze or isolate them, to show the effect on
+    /// Whether `kubectl kv gameday` may kill nodes, or briefly freeze, isolate or impair them, to show the effect on
     /// clients. If Forbidden, nodes reject fault injection.
     pub game_days: GameDays,
 

@@ -226,6 +226,10 @@ pub type MoveStep = MoveState;
         "message": "spec.replicasPerShard must be at least 1 unless spec.replication.acknowledge.mode is Async",
     },
     {
+        "rule": "!has(self.replication.acknowledge.maxLag) || self.replicasPerShard > 0",
+        "message": "spec.replicasPerShard must be at least 1 while spec.replication.acknowledge.maxLag is set",
+    },
+    {
         "rule": "!has(self.replication.acknowledge.replicas) \
                  || self.replication.acknowledge.replicas <= self.replicasPerShard",
         "message": "spec.replication.acknowledge.replicas must be at most spec.replicasPerShard",

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kv_protocol::max_lag::{MAX_LAG, MAX_LAG_TIMEOUT};
 use kv_protocol::quorum;
 use kv_types::topology;
 use schemars::JsonSchema;
@@ -33,6 +34,10 @@ pub struct Replication {
         "rule": "!has(self.copies) || self.mode == 'Quorum'",
         "message": "spec.replication.acknowledge.copies is only valid with mode Quorum",
     },
+    {
+        "rule": "!has(self.maxLag) || self.mode != 'Quorum'",
+        "message": "spec.replication.acknowledge.maxLag is not valid with mode Quorum, which loses no acknowledged write",
+    },
 ]))]
 pub struct Acknowledge {
     /// Async: acknowledge once the master has the write. If the master is lost, so are any writes that it has
@@ -54,7 +59,18 @@ pub struct Acknowledge {
     #[schemars(range(min = 2, max = 9))]
     pub copies: Option<u16>,
 
-    /// How long a reply may wait for replicas, from 10ms to 60s. Async ignores it.
+    /// For Async and SemiSync: the most that a failover may lose, from 100ms to 1h. While the oldest write that no
+    /// replica has is older than this, new writes wait for `timeout` and are then rejected with NOREPLICAS. Reads
+    /// continue. With a single replica, this also happens while that replica restarts. Default: no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(
+        length(max = schema::MAX_DURATION),
+        regex(pattern = super::duration::PATTERN),
+        extend("x-kubernetes-validations" = super::duration::rules("spec.replication.acknowledge.maxLag", "100ms", "1h"))
+    )]
+    pub max_lag: Option<String>,
+
+    /// How long a write may wait for replicas, from 10ms to 60s. Async uses it only with `maxLag`.
     #[schemars(
         length(max = schema::MAX_DURATION),
         regex(pattern = super::duration::PATTERN),
@@ -65,7 +81,24 @@ pub struct Acknowledge {
 
 impl Default for Acknowledge {
     fn default() -> Self {
-        Self { mode: AcknowledgeMode::default(), replicas: None, copies: None, timeout: "1s".into() }
+        Self {
+            mode: AcknowledgeMode::default(),
+            replicas: None,
+            copies: None,
+            max_lag: None,
+            timeout: "1s".into(),
+        }
+    }
+}
+
+impl Acknowledge {
+    /// The directives that carry `maxLag` to the nodes. There are none if it is not set.
+    pub(super) fn directives(&self) -> impl Iterator<Item = (String, String)> {
+        let durations =
+            self.max_lag.iter().flat_map(|max_lag| [(MAX_LAG, max_lag), (MAX_LAG_TIMEOUT, &self.timeout)]);
+        durations.filter_map(|(name, text)| {
+            Some((name.to_owned(), super::duration(text)?.as_millis().to_string()))
+        })
     }
 }
 
@@ -142,6 +175,18 @@ impl Findings {
         }
     }
 
+    fn max_lag(&mut self, spec: &KvClusterSpec, max_lag: &str) {
+        const FIELD: &str = "spec.replication.acknowledge.maxLag";
+        let bounds = Duration::from_millis(100)..=Duration::from_secs(3600);
+        self.duration(FIELD, max_lag, bounds, "from 100ms to 1h, such as 1s");
+        self.require(spec.replication.acknowledge.mode != AcknowledgeMode::Quorum, FIELD, || {
+            "is not valid with mode Quorum, which loses no acknowledged write; remove it".to_owned()
+        });
+        self.require(spec.replicas_per_shard > 0, "spec.replicasPerShard", || {
+            format!("must be at least 1 while {FIELD} is set; raise it, or remove maxLag")
+        });
+    }
+
     pub(super) fn acknowledge(
         &mut self,
         spec: &KvClusterSpec,
@@ -164,6 +209,9 @@ impl Findings {
             &format!("{FIELD}.copies"),
             || only("Quorum"),
         );
+        if let Some(max_lag) = &wanted.max_lag {
+            self.max_lag(spec, max_lag);
+        }
         // Only the master's direct replicas can acknowledge a write.
         let direct = spec.replicas_per_shard.min(u16::try_from(topology.fanout()).unwrap_or(u16::MAX));
         match wanted.mode {
@@ -201,6 +249,44 @@ impl Findings {
                 }
                 quorum::Acknowledge::Quorum { copies, timeout_ms }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::cluster;
+
+    #[test]
+    fn max_lag_and_its_timeout_become_directives() {
+        let directives = |acknowledge: &str| {
+            let config =
+                cluster(&format!("replication: {{acknowledge: {acknowledge}}}")).validate().unwrap().config;
+            config.iter().map(|(name, value)| format!("{name} {value}")).collect::<Vec<_>>()
+        };
+        assert_eq!(directives("{maxLag: 1.5s}"), ["kv-max-lag 1500", "kv-max-lag-timeout 1000"]);
+        assert_eq!(
+            directives("{mode: SemiSync, maxLag: 1h, timeout: 60s}"),
+            ["kv-max-lag 3600000", "kv-max-lag-timeout 60000"]
+        );
+        assert!(directives("{timeout: 5s}").is_empty());
+    }
+
+    #[test]
+    fn max_lag_needs_a_replica_and_a_mode_that_can_lose_writes() {
+        const MAX_LAG: &str = "spec.replication.acknowledge.maxLag";
+        for (acknowledge, rest, expected) in [
+            ("maxLag: 99ms", "", MAX_LAG),
+            ("maxLag: 61m", "", MAX_LAG),
+            ("maxLag: '0'", "", MAX_LAG),
+            ("maxLag: soon", "", MAX_LAG),
+            ("maxLag: 1s, mode: Quorum", "", MAX_LAG),
+            ("maxLag: 1s", "replicasPerShard: 0", "spec.replicasPerShard"),
+            ("", "config: {kv-max-lag: 1000}", "spec.config.kv-max-lag"),
+        ] {
+            let fields = format!("replication: {{acknowledge: {{{acknowledge}}}}}, {rest}");
+            let errors = cluster(&fields).validate().unwrap_err();
+            assert_eq!(errors.iter().map(|error| &error.field).collect::<Vec<_>>(), [expected], "{fields}");
         }
     }
 }

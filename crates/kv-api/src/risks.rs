@@ -30,6 +30,11 @@ impl KvCluster {
             );
             ("QuorumNeedsAllNodes", message)
         });
+        let max_lag = (acknowledge.max_lag.is_some() && replicas == 1).then(|| {
+            let message = "maxLag needs a replica, so with only one, writes stop during every rolling update and node \
+                           failure that outlasts it: use at least 2 replicas per shard";
+            ("MaxLagNeedsAllNodes", message.to_owned())
+        });
         let is_limited = memory::is_limited(spec) || (policy.memory.is_some() && !policy.only_recommends);
         let no_limit = (!is_limited).then(|| {
             let message = "nodes have no memory limit, so they can fill their hosts and be evicted: set spec.resources.limits.memory";
@@ -52,7 +57,7 @@ impl KvCluster {
             ("ShardsRestartEmpty", message.to_owned())
         });
         let mistakes = self.likely_mistakes().into_iter().map(|message| ("LikelyMistake", message));
-        let risks = [without_volumes, quorum, no_limit, only_in_memory, restarts_empty]
+        let risks = [without_volumes, quorum, max_lag, no_limit, only_in_memory, restarts_empty]
             .into_iter()
             .flatten()
             .chain(mistakes);
@@ -69,9 +74,10 @@ mod tests {
         let volume = "storage: {volume: {size: 4Gi}}";
         let limit = format!("{volume}, resources: {{limits: {{memory: 1Gi}}}}");
         let quorum = "replication: {acknowledge: {mode: Quorum}}";
+        let max_lag = "replication: {acknowledge: {maxLag: 1s}}";
         let sites = "sites: {mode: ActiveActive, self: eu, primary: eu, peers: []}";
         let active_cache = format!("config: {{maxmemory: 1gb, maxmemory-policy: allkeys-lru}}, {sites}");
-        let cases: [(String, &[&str]); 14] = [
+        let cases: [(String, &[&str]); 16] = [
             (active_cache.clone(), &[]),
             (format!("{active_cache}, replicasPerShard: 0"), &["ShardsRestartEmpty"]),
             (format!("{active_cache}, replicasPerShard: 0, {volume}"), &[]),
@@ -83,6 +89,8 @@ mod tests {
             ("autoscaling: {memory: {min: 1Gi, max: 2Gi}}".into(), &["NoVolumes"]),
             ("source: {host: old}".into(), &["ImportWithoutVolumes", "NoMemoryLimit"]),
             (format!("{limit}, source: {{host: old}}"), &[]),
+            (format!("{limit}, {max_lag}"), &["MaxLagNeedsAllNodes"]),
+            (format!("{limit}, {max_lag}, replicasPerShard: 2"), &[]),
             (format!("{limit}, {quorum}"), &["QuorumNeedsAllNodes"]),
             (format!("{limit}, {quorum}, replicasPerShard: 2"), &[]),
             (

@@ -94,6 +94,7 @@ impl KvCluster {
         let key_groups = found.key_groups(&spec.key_groups);
         found.0.extend(wrong_directives(&config));
         config.extend(busy_after.map(|milliseconds| (BUSY_AFTER.to_owned(), milliseconds.to_string())));
+        config.extend(spec.replication.acknowledge.directives());
         config.extend(spec.sentinel_directive().map(|(name, value)| (name.to_owned(), value)));
         if let Some(sites) = &spec.sites {
             found.sites(sites);

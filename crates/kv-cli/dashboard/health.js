@@ -20,7 +20,7 @@ const REMEDIES = [
     "VolumesLost",
     "Reattach all volumes. If only some return, set `spec.failover.onQuorumLoss` to `ForceWithPossibleDataLoss`. If none does, run `restore --shard` or `start-empty`.",
   ],
-  ["NotDurable NoSuccessor", "Check the state and the lag of the replicas."],
+  ["NotDurable NoSuccessor MaxLagExceeded", "Check the state and the lag of the replicas."],
   ["InvalidSpec", "Correct the named field. The last valid spec remains in effect."],
   ["Unschedulable", "Change spec.resources.requests or spec.scheduling, or add Kubernetes nodes."],
   ["SecretMissing", "Create the Secret."],

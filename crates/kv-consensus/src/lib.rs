@@ -10,6 +10,7 @@
 //! | [`HeartbeatState`] | Which leases are granted while the data thread is busy, and which peers fail their probes |
 //! | [`Proposer`] | The steps of an election without an operator |
 //! | [`Durability`] | Which replies may be sent |
+//! | [`LagBound`] | Whether the replicas are too far behind for the master to accept writes |
 //! | [`Lineage`] | Whether a replica needs a full resync |
 //! | [`Freshness`] | How old a replica's data is, and when restored data counts in elections again |
 //!
@@ -25,6 +26,7 @@ mod durability;
 mod freshness;
 mod health;
 mod heartbeat;
+mod lag;
 mod lease;
 mod peers;
 mod proposer;
@@ -43,6 +45,7 @@ pub use durability::{Ack, Durability, Prospect, Release, Timeout};
 pub use freshness::{Freshness, OwnData};
 pub use health::LinkAction;
 pub use heartbeat::HeartbeatState;
+pub use lag::{Admission, LagBound, LagUpdate, MaxLag, Offsets};
 pub use lease::Lease;
 pub use peers::{PeerHealth, Poll, PollBackoff, PollTargets};
 pub use proposer::{Failure, FailureKind, Output, Proposal, Proposed, Proposer, Reply, Request};

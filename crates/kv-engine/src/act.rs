@@ -12,6 +12,7 @@ use kv_plan::{Action, Observed, Plan, Reason, ShardPlan, Step, Vote, WishEnd};
 use kv_protocol::backup::orders::is_migration;
 use kv_protocol::control::{Consent, NodeReport};
 use kv_protocol::heartbeat::BUSY_AFTER;
+use kv_protocol::max_lag::{MAX_LAG, MAX_LAG_TIMEOUT};
 use kv_protocol::sites::Mode;
 use kv_types::id::NodeId;
 use kv_types::source::{Source, Sources};
@@ -192,11 +193,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let mut configs = BTreeMap::new();
         let mut wanted = |report: &NodeReport| {
             // Older nodes reject the whole set if it contains a directive they do not know.
-            let left_out: &[&str] = match report.users_digest {
-                None => &[BUSY_AFTER],
-                Some(_) if prober.node(report.id).is_some_and(|node| node.refuses_heartbeats()) => {
-                    &[PASSWORD, BUSY_AFTER]
+            let left_out: &[&str] = match report.users_digest.as_ref().map(|_| prober.node(report.id)) {
+                None => &[BUSY_AFTER, MAX_LAG, MAX_LAG_TIMEOUT],
+                Some(Some(node)) if node.refuses_heartbeats() => {
+                    &[PASSWORD, BUSY_AFTER, MAX_LAG, MAX_LAG_TIMEOUT]
                 }
+                Some(Some(node)) if !node.supports_max_lag() => &[PASSWORD, MAX_LAG, MAX_LAG_TIMEOUT],
                 Some(_) => &[PASSWORD],
             };
             let (of_spec, volume) = (spec.config.get(MAXMEMORY), tiered.volume_of(report));

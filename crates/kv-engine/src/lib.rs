@@ -56,6 +56,7 @@ mod jobs;
 mod lifecycle;
 mod losses;
 mod lost;
+mod max_lag;
 mod moves;
 mod next_pass;
 mod old_nodes;
@@ -407,6 +408,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         );
         let generation = wanted.generation.min(self.applied).min(self.notified);
         self.reporter.secure = self.secure(wanted, observed);
+        self.reporter.max_lag = max_lag::durable(&wanted.spec.config, || self.sight.prober.max_lag_reports());
         self.reporter.groups.clone_from(&self.groups.plan);
         self.reporter.shardable = self.shardable(&wanted.spec.key_groups, plan);
         self.reporter.note_busy(self.sight.prober.busy());

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use kv_plan::spec::NodeEvidence;
 use kv_plan::{NodeObserved, Presence, Site};
+use kv_protocol::max_lag::MaxLagReport;
 use kv_protocol::sample::Sample;
 use kv_protocol::shard::{NodeAddress, ShardConfig};
 use kv_protocol::stop::StopRecord;
@@ -160,6 +161,11 @@ impl NodeHandle {
     /// Asks the node to release unused memory and its page cache.
     pub(super) async fn release(&self) {
         self.client.try_query::<serde::de::IgnoredAny>("KV RELEASE").await;
+    }
+
+    /// Whether the node runs a release that accepts the directives of `maxLag`.
+    pub(super) fn supports_max_lag(&self) -> bool {
+        lock(&self.seen).max_lag.is_some()
     }
 
     /// Whether the node runs a release without heartbeat support.
@@ -523,6 +529,13 @@ impl Prober {
                 .extend(responsive().filter_map(|seen| Some((shard, seen.estimated_capacity?))).min());
         }
         reports
+    }
+
+    /// The name of each responsive node, and what it has reported about `maxLag`.
+    pub(super) fn max_lag_reports(&self) -> Vec<(String, Option<MaxLagReport>)> {
+        let nodes = self.shards.values().flatten().map(|(name, node)| (name, lock(&node.seen)));
+        let responsive = nodes.filter(|(_, seen)| seen.id().is_some() && seen.error.is_none());
+        responsive.map(|(name, seen)| (name.clone(), seen.max_lag)).collect()
     }
 
     /// Whether a responsive master has reported that this standby site has not completed its initial sync.

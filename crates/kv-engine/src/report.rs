@@ -44,6 +44,8 @@ pub(super) struct Reporter {
     pub health: Health,
     /// The Secure condition, and whether a TLS change is still rolling out.
     pub secure: Option<(Condition, bool)>,
+    /// The Durable condition as far as it depends on `maxLag`.
+    pub max_lag: Option<Condition>,
     /// Progress in applying the spec's key groups.
     pub groups: GroupsPlan,
     /// The settings that clients need with several shards.
@@ -103,6 +105,7 @@ impl Reporter {
             failures: BTreeMap::new(),
             health: Health::of(before),
             secure: None,
+            max_lag: None,
             groups: GroupsPlan::default(),
             shardable: None,
             memory: MemoryReports::default(),
@@ -287,6 +290,7 @@ impl Reporter {
             migration_warnings: &self.backups.migration.warnings,
             site_wait: self.backups.site_wait.as_ref(),
             secure: self.secure.as_ref(),
+            max_lag: self.max_lag.as_ref(),
             delayed_scale_in: (requested_shards < wanted.spec.shards)
                 .then(|| steady::waiting(requested_shards, &wanted.spec)),
             proxies: proxies.health(),

@@ -11,6 +11,7 @@ use kv_plan::spec::NodeEvidence;
 use kv_protocol::control::{DataState, LinkState, NodeReport, NodeState};
 use kv_protocol::health::{HealthReport, Outcome, Probe, Revocation, Score, Strain, Verdict, probe_timeout};
 use kv_protocol::heartbeat::Heartbeat;
+use kv_protocol::max_lag::MaxLagReport;
 use kv_protocol::opinion::{self, Trouble};
 use kv_protocol::pulse::{Answer, Pulse, ReportExtension};
 use kv_protocol::shard::ShardConfig;
@@ -64,6 +65,8 @@ pub(super) struct Seen {
     pub(super) terms: TermHistory,
     /// The latest stop record that the node has reported.
     pub(super) stop: Option<StopRecord>,
+    /// `None` if the node's release does not support `maxLag`.
+    pub(super) max_lag: Option<MaxLagReport>,
     /// Set while the node reports being a master with tiering.
     pub(super) pinned: Option<PinnedMemory>,
     /// See [`ReportExtension::estimated_capacity`].
@@ -128,6 +131,7 @@ impl Seen {
             digest: None,
             terms: TermHistory::default(),
             stop: None,
+            max_lag: None,
             pinned: None,
             estimated_capacity: None,
             awaits_initial_sync: false,
@@ -239,6 +243,7 @@ impl Seen {
             self.estimated_capacity = extension.estimated_capacity;
             // Merge, because replies can arrive out of order.
             has_changed = self.terms.merge(terms) || self.awaits_initial_sync != *awaits_initial_sync;
+            has_changed |= std::mem::replace(&mut self.max_lag, extension.max_lag) != extension.max_lag;
             self.awaits_initial_sync = *awaits_initial_sync;
             has_changed |= std::mem::replace(&mut self.stop, *stop) != *stop;
             if !self.is_newer_than(report) {

@@ -21,6 +21,8 @@ pub mod election;
 pub mod health;
 pub mod heartbeat;
 pub mod lease;
+#[doc(hidden)]
+pub mod max_lag;
 pub mod opinion;
 pub mod owners;
 pub mod pulse;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::{NodeReport, Usage, digest};
 use crate::health::HealthReport;
+use crate::max_lag::MaxLagReport;
 use crate::stop::StopRecord;
 use crate::terms::TermHistory;
 
@@ -100,6 +101,8 @@ pub enum Answer {
 pub struct ReportExtension {
     #[serde(skip_serializing_if = "TermHistory::is_empty")]
     pub terms: TermHistory,
+    #[serde(rename = "maxLag", skip_serializing_if = "Option::is_none")]
+    pub max_lag: Option<MaxLagReport>,
     /// Reported by masters that use tiering.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pinned: Option<PinnedMemory>,

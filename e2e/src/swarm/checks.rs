@@ -123,6 +123,7 @@ pub(super) fn evidence_in_info(info: &str) -> Features {
         (Feature::Tls, counted("tls_server_cert_expires_in_seconds") && !counted("kv_plaintext_connections")),
         (Feature::Quorum, info.contains("kv_acknowledge:Quorum")),
         (Feature::SemiSync, info.contains("kv_acknowledge:SemiSync") && !counted("kv_degraded")),
+        (Feature::MaxLag, counted("kv_max_lag_ms")),
         (Feature::IoThreads, counted("io_threaded_reads_processed")),
         (Feature::Eviction, counted("evicted_keys")),
         (

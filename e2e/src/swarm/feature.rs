@@ -86,6 +86,8 @@ pub enum Feature {
     Json,
     /// A key group is added for 100,000 existing keys, and removed again.
     Regrouping,
+    /// A bound on the replication lag.
+    MaxLag,
 }
 
 /// The features with which the operator sizes the cluster.
@@ -99,7 +101,7 @@ pub(super) const RECOVERIES: [Feature; 4] =
 pub type Features = BTreeSet<Feature>;
 
 /// Pairs that the product rejects, or after which it waits for a decision by the user.
-const CONFLICTS: [(Feature, Feature); 9] = [
+const CONFLICTS: [(Feature, Feature); 10] = [
     (Feature::Regrouping, Feature::ActiveActive),
     (Feature::StorageChange, Feature::Tiering),
     (Feature::ShardRestore, Feature::Standby),
@@ -109,6 +111,7 @@ const CONFLICTS: [(Feature, Feature); 9] = [
     (Feature::Standby, Feature::ActiveActive),
     (Feature::SiteSwitchover, Feature::ActiveActive),
     (Feature::Quorum, Feature::SemiSync),
+    (Feature::Quorum, Feature::MaxLag),
 ];
 
 impl Feature {

@@ -69,7 +69,8 @@ impl Plan {
             .filter(|one| {
                 !RECOVERIES.contains(one)
                     && !SIZING.contains(one)
-                    && ![Feature::Json, Feature::Migration, Feature::Regrouping].contains(one)
+                    && ![Feature::Json, Feature::Migration, Feature::Regrouping, Feature::MaxLag]
+                        .contains(one)
             })
             .collect();
         random.shuffle(&mut candidates);
@@ -102,13 +103,15 @@ impl Plan {
         );
         draw_features(&mut plan.features, vec![Feature::Json; 2], &mut Rng::with_seed(seed.rotate_left(16)));
         plan.draw_regrouping(&mut Rng::with_seed(seed.rotate_left(8)));
+        draw_features(&mut plan.features, vec![Feature::MaxLag], &mut Rng::with_seed(seed.rotate_left(24)));
         plan.without(&Features::new())
     }
 
     /// Whether `StopMaster` partitions the replicas first. Earlier releases lose writes then, and the synchronous
-    /// modes would accept none.
+    /// modes and `maxLag` would accept none.
     pub fn partitions_replicas(&self, round: Round) -> bool {
-        let is_async = !self.has(Feature::Quorum) && !self.has(Feature::SemiSync);
+        let is_async =
+            ![Feature::Quorum, Feature::SemiSync, Feature::MaxLag].iter().any(|one| self.has(*one));
         is_async && self.upgrade_from.is_none() && round.target & 2 == 0
     }
 
@@ -176,7 +179,7 @@ impl Plan {
     /// This plan for a cluster of an earlier release. An additional first round has a fault, so that at least one
     /// fault meets mixed versions.
     pub fn upgraded_from(&self, commit: &str) -> Self {
-        let mut plan = self.without(&[Feature::Json, Feature::VolumeGrowth].into());
+        let mut plan = self.without(&[Feature::Json, Feature::VolumeGrowth, Feature::MaxLag].into());
         let first =
             plan.rounds.iter().rfind(|round| round.fault.is_some_and(|fault| fault != Feature::Flush));
         let first = first.map(|round| Round { fills: false, change: None, ..*round });
@@ -209,6 +212,9 @@ impl Plan {
             if self.has(feature) {
                 merge(&mut spec, json!({"replication": {"acknowledge": {"mode": mode, "timeout": "10s"}}}));
             }
+        }
+        if self.has(Feature::MaxLag) {
+            merge(&mut spec, json!({"replication": {"acknowledge": {"maxLag": "1s", "timeout": "10s"}}}));
         }
         if self.has(Feature::VolumeGrowth) {
             merge(&mut spec, json!({"storage": {"volume": {"size": SMALL_VOLUME, "maxSize": "2Gi"}}}));

@@ -70,6 +70,14 @@ async fn bad_specs_touch_nothing_and_deletion_takes_only_what_is_owned() -> Resu
         .await?;
     let bounded = json!({"storage": {"volume": {"size": "1Gi", "maxSize": "1Mi", "retention": "Delete"}}});
     refused_or_shown(&mut kind, &patient_manifest(NAME, SHARDS, 1, &bounded), &["maxSize"]).await?;
+    for (replicas, mode, max_lag) in [(0, "Async", "1s"), (1, "Quorum", "1s"), (1, "Async", "99ms")] {
+        let fields = json!({"replication": {"acknowledge": {"mode": mode, "maxLag": max_lag}}});
+        let refusal = kind
+            .apply(&patient_manifest(NAME, SHARDS, replicas, &fields))
+            .await
+            .expect_err("a CEL rule fails");
+        assert!(refusal.to_string().contains("acknowledge.maxLag"), "{refusal}");
+    }
     let unknown = json!({"config": {"maxmemroy": "1gb"}});
     refused_or_shown(&mut kind, &patient_manifest(NAME, SHARDS, 1, &unknown), &["maxmemroy"]).await?;
     let keyless = json!({"scheduling": {"tolerations": [{"value": "fast"}]}});

@@ -88,6 +88,7 @@ async fn memory_doubles_and_halves_without_a_restart() -> Result<()> {
 async fn kubectl_warns_of_risky_specs() -> Result<()> {
     let (kind, directory) = (Kind::new("risks").await?, tempfile::tempdir()?);
     let quorum = json!({"acknowledge": {"mode": "Quorum"}});
+    let max_lag = json!({"acknowledge": {"maxLag": "1s"}});
     let limit = json!({"limits": {"memory": "1Gi"}});
     let without_volumes =
         |policy| json!({"resources": limit, "storage": {}, "config": {"maxmemory-policy": policy}});
@@ -104,6 +105,8 @@ async fn kubectl_warns_of_risky_specs() -> Result<()> {
         (json!({"config": {"maxmemory": 0}}), Some("no memory limit")),
         (json!({"config": {"maxmemory": "1gb"}}), None),
         (json!({"autoscaling": {"memory": {"min": "1Gi", "max": "2Gi"}}}), None),
+        (json!({"resources": limit, "replication": max_lag}), Some("maxLag needs a replica")),
+        (json!({"resources": limit, "replication": max_lag, "replicasPerShard": 2}), None),
         (json!({"resources": limit, "replication": quorum}), Some("Quorum needs all")),
         (json!({"resources": limit, "replication": quorum, "replicasPerShard": 2}), None),
         (

@@ -445,6 +445,7 @@ fn current_report(server: &mut Server) -> Result<(NodeReport, pulse::ReportExten
     let extension = pulse::ReportExtension {
         estimated_capacity,
         terms: server.shard.terms().clone(),
+        max_lag: Some(server.max_lag_report()),
         pinned: server.counters.pinned_memory(),
         awaits_initial_sync: server.routing.may_write()
             && server.replication.site.awaits_initial_sync(&server.keyspace, &server.routing),

@@ -122,6 +122,11 @@ impl Server {
                 f64::from(u8::from(durability.is_some_and(|known| known.degraded))),
             ),
             gauge(
+                "kv_max_lag_exceeded",
+                "Whether this master rejects writes because no replica is within spec.replication.acknowledge.maxLag.",
+                f64::from(u8::from(self.max_lag_report().refuses_writes)),
+            ),
+            gauge(
                 "kv_data_age_seconds",
                 "Upper bound on how far this replica lags behind the master; 0 on a master.",
                 age.map_or(0.0, |age| age as f64 / 1000.0),

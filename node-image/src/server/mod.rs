@@ -295,6 +295,7 @@ impl Server {
                 let next = self.waits.queues.next_deadline().unwrap_or(self.next_cron).min(self.next_cron);
                 let next =
                     self.pauses.deadline(PauseReason::BackupMark).map_or(next, |until| until.min(next));
+                let next = self.gate.lag.next_update().map_or(next, |due| due.min(next));
                 let now = Instant::now();
                 let next = if self.has_work_soon() { next.min(now + Duration::from_millis(1)) } else { next };
                 self.end_turn(now.saturating_duration_since(began));
@@ -385,6 +386,7 @@ impl Server {
     /// Makes this tick's results durable and visible: writes the AOF, then sends the stream to replicas, then
     /// sends replies. Replies that must wait for other nodes are held back.
     fn flush(&mut self) {
+        self.track_lag();
         self.flush_aof();
         self.execution.interlude.note_flushed(&self.log);
         self.acknowledge_stream();

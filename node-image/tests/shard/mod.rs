@@ -9,6 +9,7 @@ mod groups;
 mod histories;
 mod long;
 mod managed;
+mod max_lag;
 mod migrate;
 mod missing_data;
 mod module_types;

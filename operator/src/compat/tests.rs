@@ -30,11 +30,11 @@ fn newer_fields_survive_a_round_trip() {
         "{FIELDS}, restore: {{cluster: old, store: {{url: 'file:///b'}}}}, sites: {{self: eu, primary: eu, peers: []}}, \
          failover: {{busyAfter: 20s}}, tls: {{privateKey: {{algorithm: RSA}}}}, storage: {{tiering: {{}}}}, \
          service: {{external: {{type: LoadBalancer, settleTime: 1m}}}}, \
-         proxy: {{transactionsAcrossShards: Split}}"
+         proxy: {{transactionsAcrossShards: Split}}, replication: {{acknowledge: {{maxLag: 1s}}}}"
     ));
     assert!(current.spec.config.is_empty());
     let released = KvCluster::from(current.clone());
-    assert_eq!(released.spec.config.len(), 11);
+    assert_eq!(released.spec.config.len(), 12);
     let text = serde_json::to_string(&released).unwrap();
     assert_eq!(text, serde_json::to_string(&current).unwrap());
     assert_eq!(kv_api::KvCluster::from(serde_json::from_str::<KvCluster>(&text).unwrap()), current);

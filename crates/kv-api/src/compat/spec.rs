@@ -7,10 +7,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::convert::{boxed, delegate, optional};
 use crate::released_struct;
 use crate::{
-    ClientCertificates, ExternalType, Failback, GameDays, IpFamily, IpFamilyPolicy, IssuerRef,
-    MachineAddress, Metadata, NetworkPolicy, OnIsolation, OnQuorumLoss, Placeholders, Plaintext, PodTemplate,
-    Preferred, ProxyResources, Reads, Rebalance, Replication, Resources, Retention, Scalar, Scheduling,
-    SecretRef, ServiceTemplate, SourceMaster, SourceTls, User, Writers,
+    AcknowledgeMode, ClientCertificates, ExternalType, Failback, GameDays, IpFamily, IpFamilyPolicy,
+    IssuerRef, MachineAddress, Metadata, NetworkPolicy, OnIsolation, OnQuorumLoss, Placeholders, Plaintext,
+    PodTemplate, Preferred, ProxyResources, Reads, Rebalance, Resources, Retention, Scalar, Scheduling,
+    SecretRef, ServiceTemplate, SourceMaster, SourceTls, Topology, User, Writers,
 };
 
 released_struct! {
@@ -20,7 +20,7 @@ released_struct! {
     pub struct KvClusterSpec for crate::KvClusterSpec {
         pub shards: u16,
         pub replicas_per_shard: u16,
-        pub replication: Replication,
+        pub replication: Replication => Into::into,
         pub failover: Failover => Into::into,
         pub rebalance: Rebalance,
         pub image: Option<String>,
@@ -40,6 +40,29 @@ released_struct! {
     }
     newer { ..Default::default() }
     via { pack, unpack }
+}
+
+released_struct! {
+    /// The value of `spec.replication`.
+    #[allow(missing_docs)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Replication for crate::Replication {
+        pub topology: Topology,
+        pub acknowledge: Acknowledge => Into::into,
+    }
+}
+
+released_struct! {
+    /// The value of `spec.replication.acknowledge`.
+    #[allow(missing_docs)]
+    #[derive(Clone, Debug, PartialEq, Eq)]
+    pub struct Acknowledge for crate::Acknowledge {
+        pub mode: AcknowledgeMode,
+        pub replicas: Option<u16>,
+        pub copies: Option<u16>,
+        pub timeout: String,
+    }
+    newer { max_lag: None }
 }
 
 released_struct! {
@@ -182,8 +205,10 @@ released_struct! {
     newer { settle_time: None }
 }
 
-delegate!(Default: Auth, Storage, Failover, Proxy, Service);
+delegate!(Default: Replication, Acknowledge, Auth, Storage, Failover, Proxy, Service);
 delegate!(serde: KvClusterSpec, Auth, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
+delegate!(serde: Replication, Acknowledge);
+delegate!(JsonSchema: Replication, Acknowledge);
 delegate!(JsonSchema: KvClusterSpec, Auth, Storage, Volume, Failover, Tls, Proxy, Service, External, Source);
 
 /// Copies the fields that the released structs lack into `config`.

@@ -110,6 +110,7 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[
             ("ImportWithoutVolumes", "`spec.source` or `spec.restore` fills a cluster that has no volumes."),
             ("QuorumNeedsAllNodes", "`Quorum` cannot acknowledge writes while one node restarts."),
+            ("MaxLagNeedsAllNodes", "`maxLag` stops writes while a shard's only replica restarts."),
             ("NoMemoryLimit", "Neither a memory limit nor `maxmemory` is set."),
             (
                 "NoVolumes",
@@ -158,13 +159,18 @@ pub(super) const SECTIONS: &[Section] = &[
     Section {
         heading: "### Durable",
         text: "True when acknowledged writes have the configured number of copies. Present if the spec \
-                requires more than one copy.",
+                requires more than one copy, or sets `maxLag`.",
         reasons: &[
             ("AsSpecified", "Writes are replicated as set in `spec.replication.acknowledge`."),
             (
                 "NotDurable",
                 "A shard is not currently acknowledging writes with the required number of copies.",
             ),
+            (
+                "MaxLagExceeded",
+                "A master rejects writes, because no replica is within `maxLag`. `Degraded` is true too.",
+            ),
+            ("MaxLagNotEnforced", "A node has not applied `maxLag` yet, or its image is too old."),
         ],
     },
     Section {

@@ -8,12 +8,15 @@ pub(super) mod tests;
 
 use kv_api::annotations::consent::VOLUMES_LOST;
 use kv_api::{HAS_DATA, PAUSED};
-use kv_plan::condition::ConditionType::{Degraded, Progressing, Ready, Rebalancing, Spread, UpToDate};
+use kv_plan::condition::ConditionType::{
+    Degraded, Durable, Progressing, Ready, Rebalancing, Spread, UpToDate,
+};
 use kv_plan::condition::{Condition, ConditionType};
 use kv_plan::{Assessment, GroupsDelay, Problem};
 
 use super::backup::Restored;
 use super::lifecycle::{LifecycleStatus, NODES_START, Progress, WAKING};
+use super::max_lag;
 use super::proxies::{NO_PROXY, ProxyHealth};
 
 /// The findings of one reconciliation pass.
@@ -42,6 +45,8 @@ pub(super) struct Inputs<'a> {
     pub site_wait: Option<&'a Problem>,
     /// The Secure condition, and whether a TLS change is still rolling out.
     pub secure: Option<&'a (Condition, bool)>,
+    /// The Durable condition as far as it depends on `maxLag`.
+    pub max_lag: Option<&'a Condition>,
     /// Set while the stabilization window delays a scale-in.
     pub delayed_scale_in: Option<Condition>,
     pub proxies: ProxyHealth,
@@ -69,7 +74,7 @@ impl Inputs<'_> {
             // Nodes that are still starting after hibernation are expected to be neither Durable nor Secure.
             let is_meaningful = |condition: &Condition| condition.status || !lifecycle.is_waking();
             all.extend(self.spread());
-            all.extend(self.nodes.durable.clone().filter(is_meaningful));
+            all.extend(self.durable().filter(is_meaningful));
             all.extend(self.adopting());
             all.extend(self.rebalancing(lifecycle));
             all.extend(self.provided.iter().filter(|condition| condition.kind != Spread).cloned());
@@ -151,7 +156,8 @@ impl Inputs<'_> {
             Some(cause) => cause.into_condition(Degraded, true),
             None => Condition::new(Degraded, false, reason, message),
         };
-        let failure = Cause::join([self.failure(), Cause::of_problems(self.failing_work)]);
+        let refusal = self.max_lag.filter(|bound| bound.reason == max_lag::EXCEEDED).map(Cause::of);
+        let failure = Cause::join([self.failure(), refusal, Cause::of_problems(self.failing_work)]);
         match (&lifecycle.facts.hibernation, failure) {
             (Some(blocked @ Progress::Blocked(_)), _) => {
                 Condition::new(Degraded, true, "CannotHibernate", blocked.message())
@@ -174,6 +180,14 @@ impl Inputs<'_> {
         };
         let window = lifecycle.facts.window().map(|window| format!("; {window}")).unwrap_or_default();
         Condition::new(UpToDate, status, reason, message + &window)
+    }
+
+    fn durable(&self) -> Option<Condition> {
+        let mut both = self.max_lag.into_iter().chain(&self.nodes.durable);
+        match Cause::join(both.clone().map(|durable| Cause::when(durable, false))) {
+            Some(cause) => Some(cause.into_condition(Durable, false)),
+            None => both.next_back().cloned(),
+        }
     }
 
     fn adopting(&self) -> Option<Condition> {

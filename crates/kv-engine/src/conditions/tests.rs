@@ -22,6 +22,7 @@ impl<'a> Inputs<'a> {
             migration_warnings: &[],
             site_wait: None,
             secure: None,
+            max_lag: None,
             delayed_scale_in: None,
             proxies: ProxyHealth::default(),
         }
@@ -83,6 +84,23 @@ fn a_rolling_update_is_progressing_between_its_steps() {
             ..healthy()
         };
         assert_eq!(Inputs::of(&nodes).show(Progressing), expected);
+    }
+}
+
+#[test]
+fn max_lag_decides_durable_together_with_the_mode() {
+    let durable = |status, reason: &str| Condition::new(Durable, status, reason, reason.to_lowercase());
+    let (bounded, exceeded) = (durable(true, "Bounded"), durable(false, max_lag::EXCEEDED));
+    for (of_mode, bound, expected) in [
+        (None, &bounded, "true Bounded: bounded"),
+        (Some(durable(true, "Mode")), &bounded, "true Mode: mode"),
+        (Some(durable(false, "Mode")), &bounded, "false Mode: mode"),
+        (Some(durable(false, "Mode")), &exceeded, "false MaxLagExceeded: maxlagexceeded; mode"),
+    ] {
+        let nodes = Assessment { durable: of_mode, ..healthy() };
+        let inputs = Inputs { max_lag: Some(bound), ..Inputs::of(&nodes) };
+        assert_eq!(inputs.show(Durable), expected);
+        assert_eq!(inputs.show(Degraded).starts_with("true MaxLagExceeded"), !bound.status);
     }
 }
 

@@ -1,8 +1,10 @@
 //! The Replication section of `INFO`: the upstream, the replicas and the replication stream.
 
 use std::fmt::Write as _;
+use std::time::Instant;
 
 use kv_protocol::control::LinkState;
+use kv_protocol::max_lag::MaxLagReport;
 
 use super::line;
 use crate::replication::{ParentLink, Stage};
@@ -67,6 +69,16 @@ pub(super) fn replication(server: &Server, text: &mut String) {
     line!(text, "kv_held_clients:{}", server.gate.durability.held_clients());
     line!(text, "kv_degradations:{}", server.gate.durability.degradations);
     line!(text, "kv_uncertain_replies:{}", server.gate.durability.uncertain);
+    if let MaxLagReport { limit_ms: Some(limit_ms), refuses_writes } = server.max_lag_report() {
+        line!(text, "kv_max_lag_ms:{limit_ms}");
+        line!(text, "kv_max_lag_exceeded:{}", u8::from(refuses_writes));
+        // Rounded up, so that 0 means that a replica has all writes.
+        line!(
+            text,
+            "kv_unreplicated_ms:{}",
+            server.gate.lag.lag(Instant::now()).as_nanos().div_ceil(1_000_000)
+        );
+    }
     line!(text, "repl_backlog_active:{}", u8::from(history.is_recorded()));
     line!(text, "repl_backlog_size:{}", server.tunables.backlog);
     let first = if history.is_recorded() { history.backlog.start() + 1 } else { 0 };

@@ -1,9 +1,10 @@
 //! Decides whether a command may run now: whether the client may run it, whether this node serves its keys, and whether
 //! the node's state allows it.
 
-use kv_consensus::Prospect;
+use kv_consensus::{Admission, Prospect};
 use kv_protocol::backup::orders::{is_migration, is_restore, is_shard_restore};
 
+use super::lag::LAG_EXCEEDED;
 use super::rights::{Moment, Objection, objection};
 use super::route::{self, Commands, Decision};
 use super::verdict::{Verdict, cluster_down, not_logged_in, out_of_memory};
@@ -107,13 +108,17 @@ impl Server {
             Verdict::Run if commands.any(|(spec, args)| self.shard.migrations.hold(spec, args)) => {
                 Verdict::Hold
             }
-            // This pause can last for seconds. A proxy retries the request, whereas holding it would also block
-            // the reads of other clients on the shared connection.
-            Verdict::Hold if client.is_proxy && self.ending.has_stopped_writes() => {
+            // A proxy retries the request, whereas holding it would also block the reads of other clients on the
+            // shared connection.
+            Verdict::Hold if client.is_proxy && self.may_hold_for_seconds() => {
                 Verdict::Redirect(cluster_down())
             }
             other => other,
         }
+    }
+
+    fn may_hold_for_seconds(&self) -> bool {
+        self.ending.has_stopped_writes() || self.gate.lag.admission(self.clock.instant) == Admission::WaitLong
     }
 
     /// Whether this node serves the slot used by a group of commands that run together. `any` is the union of
@@ -155,6 +160,10 @@ impl Server {
                 || matches!(
                     self.gate.durability.prospect(&self.routing, &self.shard, self.clock),
                     Prospect::Soon
+                )
+                || matches!(
+                    self.gate.lag.admission(self.clock.instant),
+                    Admission::Wait | Admission::WaitLong
                 )
         };
         // In the last step of a switchover, the master already replicates from its successor, but writes are
@@ -240,6 +249,11 @@ impl Server {
             Prospect::Soon => return Verdict::Hold,
             Prospect::Isolated => return Verdict::Refuse(isolated()),
             Prospect::Bad => return refuse("NOREPLICAS Not enough good replicas to write."),
+        }
+        match self.gate.lag.admission(self.clock.instant) {
+            Admission::Run => {}
+            Admission::Wait | Admission::WaitLong => return Verdict::Hold,
+            Admission::Refuse => return refuse(LAG_EXCEEDED),
         }
         if let Some(error) = self.storage.disk_error(&self.log, &self.tunables)
             && (flags.contains(Flags::DENYOOM) || !self.storage.is_healed_by_deletion(&self.log))

@@ -5,6 +5,7 @@ pub(super) mod accounts;
 mod admission;
 pub(super) mod durability;
 pub(crate) mod fault;
+mod lag;
 mod missing_data;
 mod publishers;
 mod resume;
@@ -16,6 +17,8 @@ mod watchers;
 
 use std::time::Instant;
 
+use kv_consensus::LagBound;
+
 use crate::server::shard::moves::watchers::Watchers;
 
 /// The conditions other than pauses that currently hold back requests and replies.
@@ -25,6 +28,8 @@ pub(crate) struct Gate {
     cut_off_until: Option<Instant>,
     /// Replies waiting for replication.
     pub(crate) durability: durability::HeldReplies,
+    /// The writes that no replica has, if their age is bounded.
+    pub(crate) lag: LagBound,
     /// Replies waiting for a published message to reach the other masters.
     pub(super) publishers: publishers::Publishers,
     /// The transactions that a requested switchover is waiting for.

@@ -193,6 +193,7 @@ impl Server {
             crate::command::restore_shared_directives(self);
         }
         self.retune_eviction();
+        self.configure_max_lag();
         self.take_first_role();
         self.process.restore_oom_score(&self.config, self.replication.link());
         self.cron();
@@ -246,6 +247,7 @@ impl Server {
         self.settings = data_settings(&self.tunables, self.settings.databases);
         self.routing.set_endpoint_type(self.tunables.endpoint_type);
         self.shared.heartbeats.activity.set_busy_after(self.config.settings.number(BUSY_AFTER));
+        self.configure_max_lag();
         self.retune_unmanaged();
         self.counters.apply_slot_stats(&self.config, &self.tunables);
         self.log.resize(self.tunables.backlog);

@@ -2,6 +2,7 @@
 
 mod busy;
 mod capacity;
+mod max_lag;
 mod policy;
 mod sizing;
 mod state;
