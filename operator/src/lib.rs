@@ -95,7 +95,8 @@ pub mod force {
 
 pub mod gameday {
     pub use crate::compat::gameday::{Ground, hold};
-    pub use kv_cli::gameday::{Blind, Duplex, Fault, GameDayError, Left, Options, Outcome, Stream, secured};
+    pub use kv_cli::gameday::released::{Fault, Options, Outcome};
+    pub use kv_cli::gameday::{Blind, Duplex, GameDayError, Left, Stream, secured};
 }
 
 pub mod object {

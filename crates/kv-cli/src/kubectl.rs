@@ -188,7 +188,7 @@ enum Command {
         #[command(flatten)]
         change: slots::PlanArgs,
     },
-    /// Inject faults into masters, one at a time, and report the impact on clients. Requires
+    /// Inject faults into shards, one at a time, and report the impact on clients. Requires
     /// spec.failover.gameDays to be Allowed, and permission to read the KvCluster and its Secrets and to
     /// port-forward to its pods.
     Gameday {

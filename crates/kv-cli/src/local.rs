@@ -174,7 +174,7 @@ enum Command {
         #[arg(short, long, value_enum, default_value = "text")]
         output: Form,
     },
-    /// Inject faults into masters, one at a time, and report the impact on clients. Requires
+    /// Inject faults into shards, one at a time, and report the impact on clients. Requires
     /// spec.failover.gameDays to be Allowed.
     Gameday(GameDay),
     /// Stop the cluster, whether or not `up` is running.

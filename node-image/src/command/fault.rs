@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{Args, CommandError, CommandResult};
-use crate::server::gate::fault::{crash, freeze};
+use crate::server::gate::fault::{Impairment, crash, freeze};
 use crate::server::{ClientKey, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Server;
@@ -23,14 +23,22 @@ fn fault(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         (b"kill", 2) => crash(),
         (b"freeze", 3) => freeze(time(args)?),
         (b"isolate", 3) => server.isolate(time(args)?),
+        (b"noaccept", 3) => impair(server, Impairment::NoAccept, args)?,
+        (b"slow", 3) => impair(server, Impairment::Slow, args)?,
+        (b"disk", 3) => impair(server, Impairment::Disk, args)?,
+        (b"stall", 3) => impair(server, Impairment::Stall, args)?,
         _ => {
             return Err(CommandError::text(
-                "ERR try KVFAULT KILL | FREEZE milliseconds | ISOLATE milliseconds",
+                "ERR try KVFAULT KILL, or KVFAULT FREEZE | ISOLATE | NOACCEPT | SLOW | DISK | STALL milliseconds",
             ));
         }
     }
     server.reply(key).ok();
     Ok(())
+}
+
+fn impair(server: &mut Server, how: Impairment, args: Args<'_>) -> CommandResult {
+    server.impair(how, time(args)?).map_err(|error| CommandError::text(format!("ERR {error}")))
 }
 
 fn time(args: Args<'_>) -> Result<Duration, CommandError> {

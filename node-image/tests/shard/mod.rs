@@ -7,6 +7,7 @@ mod exclusive;
 mod external;
 mod groups;
 mod histories;
+mod impairments;
 mod long;
 mod managed;
 mod max_lag;

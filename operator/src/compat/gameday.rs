@@ -6,7 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use kv_api::compat::resource::KvCluster;
-use kv_cli::gameday::{Blind, ClusterAccess, GameDayError, Options, Outcome, Stream, inject_faults};
+use kv_cli::gameday::released::{Options, Outcome};
+use kv_cli::gameday::{self, Blind, ClusterAccess, GameDayError, Stream, inject_faults};
 
 /// The cluster against which a game day runs.
 pub trait Ground: Send + Sync + 'static {
@@ -44,7 +45,10 @@ pub async fn hold<G: Ground>(
     ground: &Arc<G>,
     options: &Options,
     stop: Pin<&mut (dyn Future<Output = ()> + Send)>,
-    report: impl FnMut(&Outcome),
+    mut report: impl FnMut(&Outcome),
 ) -> Result<Vec<Outcome>, GameDayError> {
-    inject_faults(&Arc::new(Adapter(Arc::clone(ground))), options, stop, report).await
+    let report = |outcome: &gameday::Outcome| outcome.to_released().iter().for_each(&mut report);
+    let outcomes =
+        inject_faults(&Arc::new(Adapter(Arc::clone(ground))), &options.into(), stop, report).await?;
+    Ok(outcomes.iter().filter_map(gameday::Outcome::to_released).collect())
 }

@@ -1,6 +1,7 @@
 //! Canary writes. Every node in a shard is continuously sent writes under its own key prefix. Only a master
 //! accepts them, so the acknowledgements show which node was master at what time.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -44,6 +45,8 @@ struct Log {
     acks: Vec<Ack>,
     /// How many writes were sent to each node.
     sent: Vec<u64>,
+    /// How many writes failed with each error code. Replicas always redirect, so redirects do not count.
+    errors: BTreeMap<String, u64>,
 }
 
 /// Finds a hash tag that maps to one of `slots`. Returns `None` if the set is empty.
@@ -87,7 +90,7 @@ impl Canaries {
         began: Instant,
     ) -> Self {
         let prefix = format!("kv-gameday:{{{tag}}}:{run}");
-        let log = Arc::new(Mutex::new(Log { acks: Vec::new(), sent: vec![0; nodes.len()] }));
+        let log = Arc::new(Mutex::new(Log { sent: vec![0; nodes.len()], ..Log::default() }));
         let writer = |(node, name): (usize, &String)| {
             let (access, name, log) = (Arc::clone(access), name.clone(), Arc::clone(&log));
             let prefix = format!("{prefix}:{node}");
@@ -100,6 +103,11 @@ impl Canaries {
     /// The writes that were acknowledged.
     pub fn acks(&self) -> Vec<Ack> {
         lock(&self.log).acks.clone()
+    }
+
+    /// The number of failed writes by error code.
+    pub fn errors(&self) -> BTreeMap<String, u64> {
+        lock(&self.log).errors.clone()
     }
 
     /// Whether a write that was sent after `since` was acknowledged.
@@ -176,7 +184,11 @@ async fn write(
         match command.query_async::<()>(open).await {
             Ok(()) => lock(log).acks.push(Ack { node, number, sent, answered: began.elapsed() }),
             Err(error) if error.is_io_error() || error.is_connection_dropped() => connection = None,
-            Err(_) => {}
+            Err(error) => {
+                if let Some(code) = error.code().filter(|code| *code != "MOVED") {
+                    *lock(log).errors.entry(code.to_owned()).or_default() += 1;
+                }
+            }
         }
         sleep(PACE).await;
     }

@@ -4,6 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use kv_engine::millis;
+
+use super::{Fault, PartialOutcome};
+
 /// A canary write that a node acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ack {
@@ -48,6 +52,26 @@ pub(crate) fn rivals(acks: &[Ack]) -> usize {
     acks.iter().filter(within).count()
 }
 
+/// Checks the reaction to a partial failure: a failover for a master, and a report without a failover for a replica.
+pub(crate) fn partial_problems(fault: Fault, seen: &PartialOutcome, limit: Duration) -> Vec<String> {
+    let limit = millis(limit);
+    let late = |time: Option<u64>, what: &str| {
+        time.is_none_or(|time| time > limit).then(|| format!("{what} within {limit} ms"))
+    };
+    let reaction = match fault.hits_master() {
+        true => late(seen.failover_ms, "no other master took over"),
+        false => late(seen.reported_ms, "the status did not report the replica"),
+    };
+    let needless = seen
+        .failover_ms
+        .filter(|_| !fault.hits_master())
+        .map(|_| "a replica's fault caused a failover".to_owned());
+    [reaction, needless, late(seen.new_client_ms, "a new client could not write")]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -64,6 +88,29 @@ mod tests {
         assert_eq!(interruption(&acks, ms(510), ms(930)), ms(401), "what was before does not count");
         assert_eq!(interruption(&acks, ms(510), ms(5000)), ms(4079), "nor is it over until a write is taken");
         assert_eq!(interruption(&[], ms(510), ms(600)), ms(90));
+    }
+
+    #[test]
+    fn a_master_must_be_replaced_in_time_and_a_replica_must_be_reported() {
+        let (early, late) = (Some(10_000), Some(10_001));
+        let cases: [(_, _, &[&str]); 7] = [
+            (Fault::Slow, [early, None, early], &[]),
+            (Fault::Slow, [late, early, early], &["no other master took over within 10000 ms"]),
+            (Fault::Disk, [None, early, early], &["no other master took over within 10000 ms"]),
+            (Fault::NoAccept, [early, early, late], &["a new client could not write within 10000 ms"]),
+            (Fault::Stall, [None, early, early], &[]),
+            (Fault::Stall, [None, None, early], &["the status did not report the replica within 10000 ms"]),
+            (Fault::Stall, [early, early, early], &["a replica's fault caused a failover"]),
+        ];
+        for (fault, [failover_ms, reported_ms, new_client_ms], expected) in cases {
+            let seen =
+                PartialOutcome { failover_ms, reported_ms, new_client_ms, ..PartialOutcome::default() };
+            assert_eq!(
+                partial_problems(fault, &seen, Duration::from_secs(10)),
+                expected,
+                "{fault:?} {seen:?}"
+            );
+        }
     }
 
     #[test]

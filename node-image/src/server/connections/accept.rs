@@ -23,6 +23,7 @@ use crate::acl::Users;
 use crate::config::{Config, Tunables};
 use crate::server::clients::entrance::{Entrance, Newcomer};
 use crate::server::clients::socket::{Lent, Stream};
+use crate::server::gate::fault::Impairment;
 use crate::server::{Client, ClientKey, Clients, Event, Server, User};
 use crate::tls::{Guest, Socket, TlsError};
 use crate::{verbose, warning};
@@ -338,6 +339,9 @@ impl Server {
     pub(in crate::server) fn accept(&mut self) {
         let mut taken = 0;
         self.connections.accepting = false;
+        if self.gate.is_impaired(Impairment::NoAccept) {
+            return;
+        }
         for index in 0..self.connections.listeners.len() {
             while let Some(listener) = self.connections.listeners.get(index) {
                 if taken == ACCEPTS {

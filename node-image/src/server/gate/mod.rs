@@ -26,6 +26,8 @@ use crate::server::shard::moves::watchers::Watchers;
 pub(crate) struct Gate {
     /// When the simulated network partition between this node and its shard ends (fault injection).
     cut_off_until: Option<Instant>,
+    /// The simulated partial failure, if any (fault injection).
+    impaired: Option<fault::Impaired>,
     /// Replies waiting for replication.
     pub(crate) durability: durability::HeldReplies,
     /// The writes that no replica has, if their age is bounded.
@@ -41,5 +43,10 @@ impl Gate {
     #[inline]
     pub(super) fn is_cut_off(&self) -> bool {
         self.cut_off_until.is_some()
+    }
+
+    /// Whether fault injection keeps this node from connecting to its upstream.
+    pub(super) fn blocks_upstream(&self) -> bool {
+        self.is_cut_off() || self.is_impaired(fault::Impairment::Stall)
     }
 }

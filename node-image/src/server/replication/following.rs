@@ -179,7 +179,7 @@ impl Server {
         let Some(link) = &self.replication.link else { return };
         let Stage::Idle { retry_at } = link.stage else { return };
         let early = self.clock.instant < retry_at.max(link.held_back);
-        if early || self.routing.is_fenced() || self.gate.is_cut_off() {
+        if early || self.routing.is_fenced() || self.gate.blocks_upstream() {
             return;
         }
         let (generation, target) = (link.generation, self.attach_target(link));

@@ -89,7 +89,7 @@ fn a_master_that_is_cut_off_refuses_its_clients_and_follows_when_that_is_over() 
 fn faults_are_refused_where_game_days_are_not_allowed() {
     let shard = shard(&[]);
     let mut client = Wire::connect(shard.master());
-    for fault in ["KVFAULT KILL", "KVFAULT FREEZE 100", "KVFAULT ISOLATE 100"] {
+    for fault in ["KVFAULT KILL", "KVFAULT FREEZE 100", "KVFAULT ISOLATE 100", "KVFAULT DISK 100"] {
         let refused = client.run(fault);
         assert!(refused.starts_with("-ERR game days are not allowed here"), "{refused}");
     }

@@ -1,0 +1,96 @@
+//! The faults of a game day, and what a cluster must do about each.
+
+use std::time::Duration;
+
+use clap::ValueEnum;
+use kv_api::KvCluster;
+use serde::Serialize;
+
+/// How long a fault continues after the cluster should have reacted.
+const BEYOND: Duration = Duration::from_secs(3);
+
+/// How much longer than `downAfter` the cluster may take to react to a partial failure.
+const DIAGNOSIS: Duration = Duration::from_secs(8);
+
+/// Nodes end every fault after this time.
+const LONGEST: Duration = Duration::from_secs(60);
+
+/// How long nodes refuse to replace another running master after a first such failover, as a multiple of `downAfter`.
+const BACKOFF: u32 = 5;
+
+/// A fault to inject into a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Fault {
+    /// The process exits immediately, as with `kill -9`.
+    Kill,
+    /// The data thread hangs: connections are accepted, but get no replies.
+    Freeze,
+    /// The node is partitioned from the other nodes and the operator, but clients can still reach it.
+    Isolate,
+    /// The master accepts no new connections, but serves the existing ones.
+    NoAccept,
+    /// The master's data thread is delayed, as on an overloaded host.
+    Slow,
+    /// The master cannot write to its disk.
+    Disk,
+    /// A replica's replication stream stalls, and cannot be reconnected.
+    Stall,
+}
+
+impl Fault {
+    /// The name on the command line.
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+
+    /// The subcommand of `KVFAULT`.
+    pub(super) fn subcommand(self) -> String {
+        self.name().replace('-', "").to_ascii_uppercase()
+    }
+
+    /// Whether the node keeps running and reaching the other nodes. Such a fault must lose no write in any mode.
+    pub(super) fn is_partial(self) -> bool {
+        !matches!(self, Self::Kill | Self::Freeze | Self::Isolate)
+    }
+
+    /// Whether the fault hits the master, and must cause a failover. Otherwise it hits a replica, and must not.
+    pub(super) fn hits_master(self) -> bool {
+        self != Self::Stall
+    }
+
+    /// Why this fault would test nothing in the cluster, if that is so.
+    pub(super) fn why_pointless(self, cluster: &KvCluster) -> Option<&'static str> {
+        let is_aof_off = |(name, value): (&String, &kv_api::Scalar)| {
+            name.eq_ignore_ascii_case("appendonly") && value.to_string().trim().eq_ignore_ascii_case("no")
+        };
+        match self {
+            Self::Kill => None,
+            _ if cluster.counts().1 == 0 => Some("the shards have no replicas"),
+            Self::Disk if cluster.volume().is_none() || cluster.spec.config.iter().any(is_aof_off) => {
+                Some("the nodes write no AOF")
+            }
+            _ => None,
+        }
+    }
+
+    /// How long to wait after the `previous` fault of the same shard, so that the nodes' backoff does not decide the test.
+    pub(super) fn pause_after(self, previous: Self, down_after: Duration) -> Duration {
+        let backs_off = [self, previous].iter().all(|fault| fault.is_partial() && fault.hits_master());
+        if backs_off { down_after * BACKOFF } else { Duration::ZERO }
+    }
+
+    /// How soon the cluster must react, by restoring writes or, for a replica, by reporting the fault.
+    pub(super) fn limit(self, down_after: Duration) -> Duration {
+        down_after + if self.is_partial() { DIAGNOSIS } else { BEYOND }
+    }
+
+    /// How long the fault lasts. A partial failure outlasts `limit`, so that its end cannot pass for a reaction.
+    pub(super) fn duration(self, down_after: Duration, limit: Duration) -> Duration {
+        match self {
+            Self::Kill => Duration::ZERO,
+            Self::Freeze | Self::Isolate => down_after + BEYOND,
+            _ => (limit + BEYOND).min(LONGEST),
+        }
+    }
+}
