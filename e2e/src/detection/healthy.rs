@@ -15,9 +15,11 @@ use crate::sandbox::Sandbox;
 use crate::sandbox::cpu::{CpuLimit, Spinners};
 use crate::scenario::{self, Size};
 
-/// A slow script that fills a set on its first run, and sorts it on later runs.
-const SLOW: &str = "if redis.call('exists', KEYS[1]) == 1 then return #redis.call('sort', KEYS[1], 'alpha') end \
-                    for i = 1, 300000 do redis.call('sadd', KEYS[1], 'member:' .. i) end";
+/// A slow script that fills a set for up to two seconds, and sorts it. On any host, it ends well before `busyAfter`.
+const SLOW: &str = "local deadline = redis.call('time')[1] + 2 redis.call('unlink', KEYS[1]) \
+                    for i = 1, 300000 do redis.call('sadd', KEYS[1], 'member:' .. i) \
+                    if i % 1000 == 0 and tonumber(redis.call('time')[1]) >= deadline then break end end \
+                    return #redis.call('sort', KEYS[1], 'alpha')";
 /// How many shards run the slow script while one runs a pipeline. With 20 shards, each gets both in turn.
 const SLOW_COMMANDS_PER_PIPELINE: usize = 6;
 /// Percentage of a core that each node gets.

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use kv_e2e::cluster::Result;
+use kv_e2e::detection::{self, Trial};
 use kv_e2e::ledger::route::Access;
 use kv_e2e::sandbox::{Fault, Host, Sandbox};
-use kv_e2e::scenario::SPIN;
+use kv_e2e::scenario::{SPIN, Size, number};
 use kv_e2e::sentinel::load::Load;
 use kv_e2e::sentinel::writer::{Workload, Writer};
 use kv_testkit::timeout;
@@ -80,6 +81,17 @@ fn an_operator_that_cannot_reach_the_master_causes_no_failover() -> Result<()> {
 }
 
 #[test]
+fn a_master_that_cannot_call_out_keeps_serving() -> Result<()> {
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, 2, json!({})).await?;
+        let _fault = sandbox.inject(shard.master(), Fault::NoOutbound)?;
+        tokio::time::sleep(ENDURE).await;
+        shard.writer(Workload::RECONNECTING).await?;
+        shard.assert_no_failover().await
+    })
+}
+
+#[test]
 fn packet_loss_on_all_nodes_causes_no_failover() -> Result<()> {
     Sandbox::test(async |sandbox| {
         let shard = Shard::start(sandbox, 2, json!({})).await?;
@@ -105,4 +117,22 @@ fn a_saturated_master_with_the_same_cpu_limit_as_its_replicas_stays() -> Result<
         let limits = shard.nodes.iter().map(|(_, host)| sandbox.inject(host, Fault::CpuLimit(10)));
         endure(&shard, (load, limits.collect::<Result<Vec<_>>>()?)).await
     })
+}
+
+#[test]
+fn a_large_cluster_under_stress_has_no_failover() -> Result<()> {
+    if Sandbox::is_available_or_skip() {
+        let failovers = detection::under_load(Trial {
+            size: Size { shards: number("KV_E2E_STRESS_SHARDS", 20)? as usize, nodes: 3 },
+            minutes: number("KV_E2E_STRESS_MINUTES", 60)?,
+            spinners: 2 * std::thread::available_parallelism()?.get(),
+            down_after: Duration::from_secs(2),
+            packet_loss: 1,
+            moves: 0,
+            rounds: 0,
+        })?;
+        println!("{}", failovers.summary);
+        assert_eq!(failovers.count, 0);
+    }
+    Ok(())
 }

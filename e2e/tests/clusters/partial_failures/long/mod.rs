@@ -52,6 +52,19 @@ fn a_dead_replication_stream_of_an_idle_shard_is_reported() -> Result<()> {
     dead_stream_is_reported("SemiSync", false)
 }
 
+#[test]
+fn semisync_degrades_for_clients_that_give_up_before_its_timeout() -> Result<()> {
+    Sandbox::test(async |sandbox| {
+        let replication = json!({"acknowledge": {"mode": "SemiSync", "timeout": "2s"}});
+        let shard =
+            Shard::start(sandbox, 1, json!({"replication": replication, "failover": {"downAfter": "5s"}}))
+                .await?;
+        let _fault = sandbox.inject(shard.master(), Fault::DroppedStreams)?;
+        shard.writer(Workload::POOLED).await?;
+        shard.assert_no_failover().await
+    })
+}
+
 /// The number of keys of the node with this index.
 async fn keys(shard: &Shard, index: usize) -> Result<usize> {
     let reply = shard.cluster.local.run(shard.name(index), &["DBSIZE"]).await?;
