@@ -8,7 +8,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use super::writer::Discovery;
 use crate::cluster::Result;
 
-const CLIENTS: usize = 8;
+const CLIENTS: u32 = 8;
 /// Interval between the starts of a client's requests. A master with a whole core keeps up easily.
 const PACE: Duration = Duration::from_millis(400);
 /// Each request sorts a set whose size is chosen to take this long, so that the load needs a fifth of a core with
@@ -44,6 +44,8 @@ impl Load {
         let mut clients = JoinSet::new();
         for _ in 0..CLIENTS {
             clients.spawn(read(Discovery::new(sentinels)));
+            // Otherwise, all requests would arrive together.
+            tokio::time::sleep(PACE / CLIENTS).await;
         }
         Ok(Self { _clients: clients })
     }

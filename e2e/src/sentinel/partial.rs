@@ -25,6 +25,8 @@ use crate::sandbox::{Host, Injected, Sandbox};
 const WARM_UP: usize = 30;
 /// How long the replicas fall behind before the master is stopped.
 const BEFORE_STOP: Duration = Duration::from_secs(5);
+/// The table cells of a run that could not be completed.
+const FAILED: &str = "failed | - | -";
 
 /// The results of one system in one row.
 struct Outcome {
@@ -70,21 +72,33 @@ pub(super) fn compare(peer: &Path, version: &str, options: &Options) -> Result<S
                 running.push((row, start("kv-node", None)?, start(version, Some(peer))?));
             }
             let line = |(row, ours, theirs): (&Row, _, _)| {
-                Ok(format!("| {} | {} | {} |\n", row.text, cells(ours)?, cells(theirs)?))
+                format!("| {} | {} | {} |\n", row.text, cells(ours), cells(theirs))
             };
-            running.into_iter().map(line).collect::<Result<String>>()
+            Ok::<String, Error>(running.into_iter().map(line).collect())
         })?;
+    }
+    if page.contains(FAILED) {
+        return Err(Error::Unexpected(format!("some rows could not be measured\n\n{page}")));
     }
     Ok(page)
 }
 
 /// Waits for a run, logs its details, and returns its table cells.
-fn cells(run: ScopedJoinHandle<'_, Result<Outcome>>) -> Result<String> {
+fn cells(run: ScopedJoinHandle<'_, Result<Outcome>>) -> String {
     let name = run.thread().name().unwrap_or_default().to_owned();
-    let outcome = run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let outcome = outcome.map_err(|error| Error::Unexpected(format!("{name}: {error}")))?;
-    eprintln!("{name}: {outcome} | {}", outcome.reported.as_ref().map_or("not reported", |(_, how)| how));
-    Ok(outcome.to_string())
+    match run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+        Ok(outcome) => {
+            eprintln!(
+                "{name}: {outcome} | {}",
+                outcome.reported.as_ref().map_or("not reported", |(_, how)| how)
+            );
+            outcome.to_string()
+        }
+        Err(error) => {
+            eprintln!("{name}: {error}");
+            FAILED.to_owned()
+        }
+    }
 }
 
 /// Runs a row in a new sandbox, against Valkey if `peer` is set.
