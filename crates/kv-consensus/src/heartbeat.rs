@@ -127,9 +127,11 @@ impl HeartbeatState {
         heard.granted_inbound = heard.granted_inbound.max(Some((epoch, requested)));
     }
 
-    /// Records the offset in a heartbeat from this peer.
-    pub fn on_offset(&mut self, (epoch, peer): (Epoch, NodeId), offset: u64, now: u64) {
-        self.heard.entry(peer).or_default().offset = Some((now, epoch, offset));
+    /// Records the offset in a heartbeat from this peer. `replied` is when this node created its previous reply on the
+    /// same connection. The time of receipt would make a delayed heartbeat look recent.
+    pub fn on_offset(&mut self, (epoch, peer): (Epoch, NodeId), offset: u64, replied: u64) {
+        let heard = self.heard.entry(peer).or_default();
+        heard.offset = heard.offset.max(Some((replied, epoch, offset)));
     }
 
     /// Records the reply to a heartbeat that was sent in `epoch` at the time `sent`.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use kv_plan::spec::NodeEvidence;
 use kv_plan::{NodeObserved, Presence, Site};
+use kv_protocol::heartbeat::Heartbeat;
 use kv_protocol::max_lag::MaxLagReport;
 use kv_protocol::sample::Sample;
 use kv_protocol::shard::{NodeAddress, ShardConfig};
@@ -29,7 +30,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::client::{ClientError, NodeClient, Request};
 use super::dialer::Dialer;
-use super::seen::{PERIOD, Seen};
+use super::seen::{PERIOD, Seen, millis};
 use crate::provider::SightedNode;
 use crate::provider::tenure::Tenure;
 
@@ -219,7 +220,11 @@ impl NodeHandle {
 
     async fn beat_forever(&self, client: &NodeClient) {
         loop {
-            let outcome = client.heartbeat().await;
+            let sent = Instant::now();
+            let mut outcome = client.heartbeat().await;
+            if let Ok(Some(Heartbeat { strain: Some(strain), .. })) = &mut outcome {
+                strain.check_link(millis(sent.elapsed()));
+            }
             let is_broken = outcome.is_err();
             if lock(&self.seen).record_heartbeat(outcome) {
                 self.wake.notify_one();

@@ -113,6 +113,8 @@ pub(super) struct Seen {
     strain: Option<(u64, Strain)>,
     /// The operator's own probes. `None` while it sends none.
     score: Option<Score>,
+    /// The score to start from when probes resume.
+    baseline: Score,
 }
 
 /// Whether a node reports that it is a replica in sync with its upstream.
@@ -155,6 +157,7 @@ impl Seen {
             data_age_ms: None,
             strain: None,
             score: None,
+            baseline: Score::default(),
         }
     }
 
@@ -346,11 +349,13 @@ impl Seen {
         ))
     }
 
-    /// Whether something suggests that a node of this node's shard is unhealthy, or no peer could notice that.
+    /// Whether something suggests that a node of this node's shard is unhealthy, or no peer could notice that. A
+    /// new node is probed too, to measure its normal latency.
     pub(super) fn calls_for_probes(&self) -> bool {
         let (Some(report), Some(health)) = (self.report.as_deref(), &self.health) else { return false };
         report.config.is_some()
             && (health.verdicts.is_empty()
+                || !self.baseline.has_baseline()
                 || health.verdicts.values().any(|verdict| verdict.is_notable())
                 || report.disk_error.is_some()
                 || self.failures > 0)
@@ -360,7 +365,7 @@ impl Seen {
     pub(super) fn set_probed(&mut self, is_probed: bool) -> bool {
         let is_probed = is_probed && self.down_after().is_some();
         let has_started = is_probed && self.score.is_none();
-        self.score = is_probed.then(|| self.score.unwrap_or_default());
+        self.score = is_probed.then(|| self.score.unwrap_or(self.baseline));
         has_started
     }
 
@@ -378,6 +383,7 @@ impl Seen {
         let (before, ended) = (score.verdict(), millis(self.first.elapsed()));
         let probe = Probe { sent: millis(sent - self.first), ended, outcome, own_cpu_percent: 100 };
         score.record(&probe, self.strain, millis(down_after));
+        self.baseline = score.reset();
         let is_routine = score.verdict() == Verdict::Healthy
             && self.health.as_ref().is_some_and(|it| it.verdicts.is_empty());
         (score.verdict() != before, sent + if is_routine { ROUTINE } else { score.interval() })

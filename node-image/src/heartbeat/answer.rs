@@ -67,7 +67,7 @@ impl Heartbeats {
                 Some((from, Addition::Grant)) if heartbeat.requests_lease => {
                     known.state.on_inbound_grant(from, replied)
                 }
-                Some((from, Addition::Offset(offset))) => known.state.on_offset(from, offset, clock_ms()),
+                Some((from, Addition::Offset(offset))) => known.state.on_offset(from, offset, replied),
                 _ => {}
             }
         }

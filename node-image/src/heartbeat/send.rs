@@ -63,10 +63,11 @@ impl Heartbeats {
             let mut pause = target.interval;
             let mut is_successor_alive = false;
             match self.send(&mut open, &target, state.is_alive()) {
-                Ok(heartbeat) if heartbeat.id == id => {
-                    self.activity
+                Ok(mut heartbeat) if heartbeat.id == id => {
+                    heartbeat
                         .strain
-                        .on_heartbeat(Duration::from_millis(clock_ms().saturating_sub(sent_ms)));
+                        .iter_mut()
+                        .for_each(|strain| strain.check_link(clock_ms().saturating_sub(sent_ms)));
                     self.on_reply(&heartbeat, target.epoch, sent_ms);
                     is_successor_alive = heartbeat.alive
                         && heartbeat

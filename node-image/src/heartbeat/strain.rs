@@ -15,10 +15,8 @@ const LONG_TICK: Duration = Duration::from_millis(20);
 /// A measurement covers the current period and the previous one.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The link counts as full if the node transfers this many bytes per second while its heartbeats are this slow. A
-/// faulty link delays heartbeats too, but then carries little.
+/// Less traffic than this, in bytes per second, is assumed not to fill a link.
 const HEAVY_TRAFFIC: u64 = 512 * 1024;
-const SLOW_HEARTBEAT: Duration = Duration::from_millis(40);
 
 /// The data thread's total time on a CPU, and waiting for one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -37,19 +35,11 @@ struct Period {
     total: Duration,
     /// The bytes that the node has received and sent.
     traffic: u64,
-    has_slow_heartbeat: bool,
 }
 
 impl Period {
     fn new(started: Instant, cpu: CpuTime) -> Self {
-        Self {
-            started,
-            cpu,
-            longest: Duration::ZERO,
-            total: Duration::ZERO,
-            traffic: 0,
-            has_slow_heartbeat: false,
-        }
+        Self { started, cpu, longest: Duration::ZERO, total: Duration::ZERO, traffic: 0 }
     }
 }
 
@@ -100,12 +90,6 @@ impl StrainMeter {
         current.traffic += total_bytes.saturating_sub(self.total_bytes.swap(total_bytes, Relaxed));
     }
 
-    /// Records the round-trip time of a heartbeat that was answered.
-    pub fn on_heartbeat(&self, round_trip: Duration) {
-        let [_, current] = &mut *self.periods();
-        current.has_slow_heartbeat |= round_trip >= SLOW_HEARTBEAT;
-    }
-
     /// The recent strain. `tick` is the duration of the current iteration so far.
     pub fn measure(&self, tick: Duration) -> Strain {
         let (now, cpu) = (Instant::now(), self.cpu_time());
@@ -122,9 +106,8 @@ impl StrainMeter {
             waiting: cpu.waiting.saturating_sub(previous.cpu.waiting),
         };
         let seconds = now.saturating_duration_since(previous.started).as_secs().max(1);
-        let is_heavy = (previous.traffic + current.traffic) / seconds >= HEAVY_TRAFFIC;
         Strain {
-            is_link_full: is_heavy && (previous.has_slow_heartbeat || current.has_slow_heartbeat),
+            is_link_full: (previous.traffic + current.traffic) / seconds >= HEAVY_TRAFFIC,
             longest_ms: u64::try_from(longest.as_millis()).unwrap_or(u64::MAX),
             cpu_percent: cpu.map_or(Some(100), |cpu| cpu_percent(since(cpu), delayed)),
         }
@@ -164,18 +147,6 @@ mod tests {
                 cpu_percent(CpuTime { running: ms(running), waiting: ms(waiting) }, ms(delayed)),
                 expected
             );
-        }
-    }
-
-    #[test]
-    fn a_link_is_full_only_if_heavy_traffic_comes_with_slow_heartbeats() {
-        for (bytes, round_trip_ms, expected) in
-            [(1 << 40, 300, true), (1 << 40, 1, false), (9000, 300, false)]
-        {
-            let meter = StrainMeter::default();
-            meter.on_traffic(bytes);
-            meter.on_heartbeat(Duration::from_millis(round_trip_ms));
-            assert_eq!(meter.measure(Duration::ZERO).is_link_full, expected);
         }
     }
 

@@ -31,9 +31,10 @@ const SLOW_MS: u64 = 190;
 /// The maximum number of event loop iterations that a probe waits for.
 const ITERATIONS: u64 = 5;
 
-/// The points that a good probe subtracts from a score, and the score's limits. Together with [`Outcome::points`],
-/// they let 25% packet loss reach the threshold in a few seconds, and 1% less than once in 10,000 probes.
+/// The points that a good probe subtracts from a score, and the score's limits. Together with [`points`], they let 25%
+/// packet loss reach the threshold in a few seconds, and 1% less than once in 10,000 probes.
 const GOOD_POINTS: u8 = 2;
+const FAILED_POINTS: u8 = 3;
 const THRESHOLD: u8 = 6;
 const MAX_POINTS: u8 = 8;
 
@@ -156,7 +157,8 @@ pub struct Strain {
     pub longest_ms: u64,
     /// The share of a CPU that the thread got while it had work, or `None` if it was mostly asleep.
     pub cpu_percent: Option<u8>,
-    /// Whether the node's own traffic appears to fill its network link.
+    /// Whether the node's own traffic may fill its network link. The node sets this if its traffic is heavy; see
+    /// [`Strain::check_link`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_link_full: bool,
 }
@@ -164,6 +166,12 @@ pub struct Strain {
 impl Strain {
     /// Assumed for releases that report no strain, so that their load is never mistaken for a fault.
     pub const UNKNOWN: Self = Self { longest_ms: u64::MAX, cpu_percent: Some(100), is_link_full: false };
+
+    /// Called by the observer with the round-trip time of the heartbeat. A full link delays heartbeats too, whereas a
+    /// faulty link that delays them carries little traffic.
+    pub fn check_link(&mut self, round_trip_ms: u64) {
+        self.is_link_full &= round_trip_ms.saturating_mul(ITERATIONS) >= SLOW_MS;
+    }
 
     /// Whether an observer with a whole CPU would consider the node starved.
     #[must_use]
@@ -198,15 +206,6 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// The points for a bad probe. One lost packet is enough to make it slow, or to delay its handshake by a second.
-    fn points(self) -> u8 {
-        match self {
-            Self::Served => 1,
-            Self::ConnectTimeout => 2,
-            Self::Rejected | Self::Full | Self::Disconnected | Self::ReplyTimeout => 3,
-        }
-    }
-
     /// Classifies an error reply. Any other error, such as that of a release without `KV PROBE`, proves that the
     /// node serves new connections.
     #[must_use]
@@ -241,6 +240,40 @@ pub fn probe_timeout(down_after_ms: u64) -> Duration {
     Duration::from_millis(down_after_ms / 2).max(INTERVAL)
 }
 
+/// The points for a probe that took `extra_ms` longer than the fastest. One lost packet is enough to make a probe
+/// slow, or to delay its handshake by a second.
+fn points(outcome: Outcome, extra_ms: u64, slow_ms: u64) -> u8 {
+    match outcome {
+        Outcome::Served => match extra_ms / slow_ms {
+            0 => 0,
+            1 => 1,
+            2..6 => 2,
+            6.. => FAILED_POINTS,
+        },
+        Outcome::ConnectTimeout => 2,
+        Outcome::Rejected | Outcome::Full | Outcome::Disconnected | Outcome::ReplyTimeout => FAILED_POINTS,
+    }
+}
+
+/// What was wrong with a bad probe.
+fn diagnose(probe: &Probe, extra_ms: u64, strain: Option<Strain>) -> Symptom {
+    let symptom = match probe.outcome {
+        Outcome::Rejected => return Symptom::RejectsWrites,
+        Outcome::Full => return Symptom::Overloaded,
+        Outcome::Disconnected => return Symptom::Unreachable,
+        Outcome::ConnectTimeout => Symptom::Unreachable,
+        Outcome::ReplyTimeout => Symptom::Unresponsive,
+        Outcome::Served => Symptom::Slow,
+    };
+    match strain {
+        Some(strain) if strain.longest_ms.saturating_mul(ITERATIONS) >= extra_ms => {
+            strain.symptom(probe.own_cpu_percent)
+        }
+        Some(strain) if strain.is_link_full => Symptom::Overloaded,
+        _ => symptom,
+    }
+}
+
 /// A leaky bucket of bad probes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Points {
@@ -252,18 +285,18 @@ struct Points {
 }
 
 impl Points {
-    fn add(&mut self, probe: &Probe, symptom: Option<Symptom>, min_duration_ms: u64) {
-        if symptom.is_none() {
+    fn add(&mut self, probe: &Probe, bad: Option<(Symptom, u8)>, min_duration_ms: u64) {
+        let Some((symptom, points)) = bad else {
             self.points = self.points.saturating_sub(GOOD_POINTS);
             self.symptom.take_if(|_| self.points == 0);
             return;
-        }
+        };
         if self.points == 0 {
             self.since = probe.sent;
         }
-        self.points = MAX_POINTS.min(self.points + probe.outcome.points());
+        self.points = MAX_POINTS.min(self.points + points);
         if self.points >= THRESHOLD && probe.ended.saturating_sub(self.since) >= min_duration_ms {
-            self.symptom = self.symptom.or(symptom);
+            self.symptom = self.symptom.or(Some(symptom));
         }
     }
 }
@@ -273,7 +306,7 @@ impl Points {
 pub struct Score {
     /// The bad probes that the node's load does not explain.
     faults: Points,
-    /// All bad probes.
+    /// The probes that failed or took about a second, for any reason.
     delays: Points,
     /// The fastest probe so far. Only latency beyond it counts, because distance is not a fault.
     fastest_ms: Option<u64>,
@@ -290,6 +323,18 @@ impl Score {
         self.verdict
     }
 
+    /// Whether any probe has been answered. Later ones are compared with it, so it should precede any fault.
+    #[must_use]
+    pub fn has_baseline(&self) -> bool {
+        self.fastest_ms.is_some()
+    }
+
+    /// Forgets everything but the baseline. Call this when probes stop.
+    #[must_use]
+    pub fn reset(&self) -> Self {
+        Self { fastest_ms: self.fastest_ms, ..Self::default() }
+    }
+
     /// The time from the start of the last probe to the start of the next.
     #[must_use]
     pub fn interval(&self) -> Duration {
@@ -303,11 +348,22 @@ impl Score {
     pub fn record(&mut self, probe: &Probe, heartbeat: Option<(u64, Strain)>, down_after_ms: u64) {
         let is_recent = |(at, _): &(u64, Strain)| probe.sent.saturating_sub(*at) < down_after_ms;
         let strain = heartbeat.filter(is_recent).map(|(_, strain)| strain);
-        let symptom = self.diagnose(probe, strain, SLOW_MS.max(down_after_ms / 12));
+        let took_ms = probe.ended.saturating_sub(probe.sent);
+        if probe.outcome == Outcome::Served {
+            self.fastest_ms = Some(self.fastest_ms.map_or(took_ms, |fastest| fastest.min(took_ms)));
+        }
+        let extra_ms = took_ms.saturating_sub(self.fastest_ms.unwrap_or(0));
+        let points = points(probe.outcome, extra_ms, SLOW_MS.max(down_after_ms / 12));
+        let symptom = (points > 0).then(|| diagnose(probe, extra_ms, strain));
         let fault = symptom.filter(|symptom| *symptom != Symptom::Overloaded);
-        self.faults.add(probe, fault, down_after_ms);
-        // A few long commands are normal, so they take longer to be reported.
-        self.delays.add(probe, symptom.and(Some(Symptom::Overloaded)), down_after_ms.saturating_mul(2));
+        self.faults.add(probe, fault.map(|fault| (fault, points)), down_after_ms);
+        // Load is normal, so it is reported only if requests wait for about a second, and for twice as long.
+        let is_delayed = probe.outcome != Outcome::Served || points == FAILED_POINTS;
+        self.delays.add(
+            probe,
+            is_delayed.then_some((Symptom::Overloaded, points)),
+            down_after_ms.saturating_mul(2),
+        );
         self.good_probes = if symptom.is_some() { 0 } else { self.good_probes.saturating_add(1) };
         self.last_bad = symptom.and(Some(probe.ended)).or(self.last_bad);
         // A node must outlast the others' recovery from a shared fault before it counts as the healthier one.
@@ -318,33 +374,9 @@ impl Score {
             (None, Some(load)) if symptom == Some(load) => Verdict::Unhealthy(load),
             (None, Some(load)) if self.verdict.symptom() == Some(load) => Verdict::Recovering(load),
             _ if self.good_probes >= GOOD_PROBES && is_steady => Verdict::Healthy,
-            _ if self.delays.points > Outcome::Served.points() => Verdict::Suspect,
+            _ if self.faults.points.max(self.delays.points) > 1 => Verdict::Suspect,
             _ => Verdict::Uncertain,
         };
-    }
-
-    /// What was wrong with a probe, if anything.
-    fn diagnose(&mut self, probe: &Probe, strain: Option<Strain>, slow_ms: u64) -> Option<Symptom> {
-        let took_ms = probe.ended.saturating_sub(probe.sent);
-        let symptom = match probe.outcome {
-            Outcome::Rejected => return Some(Symptom::RejectsWrites),
-            Outcome::Full => return Some(Symptom::Overloaded),
-            Outcome::Disconnected => return Some(Symptom::Unreachable),
-            Outcome::ConnectTimeout => Symptom::Unreachable,
-            Outcome::ReplyTimeout => Symptom::Unresponsive,
-            Outcome::Served => {
-                self.fastest_ms = Some(self.fastest_ms.map_or(took_ms, |fastest| fastest.min(took_ms)));
-                Symptom::Slow
-            }
-        };
-        let extra_ms = took_ms.saturating_sub(self.fastest_ms.unwrap_or(0));
-        if symptom == Symptom::Slow && extra_ms < slow_ms {
-            return None;
-        }
-        let cause = strain.filter(|strain| strain.longest_ms.saturating_mul(ITERATIONS) >= extra_ms);
-        let of_network =
-            if strain.is_some_and(|strain| strain.is_link_full) { Symptom::Overloaded } else { symptom };
-        Some(cause.map_or(of_network, |strain| strain.symptom(probe.own_cpu_percent)))
     }
 }
 

@@ -55,7 +55,7 @@ fn the_symptom_follows_from_the_outcome_and_the_strain() {
         (Outcome::Served, 400, idle, 100, Symptom::Slow),
         // An occasional 50 ms command does not explain a timeout.
         (Outcome::ReplyTimeout, 1000, strain(50, Some(100)), 100, Symptom::Unresponsive),
-        (Outcome::Served, 400, strain(100, Some(100)), 100, Symptom::Overloaded),
+        (Outcome::Served, 1400, strain(400, Some(100)), 100, Symptom::Overloaded),
         (Outcome::ReplyTimeout, 1000, strain(900, Some(2)), 100, Symptom::Starved),
         // The observer has the same CPU limit, or an equally crowded host.
         (Outcome::ReplyTimeout, 1000, strain(900, Some(5)), 10, Symptom::Overloaded),
@@ -66,6 +66,34 @@ fn the_symptom_follows_from_the_outcome_and_the_strain() {
         let verdict = observer.repeat(20, outcome, took_ms);
         assert_eq!(verdict, Verdict::Unhealthy(expected), "{outcome:?} {took_ms} {strain:?}");
         assert_eq!(verdict.is_failing(), expected != Symptom::Overloaded);
+    }
+}
+
+#[test]
+fn heavy_traffic_excuses_nothing_while_heartbeats_are_fast() {
+    for (round_trip_ms, expected) in [(2, Symptom::Unreachable), (300, Symptom::Overloaded)] {
+        let mut observer = Observer::healthy();
+        observer.strain.is_link_full = true;
+        observer.strain.check_link(round_trip_ms);
+        assert_eq!(observer.repeat(9, Outcome::ConnectTimeout, 1000), Verdict::Unhealthy(expected));
+    }
+}
+
+#[test]
+fn moderate_load_is_not_reported() {
+    let mut observer =
+        Observer { strain: Strain { longest_ms: 200, ..Strain::UNKNOWN }, ..Observer::healthy() };
+    assert_eq!(observer.repeat(50, Outcome::Served, 600), Verdict::Uncertain);
+}
+
+#[test]
+fn a_slower_node_is_not_found_later() {
+    for took_ms in [250, 500, 900, 1300, 1900] {
+        let mut observer = Observer::healthy();
+        let start = observer.now;
+        observer.score = observer.score.reset();
+        while !observer.probe(Outcome::Served, took_ms).is_failing() {}
+        assert!(observer.now - start < 4000, "{took_ms} ms: found after {} ms", observer.now - start);
     }
 }
 

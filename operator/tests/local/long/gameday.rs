@@ -27,8 +27,8 @@ mod exclusive {
     use super::*;
 
     #[test]
-    fn a_shard_with_one_replica_passes_outages_and_a_stall() {
-        passes(1, &["no-accept", "disk", "stall"]);
+    fn a_shard_with_one_replica_passes_partial_failures() {
+        passes(1, &["slow", "no-accept", "disk", "stall"]);
     }
 
     #[test]
