@@ -99,7 +99,12 @@ impl Consensus {
             self.voter.bind(cx.now);
         }
         if was_master && self.lease.is_lapsed() && cx.standing.role() != Some(Role::Master) {
-            self.backoff.on_failover(cx);
+            self.backoff.on_attempt(cx);
+            self.backoff.on_new_master();
+        }
+        let revocation = self.voter.revocation.take();
+        if revocation.zip(cx.standing.config).is_some_and(|(old, new)| old.master != new.master) {
+            self.backoff.on_new_master();
         }
         if cx.standing.role() != Some(Role::Replica) {
             self.stream = StreamMonitor::default();

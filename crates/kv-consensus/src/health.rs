@@ -35,9 +35,9 @@ impl Consensus {
             health::Revocation::BackingOff => return Err(RevokeError::BackingOff),
             health::Revocation::Active => {}
             health::Revocation::Allowed => {
-                self.backoff.on_failover(cx);
+                self.backoff.on_attempt(cx);
                 let offset = announced_offset(cx, config).map(|(_, offset)| offset);
-                self.voter.revocation = Some(Revocation::new(epoch, cx.now, offset));
+                self.voter.revocation = Some(Revocation::new(config, cx.now, offset));
             }
         }
         Ok(())
@@ -79,7 +79,7 @@ impl Consensus {
     fn revocation(&self, cx: Context<'_>) -> health::Revocation {
         let is_unusable = |config: &ShardConfig| {
             self.peers.is_down(config.master)
-                || self.verdict(cx, config.master).symptom() == Some(Symptom::RejectsWrites)
+                || self.verdict(cx, config.master).symptom().is_some_and(Symptom::is_outage)
         };
         if self.voter.active_revocation(cx).is_some() {
             health::Revocation::Active
@@ -109,6 +109,7 @@ impl Consensus {
             verdicts: peers.filter(|id| *id != cx.standing.id).map(|id| (id, self.verdict(cx, id))).collect(),
             replication: self.stream.problem().filter(|_| cx.standing.state() == NodeState::Replica),
             is_up_to_date: self.is_up_to_date,
+            is_drained: self.voter.active_revocation(cx).is_some_and(|revocation| revocation.is_drained),
             revocation: self.revocation(cx),
         }
     }
@@ -117,8 +118,18 @@ impl Consensus {
     pub fn on_progress(&mut self, cx: Context<'_>, id: NodeId, own: Progress) -> Option<LinkAction> {
         let (config, (report, sent)) = cx.standing.config.zip(self.peers.report_of(id))?;
         self.stream.lag_ms = own.lag_ms;
-        if let Some(revocation) = self.voter.revocation.as_mut().filter(|_| id == config.master) {
-            revocation.is_drained |= !report.bound && own.offset >= report.offset;
+        if let Some(revocation) = self.voter.revocation.as_mut().filter(|revocation| revocation.is_active(cx))
+        {
+            let is_same_epoch = report.config.as_ref().is_some_and(|other| other.epoch == config.epoch);
+            match self.peers.health_of(id) {
+                _ if id == config.master => {
+                    revocation.is_drained |= !report.bound && own.offset >= report.offset
+                }
+                Some(peer) if is_same_epoch && peer.revocation == health::Revocation::Active => {
+                    revocation.on_peer(peer.is_drained, report.bound, *sent);
+                }
+                _ => {}
+            }
         }
         if cx.standing.state() != NodeState::Replica {
             return None;

@@ -4,7 +4,8 @@
 //! lease expires, and the replica receives the remaining ones before it votes. The master need not cooperate.
 
 use kv_protocol::health;
-use kv_types::id::Epoch;
+use kv_protocol::shard::ShardConfig;
+use kv_types::id::{Epoch, NodeId};
 use kv_types::policy::Failover;
 
 use crate::Context;
@@ -36,6 +37,7 @@ pub enum RevokeError {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Revocation {
     pub epoch: Epoch,
+    pub master: NodeId,
     since: u64,
     /// The master's offset at that time, if it is known.
     first_offset: Option<u64>,
@@ -43,11 +45,32 @@ pub(crate) struct Revocation {
     progressed: u64,
     /// Whether the replica has all writes that the master will have acknowledged.
     pub is_drained: bool,
+    /// Whether another replica has them, so that this one need not wait.
+    is_drained_elsewhere: bool,
+    /// When another replica was last seen waiting for its stream. The election needs its vote too.
+    peer_draining: u64,
 }
 
 impl Revocation {
-    pub fn new(epoch: Epoch, now: u64, first_offset: Option<u64>) -> Self {
-        Self { epoch, since: now, first_offset, progressed: now, is_drained: false }
+    pub fn new(config: &ShardConfig, now: u64, first_offset: Option<u64>) -> Self {
+        Self {
+            epoch: config.epoch,
+            master: config.master,
+            since: now,
+            first_offset,
+            progressed: now,
+            is_drained: false,
+            is_drained_elsewhere: false,
+            peer_draining: 0,
+        }
+    }
+
+    /// Handles the report of another replica that has revoked the same lease, requested at `sent`.
+    pub fn on_peer(&mut self, is_drained: bool, is_bound: bool, sent: u64) {
+        self.is_drained_elsewhere |= is_drained;
+        if is_bound {
+            self.peer_draining = self.peer_draining.max(sent.min(self.since + MAX_DRAIN_MS));
+        }
     }
 
     /// Called periodically. `reached` is the time and offset of the master's last heartbeat, if this replica has
@@ -64,7 +87,7 @@ impl Revocation {
 
     /// Whether the replica is waiting for the rest of the stream, and therefore does not vote.
     pub fn is_draining(&self, now: u64, failover: Failover) -> bool {
-        !self.is_drained && now < self.drain_deadline(failover)
+        !self.is_drained && !self.is_drained_elsewhere && now < self.drain_deadline(failover)
     }
 
     fn drain_deadline(&self, failover: Failover) -> u64 {
@@ -73,7 +96,7 @@ impl Revocation {
 
     /// When the replica renews the lease again if no election has succeeded.
     pub fn expiry(&self, failover: Failover) -> u64 {
-        self.drain_deadline(failover) + 2 * failover.down_after_ms
+        self.drain_deadline(failover).max(self.peer_draining) + 2 * failover.down_after_ms
     }
 
     pub fn is_active(&self, cx: Context<'_>) -> bool {
@@ -86,25 +109,31 @@ impl Revocation {
 /// Limits how often this node helps to replace a master that is still running.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Backoff {
-    /// When the last failover began, and how often the backoff had doubled by then.
+    /// When the last attempt began, and how often the backoff had doubled by then.
     last: Option<(u64, u32)>,
     /// Since when the master has been healthy.
     healthy_since: Option<u64>,
-    /// Whether a master has been healthy for a while since the last failover.
-    has_helped: bool,
+    /// Whether the last attempt elected a master that has not been healthy for a while yet.
+    awaits_relief: bool,
 }
 
 impl Backoff {
-    pub fn on_failover(&mut self, cx: Context<'_>) {
+    /// Called when a lease is revoked, whether or not an election follows.
+    pub fn on_attempt(&mut self, cx: Context<'_>) {
         let recent = self.end(cx, self.doublings()).is_some_and(|end| cx.since(end) < RESET_MS);
         let doublings = if recent { MAX_DOUBLINGS.min(self.doublings() + 1) } else { 0 };
         *self = Self { last: Some((cx.now, doublings)), ..Self::default() };
     }
 
+    /// Called when an attempt has resulted in a new master.
+    pub fn on_new_master(&mut self) {
+        (self.awaits_relief, self.healthy_since) = (true, None);
+    }
+
     /// Called periodically with this node's view of the master.
     pub fn tick(&mut self, now: u64, failover: Failover, is_master_healthy: bool) {
         self.healthy_since = is_master_healthy.then(|| self.healthy_since.unwrap_or(now));
-        self.has_helped |= self.healthy_since.is_some_and(|since| now >= since + 2 * failover.down_after_ms);
+        self.awaits_relief &= self.healthy_since.is_none_or(|since| now < since + 2 * failover.down_after_ms);
     }
 
     /// The backoff does not grow if the master `is_unusable`, because a failover cannot make that worse.
@@ -113,7 +142,7 @@ impl Backoff {
     }
 
     fn doublings(&self) -> u32 {
-        let min = if self.has_helped { 0 } else { DOUBLINGS_WITHOUT_RELIEF };
+        let min = if self.awaits_relief { DOUBLINGS_WITHOUT_RELIEF } else { 0 };
         self.last.map_or(0, |(_, doublings)| doublings.max(min))
     }
 

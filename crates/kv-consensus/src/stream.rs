@@ -3,13 +3,10 @@
 //! The replica compares what arrives on the stream with what its upstream reports on another connection.
 
 use kv_protocol::control::{LinkState, NodeReport};
-use kv_protocol::health::{MAX_LAG_MS, ReplicationProblem};
+use kv_protocol::health::{ACK_OVERDUE_MS, MAX_LAG_MS, ReplicationProblem};
 use kv_types::id::NodeId;
 
 use crate::Context;
-
-/// A replica acknowledges every second, so an acknowledgment that is this many milliseconds old is overdue.
-const ACK_OVERDUE_MS: u64 = 1500;
 
 /// The number of consecutive reports without progress that a stall requires. A single one can be the result of a
 /// long command on either node.

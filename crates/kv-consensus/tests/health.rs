@@ -57,9 +57,13 @@ impl Replica {
 
     /// Delivers a report a quarter of a second later.
     fn poll(&mut self, report: NodeReport, replication: Option<ReplicationProblem>) -> Option<LinkAction> {
+        self.poll_with(report, HealthReport { replication, ..HealthReport::default() })
+    }
+
+    fn poll_with(&mut self, report: NodeReport, health: HealthReport) -> Option<LinkAction> {
         self.now += 250;
         let (id, offset, lag_ms) = (report.id, self.offset, self.lag_ms);
-        let health = Some(HealthReport { replication, ..HealthReport::default() });
+        let health = Some(health);
         let poll =
             Poll { id, sent: self.now, epoch: Epoch(1), report: Ok(Box::new(report)), stop: None, health };
         self.step(|consensus, cx| {
@@ -128,8 +132,6 @@ fn a_revocation_without_an_election_expires_and_each_further_one_waits_twice_as_
     let mut replica = Replica::with_upstream(0);
     for backoff_ms in [10_000, 20_000, 40_000] {
         let (start, expiry) = (replica.now, replica.revoke().unwrap());
-        // The master is healthy for a while.
-        (0..20).for_each(|_| replica.hear_offset(100));
         replica.now = expiry - 1;
         assert_eq!(replica.revoke(), Ok(expiry), "a repeated request does not extend it");
         assert!(!replica.is_bound(), "the wait for the stream is bounded");
@@ -146,6 +148,8 @@ fn a_revocation_without_an_election_expires_and_each_further_one_waits_twice_as_
 fn a_failover_that_brought_no_relief_is_not_repeated_for_ten_minutes() {
     let mut replica = Replica::with_upstream(0);
     replica.revoke().unwrap();
+    replica.config.master = id(1);
+    replica.step(|consensus, cx| consensus.on_config(cx, false, None));
     replica.now += 600_000;
     assert_eq!(replica.revoke(), Err(RevokeError::BackingOff));
     replica.now += 40_000;
@@ -163,6 +167,23 @@ fn a_replica_waits_for_a_slow_stream_as_long_as_it_keeps_arriving() {
         (replica.heard, replica.offset) = (replica.now, replica.offset + 1);
         replica.hear_offset(140);
     }
+    assert!(!replica.is_bound());
+}
+
+#[test]
+fn a_revocation_lasts_while_another_replica_drains_and_that_replica_can_end_the_wait() {
+    let revoked =
+        |is_drained| HealthReport { revocation: Revocation::Active, is_drained, ..HealthReport::default() };
+    let mut replica = Replica::with_upstream(0);
+    replica.revoke().unwrap();
+    (0..60).for_each(|_| _ = replica.poll_with(replica.report(1, 100), revoked(false)));
+    assert!(!replica.grants_lease());
+
+    let mut replica = Replica::with_upstream(0);
+    replica.revoke().unwrap();
+    replica.now += 1500;
+    assert!(replica.is_bound());
+    replica.poll_with(NodeReport { bound: false, ..replica.report(1, 900) }, revoked(true));
     assert!(!replica.is_bound());
 }
 

@@ -219,11 +219,12 @@ impl NodeHandle {
     }
 
     async fn beat_forever(&self, client: &NodeClient) {
+        let mut fastest_ms = u64::MAX;
         loop {
             let sent = Instant::now();
             let mut outcome = client.heartbeat().await;
             if let Ok(Some(Heartbeat { strain: Some(strain), .. })) = &mut outcome {
-                strain.check_link(millis(sent.elapsed()));
+                strain.check_link(millis(sent.elapsed()), &mut fastest_ms);
             }
             let is_broken = outcome.is_err();
             if lock(&self.seen).record_heartbeat(outcome) {

@@ -1,7 +1,10 @@
 //! Combines the observers' verdicts into the health of each node. See [`kv_protocol::health`].
 
 use kv_protocol::control::{NodeReport, NodeState};
-use kv_protocol::health::{HealthReport, MAX_LAG_MS, ReplicationProblem, Revocation, Symptom, Verdict};
+use kv_protocol::health::{
+    ACK_OVERDUE_MS, HealthReport, MAX_LAG_MS, ReplicationProblem, Revocation, Symptom, Verdict,
+};
+use kv_protocol::opinion;
 use kv_types::id::NodeId;
 
 use crate::spec::NodeEvidence;
@@ -144,8 +147,22 @@ pub(super) fn finding(view: &View<'_>, seen: &Seen<'_>) -> Option<Finding> {
         .or_else(replication)
 }
 
+/// Why a replica is falling behind, if it is.
 pub(super) fn replication_problem(view: &View<'_>, report: &NodeReport) -> Option<ReplicationProblem> {
-    report_of(view, report.id)?.replication
+    let reported = report_of(view, report.id)?.replication;
+    reported.or_else(|| is_partitioned(view, report).then_some(ReplicationProblem::Stalled))
+}
+
+/// Whether a replica has lost all contact with a responsive upstream. It then has no reports to compare its stream with.
+fn is_partitioned(view: &View<'_>, report: &NodeReport) -> bool {
+    let Some(upstream) = report.link.as_ref().and_then(|link| link.parent) else { return false };
+    let hears_it = |upstream: &NodeReport| {
+        upstream.replicas.iter().any(|feed| feed.id == Some(report.id) && feed.ack_age_ms < ACK_OVERDUE_MS)
+    };
+    opinion::of(report, upstream).is_some_and(|opinion| opinion.down && opinion.trouble.is_some())
+        && view
+            .answering()
+            .any(|(seen, other)| other.id == upstream && seen.node.site.trouble.is_none() && !hears_it(other))
 }
 
 /// Whether a responsive node is in this state.

@@ -58,16 +58,16 @@ impl Heartbeats {
     fn send_loop(&self, id: NodeId) {
         let mut open = None;
         let mut replaced_since = None;
+        let mut fastest_ms = u64::MAX;
         while let Some(target) = self.target(Thread::Heartbeat, id) {
             let (state, sent_ms) = (self.activity.state(), clock_ms());
             let mut pause = target.interval;
             let mut is_successor_alive = false;
             match self.send(&mut open, &target, state.is_alive()) {
                 Ok(mut heartbeat) if heartbeat.id == id => {
-                    heartbeat
-                        .strain
-                        .iter_mut()
-                        .for_each(|strain| strain.check_link(clock_ms().saturating_sub(sent_ms)));
+                    heartbeat.strain.iter_mut().for_each(|strain| {
+                        strain.check_link(clock_ms().saturating_sub(sent_ms), &mut fastest_ms)
+                    });
                     self.on_reply(&heartbeat, target.epoch, sent_ms);
                     is_successor_alive = heartbeat.alive
                         && heartbeat

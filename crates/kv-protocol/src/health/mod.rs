@@ -118,6 +118,9 @@ pub enum ReplicationProblem {
     Lagging,
 }
 
+/// A replica acknowledges every second, so an acknowledgment that is this many milliseconds old is overdue.
+pub const ACK_OVERDUE_MS: u64 = 1500;
+
 /// The lag from which a replica is reported, and no longer replaces a master that is still running.
 pub const MAX_LAG_MS: u64 = 10_000;
 
@@ -145,6 +148,9 @@ pub struct HealthReport {
     pub replication: Option<ReplicationProblem>,
     /// Whether the replica has all writes that its master's heartbeats had announced [`MAX_LAG_MS`] ago.
     pub is_up_to_date: bool,
+    /// Whether the replica has revoked its master's lease, and has every write that the master acknowledged.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
     /// Whether the node renews its master's lease.
     pub revocation: Revocation,
 }
@@ -167,10 +173,11 @@ impl Strain {
     /// Assumed for releases that report no strain, so that their load is never mistaken for a fault.
     pub const UNKNOWN: Self = Self { longest_ms: u64::MAX, cpu_percent: Some(100), is_link_full: false };
 
-    /// Called by the observer with the round-trip time of the heartbeat. A full link delays heartbeats too, whereas a
-    /// faulty link that delays them carries little traffic.
-    pub fn check_link(&mut self, round_trip_ms: u64) {
-        self.is_link_full &= round_trip_ms.saturating_mul(ITERATIONS) >= SLOW_MS;
+    /// Called by the observer with the round-trip time of the heartbeat, and that of its fastest one, which this
+    /// updates. A full link delays heartbeats too, whereas a faulty link that delays them carries little traffic.
+    pub fn check_link(&mut self, round_trip_ms: u64, fastest_ms: &mut u64) {
+        *fastest_ms = round_trip_ms.min(*fastest_ms);
+        self.is_link_full &= (round_trip_ms - *fastest_ms).saturating_mul(ITERATIONS) >= SLOW_MS;
     }
 
     /// Whether an observer with a whole CPU would consider the node starved.

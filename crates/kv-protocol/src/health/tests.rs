@@ -71,10 +71,10 @@ fn the_symptom_follows_from_the_outcome_and_the_strain() {
 
 #[test]
 fn heavy_traffic_excuses_nothing_while_heartbeats_are_fast() {
-    for (round_trip_ms, expected) in [(2, Symptom::Unreachable), (300, Symptom::Overloaded)] {
+    for (round_trip_ms, expected) in [(82, Symptom::Unreachable), (300, Symptom::Overloaded)] {
         let mut observer = Observer::healthy();
         observer.strain.is_link_full = true;
-        observer.strain.check_link(round_trip_ms);
+        observer.strain.check_link(round_trip_ms, &mut 80);
         assert_eq!(observer.repeat(9, Outcome::ConnectTimeout, 1000), Verdict::Unhealthy(expected));
     }
 }
