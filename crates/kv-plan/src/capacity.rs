@@ -29,7 +29,10 @@ fn find(views: &[View<'_>], moves: &[Move], reports: &MemoryReports, of_caches: 
             .get(&one.to)
             .filter(|target| (target.usage().evicts && target.usage().max_bytes > 0) == of_caches)
     };
-    moves.iter().find_map(checked)?;
+    let has_limit = |one: &&Move| {
+        checked(one).is_some_and(|target| target.usage().max_bytes > 0 || estimated.contains_key(&one.to))
+    };
+    moves.iter().find(has_limit)?;
     let (mut data, mut memory) = (SlotBytes::default(), SlotBytes::default());
     for (index, side) in &sides {
         let given = side.config.given.iter().map(|given| &given.slots);
