@@ -103,7 +103,8 @@ pub(super) fn obstacle(view: &View<'_>, config: &ShardConfig) -> Option<Obstacle
             && epoch_of(report) == config.epoch
             && (cannot_vote(view, config) || is_against_master(view, config, report))
             && verdicts.iter().any(|(_, verdict)| *verdict == Verdict::Healthy)
-            && verdicts.iter().all(|(_, verdict)| verdict.symptom().is_none())
+            // Under a fault of all nodes, the verdicts on a replica can be one probe behind those on the master.
+            && verdicts.iter().all(|(_, verdict)| !verdict.is_notable())
     };
     let healthier: Vec<_> =
         voters.answering.iter().filter(|(seen, report)| is_healthier(seen, report)).collect();
