@@ -31,6 +31,17 @@ pub enum SwitchoverError {
     NoReplica,
 }
 
+/// Whether a master needs to be replaced although it is running.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum MasterHealth {
+    #[default]
+    Acceptable,
+    /// The master is unhealthy, but an election would do nothing at this moment, for example because a probe has just
+    /// succeeded. The wait for the operator continues, or an intermittent fault would restart it forever.
+    Intermittent,
+    Failing,
+}
+
 /// The timers that decide when this node proposes a new master. They let the operator act first, since it has more
 /// information.
 #[derive(Clone, Debug, Default)]
@@ -44,6 +55,7 @@ pub struct Candidacy {
     leaving_since: Option<u64>,
     /// Since when a majority has found the master unhealthy, or the election after a revocation has been due.
     unhealthy_since: Option<u64>,
+    master_health: MasterHealth,
     /// When this node last accepted a configuration with a new master.
     master_changed: Option<u64>,
 }
@@ -112,9 +124,10 @@ impl Candidacy {
         self.leaving_since = is_leaving.then(|| self.leaving_since.unwrap_or(sent));
     }
 
-    /// Records whether the master needs to be replaced although it is running.
-    pub(crate) fn on_master_health(&mut self, is_unhealthy: bool, now: u64) {
-        self.unhealthy_since = is_unhealthy.then(|| self.unhealthy_since.unwrap_or(now));
+    pub(crate) fn on_master_health(&mut self, health: MasterHealth, now: u64) {
+        self.master_health = health;
+        self.unhealthy_since =
+            (health != MasterHealth::Acceptable).then(|| self.unhealthy_since.unwrap_or(now));
     }
 
     /// Delays the next election, so that the operator can act first.
@@ -136,9 +149,10 @@ impl Candidacy {
         let stagger = STAGGER_MS * rank as u64;
         let timeout = config.failover.down_after_ms + stagger + STAGGER_MS;
         let promotion = self.request.filter(|_| self.requested(cx) == Some(Role::Replica));
+        let failing_since = self.unhealthy_since.filter(|_| self.master_health == MasterHealth::Failing);
         let needs_master = unserved_ms >= timeout
             || promotion.is_some_and(|(_, since)| cx.since(since) >= OPERATOR_WAIT_MS)
-            || [self.leaving_since, self.unhealthy_since]
+            || [self.leaving_since, failing_since]
                 .into_iter()
                 .flatten()
                 .any(|since| cx.since(since) >= OPERATOR_WAIT_MS + stagger);

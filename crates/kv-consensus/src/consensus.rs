@@ -184,7 +184,7 @@ impl Consensus {
         let serving =
             self.peers.report_of(config.master).filter(|(report, _)| report.state == NodeState::Master);
         let unserved_ms = cx.since(self.voter.heard_master(cx).max(serving.map_or(0, |(_, sent)| *sent)));
-        self.candidacy.on_master_health(self.is_master_unhealthy(cx, config), cx.now);
+        self.candidacy.on_master_health(self.master_health(cx, config), cx.now);
         if !self.candidacy.start(cx, config, is_outdated, unserved_ms) {
             return None;
         }

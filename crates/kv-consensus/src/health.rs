@@ -5,7 +5,7 @@ use kv_protocol::health::{self, HealthReport, MAX_LAG_MS, Symptom, Verdict};
 use kv_protocol::shard::ShardConfig;
 use kv_types::id::{Epoch, NodeId};
 
-use crate::candidacy::OPERATOR_WAIT_MS;
+use crate::candidacy::{MasterHealth, OPERATOR_WAIT_MS};
 use crate::revocation::Revocation;
 use crate::stream::StreamMonitor;
 use crate::{Consensus, Context, Freshness, Progress, RevokeError};
@@ -166,23 +166,25 @@ impl Consensus {
     }
 
     /// Whether this node knows enough to propose the replacement of a running master.
-    pub(crate) fn is_master_unhealthy(&self, cx: Context<'_>, config: &ShardConfig) -> bool {
-        let is_against = |id: &NodeId| {
-            let verdict = match *id == cx.standing.id {
-                true => Some(self.verdict(cx, config.master)),
-                false => self.peers.health_of(*id).and_then(|it| it.verdicts.get(&config.master).copied()),
-            };
-            *id != config.master && verdict.is_some_and(Verdict::is_failing)
+    pub(crate) fn master_health(&self, cx: Context<'_>, config: &ShardConfig) -> MasterHealth {
+        let verdict_of = |id: &NodeId| match *id == cx.standing.id {
+            true => Some(self.verdict(cx, config.master)),
+            false => self.peers.health_of(*id).and_then(|it| it.verdicts.get(&config.master).copied()),
         };
         let electorate = config.electorate();
+        let has_majority = |is_against: fn(&Verdict) -> bool| {
+            let observers = electorate.voters.iter().filter(|id| **id != config.master);
+            observers.filter_map(verdict_of).filter(is_against).count() >= electorate.majority(false)
+        };
+        let has_fault = |verdict: &Verdict| verdict.symptom().is_some_and(|it| it != Symptom::Overloaded);
+        let is_bound = self.bound(cx).is_some();
         match self.revocation(cx) {
-            health::Revocation::Active => self.bound(cx).is_none(),
-            health::Revocation::Allowed => {
-                self.bound(cx).is_some()
-                    && electorate.voters.iter().filter(|id| is_against(id)).count()
-                        >= electorate.majority(false)
+            health::Revocation::Active if !is_bound => MasterHealth::Failing,
+            health::Revocation::Allowed if is_bound && has_majority(|it| it.is_failing()) => {
+                MasterHealth::Failing
             }
-            health::Revocation::BackingOff => false,
+            health::Revocation::Allowed if has_majority(has_fault) => MasterHealth::Intermittent,
+            _ => MasterHealth::Acceptable,
         }
     }
 }
