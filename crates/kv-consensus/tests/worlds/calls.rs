@@ -1,10 +1,8 @@
 //! Requests between nodes. This module replaces the node's polling, heartbeat and election threads.
 
 use kv_consensus::{Failure, FailureKind, Output, Poll, PollBackoff, PollEffect, Proposal, Proposer, Reply};
-use kv_protocol::control::NodeReport;
 use kv_protocol::heartbeat::{Busy, Heartbeat};
 use kv_protocol::opinion::Trouble;
-use kv_protocol::terms::TermHistory;
 use kv_types::id::{Epoch, NodeId};
 
 use crate::network::{Channel, Process, Route};
@@ -18,8 +16,34 @@ pub struct Prober {
     pub peer: NodeId,
     pub channel: Channel,
     pub due: u64,
-    pub is_waiting: bool,
-    pub backoff: PollBackoff,
+    is_waiting: bool,
+    backoff: PollBackoff,
+    /// The last reply on the open heartbeat connection, and the process that sent it.
+    previous: Option<(Process, HeartbeatReply)>,
+}
+
+impl Prober {
+    pub fn new(peer: NodeId, channel: Channel) -> Self {
+        Self { peer, channel, due: 0, is_waiting: false, backoff: PollBackoff::default(), previous: None }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct HeartbeatReply {
+    heartbeat: Heartbeat,
+    /// When the reply was created. A real node keeps this time in the thread that serves the connection.
+    created: u64,
+}
+
+/// What the receiver of a heartbeat learns.
+#[derive(Clone, Copy)]
+enum Sender {
+    /// The sender's data thread is not alive, or this is the first request on the connection.
+    Anonymous,
+    /// The sender grants the lease that the receiver requested at the time `replied`.
+    Grants { replied: u64 },
+    /// The sender's offset at some time after the receiver's previous reply.
+    Offset { offset: u64, replied: u64 },
 }
 
 /// An election thread.
@@ -34,14 +58,13 @@ pub struct Election {
 #[derive(Clone)]
 enum Request {
     Ping(Epoch),
-    /// Includes whether the sender's data thread is alive.
-    Heartbeat(Epoch, bool),
+    Heartbeat(Epoch, Sender),
     Election(kv_consensus::Request),
 }
 
 enum Response {
-    Report(Box<NodeReport>, TermHistory),
-    Heartbeat(Heartbeat),
+    Report(Box<Reply>),
+    Heartbeat(HeartbeatReply),
     Failed(FailureKind),
 }
 
@@ -68,7 +91,10 @@ enum Stage {
 impl World {
     /// Sends the requests that are due, and delivers those that arrive. An election spans several ticks.
     pub fn exchange(&mut self) {
-        (0..self.nodes.len()).for_each(|i| self.probe(i));
+        for i in 0..self.nodes.len() {
+            self.poll_peers(i);
+            self.probe_peers(i);
+        }
         for _ in 0..self.rng.u8(1..5) {
             (0..self.nodes.len()).for_each(|i| self.drive_election(i));
             let mut calls = std::mem::take(&mut self.calls);
@@ -111,7 +137,7 @@ impl World {
         }
     }
 
-    fn probe(&mut self, i: usize) {
+    fn poll_peers(&mut self, i: usize) {
         for n in 0..self.nodes[i].probers.len() {
             let (now, node) = (self.now, &mut self.nodes[i]);
             let Prober { peer, channel, due, is_waiting, .. } = node.probers[n];
@@ -119,12 +145,25 @@ impl World {
             else {
                 continue;
             };
+            let epoch = targets.epoch;
             let (request, timeout_ms) = match channel {
-                Channel::Poll => (Request::Ping(targets.epoch), targets.timeout.as_millis() as u64),
-                _ => (Request::Heartbeat(targets.epoch, node.is_alive(now)), HEARTBEAT_TIMEOUT_MS),
+                Channel::Poll => (Request::Ping(epoch), targets.timeout.as_millis() as u64),
+                _ => (Request::Heartbeat(epoch, self.introduce(i, n, epoch)), HEARTBEAT_TIMEOUT_MS),
             };
-            node.probers[n].is_waiting = true;
+            self.nodes[i].probers[n].is_waiting = true;
             self.call(i, peer, request, timeout_ms);
+        }
+    }
+
+    /// Chooses the arguments of the next heartbeat from the thread `n` of the node `i`.
+    fn introduce(&mut self, i: usize, n: usize, epoch: Epoch) -> Sender {
+        let (now, previous) = (self.now, self.nodes[i].probers[n].previous.take());
+        let previous =
+            previous.filter(|(peer, _)| self.running(*peer).is_some() && self.nodes[i].is_alive(now));
+        let Some((_, HeartbeatReply { heartbeat, created })) = previous else { return Sender::Anonymous };
+        match self.nodes[i].heartbeats.grant_on_request(&heartbeat, epoch, now) {
+            true => Sender::Grants { replied: created },
+            false => Sender::Offset { offset: self.nodes[i].data.len() as u64, replied: created },
         }
     }
 
@@ -199,17 +238,11 @@ impl World {
         let (now, from, node) = (self.now, call.caller.0, &mut self.nodes[j]);
         let succeeds = match &call.request {
             Request::Ping(epoch) => node.step(now, |consensus, cx| consensus.on_ping(cx, from, *epoch)),
-            Request::Heartbeat(epoch, is_sender_alive) => {
-                let (is_alive, busy) = (node.is_alive(now), (!node.acts(now)).then(Busy::default));
-                let from = is_sender_alive.then_some((*epoch, from));
-                return Response::Heartbeat(node.heartbeats.reply(from, is_alive, busy, now));
+            Request::Heartbeat(epoch, sender) => {
+                return Response::Heartbeat(self.answer_heartbeat(j, (*epoch, from), *sender));
             }
             Request::Election(kv_consensus::Request::Report) => true,
-            Request::Election(kv_consensus::Request::Revoke(epoch)) => {
-                let result = node.step(now, |consensus, cx| consensus.revoke(cx, *epoch));
-                node.heartbeats.set_revoked(node.consensus.revoked(node.context(now)));
-                result.is_ok()
-            }
+            Request::Election(kv_consensus::Request::Revoke(epoch)) => self.revoke(j, *epoch),
             Request::Election(kv_consensus::Request::Prepare(epoch, consent)) => {
                 self.prepare(j, *epoch, *consent)
             }
@@ -218,9 +251,30 @@ impl World {
         };
         let node = &self.nodes[j];
         match succeeds {
-            true => Response::Report(Box::new(node.report(&self.uid, now)), node.terms.clone()),
+            true => Response::Report(Box::new(Reply {
+                report: node.report(&self.uid, now),
+                extension: node.report_extension(now),
+            })),
             false => Response::Failed(FailureKind::Refused),
         }
+    }
+
+    fn answer_heartbeat(&mut self, j: usize, from: (Epoch, NodeId), sender: Sender) -> HeartbeatReply {
+        let (now, node) = (self.now, &mut self.nodes[j]);
+        match sender {
+            _ if !node.probes.contains_key(&from.1) => {}
+            Sender::Anonymous => {}
+            Sender::Grants { replied } => {
+                node.heartbeats.on_inbound_grant(from, replied);
+                self.ledger.inbound_grants += 1;
+            }
+            Sender::Offset { offset, replied } => node.heartbeats.on_offset(from, offset, replied),
+        }
+        let (is_alive, busy) = (node.is_alive(now), (!node.acts(now)).then(Busy::default));
+        let from = (!matches!(sender, Sender::Anonymous)).then_some(from);
+        let mut heartbeat = node.heartbeats.reply(from, is_alive, busy, now);
+        (heartbeat.strain, heartbeat.offset) = (Some(node.strain(now)), Some(node.data.len() as u64));
+        HeartbeatReply { heartbeat, created: now }
     }
 
     fn receive(&mut self, i: usize, call: &Call, response: Response) {
@@ -228,7 +282,10 @@ impl World {
         let prober =
             node.probers.iter_mut().find(|prober| (prober.peer, prober.channel) == (id, call.route.2));
         if let (Some(prober), Some(targets)) = (prober, &node.targets) {
-            let report = if let Response::Report(report, _) = &response { Some(&**report) } else { None };
+            let report = if let Response::Report(reply) = &response { Some(&reply.report) } else { None };
+            if let Response::Heartbeat(reply) = &response {
+                prober.previous = Some((call.callee, reply.clone()));
+            }
             let delay = prober.backoff.delay(report, targets.epoch, targets.interval);
             let is_retargeted = matches!(call.request, Request::Ping(epoch) | Request::Heartbeat(epoch, _) if epoch != targets.epoch);
             (prober.is_waiting, prober.due) =
@@ -238,29 +295,28 @@ impl World {
         }
         match (&call.request, response) {
             (Request::Heartbeat(epoch, _), Response::Heartbeat(reply)) => {
-                node.heartbeats.on_reply(&reply, *epoch, sent)
+                node.heartbeats.on_reply(&reply.heartbeat, *epoch, sent)
             }
             (Request::Ping(epoch), response) => {
-                let (report, terms) = match response {
-                    Response::Report(report, terms) => (Ok(report), terms),
-                    Response::Failed(FailureKind::Disconnected) => {
-                        (Err(Trouble::Ended), TermHistory::default())
-                    }
-                    _ => (Err(Trouble::Unreachable), TermHistory::default()),
+                let (report, extension) = match response {
+                    Response::Report(reply) => (Ok(Box::new(reply.report)), reply.extension),
+                    Response::Failed(FailureKind::Disconnected) => (Err(Trouble::Ended), Default::default()),
+                    Response::Failed(FailureKind::Refused) => (Err(Trouble::Refuses), Default::default()),
+                    _ => (Err(Trouble::Unreachable), Default::default()),
                 };
-                let poll = Poll { id, sent, epoch: *epoch, report, stop: None, health: None };
+                let poll = Poll { id, sent, epoch: *epoch, report, stop: None, health: extension.health };
                 if node.step(now, |consensus, cx| consensus.on_poll(cx, poll)) != PollEffect::NoReport {
-                    node.terms.merge(&terms);
+                    node.terms.merge(&extension.terms);
                     node.note_freshness(id);
+                    node.check_progress(id, now);
                 }
+                self.follow_successor(i, id);
             }
             (Request::Election(_), response) => {
                 let election = node.election.as_mut().expect("an election waits for its requests");
                 election.pending -= 1;
                 let result = match response {
-                    Response::Report(report, _) => {
-                        Ok(Reply { report: *report, extension: Default::default() })
-                    }
+                    Response::Report(reply) => Ok(*reply),
                     Response::Failed(kind) => Err(Failure { kind, message: format!("{kind:?}") }),
                     Response::Heartbeat(_) => panic!("only heartbeat connections carry heartbeats"),
                 };

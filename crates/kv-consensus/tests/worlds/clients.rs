@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use kv_consensus::{Durability, Prospect, Timeout};
 use kv_protocol::control::NodeState;
+use kv_protocol::health::{HealthReport, Revocation};
 use kv_protocol::owners::known_shards;
 use kv_types::id::Epoch;
 use kv_types::policy::{Acknowledge, Home, Preferred};
@@ -123,6 +124,7 @@ impl World {
     fn acknowledge(&mut self, i: usize, offset: u64) {
         let node = &mut self.nodes[i];
         let done: Vec<_> = node.waiting.extract_if(.., |write| write.offset as u64 <= offset).collect();
+        node.last_acked = done.last().copied().or(node.last_acked);
         let (shard, epoch) = (node.shard, node.epoch());
         let is_quorum = matches!(Durability::mode(node.standing()), Some(Acknowledge::Quorum { .. }));
         let report = node.durability.report(node.standing());
@@ -160,14 +162,32 @@ impl World {
         }
     }
 
-    /// Asserts that every key is only on the shard that owns it, no guaranteed write was lost, and masters
-    /// are in their preferred location.
+    /// Whether no node reports a health problem, and every master is in its preferred location. A failback waits for
+    /// the backoff after a failover.
+    pub fn is_at_rest(&self) -> bool {
+        let health = |node: &Node| node.consensus.health(node.context(self.now));
+        let has_problem = |report: HealthReport| {
+            report.replication.is_some() || report.verdicts.values().any(|verdict| verdict.is_notable())
+        };
+        let is_backing_off = |master: &Node| {
+            self.nodes
+                .iter()
+                .any(|node| node.shard == master.shard && health(node).revocation == Revocation::BackingOff)
+        };
+        let is_away = |master: &Node| match self.spec.preferred {
+            Some(Preferred { home: Home::Ordinal(home), .. }) => {
+                master.ordinal != home && home < self.spec.nodes_per_shard()
+            }
+            _ => false,
+        };
+        let mut masters = self.nodes.iter().filter(|node| node.state() == NodeState::Master);
+        !self.nodes.iter().map(health).any(has_problem)
+            && masters.all(|master| !is_away(master) || is_backing_off(master))
+    }
+
+    /// Asserts that every key is only on the shard that owns it, and that no guaranteed write was lost.
     pub fn assert_all_kept(&self) {
         let masters = || self.nodes.iter().filter(|node| node.state() == NodeState::Master);
-        if let Some(Preferred { home: Home::Ordinal(home), .. }) = self.spec.preferred {
-            let away = masters().find(|master| master.ordinal != home && home < self.spec.nodes_per_shard());
-            assert!(away.is_none(), "a master is not at {home}\n{}", self.history());
-        }
         let broken = self.ledger.broken(|key| masters().any(|master| master.data.keys.contains_key(&key)));
         assert!(broken.is_none(), "{}\n{}", broken.unwrap_or_default(), self.history());
         for master in masters() {

@@ -8,8 +8,8 @@ use kv_types::policy::{Acknowledge, Failover, Home, Preferred};
 use kv_types::rebalance::{Rebalance, Strategy};
 use kv_types::topology::Topology;
 
-use crate::node::{Node, Place};
-use crate::world::{TICK_MS, World, say};
+use crate::node::{Node, Place, Slowness};
+use crate::world::{World, say};
 
 /// How long the preferred node must be in sync before failback.
 const FAILBACK_MS: u64 = 500;
@@ -30,8 +30,9 @@ pub struct Climate {
     freezes: bool,
     /// Links drop all packets in one direction, and nodes are partitioned in one or both directions.
     cuts: bool,
-    /// Single connections stall, and nodes accept no new connections.
+    /// Single connections stall, nodes accept no new connections, and their inbound or outbound connections fail.
     connection_faults: bool,
+    /// Links delay or lose packets.
     slow_links: bool,
     slow_disks: bool,
     /// Nodes run long commands, or are short of CPU time.
@@ -115,7 +116,7 @@ impl Climate {
     }
 }
 
-fn mode(rng: &mut fastrand::Rng, replicas: u16) -> Acknowledge {
+pub fn mode(rng: &mut fastrand::Rng, replicas: u16) -> Acknowledge {
     match rng.u8(0..5) {
         0 => Acknowledge::Async,
         _ if replicas == 0 => Acknowledge::Async,
@@ -136,7 +137,7 @@ impl World {
         self.forgotten.clear();
         self.draining = None;
         for node in self.nodes.iter_mut().chain(self.volumes.values_mut()) {
-            (node.frozen_until, node.busy_until, node.slow_ms, node.disk_ms, node.full) = Default::default();
+            (node.frozen_until, node.busy_until, node.slowness, node.disk_ms, node.full) = Default::default();
         }
         if self.operators.iter().all(|operator| operator.replaced.is_some()) {
             self.replace_operator();
@@ -249,15 +250,14 @@ impl World {
             return;
         }
         if self.one_in(100) {
-            self.nodes[i].slow_ms = if self.one_in(4) { self.rng.u64(100..1000) } else { 0 };
-            say!(self, "{} takes up to {} ms per iteration", self.nodes[i].name, self.nodes[i].slow_ms);
+            let cpu_percent = [None, Some(2), Some(30), Some(100)][self.rng.usize(..4)];
+            let slowness = Slowness { max_ms: self.rng.u64(100..800), cpu_percent };
+            self.nodes[i].slowness = self.one_in(4).then_some(slowness);
+            say!(self, "{} is slow: {:?}", self.nodes[i].name, self.nodes[i].slowness);
         }
         if self.one_in(400) {
             let duration = self.rng.u64(100..6000);
             say!(self, "{} runs a command for {duration} ms", self.nodes[i].name);
-            self.nodes[i].compute(self.now, duration);
-        } else if self.nodes[i].slow_ms > 0 && self.nodes[i].ticked + TICK_MS == self.now {
-            let duration = self.rng.u64(..self.nodes[i].slow_ms);
             self.nodes[i].compute(self.now, duration);
         }
     }
@@ -270,6 +270,14 @@ impl World {
         if self.one_in(150) {
             let fails = self.change(|world| &mut world.network.unconnectable, place);
             say!(self, "new connections to {place:?} fail: {fails}");
+        }
+        if self.one_in(300) {
+            let fails = self.change(|world| &mut world.network.no_outbound, place);
+            say!(self, "all connections from {place:?} fail: {fails}");
+        }
+        if self.one_in(400) {
+            let fails = self.change(|world| &mut world.network.no_inbound, place);
+            say!(self, "all connections to {place:?} fail: {fails}");
         }
         if self.one_in(50) {
             let own = self.network.connections.keys().filter(|route| route.0 == place);
@@ -308,6 +316,11 @@ impl World {
             let delay = if self.one_in(3) { self.rng.u64(50..2000) } else { 0 };
             say!(self, "{link:?} takes {delay} ms");
             self.network.slow.insert(link, delay);
+        }
+        if self.climate.slow_links && self.one_in(300) {
+            let percent = if self.one_in(3) { self.rng.u8(1..40) } else { 0 };
+            say!(self, "{place:?} loses {percent}% of its packets");
+            self.network.loss.insert(place, percent);
         }
         if self.climate.cuts {
             if self.one_in(400) {

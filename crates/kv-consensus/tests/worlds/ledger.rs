@@ -18,6 +18,10 @@ pub struct Ledger {
     pub answered: u64,
     /// How many masters were elected without an operator.
     pub elected: u64,
+    /// How many times a node accepted `KV REVOKE`.
+    pub revoked: u64,
+    /// How many leases voters granted in their own heartbeats.
+    pub inbound_grants: u64,
     /// The keys of the most recent guaranteed writes.
     recent: VecDeque<Key>,
     /// For each shard, the newest epoch in which a write was acknowledged.

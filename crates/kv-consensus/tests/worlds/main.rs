@@ -17,6 +17,7 @@
 //! Checked at the end: no guaranteed write is lost (L), each key exists exactly once (K), and the cluster
 //! matches its spec (E). Each seed also simulates an archive (`backups.rs`). Loss reports must be accurate
 //! and complete (`losses.rs`). `scenarios.rs` scripts the sequences of faults that random worlds reach too rarely.
+//! `liveness.rs` checks what happens while a single partial failure lasts.
 //!
 //! `WORLD=7 cargo test -p kv-consensus --test worlds` replays one seed. `SEEDS=20000` sets the number of seeds,
 //! and `FROM=20000` the first seed.
@@ -31,12 +32,14 @@ mod data;
 mod disaster;
 mod faults;
 mod ledger;
+mod liveness;
 mod losses;
 mod moves;
 mod moving;
 mod network;
 mod node;
 mod operator;
+mod probes;
 mod reads;
 mod replication;
 mod scenarios;
@@ -106,12 +109,23 @@ fn run_seeds<const N: usize>(minimums: [(&str, f64); N], run: impl Fn(u64) -> [u
 
 #[test]
 fn every_world_is_safe_and_converges() {
-    let minimums = [("acknowledged writes", 50.0), ("answered reads", 50.0), ("elections by nodes", 0.1)];
+    let minimums = [
+        ("acknowledged writes", 50.0),
+        ("answered reads", 50.0),
+        ("elections by nodes", 0.1),
+        ("revocations", 0.1),
+        ("inbound grants", 1.0),
+    ];
     run_seeds(minimums, |seed| {
         backups::run(seed);
         let ledger = simulate(World::new(seed)).ledger;
-        [ledger.acked, ledger.answered, ledger.elected]
+        [ledger.acked, ledger.answered, ledger.elected, ledger.revoked, ledger.inbound_grants]
     });
+}
+
+#[test]
+fn every_lasting_fault_gets_the_right_response() {
+    run_seeds([("timely responses", 0.95)], |seed| [u64::from(liveness::run(seed))]);
 }
 
 #[test]

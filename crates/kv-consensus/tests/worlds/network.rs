@@ -10,11 +10,18 @@ use crate::world::World;
 /// A node's ID and the number of times that it has started.
 pub type Process = (NodeId, u32);
 
+/// The operator's address. Only its probes use the simulated network.
+pub const OPERATOR: Place = (u16::MAX, 0);
+
+/// TCP's first retransmission timeout, which doubles with each further loss.
+const RETRANSMISSION_MS: u64 = 200;
+
 /// The purpose of a connection. A node has one connection of each kind to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Channel {
     Poll,
     Heartbeat,
+    Probe,
     Election,
     Replication,
     Migration,
@@ -39,6 +46,12 @@ pub struct Network {
     pub blocked: BTreeSet<Route>,
     /// Nodes that accept no new connections. Their established and outgoing connections work.
     pub unconnectable: BTreeSet<Place>,
+    /// Nodes whose inbound connections deliver nothing, including established ones.
+    pub no_inbound: BTreeSet<Place>,
+    /// The same for outbound connections.
+    pub no_outbound: BTreeSet<Place>,
+    /// The percentage of the packets to and from each node that are lost.
+    pub loss: BTreeMap<Place, u8>,
     pub connections: BTreeMap<Route, Connection>,
 }
 
@@ -101,13 +114,31 @@ impl World {
         if route.0 == route.1 {
             return Some(self.now);
         }
-        let link = (from, if from == route.0 { route.1 } else { route.0 });
-        let is_stalled = self.network.connections.get(&route).is_some_and(|connection| connection.is_stalled);
-        let is_cut = self.network.cut.contains(&link) || self.network.blocked.contains(&route);
-        if is_stalled || is_cut || (self.faults && self.one_in(100)) {
+        let delay = self.delay_ms(route, from)? + self.retransmission_ms(route);
+        if self.faults && self.one_in(100) {
             return None;
         }
         let retransmission = if self.faults && self.one_in(20) { self.rng.u64(50..600) } else { 0 };
-        Some(self.now + self.network.slow.get(&link).copied().unwrap_or(0) + retransmission)
+        Some(self.now + delay + retransmission)
+    }
+
+    /// The latency of a packet from the end `from` of a connection. `None` if it cannot get through.
+    pub fn delay_ms(&self, route: Route, from: Place) -> Option<u64> {
+        let (network, link) = (&self.network, (from, if from == route.0 { route.1 } else { route.0 }));
+        let is_dropped = network.connections.get(&route).is_some_and(|connection| connection.is_stalled)
+            || network.cut.contains(&link)
+            || network.blocked.contains(&route)
+            || network.no_outbound.contains(&route.0)
+            || network.no_inbound.contains(&route.1);
+        (!is_dropped).then(|| network.slow.get(&link).copied().unwrap_or(0))
+    }
+
+    /// The time that packet loss adds to the delivery of one packet.
+    pub fn retransmission_ms(&mut self, (client, server, _): Route) -> u64 {
+        let Some(&percent) = self.network.loss.get(&client).max(self.network.loss.get(&server)) else {
+            return 0;
+        };
+        let losses = (0..8).take_while(|_| self.rng.u8(..100) < percent).count();
+        RETRANSMISSION_MS * ((1 << losses) - 1)
     }
 }

@@ -1,13 +1,15 @@
 //! A simulated node process. It stores state and passes events to `kv_consensus`, which makes the decisions. The
-//! methods correspond to `server/shard/{lease,role}.rs` in the node.
+//! methods correspond to `server/shard/{health,lease,role}.rs` in the node.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use kv_consensus::{
-    Consensus, Context, Durability, Freshness, HeartbeatState, PollBackoff, PollTargets, Proposal, Stream,
+    Consensus, Context, Durability, Freshness, HeartbeatState, PollTargets, Proposal, Stream,
 };
-use kv_protocol::control::{Consent, DataState, Link, LinkState, NodeReport, NodeState};
+use kv_protocol::control::{Consent, DataState, FedReplica, Link, NodeReport, NodeState};
 use kv_protocol::owners::{Owners, check_transfers};
+use kv_protocol::pulse::ReportExtension;
 use kv_protocol::shard::{ClusterMap, Role, ShardConfig};
 use kv_protocol::standing::{Promise, Standing, Unaccepted};
 use kv_protocol::terms::{Predecessor, Term, TermHistory};
@@ -20,6 +22,7 @@ use crate::clients::Waiting;
 use crate::data::{Data, Entry, loads};
 use crate::moves::Moves;
 use crate::network::{Channel, Process};
+use crate::probes::{Iteration, ProbeLoop};
 use crate::reads::Read;
 use crate::replication::{Feed, Inbound};
 
@@ -28,6 +31,15 @@ pub const BUSY_AFTER_MS: u64 = 4000;
 
 /// A node's shard index and ordinal.
 pub type Place = (u16, u16);
+
+/// A data thread whose every iteration is long.
+#[derive(Clone, Copy, Debug)]
+pub struct Slowness {
+    /// An iteration takes between half of this time and all of it.
+    pub max_ms: u64,
+    /// The share of a CPU that the process gets, or `None` if the thread waits for its disk.
+    pub cpu_percent: Option<u8>,
+}
 
 #[derive(Clone, Debug, Default)]
 pub struct Node {
@@ -52,8 +64,7 @@ pub struct Node {
     pub busy_until: u64,
     /// Heartbeats report the occupied data thread as alive until this time.
     pub alive_until: u64,
-    /// The process is short of CPU time, so each event loop iteration takes up to this long.
-    pub slow_ms: u64,
+    pub slowness: Option<Slowness>,
     /// How long an fsync takes.
     pub disk_ms: u64,
     /// The disk is full.
@@ -74,6 +85,7 @@ pub struct Node {
     // Threads and connections.
     pub targets: Option<PollTargets>,
     pub probers: Vec<Prober>,
+    pub probes: BTreeMap<NodeId, ProbeLoop>,
     pub election: Option<Election>,
     /// The upstream that the node replicates from, or tries to.
     pub parent: Option<NodeId>,
@@ -93,6 +105,10 @@ pub struct Node {
     pub started: u64,
     /// When the event loop last ran.
     pub ticked: u64,
+    /// The recent long iterations.
+    pub iterations: Vec<Iteration>,
+    /// The last write that this process acknowledged.
+    pub last_acked: Option<Waiting>,
     /// The stream length before a crash. Reset once the node has caught up.
     pub forgot: usize,
     pub waiting: Vec<Waiting>,
@@ -199,12 +215,14 @@ impl Node {
 
     /// Occupies the data thread with computation.
     pub fn compute(&mut self, now: u64, duration: u64) {
-        (self.busy_until, self.alive_until) = (now + duration, now + BUSY_AFTER_MS);
+        self.occupy(Iteration { start: now, end: now + duration, cpu_percent: Some(self.cpu_percent()) });
+        self.alive_until = now + BUSY_AFTER_MS;
     }
 
-    /// Blocks the data thread for the duration of an fsync.
-    pub fn wait_for_disk(&mut self, now: u64) {
-        (self.busy_until, self.alive_until) = (self.busy_until.max(now + self.disk_ms), 0);
+    /// Blocks the data thread in a system call, such as an fsync.
+    pub fn block(&mut self, now: u64, duration: u64) {
+        self.occupy(Iteration { start: now, end: now + duration, cpu_percent: None });
+        self.alive_until = 0;
     }
 
     /// Simulates a crash, which loses all unsynced writes.
@@ -256,7 +274,7 @@ impl Node {
         self.update_threads(now);
     }
 
-    /// Tells the polling and heartbeat threads about a new promise or configuration.
+    /// Tells the polling, heartbeat and probe threads about a new promise or configuration.
     fn update_threads(&mut self, now: u64) {
         let mut heartbeats = std::mem::take(&mut self.heartbeats);
         heartbeats.publish(self.standing());
@@ -265,26 +283,25 @@ impl Node {
         let Some(targets) = targets.filter(|targets| self.targets.as_ref() != Some(targets)) else { return };
         self.consensus.peers.retain(&targets.peers);
         self.heartbeats.retain(|id| targets.peers.contains(id));
-        let old = std::mem::take(&mut self.probers);
-        for (&peer, channel) in
-            targets.peers.iter().flat_map(|id| [(id, Channel::Poll), (id, Channel::Heartbeat)])
-        {
-            let is_waiting =
-                old.iter().any(|old| (old.peer, old.channel) == (peer, channel) && old.is_waiting);
-            self.probers.push(Prober {
-                peer,
-                channel,
-                due: now,
-                is_waiting,
-                backoff: PollBackoff::default(),
-            });
+        self.probes.retain(|id, _| targets.peers.contains(id));
+        self.probers.retain(|prober| targets.peers.contains(&prober.peer));
+        self.probers.iter_mut().for_each(|prober| prober.due = now);
+        for &peer in &targets.peers {
+            if let std::collections::btree_map::Entry::Vacant(entry) = self.probes.entry(peer) {
+                entry.insert(ProbeLoop::default());
+                self.probers
+                    .extend([Channel::Poll, Channel::Heartbeat].map(|channel| Prober::new(peer, channel)));
+            }
         }
         self.targets = Some(targets);
     }
 
     /// Runs the periodic tasks. Returns a proposal if an election is due.
     pub fn cron(&mut self, now: u64) -> Option<Proposal> {
-        let (mut consensus, cx) = (std::mem::take(&mut self.consensus), self.context(now));
+        let mut consensus = std::mem::take(&mut self.consensus);
+        consensus.tick_health(self.context(now), &self.replid, self.data.len() as u64);
+        self.heartbeats.set_revoked(consensus.revoked(self.context(now)));
+        let cx = self.context(now);
         let known = self.map.iter().flat_map(|map| &map.shards).filter(|config| config.shard == self.shard);
         let newest = self.config.iter().chain(known).max_by_key(|config| config.epoch);
         consensus.lease.tick(cx);
@@ -308,7 +325,7 @@ impl Node {
     fn store_promise(&mut self, promise: Promise, now: u64) -> bool {
         if !self.full {
             (self.promised, self.renewing) = (promise.epoch, promise.renewing);
-            self.wait_for_disk(now);
+            self.block(now, self.disk_ms);
             self.update_threads(now);
         }
         !self.full
@@ -327,6 +344,13 @@ impl Node {
             self.settle_moves(now);
         }
         true
+    }
+
+    /// `KV REVOKE`. Returns whether the node has stopped renewing the lease of the master of `epoch`.
+    pub fn revoke(&mut self, epoch: Epoch, now: u64) -> bool {
+        let result = self.step(now, |consensus, cx| consensus.revoke(cx, epoch));
+        self.heartbeats.set_revoked(self.consensus.revoked(self.context(now)));
+        result.is_ok()
     }
 
     /// `KV PAUSE`. Returns whether the node is the master of `epoch`.
@@ -373,6 +397,7 @@ impl Node {
         if before.as_ref().is_some_and(|old| old.master != config.master) {
             self.inbound = None;
             self.consensus.candidacy.on_new_master(now);
+            self.consensus.peers.on_new_master(config.master, now);
         }
         self.record_term_change(was_master, before.as_ref().map(Predecessor::of), now);
         let was_removed = before.as_ref().is_some_and(|old| old.member(self.id).is_none());
@@ -421,9 +446,25 @@ impl Node {
         self.settle_moves(now);
     }
 
+    /// The newer fields of the node's report.
+    pub fn report_extension(&self, now: u64) -> ReportExtension {
+        let is_replica = self.standing().role() == Some(Role::Replica);
+        ReportExtension {
+            terms: self.terms.clone(),
+            health: Some(self.consensus.health(self.context(now))),
+            data_age_ms: is_replica.then(|| now - self.freshness.as_of(self.data.len() as u64)),
+            ..ReportExtension::default()
+        }
+    }
+
     /// The node's report, without the slot loads that only the operator reads.
     pub fn report(&self, uid: &ClusterUid, now: u64) -> NodeReport {
-        let state = if self.inbound.is_some() { LinkState::Streaming } else { LinkState::Connecting };
+        let replica = |feed: &Feed| FedReplica {
+            id: Some(feed.ack.node),
+            offset: feed.ack.offset,
+            ack_age_ms: now - feed.acked_at,
+            online: true,
+        };
         let cx = self.context(now);
         let requested = self.consensus.candidacy.requested(cx);
         NodeReport {
@@ -432,7 +473,8 @@ impl Node {
             renewing: self.renewing,
             config: self.config.clone(),
             state: self.state(),
-            link: self.parent.map(|_| Link { parent: self.parent, state, silent_ms: 0 }),
+            link: self.parent.map(|_| Link { parent: self.parent, state: self.link_state(), silent_ms: 0 }),
+            replicas: self.feeds.iter().map(replica).collect(),
             replid: self.replid.clone(),
             offset: self.data.len() as u64,
             data: self.worth,

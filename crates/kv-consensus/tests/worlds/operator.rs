@@ -4,27 +4,39 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_plan::check::check_plan;
 use kv_plan::restarts::RestartMonitor;
-use kv_plan::spec::Replacements;
+use kv_plan::spec::{NodeEvidence, Replacements};
 use kv_plan::{
     Action, NodeObserved, Observed, Presence, ShardObserved, ShardPlan, Site, Step, Template, Vote,
-    plan_cluster,
+    plan_cluster, plan_revocations,
 };
 use kv_protocol::control::{Consent, NodeReport, NodeState};
+use kv_protocol::health::{Score, Strain, probe_timeout};
+use kv_protocol::pulse::ReportExtension;
 use kv_protocol::shard::{ClusterMap, ShardConfig};
 use kv_protocol::terms::TermHistory;
 use kv_types::id::{Epoch, NodeId};
 
+use crate::network::OPERATOR;
 use crate::node::{Node, Place};
+use crate::probes::ProbeLoop;
 use crate::world::{World, say};
 
 /// Average number of ticks between reconciliation passes. The operator probes nodes five times per second.
 const PASS_EVERY: u32 = 4;
+
+/// Maximum time between passes, in milliseconds.
+const MAX_PAUSE_MS: u64 = 500;
+
+/// The time after which a request for a report has failed, in milliseconds.
+const REPORT_TIMEOUT_MS: u64 = 1000;
 
 /// Maximum time for an operator to notice that it has lost leadership, in milliseconds.
 const OVERLAP_MS: u64 = 7000;
 
 pub struct Operator {
     since: u64,
+    /// When the last pass ran.
+    passed: u64,
     /// The shards that existed when this operator started.
     inherited: BTreeSet<u16>,
     /// When another operator became the leader, and when this operator will notice.
@@ -42,12 +54,43 @@ pub struct Operator {
 struct Heard {
     life: (NodeId, u32),
     report: Option<NodeReport>,
-    terms: TermHistory,
+    extension: ReportExtension,
     at: u64,
+    /// Whether the last request for a report is unanswered.
+    is_late: bool,
+    /// When a heartbeat last showed that the node is a busy master.
+    alive: u64,
+    /// The time and strain of the last heartbeat.
+    strain: Option<(u64, Strain)>,
+    /// The operator's probes. `None` while it sends none.
+    probes: Option<ProbeLoop>,
+    score: Score,
     /// When this incarnation of the node was first observed.
     first: u64,
     /// When the operator last granted a lease to each master.
     granted: BTreeMap<NodeId, u64>,
+}
+
+impl Heard {
+    /// Whether something suggests that a node of this node's shard is unhealthy, or no peer could notice that.
+    fn calls_for_probes(&self, now: u64) -> bool {
+        let (Some(report), Some(health)) = (&self.report, &self.extension.health) else { return false };
+        report.config.is_some()
+            && (health.verdicts.is_empty()
+                || !self.score.has_baseline()
+                || health.verdicts.values().any(|verdict| verdict.is_notable())
+                || report.disk_error.is_some()
+                || now - self.at >= REPORT_TIMEOUT_MS)
+    }
+
+    fn evidence(&self) -> Option<(NodeId, NodeEvidence)> {
+        let ReportExtension { health, data_age_ms, .. } = &self.extension;
+        let probed = self.score.verdict();
+        Some((
+            self.report.as_ref()?.id,
+            NodeEvidence { report: health.clone(), data_age_ms: *data_age_ms, probed },
+        ))
+    }
 }
 
 /// A delayed message.
@@ -58,6 +101,7 @@ pub struct Late {
 
 enum Message {
     Step(Step),
+    Revoke(Vec<NodeId>, Epoch),
     /// The recipients, the map and its digest.
     Map(Vec<NodeId>, ClusterMap, String),
 }
@@ -67,6 +111,7 @@ impl Operator {
         let (heard, steady) = (BTreeMap::new(), BTreeMap::new());
         Self {
             since,
+            passed: since,
             inherited,
             replaced: None,
             unseen: BTreeSet::new(),
@@ -104,20 +149,23 @@ impl World {
                     say!(self, "late: {step:?}");
                     self.execute(&step);
                 }
+                Message::Revoke(nodes, epoch) => self.send_revocation(&nodes, epoch),
                 Message::Map(targets, map, digest) => self.tell_map(&targets, &map, &digest),
             }
         }
         for mut operator in std::mem::take(&mut self.operators) {
             self.operator_ends = false;
-            if self.one_in(PASS_EVERY) {
-                let replaced = operator.replaced.is_some();
-                if replaced {
-                    std::mem::swap(&mut self.unseen, &mut operator.unseen);
-                }
+            let replaced = operator.replaced.is_some();
+            if replaced {
+                std::mem::swap(&mut self.unseen, &mut operator.unseen);
+            }
+            self.watch(&mut operator);
+            if self.one_in(PASS_EVERY) || now - operator.passed >= MAX_PAUSE_MS {
+                operator.passed = now;
                 self.settled = self.pass(&mut operator);
-                if replaced {
-                    std::mem::swap(&mut self.unseen, &mut operator.unseen);
-                }
+            }
+            if replaced {
+                std::mem::swap(&mut self.unseen, &mut operator.unseen);
             }
             if !self.operator_ends {
                 self.operators.push(operator);
@@ -128,9 +176,70 @@ impl World {
 
     pub fn operator_reaches(&mut self, i: usize) -> bool {
         let lost = self.faults && self.one_in(20);
+        self.has_route_to(i) && self.nodes[i].acts(self.now) && !lost
+    }
+
+    fn has_route_to(&self, i: usize) -> bool {
         let place = self.nodes[i].place();
-        let known = !self.unseen.contains(&place) && !self.forgotten.contains(&place);
-        known && self.nodes[i].acts(self.now) && !lost
+        ![&self.unseen, &self.forgotten, &self.network.no_inbound].iter().any(|set| set.contains(&place))
+    }
+
+    /// Does the prober's work between passes: receives late reports, requests heartbeats and sends probes.
+    fn watch(&mut self, operator: &mut Operator) {
+        let (now, down_after_ms) = (self.now, self.spec.failover.down_after_ms);
+        for i in 0..self.nodes.len() {
+            let (node, has_route) = (&self.nodes[i], self.has_route_to(i));
+            let heard = operator.heard.get_mut(&node.place()).filter(|heard| heard.life == node.process());
+            let Some(heard) = heard else { continue };
+            if has_route && node.runs(now) {
+                heard.strain = Some((now, node.strain(now)));
+                match node.acts(now) {
+                    true if heard.is_late => self.store_report(heard, i),
+                    false if node.is_alive(now) && node.state() == NodeState::Master => heard.alive = now,
+                    _ => {}
+                }
+            }
+            let timeout_ms = probe_timeout(down_after_ms).as_millis() as u64;
+            let score = &mut heard.score;
+            if let Some(probes) = heard.probes.as_mut().filter(|_| has_route)
+                && let Some(probe) = self.advance_probe(probes, OPERATOR, heard.life.0, timeout_ms)
+            {
+                score.record(&probe, heard.strain, down_after_ms);
+                self.note_probe("the operator", heard.life.0, &probe, score.verdict());
+                probes.due = probe.sent + score.interval().as_millis() as u64;
+            }
+        }
+    }
+
+    /// Probes the shards that may have an unhealthy node, and revokes the leases of unhealthy masters.
+    fn replace_unhealthy_masters(&mut self, operator: &mut Operator, observed: &Observed) {
+        let heard = self.nodes.iter().map(|node| (node.shard, &operator.heard[&node.place()]));
+        let suspects: BTreeSet<u16> =
+            heard.filter(|(_, heard)| heard.calls_for_probes(self.now)).map(|(shard, _)| shard).collect();
+        for ((shard, _), heard) in &mut operator.heard {
+            heard.probes = suspects.contains(shard).then(|| heard.probes.unwrap_or_default());
+            if heard.probes.is_none() {
+                heard.score = heard.score.reset();
+            }
+        }
+        if suspects.is_empty() {
+            return;
+        }
+        for revocation in plan_revocations(&self.spec, observed) {
+            say!(self, "{}", revocation.message);
+            self.send_revocation(&revocation.nodes, revocation.epoch);
+            if self.faults && self.one_in(4) {
+                self.be_late(Message::Revoke(revocation.nodes, revocation.epoch));
+            }
+        }
+    }
+
+    fn send_revocation(&mut self, nodes: &[NodeId], epoch: Epoch) {
+        for id in nodes {
+            if let Some(j) = self.delivered(*id) {
+                self.revoke(j, epoch);
+            }
+        }
     }
 
     /// The volumes of a shard that is being removed are not replaced.
@@ -154,6 +263,8 @@ impl World {
         self.listen(operator);
         let observed = self.observed(operator);
         self.observe_storage();
+        let heard = self.nodes.iter().map(|node| &operator.heard[&node.place()]);
+        self.spec.health = heard.filter_map(Heard::evidence).collect();
         let plan = plan_cluster(&self.spec, &observed);
         let violations = check_plan(&self.spec, &observed, &plan);
         assert!(violations.is_empty(), "{violations:#?}\n{:#?}\n{}", plan.shards, self.history());
@@ -161,7 +272,7 @@ impl World {
             let mut history = TermHistory::default();
             for heard in operator.heard.values() {
                 if config.voters().any(|voter| voter.id == heard.life.0) {
-                    history.merge(&heard.terms);
+                    history.merge(&heard.extension.terms);
                 }
             }
             history
@@ -184,6 +295,7 @@ impl World {
             self.give_up(shard);
             self.take_step(shard, operator.replaced.is_some());
         }
+        self.replace_unhealthy_masters(operator, &observed);
         if self.faults && !plan.map_targets.is_empty() && self.one_in(8) {
             let map = Message::Map(plan.map_targets.clone(), plan.map.clone(), plan.map_digest.clone());
             self.be_late(map);
@@ -209,8 +321,13 @@ impl World {
             let fresh = || Heard {
                 life,
                 report: None,
-                terms: TermHistory::default(),
+                extension: ReportExtension::default(),
                 at: self.now,
+                is_late: false,
+                alive: 0,
+                strain: None,
+                probes: None,
+                score: Score::default(),
                 first: u64::MAX,
                 granted: BTreeMap::new(),
             };
@@ -219,15 +336,9 @@ impl World {
             if heard.life != life && node.running || forgotten && heard.report.is_some() {
                 *heard = Heard { granted: std::mem::take(&mut heard.granted), ..fresh() };
             }
+            heard.is_late = !node.acts(self.now);
             if reached {
-                // Loads are expensive to plan with, and matter only if shards are balanced by load.
-                let is_measured = self.spec.rebalance.strategy.measure().is_some();
-                let loads = (is_measured && node.state() == NodeState::Master).then(|| node.loads.clone());
-                heard.report =
-                    Some(NodeReport { commands: loads.clone(), loads, ..node.report(&self.uid, self.now) });
-                heard.terms.clone_from(&node.terms);
-                heard.at = self.now;
-                heard.first = heard.first.min(self.now);
+                self.store_report(heard, i);
             }
             if reached && node.inbound.is_some() {
                 operator.steady.entry(node.place()).or_insert(self.now);
@@ -235,6 +346,17 @@ impl World {
                 operator.steady.remove(&node.place());
             }
         }
+    }
+
+    fn store_report(&self, heard: &mut Heard, i: usize) {
+        let node = &self.nodes[i];
+        // Loads are expensive to plan with, and matter only if shards are balanced by load.
+        let is_measured = self.spec.rebalance.strategy.measure().is_some();
+        let loads = (is_measured && node.state() == NodeState::Master).then(|| node.loads.clone());
+        heard.report =
+            Some(NodeReport { commands: loads.clone(), loads, ..node.report(&self.uid, self.now) });
+        heard.extension = node.report_extension(self.now);
+        (heard.at, heard.first, heard.is_late) = (self.now, heard.first.min(self.now), false);
     }
 
     fn observed(&self, operator: &Operator) -> Observed {
@@ -287,7 +409,7 @@ impl World {
                 false => Presence::Exited,
             },
             report: heard.report.clone(),
-            silent_ms: self.now - heard.at,
+            silent_ms: (self.now - heard.at).min((self.now - heard.alive).max(self.spec.failover.lease_ms)),
             address: None,
             template: if node.template == self.template && !self.has_outdated_volume(node) {
                 Template::Current

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
-use kv_consensus::{Ack, Freshness, Lineage, OwnData, PsyncReply, Source, may_feed};
-use kv_protocol::control::{DataState, NodeState};
+use kv_consensus::{Ack, Freshness, Lineage, LinkAction, OwnData, Progress, PsyncReply, Source, may_feed};
+use kv_protocol::control::{DataState, LinkState, NodeState};
 use kv_types::id::{Epoch, NodeId};
 
 use crate::data::Entry;
@@ -31,6 +31,7 @@ pub struct Feed {
     /// The index of the next entry to send.
     position: usize,
     pub ack: Ack,
+    pub acked_at: u64,
     /// Acknowledgments in transit, with their arrival times.
     arriving: VecDeque<(u64, Ack)>,
 }
@@ -72,10 +73,28 @@ impl Node {
         self.worth = self.freshness.on_report(config, own, report, *sent);
     }
 
+    pub fn link_state(&self) -> LinkState {
+        if self.inbound.is_some() { LinkState::Streaming } else { LinkState::Connecting }
+    }
+
+    /// Compares this replica's progress with the report that the node `id` has just sent, and repairs the link.
+    pub fn check_progress(&mut self, id: NodeId, now: u64) {
+        let Some(upstream) = self.parent else { return };
+        let offset = self.data.len() as u64;
+        let own =
+            Progress { upstream, link: self.link_state(), offset, lag_ms: self.freshness.lag_ms(offset) };
+        match self.step(now, |consensus, cx| consensus.on_progress(cx, id, own)) {
+            Some(LinkAction::Reconnect) => self.inbound = None,
+            Some(LinkAction::Reattach) => self.follow(),
+            None => {}
+        }
+    }
+
     /// Performs the replication handshake. The replica is connected afterwards unless the upstream has rejected it.
     fn attach(&mut self, parent: &mut Self, number: u64, now: u64) {
-        let is_assigned =
-            parent.epoch() > self.epoch() || (parent.epoch() == self.epoch() && parent.is_parent_of(self.id));
+        let is_member = parent.config.as_ref().is_some_and(|config| config.member(self.id).is_some());
+        let is_upstream = parent.is_parent_of(self.id) || (is_member && parent.state() == NodeState::Master);
+        let is_assigned = parent.epoch() > self.epoch() || (parent.epoch() == self.epoch() && is_upstream);
         if !is_assigned || !may_feed(parent.state(), parent.worth) {
             return;
         }
@@ -103,7 +122,13 @@ impl Node {
         self.inbound = Some(Inbound { number, heard: now, arriving: VecDeque::new() });
         let ack = Ack { node: self.id, offset: 0, epoch: Epoch(0) };
         parent.feeds.retain(|feed| feed.ack.node != self.id);
-        parent.feeds.push(Feed { number, position: self.data.len(), ack, arriving: VecDeque::new() });
+        parent.feeds.push(Feed {
+            number,
+            position: self.data.len(),
+            ack,
+            acked_at: now,
+            arriving: VecDeque::new(),
+        });
     }
 
     pub fn is_parent_of(&self, child: NodeId) -> bool {
@@ -154,7 +179,8 @@ impl World {
         }
         if self.climate.syncs {
             if node.disk_ms > 0 && self.one_in(4) {
-                self.nodes[i].wait_for_disk(self.now);
+                let node = &mut self.nodes[i];
+                node.block(self.now, node.disk_ms);
             }
         } else if node.disk_ms > 0 || !self.one_in(40) {
             return;
@@ -164,8 +190,9 @@ impl World {
 
     /// Moves entries from the upstream `p` to the replica `i`, and an acknowledgment in the other direction.
     fn stream(&mut self, i: usize, p: usize) {
-        let (now, route, count) = (self.now, self.route(i, p, Channel::Replication), self.rng.usize(0..8));
-        let (arrival, times_out) = (self.arrival(route, route.1), self.one_in(20));
+        let (now, route) = (self.now, self.route(i, p, Channel::Replication));
+        let count = if self.faults { self.rng.usize(0..8) } else { usize::MAX };
+        let (arrival, times_out) = (self.arrival(route, route.1), self.faults && self.one_in(60));
         let [child, parent] = self.nodes.get_disjoint_mut([i, p]).expect("two nodes");
         let (child_acts, parent_acts) = (child.acts(now), parent.acts(now));
         let inbound = child.inbound.as_mut().expect("the replica is connected");
@@ -213,7 +240,7 @@ impl World {
         let mut feeds = std::mem::take(&mut self.nodes[p].feeds);
         feeds.retain_mut(|feed| {
             while let Some((_, ack)) = feed.arriving.pop_front_if(|(at, _)| *at <= self.now) {
-                feed.ack = ack;
+                (feed.ack, feed.acked_at) = (ack, self.now);
             }
             let inbound = self.index(feed.ack.node).and_then(|i| self.nodes[i].inbound.as_ref());
             inbound.is_some_and(|inbound| inbound.number == feed.number) || !self.one_in(10)

@@ -3,13 +3,16 @@
 
 use kv_plan::spec::PlannerSpec;
 use kv_protocol::control::NodeState;
+use kv_protocol::health::ReplicationProblem;
 use kv_types::policy::{Acknowledge, Home, Preferred};
 use kv_types::rebalance::Rebalance;
+use kv_types::topology::Topology;
 
 use crate::faults::Climate;
+use crate::liveness::{self, Fault};
 use crate::network::Channel;
 use crate::node::Node;
-use crate::world::{World, say};
+use crate::world::{TICK_MS, World, say};
 
 /// The number of seeds for each scenario.
 const SEEDS: u64 = 3;
@@ -20,8 +23,18 @@ const QUORUM: Acknowledge = Acknowledge::Quorum { copies: 2, timeout_ms: 1000 };
 fn run(nodes: u16, acknowledge: Acknowledge, script: impl Fn(&mut World)) {
     for seed in 0..crate::number("SCENARIO_SEEDS").unwrap_or(SEEDS) {
         println!("seed {seed}");
-        let mut world = World::new(seed);
-        (world.faults, world.is_watched, world.climate) = (false, true, Climate::default());
+        let mut world = World::calm(seed, nodes, acknowledge);
+        world.is_watched = true;
+        script(&mut world);
+        world.converge();
+    }
+}
+
+impl World {
+    /// A healthy shard with data, whose master is node 0. No random faults occur.
+    pub fn calm(seed: u64, nodes: u16, acknowledge: Acknowledge) -> Self {
+        let mut world = Self::new(seed);
+        (world.faults, world.climate) = (false, Climate::default());
         world.climate.syncs = true;
         world.spec = PlannerSpec {
             shards: 1,
@@ -32,26 +45,27 @@ fn run(nodes: u16, acknowledge: Acknowledge, script: impl Fn(&mut World)) {
             ..world.spec
         };
         world.until("the shard has data", |world| world.settled && world.ledger.acked >= 20);
-        script(&mut world);
-        world.converge();
+        world
     }
-}
 
-impl World {
-    fn advance_by(&mut self, ticks: u32) {
+    pub fn advance_by(&mut self, ticks: u32) {
         (0..ticks).for_each(|_| _ = self.tick());
     }
 
     /// Runs until the condition holds. Fails if that takes more than a simulated minute.
-    fn until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
-        for _ in 0..1200 {
+    pub fn until(&mut self, what: &str, condition: impl Fn(&Self) -> bool) {
+        self.within(60_000, what, condition);
+    }
+
+    fn within(&mut self, limit_ms: u64, what: &str, condition: impl Fn(&Self) -> bool) {
+        for _ in 0..=limit_ms / TICK_MS {
             if condition(self) {
                 say!(self, "reached: {what}");
                 return;
             }
             self.tick();
         }
-        panic!("the scenario never reaches this state: {what}\n{}", self.history());
+        panic!("not reached within {limit_ms} ms: {what}\n{}", self.history());
     }
 
     /// Runs until the first shard acknowledges a write under a new master. Returns that master.
@@ -212,5 +226,192 @@ fn a_lost_term_that_no_operator_saw_is_reported() {
     run(3, Acknowledge::Async, |world| {
         world.operators.clear();
         lose_a_term(world);
+    });
+}
+
+/// Without its promise, the restarted voter would confirm writes of the old master that the new one lacks.
+#[test]
+fn a_promise_survives_a_crash() {
+    run(3, QUORUM, |world| {
+        let successor = |world: &World| (1..3).find(|i| world.nodes[*i].state() == NodeState::Master);
+        world.drops_config = |node, config| config.master != node.id;
+        world.split_off(&[0]);
+        world.until("a replica is elected", |world| successor(world).is_some());
+        let second = successor(world).expect("the condition holds");
+        world.operators.clear();
+        world.nodes[3 - second].crash();
+        world.split_off(&[second]);
+        world.until("the voter has restarted", |world| world.nodes[3 - second].running);
+        world.advance_by(40);
+        world.drops_config = |_, _| false;
+        world.split_off(&[0]);
+        world.advance_by(100);
+    });
+}
+
+/// Each node of two is partitioned with one of two operators, and the old leader has not noticed its replacement.
+#[test]
+fn a_replaced_operator_does_not_keep_a_lease_alive() {
+    run(2, Acknowledge::Async, |world| {
+        world.split_off(&[0]);
+        world.replace_operator();
+        world.operators[0].replaced = Some((world.now, world.now + 7000));
+        world.operators[0].unseen = [(0, 1)].into();
+        world.until_failover(0);
+    });
+}
+
+#[test]
+fn a_late_cluster_map_does_not_return_slots_to_their_source() {
+    run(3, QUORUM, |world| {
+        let old = world.nodes[0].map.clone().expect("the node has a map");
+        world.spec.shards = 2;
+        world.until("the slots have moved", |world| world.settled && world.nodes.len() == 6);
+        world.operators.clear();
+        world.nodes[0].take_map(&old, "old", world.now);
+        world.advance_by(100);
+    });
+}
+
+/// Leaves only the replicas' heartbeats and probes between the master and the rest of the cluster.
+fn leave_only_inbound_heartbeats(world: &mut World) {
+    world.unseen.insert((0, 0));
+    world.network.no_outbound.insert((0, 0));
+    for channel in [Channel::Poll, Channel::Election, Channel::Replication] {
+        world.network.blocked.extend([1, 2].map(|ordinal| ((0, ordinal), (0, 0), channel)));
+    }
+}
+
+#[test]
+fn a_grant_in_its_own_heartbeat_binds_a_voter() {
+    run(3, Acknowledge::Async, |world| {
+        leave_only_inbound_heartbeats(world);
+        world.advance_by(200);
+        assert!(world.nodes[0].holds_lease(world.now), "the lease has expired\n{}", world.history());
+    });
+}
+
+/// The voters are free again, and elect a new master, while their grants are still in transit.
+#[test]
+fn a_delayed_grant_does_not_revive_a_lease() {
+    run(3, Acknowledge::Async, |world| {
+        leave_only_inbound_heartbeats(world);
+        world.until("a voter grants a lease", |world| world.ledger.inbound_grants > 0);
+        world.network.slow.extend([1, 2].map(|ordinal| (((0, ordinal), (0, 0)), 4500)));
+        world.until_failover(0);
+        world.advance_by(100);
+    });
+}
+
+fn check_every_fault(nodes: u16, has_operator: bool) {
+    for fault in Fault::ALL {
+        let mut world = World::calm(0, nodes, Acknowledge::Async);
+        world.is_watched = true;
+        liveness::check(world, fault, has_operator);
+    }
+}
+
+#[test]
+fn an_operator_responds_to_every_lasting_fault_of_two_nodes() {
+    check_every_fault(2, true);
+}
+
+#[test]
+fn three_nodes_respond_to_every_lasting_fault_without_an_operator() {
+    check_every_fault(3, false);
+}
+
+/// The master's pings bind the replicas between its fsyncs, and arrive too often for an ordinary election.
+#[test]
+fn a_master_that_repeatedly_regains_its_lease_is_replaced_without_an_operator() {
+    run(3, Acknowledge::Async, |world| {
+        world.operators.clear();
+        let start = world.now;
+        while world.nodes[1..].iter().all(|node| node.last_acked.is_none()) {
+            assert!(world.now - start < 15_000, "no failover\n{}", world.history());
+            world.nodes[0].block(world.now, 2000);
+            world.advance_by(40);
+        }
+    });
+}
+
+/// Fails unless the node `i` receives the master's current writes within 10 seconds.
+fn assert_catches_up(world: &mut World, i: usize) {
+    world.advance_by(20);
+    let length = world.nodes[0].data.len();
+    assert!(world.nodes[i].data.len() < length, "the fault has no effect\n{}", world.history());
+    world.within(9000, "the replica catches up", |world| world.nodes[i].data.len() >= length);
+}
+
+#[test]
+fn a_stalled_stream_is_reconnected() {
+    run(2, Acknowledge::Async, |world| {
+        let route = world.route(1, 0, Channel::Replication);
+        world.network.connections.get_mut(&route).expect("the replica is connected").is_stalled = true;
+        assert_catches_up(world, 1);
+    });
+}
+
+#[test]
+fn a_stream_that_stalls_on_every_connection_is_reported() {
+    run(2, Acknowledge::Async, |world| {
+        let problem = |world: &World| world.spec.health[&world.nodes[1].id].report.as_ref()?.replication;
+        world.network.blocked.insert(world.route(1, 0, Channel::Replication));
+        world.within(5000, "the stall is reported", |world| {
+            problem(world) == Some(ReplicationProblem::Stalled)
+        });
+        world.within(10_000, "the lag is reported", |world| {
+            problem(world) == Some(ReplicationProblem::Lagging)
+        });
+        world.heal();
+        world.within(5000, "the report ends", |world| problem(world).is_none());
+    });
+}
+
+#[test]
+fn a_silent_relay_is_bypassed_without_an_operator() {
+    let freeze: fn(&mut World) = |world| world.nodes[1].frozen_until = u64::MAX;
+    let block_input =
+        |world: &mut World| _ = world.network.blocked.insert(world.route(1, 0, Channel::Replication));
+    let block_output =
+        |world: &mut World| _ = world.network.blocked.insert(world.route(2, 1, Channel::Replication));
+    for fault in [freeze, block_input, block_output] {
+        run(3, Acknowledge::Async, |world| {
+            world.spec.topology = Topology::Chain;
+            world.until("node 1 is a relay", |world| world.settled && !world.nodes[1].feeds.is_empty());
+            world.operators.clear();
+            fault(world);
+            assert_catches_up(world, 2);
+        });
+    }
+}
+
+/// Each new master is healthy for a while, and is then starved as well.
+#[test]
+fn repeated_failovers_back_off() {
+    run(3, Acknowledge::Async, |world| {
+        let (mut master, mut previous) = (0, 0);
+        for min_interval_ms in [0, 0, 16_000, 36_000] {
+            Fault::Starved.inject(world, master);
+            let old = master;
+            master = world.until_failover(old);
+            let interval_ms = world.now - std::mem::replace(&mut previous, world.now);
+            assert!(interval_ms >= min_interval_ms, "a failover after {interval_ms} ms\n{}", world.history());
+            world.nodes[old].slowness = None;
+            world.advance_by(140);
+        }
+    });
+}
+
+#[test]
+fn a_fault_that_follows_the_master_causes_only_one_failover() {
+    run(3, Acknowledge::Async, |world| {
+        Fault::Starved.inject(world, 0);
+        let master = world.until_failover(0);
+        world.nodes[0].slowness = None;
+        Fault::Starved.inject(world, master);
+        let epoch = world.nodes[master].epoch();
+        world.advance_by(800);
+        assert_eq!(world.ledger.newest(0), epoch, "a second failover\n{}", world.history());
     });
 }

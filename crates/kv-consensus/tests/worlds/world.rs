@@ -155,6 +155,7 @@ impl World {
         }
         self.provide();
         self.restart();
+        self.lengthen_iterations();
         self.wake();
         self.read();
         self.write();
@@ -172,13 +173,26 @@ impl World {
         self.heal();
         let mut quiet = 0;
         for _ in 0..4000 {
-            quiet = if self.tick() { quiet + 1 } else { 0 };
+            quiet = if self.tick() && self.is_at_rest() { quiet + 1 } else { 0 };
             if quiet == 60 {
                 self.assert_all_kept();
                 return self.assert_losses_reported();
             }
         }
         panic!("it does not become quiet: {:#?}\n{}", self.plans, self.history());
+    }
+
+    /// Occupies the data thread of each slow node that has just handled its events.
+    fn lengthen_iterations(&mut self) {
+        let now = self.now;
+        for node in self.nodes.iter_mut().filter(|node| node.acts(now) && node.ticked + TICK_MS == now) {
+            let Some(slowness) = node.slowness else { continue };
+            let duration = self.rng.u64(slowness.max_ms / 2..=slowness.max_ms);
+            match slowness.cpu_percent {
+                Some(_) => node.compute(now, duration),
+                None => node.block(now, duration),
+            }
+        }
     }
 
     /// Starts an event loop iteration on every node whose data thread is free.
@@ -212,6 +226,28 @@ impl World {
     pub fn prepare(&mut self, i: usize, epoch: Epoch, consent: Consent) -> bool {
         self.send_replies(i);
         self.nodes[i].prepare(epoch, consent, self.now)
+    }
+
+    /// Delivers `KV REVOKE`. Returns whether the node has stopped renewing the lease.
+    pub fn revoke(&mut self, i: usize, epoch: Epoch) -> bool {
+        let has_revoked = self.nodes[i].revoke(epoch, self.now);
+        say!(self, "{} revokes the lease of {epoch}: {has_revoked}", self.nodes[i].name);
+        self.ledger.revoked += u64::from(has_revoked);
+        has_revoked
+    }
+
+    /// Makes a master step down if the latest report of the node `id` shows that it has been replaced.
+    pub fn follow_successor(&mut self, i: usize, id: NodeId) {
+        let node = &self.nodes[i];
+        let Some(config) = node.consensus.successor_config(node.context(self.now), id).cloned() else {
+            return;
+        };
+        say!(self, "{} finds its successor", self.nodes[i].name);
+        if !self.accept(i, &config) && self.nodes[i].full {
+            // The process exits, but its unsynced writes survive in the page cache.
+            self.nodes[i].synced = self.nodes[i].data.len();
+            self.nodes[i].crash();
+        }
     }
 
     /// Delivers `KV ACCEPT`. Returns whether the node has accepted the config.
