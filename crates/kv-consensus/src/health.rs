@@ -72,18 +72,18 @@ impl Consensus {
         self.is_up_to_date = as_of > 0 && cx.since(as_of) < MAX_LAG_MS;
         if let Some(revocation) = self.voter.revocation.as_mut().filter(|revocation| revocation.is_active(cx))
         {
-            revocation.tick(cx, config.failover, latest.filter(|(_, announced)| offset >= *announced));
+            revocation.tick(cx, config.failover, latest, offset);
         }
     }
 
     fn revocation(&self, cx: Context<'_>) -> health::Revocation {
-        let is_unusable = |config: &ShardConfig| {
-            self.peers.is_down(config.master)
-                || self.verdict(cx, config.master).symptom().is_some_and(Symptom::is_outage)
-        };
+        let master = cx.standing.config.map(|config| config.master);
+        let symptom = master.and_then(|master| self.verdict(cx, master).symptom());
+        let is_down = master.is_some_and(|master| self.peers.is_down(master))
+            || symptom == Some(Symptom::RejectsWrites);
         if self.voter.active_revocation(cx).is_some() {
             health::Revocation::Active
-        } else if self.backoff.is_over(cx, cx.standing.config.is_some_and(is_unusable)) {
+        } else if self.backoff.is_over(cx, is_down, symptom.is_some_and(Symptom::is_outage)) {
             health::Revocation::Allowed
         } else {
             health::Revocation::BackingOff
@@ -126,7 +126,7 @@ impl Consensus {
                     revocation.is_drained |= !report.bound && own.offset >= report.offset
                 }
                 Some(peer) if is_same_epoch && peer.revocation == health::Revocation::Active => {
-                    revocation.on_peer(peer.is_drained, report.bound, *sent);
+                    revocation.on_peer(id, peer.is_drained, report.bound, *sent);
                 }
                 _ => {}
             }

@@ -45,8 +45,8 @@ pub(crate) struct Revocation {
     progressed: u64,
     /// Whether the replica has all writes that the master will have acknowledged.
     pub is_drained: bool,
-    /// Whether another replica has them, so that this one need not wait.
-    is_drained_elsewhere: bool,
+    /// Another replica that has them, so that this one need not wait.
+    drained_peer: Option<NodeId>,
     /// When another replica was last seen waiting for its stream. The election needs its vote too.
     peer_draining: u64,
 }
@@ -60,26 +60,27 @@ impl Revocation {
             first_offset,
             progressed: now,
             is_drained: false,
-            is_drained_elsewhere: false,
+            drained_peer: None,
             peer_draining: 0,
         }
     }
 
     /// Handles the report of another replica that has revoked the same lease, requested at `sent`.
-    pub fn on_peer(&mut self, is_drained: bool, is_bound: bool, sent: u64) {
-        self.is_drained_elsewhere |= is_drained;
+    pub fn on_peer(&mut self, id: NodeId, is_drained: bool, is_bound: bool, sent: u64) {
+        self.drained_peer = is_drained.then_some(id).or(self.drained_peer.filter(|peer| *peer != id));
         if is_bound {
             self.peer_draining = self.peer_draining.max(sent.min(self.since + MAX_DRAIN_MS));
         }
     }
 
-    /// Called periodically. `reached` is the time and offset of the master's last heartbeat, if this replica has
-    /// reached that offset.
-    pub fn tick(&mut self, cx: Context<'_>, failover: Failover, reached: Option<(u64, u64)>) {
-        self.is_drained |= reached.is_some_and(|(at, offset)| {
-            let is_idle = Some(offset) == self.first_offset;
-            at >= self.since + if is_idle { failover.lease_ms / 2 } else { failover.lease_ms }
-        });
+    /// Called periodically with this replica's offset. `latest` is the time and offset of the master's last heartbeat.
+    pub fn tick(&mut self, cx: Context<'_>, failover: Failover, latest: Option<(u64, u64)>, offset: u64) {
+        if let Some((at, announced)) = latest {
+            let is_idle = Some(announced) == self.first_offset;
+            let is_final = at >= self.since + if is_idle { failover.lease_ms / 2 } else { failover.lease_ms };
+            // The master may turn out to write again, for example if another voter has revoked later.
+            self.is_drained = offset >= announced && (self.is_drained || is_final);
+        }
         if let Some(stream) = cx.stream.filter(|_| self.is_draining(cx.now, failover)) {
             self.progressed = stream.heard.min(self.since + MAX_DRAIN_MS);
         }
@@ -87,7 +88,7 @@ impl Revocation {
 
     /// Whether the replica is waiting for the rest of the stream, and therefore does not vote.
     pub fn is_draining(&self, now: u64, failover: Failover) -> bool {
-        !self.is_drained && !self.is_drained_elsewhere && now < self.drain_deadline(failover)
+        !self.is_drained && self.drained_peer.is_none() && now < self.drain_deadline(failover)
     }
 
     fn drain_deadline(&self, failover: Failover) -> u64 {
@@ -136,9 +137,15 @@ impl Backoff {
         self.awaits_relief &= self.healthy_since.is_none_or(|since| now < since + 2 * failover.down_after_ms);
     }
 
-    /// The backoff does not grow if the master `is_unusable`, because a failover cannot make that worse.
-    pub fn is_over(&self, cx: Context<'_>, is_unusable: bool) -> bool {
-        self.end(cx, if is_unusable { 0 } else { self.doublings() }).is_none_or(|end| cx.now >= end)
+    /// The backoff is shortest if the master `is_down`, because a failover cannot make that worse. That also applies
+    /// if it `has_outage` for new clients, unless that outage follows the role, as a connection storm does.
+    pub fn is_over(&self, cx: Context<'_>, is_down: bool, has_outage: bool) -> bool {
+        let doublings = match self.last {
+            Some((_, doublings)) if !is_down && has_outage && self.awaits_relief => doublings,
+            _ if is_down || has_outage => 0,
+            _ => self.doublings(),
+        };
+        self.end(cx, doublings).is_none_or(|end| cx.now >= end)
     }
 
     fn doublings(&self) -> u32 {

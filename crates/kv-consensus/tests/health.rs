@@ -171,6 +171,18 @@ fn a_replica_waits_for_a_slow_stream_as_long_as_it_keeps_arriving() {
 }
 
 #[test]
+fn a_replica_waits_again_if_an_idle_master_writes_just_before_its_lease_expires() {
+    let mut replica = Replica::with_upstream(0);
+    replica.poll(replica.report(0, 100), None);
+    replica.hear_offset(100);
+    replica.revoke().unwrap();
+    (0..4).for_each(|_| replica.hear_offset(100));
+    assert!(replica.health().is_drained);
+    (0..3).for_each(|_| replica.hear_offset(500));
+    assert!(replica.is_bound());
+}
+
+#[test]
 fn a_revocation_lasts_while_another_replica_drains_and_that_replica_can_end_the_wait() {
     let revoked =
         |is_drained| HealthReport { revocation: Revocation::Active, is_drained, ..HealthReport::default() };

@@ -39,7 +39,10 @@ pub(super) fn durable(
     } else if reports.is_empty() {
         (NOT_ENFORCED, "no node has confirmed that maxLag is in effect".to_owned())
     } else {
-        let message = format!("a failover loses at most {limit_ms} ms of acknowledged writes");
+        let message = format!(
+            "a failover loses at most {limit_ms} ms of acknowledged writes, unless the most up-to-date \
+             replica is unresponsive too"
+        );
         return Some(Condition::new(ConditionType::Durable, true, "AsSpecified", message));
     };
     Some(Condition::new(ConditionType::Durable, false, reason, message))

@@ -91,7 +91,10 @@ impl Inputs<'_> {
         let of_nodes = self.data_loss().or_else(|| {
             let cause = match self.restore {
                 Some(restore) => Cause::of_restore(restore, &self.nodes.ready),
-                None => self.delayed_bootstrap().or_else(|| Cause::when(&self.nodes.ready, false))?,
+                None => self
+                    .delayed_bootstrap()
+                    .or_else(|| Cause::when(&self.nodes.ready, false))
+                    .or_else(|| self.lag_refusal())?,
             };
             Some(cause.with_prefix(Cause::of_problems(self.delays).map(|delays| delays.message)))
         });
@@ -115,6 +118,11 @@ impl Inputs<'_> {
             Some(cause) => cause.into_condition(Ready, false),
             None => self.nodes.ready.clone(),
         }
+    }
+
+    /// Set while a master refuses writes because of `maxLag`.
+    fn lag_refusal(&self) -> Option<Cause> {
+        self.max_lag.filter(|bound| bound.reason == max_lag::EXCEEDED).map(Cause::of)
     }
 
     fn progressing(&self, lifecycle: &LifecycleStatus) -> Condition {
@@ -156,8 +164,8 @@ impl Inputs<'_> {
             Some(cause) => cause.into_condition(Degraded, true),
             None => Condition::new(Degraded, false, reason, message),
         };
-        let refusal = self.max_lag.filter(|bound| bound.reason == max_lag::EXCEEDED).map(Cause::of);
-        let failure = Cause::join([self.failure(), refusal, Cause::of_problems(self.failing_work)]);
+        let failure =
+            Cause::join([self.failure(), self.lag_refusal(), Cause::of_problems(self.failing_work)]);
         match (&lifecycle.facts.hibernation, failure) {
             (Some(blocked @ Progress::Blocked(_)), _) => {
                 Condition::new(Degraded, true, "CannotHibernate", blocked.message())
