@@ -23,7 +23,7 @@ fn each_partial_failure_takes_effect_and_expires() {
     assert_eq!(master.run("WAIT 1 0"), ":1");
     assert_eq!(replica.run("KVFAULT STALL 60000"), "+OK");
     assert_eq!([master.run("SET a 2"), master.run("WAIT 1 100")], ["+OK", ":0"]);
-    expire(&mut replica, "SLOW");
+    expire(&mut replica, "NOACCEPT"); // a second stall would find no stream
     assert_eq!(master.run("WAIT 1 0"), ":1");
 
     assert_eq!(master.run("KVFAULT DISK 60000"), "+OK");

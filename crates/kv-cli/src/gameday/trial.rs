@@ -1,5 +1,6 @@
 //! Injects one fault into one shard, and checks the cluster's reaction.
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -57,8 +58,9 @@ pub(super) async fn inflict<G: ClusterAccess>(
     let cluster = settled(&**access, |_| true).await?;
     let began = Instant::now();
     let shards = cluster.status.iter().flat_map(|status| &status.shards);
-    let canaries =
-        shards.filter_map(|shard| Some((shard.index, start_canaries(access, shard, began)?))).collect();
+    let canaries = shards
+        .filter_map(|shard| Some((shard.index, start_canaries(access, &cluster, shard, began)?)))
+        .collect();
     let struck = Struck { access, cluster, shard, fault, began, canaries, newcomers: OnceLock::new() };
     let outcome = tokio::select! {
         outcome = struck.watch(within) => outcome,
@@ -79,15 +81,21 @@ pub(super) async fn inflict<G: ClusterAccess>(
 /// Starts writing to a shard's nodes. Returns `None` if the shard has no slots.
 fn start_canaries<G: ClusterAccess>(
     access: &Arc<G>,
+    cluster: &KvCluster,
     shard: &ShardStatus,
     began: Instant,
 ) -> Option<Canaries> {
     let run = format!("{:08x}", getrandom::u32().unwrap_or_default());
     let slots = SlotSet::try_from(shard.slots.clone()).unwrap_or_default();
-    // The status of a large cluster does not show healthy nodes.
-    let mut nodes: Vec<_> = shard.nodes.iter().map(|node| node.name.clone()).collect();
-    nodes.extend(shard.master.clone().filter(|master| !nodes.contains(master)));
-    Some(Canaries::start(access, nodes, &canary::tag(&slots)?, &run, began))
+    Some(Canaries::start(access, node_names(cluster, shard), &canary::tag(&slots)?, &run, began))
+}
+
+/// The names of a shard's nodes. The status of a large cluster does not list the healthy ones.
+fn node_names(cluster: &KvCluster, shard: &ShardStatus) -> Vec<String> {
+    let regular =
+        (0..=cluster.counts().1).map(|ordinal| format!("{}-{}-{ordinal}", name(cluster), shard.index));
+    let listed = shard.nodes.iter().map(|node| node.name.clone()).chain(shard.master.clone());
+    regular.chain(listed).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Waits until the cluster is ready, and `wanted` accepts its status.
@@ -130,7 +138,7 @@ impl<G: ClusterAccess> Struck<'_, G> {
         let ends = Instant::now() + lasts;
         let mut report = None;
         if self.fault.is_partial() {
-            if let Some(canaries) = start_canaries(self.access, before, self.began) {
+            if let Some(canaries) = start_canaries(self.access, &self.cluster, before, self.began) {
                 self.newcomers.get_or_init(|| canaries);
             }
             report = timeout_at(ends, self.first_report(&node)).await.ok();
@@ -183,9 +191,9 @@ impl<G: ClusterAccess> Struck<'_, G> {
         }
         let direct =
             shard.nodes.iter().find(|node| node.parent == shard.master).map(|node| node.name.clone());
-        // The status of a large cluster does not show healthy nodes.
-        let mut names = (0..2).map(|ordinal| format!("{}-{}-{ordinal}", name(&self.cluster), shard.index));
-        direct.or_else(|| names.find(|name| Some(name) != shard.master.as_ref()))
+        direct.or_else(|| {
+            node_names(&self.cluster, shard).into_iter().find(|name| Some(name) != shard.master.as_ref())
+        })
     }
 
     /// Waits until the status shows that the node is not healthy. Returns when that was, and the explanation.
@@ -336,5 +344,19 @@ impl<G: ClusterAccess> Struck<'_, G> {
     async fn clean_shard(&self, shard: u16, canaries: &Canaries) -> Result<(), Blind> {
         let mut master = self.master(shard, canaries).await?;
         Ok(canaries.clean(&mut master).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_get_canaries_even_if_the_status_omits_them() {
+        let head = "apiVersion: kvcluster.io/v1alpha1, kind: KvCluster, metadata: {name: a}";
+        let cluster =
+            kv_api::read(&format!("{{{head}, spec: {{shards: 200, replicasPerShard: 2}}}}")).unwrap();
+        let shard = serde_json::from_str(r#"{"index": 7, "master": "a-7-1"}"#).unwrap();
+        assert_eq!(node_names(&cluster, &shard), ["a-7-0", "a-7-1", "a-7-2"]);
     }
 }
