@@ -108,6 +108,10 @@ impl Consensus {
         HealthReport {
             verdicts: peers.filter(|id| *id != cx.standing.id).map(|id| (id, self.verdict(cx, id))).collect(),
             replication: self.stream.problem().filter(|_| cx.standing.state() == NodeState::Replica),
+            is_master_unusable: cx
+                .standing
+                .config
+                .is_some_and(|config| cx.heartbeats.heard(config.master).score.is_unusable()),
             is_up_to_date: self.is_up_to_date,
             is_drained: self.voter.active_revocation(cx).is_some_and(|revocation| revocation.is_drained),
             revocation: self.revocation(cx),

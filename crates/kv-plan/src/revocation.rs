@@ -4,7 +4,7 @@
 //! and the ordinary election follows. This module therefore affects no safety rule.
 
 use kv_protocol::control::{DataState, NodeReport};
-use kv_protocol::health::{MAX_LAG_MS, Revocation as State, Verdict};
+use kv_protocol::health::{MAX_LAG_MS, Revocation as State, Symptom, Verdict};
 use kv_protocol::shard::ShardConfig;
 use kv_types::id::{Epoch, NodeId};
 
@@ -99,12 +99,18 @@ pub(super) fn obstacle(view: &View<'_>, config: &ShardConfig) -> Option<Obstacle
         // The master's verdict says nothing about a replica, because the master's own fault affects it.
         let verdicts = health::verdicts(view, report.id, config.master);
         let is_fit = report.data == DataState::Live && report.disk_error.is_none() && !seen.leaving();
+        // Under a fault of all nodes, the verdicts on a replica can be one probe behind those on the master.
+        let is_healthy = verdicts.iter().any(|(_, verdict)| *verdict == Verdict::Healthy)
+            && verdicts.iter().all(|(_, verdict)| !verdict.is_notable());
+        // Even a slow replica is better than a master that serves nobody.
+        let is_master_unusable = cannot_vote(view, config)
+            || health::report_of(view, report.id).is_some_and(|it| it.is_master_unusable);
+        let is_usable =
+            !verdicts.iter().any(|(_, verdict)| verdict.symptom().is_some_and(Symptom::is_outage));
         is_fit
             && epoch_of(report) == config.epoch
             && (cannot_vote(view, config) || is_against_master(view, config, report))
-            && verdicts.iter().any(|(_, verdict)| *verdict == Verdict::Healthy)
-            // Under a fault of all nodes, the verdicts on a replica can be one probe behind those on the master.
-            && verdicts.iter().all(|(_, verdict)| !verdict.is_notable())
+            && (is_healthy || (is_master_unusable && is_usable))
     };
     let healthier: Vec<_> =
         voters.answering.iter().filter(|(seen, report)| is_healthier(seen, report)).collect();

@@ -38,6 +38,9 @@ const FAILED_POINTS: u8 = 3;
 const THRESHOLD: u8 = 6;
 const MAX_POINTS: u8 = 8;
 
+/// After this many times `downAfter` without an answered probe, a node is unusable. Packet loss does not get there.
+const UNUSABLE_AFTER: u64 = 4;
+
 /// The number of consecutive good probes that a healthy node needs.
 const GOOD_PROBES: u8 = 3;
 
@@ -146,6 +149,9 @@ pub struct HealthReport {
     /// A problem with the node's own replication.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<ReplicationProblem>,
+    /// [`Score::is_unusable`] of the replica's master.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_master_unusable: bool,
     /// Whether the replica has all writes that its master's heartbeats had announced [`MAX_LAG_MS`] ago.
     pub is_up_to_date: bool,
     /// Whether the replica has revoked its master's lease, and has every write that the master acknowledged.
@@ -318,6 +324,9 @@ pub struct Score {
     /// The fastest probe so far. Only latency beyond it counts, because distance is not a fault.
     fastest_ms: Option<u64>,
     good_probes: u8,
+    /// When the first of the failed probes since the last answered one was sent.
+    unserved_since: Option<u64>,
+    is_unusable: bool,
     /// When the last bad probe ended.
     last_bad: Option<u64>,
     verdict: Verdict,
@@ -328,6 +337,12 @@ impl Score {
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         self.verdict
+    }
+
+    /// Whether the node has answered no probe for a long time, without its load being the cause.
+    #[must_use]
+    pub fn is_unusable(&self) -> bool {
+        self.is_unusable
     }
 
     /// Whether any probe has been answered. Later ones are compared with it, so it should precede any fault.
@@ -371,6 +386,11 @@ impl Score {
             is_delayed.then_some((Symptom::Overloaded, points)),
             down_after_ms.saturating_mul(2),
         );
+        let failed = fault.and(Some(probe.sent));
+        self.unserved_since = self.unserved_since.or(failed).filter(|_| probe.outcome != Outcome::Served);
+        let unusable_ms = down_after_ms.saturating_mul(UNUSABLE_AFTER);
+        self.is_unusable =
+            self.unserved_since.is_some_and(|since| probe.ended.saturating_sub(since) >= unusable_ms);
         self.good_probes = if symptom.is_some() { 0 } else { self.good_probes.saturating_add(1) };
         self.last_bad = symptom.and(Some(probe.ended)).or(self.last_bad);
         // A node must outlast the others' recovery from a shared fault before it counts as the healthier one.

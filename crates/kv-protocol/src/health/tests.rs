@@ -98,6 +98,17 @@ fn a_slower_node_is_not_found_later() {
 }
 
 #[test]
+fn a_node_is_unusable_only_while_it_has_long_answered_nothing() {
+    let mut observer = Observer::healthy();
+    observer.repeat(7, Outcome::ConnectTimeout, 1000);
+    assert!(!observer.score.is_unusable());
+    observer.probe(Outcome::ReplyTimeout, 1000);
+    assert!(observer.score.is_unusable());
+    observer.probe(Outcome::Served, 1900);
+    assert!(!observer.score.is_unusable());
+}
+
+#[test]
 fn a_distant_node_is_healthy() {
     let mut observer = Observer::default();
     assert_eq!(observer.repeat(10, Outcome::Served, 450), Verdict::Healthy);
