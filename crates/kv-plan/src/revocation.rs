@@ -45,11 +45,14 @@ pub(super) enum Obstacle {
 /// The revocation that is due in a shard, if any.
 pub(super) fn due(view: &View<'_>) -> Option<Revocation> {
     let config = view.config?;
-    let is_due = view.is_master_unhealthy() || (is_failing(view, config) && obstacle(view, config).is_none());
+    let voters = Voters::without_master(view, config);
+    // If an election needs the master's vote, a revocation must expire. Replicas whose backoffs end at different times
+    // would otherwise prolong it forever.
+    let must_spread = view.is_master_unhealthy() && voters.can_elect(|_| true);
+    let is_due = must_spread || (is_failing(view, config) && obstacle(view, config).is_none());
     if !is_due {
         return None;
     }
-    let voters = Voters::without_master(view, config);
     let nodes = voters
         .answering
         .iter()

@@ -329,9 +329,27 @@ fn a_master_that_repeatedly_regains_its_lease_is_replaced_without_an_operator() 
         let start = world.now;
         while world.nodes[1..].iter().all(|node| node.last_acked.is_none()) {
             assert!(world.now - start < 15_000, "no failover\n{}", world.history());
-            world.nodes[0].block(world.now, 2000);
-            world.advance_by(40);
+            world.nodes[0].block(world.now, 2200);
+            world.advance_by(44);
         }
+    });
+}
+
+/// Restored replicas cannot elect a master on their own. Their backoffs end at different times, so each could start a
+/// revocation while that of the other is still active.
+#[test]
+fn a_revocation_that_cannot_lead_to_an_election_ends() {
+    run(3, QUORUM, |world| {
+        let epoch = world.nodes[0].epoch();
+        world.network.blocked = [1, 2].map(|i| world.route(i, 0, Channel::Replication)).into();
+        // The operator plans revocations only while some node is suspect.
+        world.network.blocked.insert(world.route(1, 0, Channel::Probe));
+        [1, 2].into_iter().for_each(|i| world.nodes[i].crash());
+        world.until("the replicas have restarted", |world| world.nodes.iter().all(|node| node.running));
+        world.advance_by(40);
+        assert!(world.revoke(1, epoch));
+        world.advance_by(20);
+        assert_eq!(world.ledger.revoked, 1, "the revocation has spread\n{}", world.history());
     });
 }
 

@@ -2,7 +2,7 @@
 //!
 //! | line | meaning |
 //! |---|---|
-//! | `health 1 0=starved 2=ok` | the verdicts of node 1 on nodes 0 and 2: `ok`, `uncertain` or a symptom |
+//! | `health 1 0=starved 2=ok` | the verdicts of node 1 on nodes 0 and 2: `ok`, `uncertain`, `suspect` or a symptom |
 //! | `health 1 probed=ok` | the operator's verdict on node 1 |
 //! | `health 1 replication=stalled age=4000` | its replication problem (`none`, `stalled`, `lagging`), and the age of its data |
 //! | `health 1 up-to-date=yes` | it has the writes that its master's heartbeats have announced |
@@ -18,6 +18,7 @@ fn verdict(text: &str) -> Verdict {
     Verdict::Unhealthy(match text {
         "ok" => return Verdict::Healthy,
         "uncertain" => return Verdict::Uncertain,
+        "suspect" => return Verdict::Suspect,
         "recovering" => return Verdict::Recovering(Symptom::Slow),
         "unreachable" => Symptom::Unreachable,
         "slow" => Symptom::Slow,
