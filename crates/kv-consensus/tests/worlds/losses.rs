@@ -71,6 +71,8 @@ impl LossOracle {
             if !std::mem::take(&mut self.is_lost_by_failover)
                 && has_lost
                 && term.is_restart
+                // A master that never learned of its successor keeps its term if it is elected again. That is a failover.
+                && self.served.iter().all(|(earlier, _)| earlier != term)
                 && self.first_epoch.zip(self.acknowledged_epoch).is_some_and(|(first, last)| first <= last)
                 && self.reported_ms <= self.last_start()
             {
