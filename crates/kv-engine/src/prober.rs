@@ -144,6 +144,11 @@ impl NodeHandle {
         self.client.damage().await
     }
 
+    /// See [`NodeClient::revoke`]. The node's next report is requested immediately.
+    pub(super) async fn revoke(&self, shard: u16, epoch: Epoch) -> Result<(), ClientError> {
+        self.client.revoke(shard, epoch).await.inspect(|()| self.hurry.notify_one())
+    }
+
     /// The stop record in the node's last report.
     pub(super) fn stop_record(&self) -> Option<StopRecord> {
         lock(&self.seen).stop

@@ -6,7 +6,6 @@ use kv_plan::spec::PlannerSpec;
 use kv_plan::{MASTER_UNHEALTHY, Observed, Revocation, plan_revocations};
 
 use super::ClusterEngine;
-use super::client::Request;
 use super::jobs::{Done, Job};
 use crate::provider::Platform;
 
@@ -18,8 +17,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         for Revocation { shard, epoch, nodes, message } in plan_revocations(spec, observed) {
             let nodes: Vec<_> = nodes.into_iter().filter_map(|id| self.sight.prober.node(id)).collect();
             self.jobs.start(Job::Revoke(shard), async move {
-                let request = Request::Revoke { shard, epoch };
-                let results = join_all(nodes.iter().map(|node| node.call(&request))).await;
+                let results = join_all(nodes.iter().map(|node| node.revoke(shard, epoch))).await;
                 // The next pass sees which nodes have followed the request.
                 Ok(match results.iter().any(Result::is_ok) {
                     true => Done::Event { warning: true, reason: MASTER_UNHEALTHY, message },

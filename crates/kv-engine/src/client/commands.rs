@@ -8,6 +8,7 @@ use kv_protocol::pulse::{Answer, ReportExtension};
 use kv_protocol::stop::StopRecord;
 use kv_protocol::users::DEFAULT;
 use kv_types::directive::SharedDirectives;
+use kv_types::id::Epoch;
 use kv_types::key_groups::KeyGroups;
 use kv_types::key_groups::advice::Constraints;
 use kv_types::key_groups::protocol::{Count, Order, Report};
@@ -76,6 +77,14 @@ impl NodeClient {
             Err(ClientError::Protocol { why, .. }) if why.starts_with("ERR") => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Asks a replica to stop renewing the lease of the master of `epoch`.
+    pub(crate) async fn revoke(&self, shard: u16, epoch: Epoch) -> Result<(), ClientError> {
+        const NAME: &str = "KV REVOKE";
+        let mut command = Command::new(NAME);
+        command.arg(&self.uid.0).arg(shard).arg(epoch);
+        self.exchange(NAME, command, CHANGE_TIMEOUT).await.map(drop)
     }
 
     /// Sends a master's stop record. Older nodes reject it, and the next report shows whether it has arrived.

@@ -57,13 +57,6 @@ pub enum Request {
         /// The pause expires automatically after this time.
         milliseconds: u64,
     },
-    /// Stop renewing the lease of an unhealthy master.
-    Revoke {
-        /// The shard.
-        shard: u16,
-        /// The master's epoch.
-        epoch: Epoch,
-    },
     /// Pause writes on the migration source until the node has replicated all of the source's data.
     CutOver {
         /// The shard.
@@ -129,7 +122,6 @@ impl Request {
             Self::Prepare { .. } => "KV PREPARE",
             Self::Accept(_) => "KV ACCEPT",
             Self::Pause { .. } => "KV PAUSE",
-            Self::Revoke { .. } => "KV REVOKE",
             Self::CutOver { .. } => "KV CUTOVER",
             Self::Import { .. } => "KV IMPORT",
             Self::Hold { .. } => "KV HOLD",
@@ -170,7 +162,7 @@ impl Request {
                 of(shard, epoch);
                 command.arg(milliseconds);
             }
-            Self::CutOver { shard, epoch } | Self::Revoke { shard, epoch } => of(shard, epoch),
+            Self::CutOver { shard, epoch } => of(shard, epoch),
             Self::Import { shard, epoch, from, slots } => {
                 of(shard, epoch);
                 command.arg(from).bytes(&serde_json::to_vec(slots)?);
