@@ -216,9 +216,11 @@ impl Kind {
     ///
     /// # Errors
     /// If a fault scenario fails, or no fault was injected.
-    pub async fn gameday(&self) -> Result<String> {
+    pub async fn gameday(&self, options: &[&str]) -> Result<String> {
         let mut command = tokio::process::Command::new(Programs::find()?.path("kubectl-kv"));
-        command.args(["gameday", &self.name, "--namespace", &self.namespace, "--output", "json"]);
+        command
+            .args(["gameday", &self.name, "--namespace", &self.namespace, "--output", "json"])
+            .args(options);
         output(command).await
     }
 

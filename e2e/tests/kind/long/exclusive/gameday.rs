@@ -1,4 +1,4 @@
-//! A game day on Kubernetes is rejected when forbidden, and passes when allowed.
+//! A game day on Kubernetes is rejected when forbidden, and passes when allowed, also with partial failures.
 
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::{Cluster, Result, manifest};
@@ -19,12 +19,12 @@ async fn masters_are_killed_frozen_and_isolated_only_where_that_is_allowed() -> 
     };
     kind.apply(&with("Forbidden")).await?;
     let before = scenario::settled(&kind, SIZE).await?;
-    let refused = kind.gameday().await.expect_err("game days are forbidden").to_string();
+    let refused = kind.gameday(&[]).await.expect_err("game days are forbidden").to_string();
     assert!(refused.contains("set spec.failover.gameDays to Allowed"), "{refused}");
 
     kind.apply(&with("Allowed")).await?;
     scenario::settled(&kind, SIZE).await?;
-    let outcomes: Value = serde_json::from_str(&kind.gameday().await?).expect("JSON");
+    let outcomes: Value = serde_json::from_str(&kind.gameday(&[]).await?).expect("JSON");
     println!("{outcomes:#}");
     let faults: Vec<_> = outcomes.as_array().expect("a list").iter().map(|one| &one["fault"]).collect();
     assert_eq!(faults, ["kill", "freeze", "isolate"]);
@@ -32,5 +32,22 @@ async fn masters_are_killed_frozen_and_isolated_only_where_that_is_allowed() -> 
     assert!(after.epoch(0) >= before.epoch(0) + 3, "{}", after.summary());
     let keys = kind.info(after.master(0).expect("a master")).await?;
     assert!(!keys.contains("db0:keys="), "canary keys are left: {keys}");
+    Ok(())
+}
+
+/// The game day fails unless each fault is handled within its time limit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partial_failures_cause_a_failover_or_a_report() -> Result<()> {
+    const FAULTS: [&str; 4] = ["slow", "no-accept", "disk", "stall"];
+    let mut kind = Kind::new("partial-failures").await?;
+    let rest = json!({"failover": {"gameDays": "Allowed"}});
+    kind.apply(&manifest("shop", SIZE.shards, SIZE.nodes - 1, &rest)).await?;
+    scenario::settled(&kind, SIZE).await?;
+    let outcomes: Value =
+        serde_json::from_str(&kind.gameday(&["--fault", &FAULTS.join(",")]).await?).expect("JSON");
+    println!("{outcomes:#}");
+    let faults: Vec<_> = outcomes.as_array().expect("a list").iter().map(|one| &one["fault"]).collect();
+    assert_eq!(faults, FAULTS);
+    scenario::settled(&kind, SIZE).await?;
     Ok(())
 }
