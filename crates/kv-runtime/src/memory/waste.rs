@@ -124,6 +124,8 @@ pub struct Waste {
     /// The low-water marks of fragmentation and uncounted memory since the last unproductive defragmentation.
     holes: i64,
     uncounted: i64,
+    /// The fragmentation at the start of the running defragmentation.
+    holes_before: Option<i64>,
     /// Peak counted memory since the container or host became nearly full.
     max: u64,
     /// The amount deducted from `maxmemory` to compensate for persistent waste.
@@ -155,6 +157,11 @@ impl Waste {
         self.reclaimable(now) > now.tolerance()
     }
 
+    /// Records the start of a defragmentation. It cannot prove that later fragmentation is lasting.
+    pub fn begin_compaction(&mut self, now: &Reading) {
+        self.holes_before = Some(now.holes());
+    }
+
     /// The waste that defragmentation may reclaim.
     fn reclaimable(&self, now: &Reading) -> u64 {
         (now.holes() - self.holes + now.uncounted() - self.uncounted).max(0).cast_unsigned()
@@ -164,8 +171,9 @@ impl Waste {
     /// moved or truncated.
     pub fn purged(&mut self, now: &Reading, gained: Option<u64>) {
         self.unpurged = now.holes();
+        let examined = self.holes_before.take().map_or(now.holes(), |before| before.min(now.holes()));
         if gained.is_some_and(|gained| gained < now.tolerance() / 2) {
-            (self.holes, self.uncounted) = (now.holes(), now.uncounted());
+            (self.holes, self.uncounted) = (examined, now.uncounted());
         }
     }
 
@@ -235,6 +243,15 @@ mod tests {
         assert_eq!(Reading { maxmemory: 90 * MB, ..busy }.room_for_spares(), 0);
         assert_eq!(Reading { free: Some(40 * MB), ..busy }.room_for_spares(), 0);
         assert_eq!(Reading { is_calm: true, ..busy }.room_for_spares(), 0);
+    }
+
+    #[test]
+    fn fragmentation_that_arises_during_an_unproductive_pass_gets_another_pass() {
+        let mut waste = Waste::default();
+        waste.begin_compaction(&reading(109, 100, 100));
+        let after_deletions = reading(43, 25, 25);
+        waste.purged(&after_deletions, Some(MB));
+        assert!(waste.needs_compaction(&Reading { is_calm: true, ..after_deletions }));
     }
 
     #[test]

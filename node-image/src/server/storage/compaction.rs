@@ -255,6 +255,7 @@ impl Compaction {
         if self.waste.needs_purge(now) {
             self.job = Some(Job::purge(None));
         } else if !node.is_syncing && !gives_way && self.waste.needs_compaction(now) {
+            self.waste.begin_compaction(now);
             self.job = Some(Job::Compact { plan: HEAP.plan(), pass: keyspace::Compaction::default() });
         }
     }
