@@ -166,7 +166,7 @@ fn a_source_that_has_lost_writes_replaces_the_copy_only_after_a_decision() {
         until("the master is in sync", || follows(master));
         let () = source.run(&["DEBUG", "CHANGE-REPL-ID"]).unwrap();
         let () = source.run(&["CLIENT", "KILL", "TYPE", "replica"]).unwrap();
-        let () = source.run(&["SAVE"]).unwrap();
+        until("the resync has finished its own save", || source.run::<()>(&["SAVE"]).is_ok());
         let () = source.run(&["SET", "key:1", "unsaved"]).unwrap();
         until("the same process is followed again", || get(master, "key:1").as_deref() == Some("unsaved"));
 
