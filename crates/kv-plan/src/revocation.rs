@@ -76,9 +76,12 @@ pub(super) fn due(view: &View<'_>) -> Option<Revocation> {
 fn is_failing(view: &View<'_>, config: &ShardConfig) -> bool {
     let voters = Voters::without_master(view, config);
     // A stopping master hands over by itself, and a dead one loses its lease anyway.
+    let has_lost_lease = || voters.can_elect(|report| !report.bound);
+    // Probes can find a hung master a moment before it counts as lost. A revocation would only delay that election.
+    let is_hung = |seen: &Seen<'_>| seen.node.silent_ms >= config.failover.lease_ms && has_lost_lease();
     let is_gone = match &view.master {
-        Some(Master::Lost(loss)) => loss.is_certain() || voters.can_elect(|report| !report.bound),
-        _ => view.node(config.master).is_some_and(Seen::leaving),
+        Some(Master::Lost(loss)) => loss.is_certain() || has_lost_lease(),
+        _ => view.node(config.master).is_some_and(|seen| seen.leaving() || is_hung(seen)),
     };
     let is_against = |report: &NodeReport| is_against_master(view, config, report);
     let is_witness_against = health::operator_verdict(view, config.master).is_some_and(Verdict::is_failing);
