@@ -5,6 +5,7 @@ use std::sync::mpsc::{Sender, TryRecvError, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use kv_testkit::until;
 use redis::{Connection, Value};
 
 use super::servers::{command, connect};
@@ -163,6 +164,10 @@ pub fn contents(ports: &[u16]) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
     for port in ports {
         let connection = &mut connect(*port).unwrap();
+        // The status can say that a copy is complete just before a master has received its end.
+        until("the server has finished loading", || {
+            !command("DBSIZE").exec(connection).is_err_and(|error| error.code() == Some("LOADING"))
+        });
         let info: String = command("INFO keyspace").query(connection).unwrap();
         for (db, _) in info.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')) {
             query::<()>(connection, "SELECT", db.as_bytes(), "");

@@ -78,7 +78,7 @@ async fn the_writes_that_a_failover_of_the_source_loses_are_reported() -> Result
         old.kill();
         new.set("source", replica.address()).await?;
         new.says("FollowingSource", &["warning: the source lost"]).await?;
-        assert_eq!(contents(&masters), contents(&[replica.port]));
+        until("the lost write is discarded", || contents(&masters) == contents(&[replica.port]));
     }
     Ok(())
 }
