@@ -115,6 +115,7 @@ impl Consensus {
             is_up_to_date: self.is_up_to_date,
             is_drained: self.voter.active_revocation(cx).is_some_and(|revocation| revocation.is_drained),
             revocation: self.revocation(cx),
+            released_ms: cx.heartbeats.released(cx.now),
         }
     }
 

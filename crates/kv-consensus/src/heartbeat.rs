@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_protocol::health::{Probe, Score, Strain, Verdict, probe_timeout};
-use kv_protocol::heartbeat::{Busy, Heartbeat};
+use kv_protocol::health::{Probe, Score, Strain, probe_timeout};
+use kv_protocol::heartbeat::{Addition, Busy, Heartbeat};
 use kv_protocol::standing::Standing;
 use kv_types::id::{Epoch, NodeId};
 use kv_types::policy::Failover;
@@ -23,8 +23,8 @@ pub(crate) struct Heard {
     pub granted: Option<(Epoch, u64)>,
     /// The same for the leases that the peer granted in its own heartbeats.
     pub granted_inbound: Option<(Epoch, u64)>,
-    /// When the peer last said that it has revoked its master's lease.
-    pub revoked: Option<u64>,
+    /// The epoch in which the peer last gave up its lease, a time before it did so, and its final offset.
+    pub released: Option<(Epoch, u64, u64)>,
     /// The time of the peer's latest offset, its epoch at that time, and the offset.
     pub offset: Option<(u64, Epoch, u64)>,
     /// The epoch and master in the peer's shard configuration.
@@ -49,6 +49,8 @@ pub struct HeartbeatState {
     granted: u64,
     /// The epoch whose master gets no lease, and until when.
     revoked: Option<(Epoch, u64)>,
+    /// When this node last gave up its lease, and until when it holds none.
+    released: Option<(u64, u64)>,
     failover: Failover,
     heard: BTreeMap<NodeId, Heard>,
 }
@@ -120,25 +122,51 @@ impl HeartbeatState {
         grants
     }
 
-    /// Records the lease in a heartbeat from this voter. `requested` is when this node created its previous reply
-    /// on the same connection.
-    pub fn on_inbound_grant(&mut self, (epoch, voter): (Epoch, NodeId), requested: u64) {
-        let heard = self.heard.entry(voter).or_default();
-        heard.granted_inbound = heard.granted_inbound.max(Some((epoch, requested)));
+    /// Gives up the lease if `previous`, the last reply on a heartbeat connection, says that it is revoked. Returns
+    /// whether it did.
+    ///
+    /// This node then holds no lease for one lease period, by which time all earlier grants have expired.
+    #[must_use]
+    pub fn release_on_request(&mut self, previous: &Heartbeat, epoch: Epoch, now: u64) -> bool {
+        let releases =
+            previous.revoked && previous.config == self.config && self.config == Some((epoch, self.id));
+        if releases {
+            self.released = Some((now, now.saturating_add(self.failover.lease_ms)));
+        }
+        releases
     }
 
-    /// Records the offset in a heartbeat from this peer. `replied` is when this node created its previous reply on the
-    /// same connection. The time of receipt would make a delayed heartbeat look recent.
-    pub fn on_offset(&mut self, (epoch, peer): (Epoch, NodeId), offset: u64, replied: u64) {
+    /// When this node gave up its lease, if it may not hold one now.
+    #[must_use]
+    pub fn released(&self, now: u64) -> Option<u64> {
+        self.released.filter(|(_, until)| now < *until).map(|(since, _)| since)
+    }
+
+    /// Records the last arguments of a heartbeat from this peer. `replied` is when this node created its previous
+    /// reply on the same connection. The time of receipt would make a delayed heartbeat look recent.
+    pub fn on_addition(&mut self, (epoch, peer): (Epoch, NodeId), addition: Addition, replied: u64) {
         let heard = self.heard.entry(peer).or_default();
-        heard.offset = heard.offset.max(Some((replied, epoch, offset)));
+        match addition {
+            Addition::Grant => heard.granted_inbound = heard.granted_inbound.max(Some((epoch, replied))),
+            Addition::Offset(offset) => heard.offset = heard.offset.max(Some((replied, epoch, offset))),
+            Addition::Release(offset) => {
+                heard.offset = heard.offset.max(Some((replied, epoch, offset)));
+                heard.released = heard.released.max(Some((epoch, replied, offset)));
+            }
+        }
+    }
+
+    /// A time before the master of this node's configuration last gave up its lease, and its final offset.
+    pub(crate) fn master_release(&self) -> Option<(u64, u64)> {
+        let (epoch, master) = self.config?;
+        let (released_in, after, offset) = self.heard.get(&master)?.released?;
+        (released_in == epoch).then_some((after, offset))
     }
 
     /// Records the reply to a heartbeat that was sent in `epoch` at the time `sent`.
     pub fn on_reply(&mut self, reply: &Heartbeat, epoch: Epoch, sent: u64) {
         let heard = self.heard.entry(reply.id).or_default();
         heard.config = reply.config;
-        heard.revoked = reply.revoked.then_some(sent);
         heard.offset = heard
             .offset
             .max(reply.config.zip(reply.offset).map(|((epoch, _), offset)| (sent, epoch, offset)));
@@ -158,22 +186,31 @@ impl HeartbeatState {
         probe_timeout(self.failover.down_after_ms)
     }
 
-    /// Whether the peer `id` is this node's master and may be starved, in which case [`Probe::own_cpu_percent`]
-    /// must be measured.
+    /// The time from the start of the last probe of the peer `id` to the start of the next. A heartbeat reply can
+    /// shorten it.
     #[must_use]
-    pub fn needs_cpu_sample(&self, id: NodeId) -> bool {
-        let is_master = self.config.is_some_and(|(_, master)| master == id);
-        let heard = self.heard(id);
-        is_master
-            && heard.score.verdict() != Verdict::Healthy
-            && heard.strain.is_some_and(|(_, strain)| strain.may_be_starved())
+    pub fn probe_interval(&self, id: NodeId) -> Duration {
+        self.heard(id).score.interval_under(self.master_strain(id))
     }
 
-    /// Records a probe of the peer `id`. Returns the time from the start of this probe to the start of the next.
-    pub fn on_probe(&mut self, id: NodeId, probe: &Probe) -> Duration {
+    /// Whether starvation may explain this probe of the peer `id`, in which case [`Probe::own_cpu_percent`] must be
+    /// measured.
+    #[must_use]
+    pub fn needs_cpu_sample(&self, id: NodeId, probe: &Probe) -> bool {
+        self.master_strain(id).may_be_starved()
+            && self.heard(id).score.is_bad(probe, self.failover.down_after_ms)
+    }
+
+    /// The strain of the peer `id` if it is this node's master, and otherwise no strain.
+    fn master_strain(&self, id: NodeId) -> Strain {
+        let is_master = self.config.is_some_and(|(_, master)| master == id);
+        self.heard(id).strain.filter(|_| is_master).map(|(_, strain)| strain).unwrap_or_default()
+    }
+
+    /// Records a probe of the peer `id`.
+    pub fn on_probe(&mut self, id: NodeId, probe: &Probe) {
         let heard = self.heard.entry(id).or_default();
         heard.score.record(probe, heard.strain, self.failover.down_after_ms);
-        heard.score.interval()
     }
 
     /// What the peer `id` has replied so far.
@@ -231,6 +268,36 @@ mod tests {
         of_voter.set_revoked(Some((Epoch(7), 5000)));
         assert!(!of_voter.grant_on_request(&request, Epoch(7), 2100));
         assert_eq!(of_voter.granted(), 1850);
+    }
+
+    #[test]
+    fn a_master_gives_up_its_lease_only_for_a_revocation_in_its_own_epoch() {
+        let [voter, master] = [1, 2].map(|n| NodeId::from_bytes([n; 20]));
+        let state = |id, epoch| {
+            let config =
+                ShardConfig::new(ClusterUid("u".into()), 0, epoch, master, Vec::new(), SlotSet::all());
+            let mut state = HeartbeatState::default();
+            state.publish(Standing {
+                id,
+                promised: epoch,
+                renewing: false,
+                config: Some(&config),
+                confirmed: true,
+            });
+            state
+        };
+        let mut of_voter = state(voter, Epoch(7));
+        let granting = of_voter.reply(Some((Epoch(7), master)), true, None, 10);
+        of_voter.set_revoked(Some((Epoch(7), 5000)));
+        let revoking = of_voter.reply(Some((Epoch(7), master)), true, None, 20);
+        assert!(!state(master, Epoch(7)).release_on_request(&granting, Epoch(7), 30));
+        assert!(!state(master, Epoch(8)).release_on_request(&revoking, Epoch(8), 30));
+        assert!(!state(voter, Epoch(7)).release_on_request(&revoking, Epoch(7), 30));
+
+        let mut of_master = state(master, Epoch(7));
+        assert!(of_master.release_on_request(&revoking, Epoch(7), 30));
+        let end = 30 + Failover::default().lease_ms;
+        assert_eq!([end - 1, end].map(|now| of_master.released(now)), [Some(30), None]);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kv_protocol::control::NodeState;
 use kv_protocol::lease;
 use kv_types::id::{Epoch, NodeId};
-use kv_types::policy::{Failover, OnIsolation};
+use kv_types::policy::Failover;
 
 use crate::Context;
 
@@ -27,7 +27,8 @@ impl Lease {
     /// Whether this master may acknowledge writes now.
     #[must_use]
     pub fn is_held(&self, cx: Context<'_>) -> bool {
-        cx.now < self.until || self.expiry(cx).is_some_and(|until| cx.now < until)
+        cx.heartbeats.released(cx.now).is_none()
+            && (cx.now < self.until || self.expiry(cx).is_some_and(|until| cx.now < until))
     }
 
     /// Whether this master held a lease that has since expired.
@@ -51,7 +52,8 @@ impl Lease {
     }
 
     /// Whether [`Lease::check`] could change anything. This keeps the [`Context`] off the reply path, and calls
-    /// `now` only if the lease can expire.
+    /// `now` only if the lease can expire. A check is also needed after
+    /// [`HeartbeatState::release_on_request`](crate::HeartbeatState::release_on_request).
     #[inline]
     #[must_use]
     pub fn needs_check(&self, now: impl FnOnce() -> u64) -> bool {
@@ -67,9 +69,6 @@ impl Lease {
 
     /// Called periodically. Checks the lease, and updates [`Lease::is_isolated`].
     pub fn tick(&mut self, cx: Context<'_>) {
-        if self.until == u64::MAX {
-            self.recount(cx);
-        }
         self.check(cx);
         let lease_ms = cx.standing.config.map_or(0, |config| config.failover.lease_ms);
         self.isolated = self.lapsed_since.is_some_and(|since| cx.since(since) >= lease_ms);
@@ -110,14 +109,6 @@ impl Lease {
     /// The expiry according to all poll and heartbeat replies so far. `None` unless this node is the master.
     fn expiry(&self, cx: Context<'_>) -> Option<u64> {
         let config = cx.standing.config.filter(|_| cx.standing.state() == NodeState::Master)?;
-        // Such a master needs no grants, but must stop for a successor that it knows about.
-        let has_revoked =
-            |id| cx.heartbeats.heard(id).revoked.is_some_and(|at| cx.since(at) < config.failover.lease_ms);
-        if config.failover.on_isolation == OnIsolation::KeepWriting
-            && config.voters().any(|voter| has_revoked(voter.id))
-        {
-            return Some(0);
-        }
         let granted = |id: NodeId| {
             let by_heartbeat = cx.heartbeats.heard(id).granted.filter(|(epoch, _)| *epoch == config.epoch);
             let inbound = cx.heartbeats.heard(id).granted_inbound.filter(|(epoch, _)| *epoch == config.epoch);

@@ -1,7 +1,8 @@
 //! A replica's refusal to renew the lease of an unhealthy master, and the backoff between such failovers.
 //!
-//! Unlike a promise, a revocation leaves replication running. The master stops acknowledging writes when its
-//! lease expires, and the replica receives the remaining ones before it votes. The master need not cooperate.
+//! Unlike a promise, a revocation leaves replication running. The master stops acknowledging writes when it
+//! gives up its lease or, if it cannot cooperate, when the lease expires. The replica receives the remaining writes
+//! before it votes.
 
 use kv_protocol::health;
 use kv_protocol::shard::ShardConfig;
@@ -78,6 +79,8 @@ impl Revocation {
         if let Some((at, announced)) = latest {
             let is_idle = Some(announced) == self.first_offset;
             let is_final = at >= self.since + if is_idle { failover.lease_ms / 2 } else { failover.lease_ms };
+            let released = cx.heartbeats.master_release().filter(|(after, _)| *after >= self.since);
+            let is_final = released.map_or(is_final, |(_, last)| offset >= last);
             // The master may turn out to write again, for example if another voter has revoked later.
             self.is_drained = offset >= announced && (self.is_drained || is_final);
         }

@@ -6,6 +6,7 @@
 use kv_consensus::{Consensus, Context, HeartbeatState, LinkAction, Poll, Progress, RevokeError, Stream};
 use kv_protocol::control::{FedReplica, LinkState, NodeReport, NodeState};
 use kv_protocol::health::{HealthReport, ReplicationProblem, Revocation};
+use kv_protocol::heartbeat::Addition;
 use kv_protocol::shard::{Member, ShardConfig};
 use kv_protocol::standing::Standing;
 use kv_types::id::{ClusterUid, Epoch, NodeId};
@@ -84,7 +85,20 @@ impl Replica {
     /// Delivers a heartbeat of the master a quarter of a second later.
     fn hear_offset(&mut self, announced: u64) {
         self.now += 250;
-        self.heartbeats.on_offset((Epoch(1), id(0)), announced, self.now);
+        self.hear(Addition::Offset(announced), self.now);
+    }
+
+    /// Delivers the master's response to the reply that this replica sent at the time `replied`.
+    fn hear(&mut self, addition: Addition, replied: u64) {
+        let config = Some(&self.config);
+        self.heartbeats.publish(Standing {
+            id: id(2),
+            promised: Epoch(1),
+            renewing: false,
+            config,
+            confirmed: true,
+        });
+        self.heartbeats.on_addition((Epoch(1), id(0)), addition, replied);
         let offset = self.offset;
         self.step(|consensus, cx| consensus.tick_health(cx, "", offset));
     }
@@ -125,6 +139,28 @@ fn a_revocation_never_shortens_a_lease_that_was_granted() {
     assert!(replica.is_bound());
     replica.now += 1;
     assert!(!replica.is_bound());
+}
+
+#[test]
+fn a_release_frees_a_replica_that_has_all_writes_but_not_from_later_grants() {
+    let mut replica = Replica::with_upstream(0);
+    replica.poll(replica.report(0, 100), None);
+    assert!(replica.grants_lease());
+    replica.revoke().unwrap();
+    replica.now += 10;
+    let replied = replica.now;
+    replica.hear(Addition::Release(120), replied);
+    assert!(replica.is_bound());
+    replica.offset = 120;
+    replica.hear(Addition::Release(120), replied);
+    assert!(!replica.is_bound());
+
+    replica.now += 60_000;
+    assert!(replica.grants_lease());
+    replica.revoke().unwrap();
+    replica.hear(Addition::Release(120), replied);
+    replica.poll(NodeReport { bound: false, ..replica.report(0, 120) }, None);
+    assert!(replica.is_bound());
 }
 
 #[test]

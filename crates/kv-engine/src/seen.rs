@@ -82,6 +82,8 @@ pub(super) struct Seen {
     /// The node that was last granted a lease, and the arrival time of the reply that preceded the grant. The
     /// lease started before that time.
     pub(super) granted: Option<(NodeId, Instant)>,
+    /// The run ID of the process that was granted that lease, and the lease's start on its clock.
+    lease_start: Option<(String, u64)>,
     /// The node's run ID and clock in its last report before the latest leadership renewal. No other operator
     /// was the leader at that time.
     sure: Option<(String, u64)>,
@@ -142,6 +144,7 @@ impl Seen {
             error: None,
             grant: None,
             granted: None,
+            lease_start: None,
             sure: None,
             unsure: None,
             tenure,
@@ -176,6 +179,7 @@ impl Seen {
         report.config.as_ref().filter(|config| config.epoch == epoch)?;
         let clock_ms = self.safe_clock(report)?;
         self.granted = self.answered.map(|at| (report.id, at)).or(self.granted);
+        self.lease_start = Some((report.run_id.clone(), clock_ms));
         Some(Grant { run_id: report.run_id.clone(), epoch, clock_ms })
     }
 
@@ -249,6 +253,12 @@ impl Seen {
             has_changed |= std::mem::replace(&mut self.max_lag, extension.max_lag) != extension.max_lag;
             self.awaits_initial_sync = *awaits_initial_sync;
             has_changed |= std::mem::replace(&mut self.stop, *stop) != *stop;
+            let released = extension.health.as_ref().and_then(|health| health.released_ms);
+            let is_released =
+                |(run_id, start): &mut (String, u64)| *run_id == report.run_id && Some(*start) <= released;
+            if self.lease_start.take_if(is_released).is_some() {
+                (self.granted, has_changed) = (None, true);
+            }
             if !self.is_newer_than(report) {
                 // Occasional slow probes matter only while the operator is looking for a healthy successor.
                 has_changed |= match self.score {
@@ -662,6 +672,29 @@ pub(super) mod tests {
         match seen.request(Instant::now()) {
             Request::Report { grant, .. } => grant.map(|grant| grant.clock_ms),
             _ => None,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_master_frees_the_operator_only_from_the_leases_that_it_has_given_up() {
+        let config =
+            ShardConfig::new(ClusterUid("u".into()), 0, Epoch(1), report(1).id, Vec::new(), SlotSet::all());
+        for (run_id, released_ms, is_free) in [("r", 1000, true), ("r", 999, false), ("s", 1000, false)] {
+            let master = |run_id: &str| NodeReport {
+                run_id: run_id.into(),
+                clock_ms: 1000,
+                config: Some(config.clone()),
+                ..report(1)
+            };
+            let mut seen = Seen::new(Instant::now(), None);
+            seen.record(Ok(master("r").into()));
+            assert_eq!(granted(&mut seen), Some(1000));
+            let health = Some(HealthReport { released_ms: Some(released_ms), ..HealthReport::default() });
+            seen.record_extended(Ok((
+                master(run_id).into(),
+                Some(ReportExtension { health, ..ReportExtension::default() }),
+            )));
+            assert_eq!(seen.granted.is_none(), is_free, "{run_id} {released_ms}");
         }
     }
 

@@ -12,6 +12,9 @@
 //! Otherwise, the sender appends the offset of its last write as `OFFSET n`, if the receiver's replies have one. A
 //! replica therefore knows what it lacks for as long as either of the two connections works.
 //!
+//! If the previous reply says that the receiver has revoked its lease, a master gives up the lease, and appends
+//! `RELEASE n` instead. The receiver can then vote without waiting for the lease to expire.
+//!
 //! Older releases reject the command, so their nodes appear unresponsive while busy.
 
 use std::fmt;
@@ -23,6 +26,41 @@ use crate::health::Strain;
 
 /// The directive that carries `spec.failover.busyAfter`, in milliseconds.
 pub const BUSY_AFTER: &str = "kv-busy-after";
+
+/// The optional last arguments of a heartbeat. Each is a response to the previous reply on the same connection.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Addition {
+    /// The sender grants the lease that the receiver requested.
+    Grant,
+    /// The offset of the sender's last write.
+    Offset(u64),
+    /// The sender has given up its lease, and has acknowledged no write beyond this offset.
+    Release(u64),
+}
+
+impl Addition {
+    /// The request's arguments.
+    #[must_use]
+    pub fn to_args(self) -> Vec<String> {
+        match self {
+            Self::Grant => vec!["GRANT".into()],
+            Self::Offset(offset) => vec!["OFFSET".into(), offset.to_string()],
+            Self::Release(offset) => vec!["RELEASE".into(), offset.to_string()],
+        }
+    }
+
+    /// The inverse of [`Addition::to_args`]. Returns `None` for any other arguments.
+    #[must_use]
+    pub fn from_args(args: &[&str]) -> Option<Self> {
+        match args {
+            ["GRANT"] => Some(Self::Grant),
+            ["OFFSET", offset] => offset.parse().ok().map(Self::Offset),
+            ["RELEASE", offset] => offset.parse().ok().map(Self::Release),
+            _ => None,
+        }
+    }
+}
 
 /// The reply to `KV HEARTBEAT`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

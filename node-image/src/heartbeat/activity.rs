@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::net::SocketAddr;
 use std::os::unix::fs::FileExt;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -108,11 +108,11 @@ impl Activity {
     /// Publishes the offset of the last write. Call this before acknowledging that write.
     #[inline]
     pub fn set_data_offset(&self, offset: u64) {
-        self.data_offset.store(offset, Relaxed);
+        self.data_offset.store(offset, SeqCst);
     }
 
     pub fn data_offset(&self) -> u64 {
-        self.data_offset.load(Relaxed)
+        self.data_offset.load(SeqCst)
     }
 
     /// `kv-busy-after`.

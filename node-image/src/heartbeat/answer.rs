@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use kv_protocol::heartbeat::Addition;
 use kv_types::id::{Epoch, NodeId};
 use kv_wire::Token;
 use kv_wire::blocking::read_reply;
@@ -63,27 +64,23 @@ impl Heartbeats {
             let addition;
             (from, addition) = sender(&read_reply(&mut socket, MAX_BYTES)?.0)?;
             let mut known = self.known();
-            match from.filter(|(_, id)| known.targets.contains_key(id)).zip(addition) {
-                Some((from, Addition::Grant)) if heartbeat.requests_lease => {
-                    known.state.on_inbound_grant(from, replied)
-                }
-                Some((from, Addition::Offset(offset))) => known.state.on_offset(from, offset, replied),
-                _ => {}
+            let is_requested = |addition: &Addition| match addition {
+                Addition::Grant => heartbeat.requests_lease,
+                Addition::Release(_) => heartbeat.revoked,
+                Addition::Offset(_) => true,
+            };
+            let peer = from.filter(|(_, id)| known.targets.contains_key(id));
+            if let Some((peer, addition)) = peer.zip(addition.filter(is_requested)) {
+                known.state.on_addition(peer, addition, replied);
             }
         }
     }
 }
 
-/// The optional last arguments of a heartbeat.
-enum Addition {
-    Grant,
-    Offset(u64),
-}
-
 /// The sender's epoch and ID.
 type Sender = (Epoch, NodeId);
 
-/// Parses `KV HEARTBEAT [id epoch [GRANT | OFFSET n]]`. Fails for any other request.
+/// Parses `KV HEARTBEAT [id epoch [GRANT | OFFSET n | RELEASE n]]`. Fails for any other request.
 fn sender(mut request: &[u8]) -> io::Result<(Option<Sender>, Option<Addition>)> {
     let invalid = || io::Error::new(ErrorKind::InvalidData, "only KV HEARTBEAT [id epoch] is allowed");
     let Ok(Token::Array(count)) = Token::take(&mut request) else { return Err(invalid()) };
@@ -96,12 +93,8 @@ fn sender(mut request: &[u8]) -> io::Result<(Option<Sender>, Option<Addition>)> 
         [_, name, ..] if !name.eq_ignore_ascii_case("heartbeat") => Err(invalid()),
         [_, _] => Ok((None, None)),
         [_, _, id, epoch, rest @ ..] => {
-            let addition = match rest {
-                [] => None,
-                ["GRANT"] => Some(Addition::Grant),
-                ["OFFSET", offset] => Some(Addition::Offset(offset.parse().map_err(|_| invalid())?)),
-                _ => return Err(invalid()),
-            };
+            let addition =
+                (!rest.is_empty()).then(|| Addition::from_args(rest).ok_or_else(invalid)).transpose()?;
             Ok((Some(epoch.parse().ok().map(Epoch).zip(id.parse().ok()).ok_or_else(invalid)?), addition))
         }
         _ => Err(invalid()),

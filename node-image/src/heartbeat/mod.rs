@@ -13,6 +13,7 @@ mod send;
 mod strain;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use kv_consensus::HeartbeatState;
@@ -48,8 +49,10 @@ struct Known {
 pub(crate) struct Heartbeats {
     pub activity: Activity,
     known: Mutex<Known>,
-    /// Notified when the targets are set.
-    retargeted: Condvar,
+    /// Notified when the targets are set, or a probe is due earlier.
+    changed: Condvar,
+    /// Whether a heartbeat thread has given up the lease since the data thread last checked.
+    has_released: AtomicBool,
 }
 
 impl Heartbeats {
@@ -67,6 +70,24 @@ impl Heartbeats {
         let mut known = self.known();
         known.state.publish(standing);
         known.is_cut_off = is_cut_off;
+    }
+
+    /// Whether the lease was given up since the last call. The data thread must call this after
+    /// [`Activity::set_data_offset`] and before it sends replies. Either it then sees the release, or the release
+    /// carries its offset.
+    #[inline]
+    pub fn take_release(&self) -> bool {
+        self.has_released.load(SeqCst) && self.has_released.swap(false, SeqCst)
+    }
+
+    /// See [`HeartbeatState::release_on_request`]. Returns the offset of the last write that may be acknowledged.
+    fn release_on_request(&self, previous: &Heartbeat, epoch: Epoch) -> Option<u64> {
+        self.with(|state| {
+            state.release_on_request(previous, epoch, clock_ms()).then(|| {
+                self.has_released.store(true, SeqCst);
+                self.activity.data_offset()
+            })
+        })
     }
 
     /// Builds a heartbeat reply. `from` is the sender's epoch and ID, if it provided them. Returns `None`
@@ -88,7 +109,11 @@ impl Heartbeats {
     fn on_reply(&self, reply: &Heartbeat, epoch: Epoch, sent_ms: u64) {
         let mut known = self.known();
         if known.targets.contains_key(&reply.id) {
+            let probe_interval = known.state.probe_interval(reply.id);
             known.state.on_reply(reply, epoch, sent_ms);
+            if known.state.probe_interval(reply.id) < probe_interval {
+                self.changed.notify_all();
+            }
         }
     }
 }

@@ -2,13 +2,14 @@
 //! [`kv_protocol::health`].
 
 use std::net::ToSocketAddrs;
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use kv_protocol::health::{Outcome, PAYLOAD, Probe};
 use kv_types::id::NodeId;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::{Heartbeats, Known, Thread};
+use super::{Heartbeats, Thread};
 use crate::outside::{Address, OutsideError, connect};
 use crate::peers::{Target, clock_ms};
 
@@ -24,19 +25,18 @@ impl Heartbeats {
         let mut cpu_sample: Option<(Instant, u8)> = None;
         while let Some(target) = self.target(Thread::Probe, id) {
             let started = Instant::now();
-            let mut interval = target.interval;
             if let Some(host) = hosts.current(&target.address) {
                 let (timeout, sent) = (self.with(|state| state.probe_timeout()), clock_ms());
                 let (outcome, is_echoed) = probe(id, &target, host, timeout);
-                let ended = clock_ms();
+                let mut probe = Probe { sent, ended: clock_ms(), outcome, own_cpu_percent: 0 };
                 cpu_sample.take_if(|(at, _)| at.elapsed() >= SPIN_INTERVAL);
-                if cpu_sample.is_none() && self.with(|state| state.needs_cpu_sample(id)) {
+                if cpu_sample.is_none() && self.with(|state| state.needs_cpu_sample(id, &probe)) {
                     cpu_sample = Some((Instant::now(), own_cpu_percent()));
                 }
-                let own_cpu_percent = cpu_sample.map_or(0, |(_, percent)| percent);
+                probe.own_cpu_percent = cpu_sample.map_or(0, |(_, percent)| percent);
                 let mut known = self.known();
                 if known.targets.contains_key(&id) {
-                    interval = known.state.on_probe(id, &Probe { sent, ended, outcome, own_cpu_percent });
+                    known.state.on_probe(id, &probe);
                 }
                 drop(known);
                 if matches!(outcome, Outcome::Disconnected | Outcome::ConnectTimeout) {
@@ -46,13 +46,17 @@ impl Heartbeats {
                     hosts = Hosts::default();
                 }
             }
-            let is_same =
-                |known: &mut Known| known.targets.get(&id).is_some_and(|it| it.address == target.address);
-            drop(self.retargeted.wait_timeout_while(
-                self.known(),
-                interval.saturating_sub(started.elapsed()),
-                is_same,
-            ));
+            self.wait_for_next_probe(id, &target.address, started);
+        }
+    }
+
+    /// Returns early if the peer's address changes.
+    fn wait_for_next_probe(&self, id: NodeId, address: &Address, last_started: Instant) {
+        let mut known = self.known();
+        while known.targets.get(&id).is_some_and(|target| target.address == *address)
+            && let Some(left) = known.state.probe_interval(id).checked_sub(last_started.elapsed())
+        {
+            (known, _) = self.changed.wait_timeout(known, left).unwrap_or_else(PoisonError::into_inner);
         }
     }
 }

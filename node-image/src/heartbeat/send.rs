@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kv_protocol::heartbeat::{Busy, Heartbeat};
-use kv_types::id::NodeId;
+use kv_protocol::heartbeat::{Addition, Busy, Heartbeat};
+use kv_types::id::{Epoch, NodeId};
 
 use super::{Heartbeats, Known, State, Thread};
 use crate::outside::{Address, Connection, OutsideError, connect};
@@ -29,7 +29,7 @@ impl Heartbeats {
         let mut known = self.known();
         known.state.retain(|id| targets.contains_key(id));
         known.targets.clone_from(targets);
-        self.retargeted.notify_all();
+        self.changed.notify_all();
         for (kind, id) in targets.keys().flat_map(|id| [(Thread::Heartbeat, *id), (Thread::Probe, *id)]) {
             if !known.threads.contains(&(kind, id)) {
                 let heartbeats = Arc::clone(self);
@@ -59,6 +59,7 @@ impl Heartbeats {
         let mut open = None;
         let mut replaced_since = None;
         let mut fastest_ms = u64::MAX;
+        let mut was_revoked = false;
         while let Some(target) = self.target(Thread::Heartbeat, id) {
             let (state, sent_ms) = (self.activity.state(), clock_ms());
             let mut pause = target.interval;
@@ -69,6 +70,10 @@ impl Heartbeats {
                         strain.check_link(clock_ms().saturating_sub(sent_ms), &mut fastest_ms)
                     });
                     self.on_reply(&heartbeat, target.epoch, sent_ms);
+                    // The election is waiting for this node to give up its lease.
+                    if !std::mem::replace(&mut was_revoked, heartbeat.revoked) && heartbeat.revoked {
+                        pause = Duration::ZERO;
+                    }
                     is_successor_alive = heartbeat.alive
                         && heartbeat
                             .config
@@ -89,7 +94,7 @@ impl Heartbeats {
             }
             // Connect to a new address immediately: the node may soon be too busy to accept a connection.
             let is_same = |known: &mut Known| known.targets.get(&id) == Some(&target);
-            drop(self.retargeted.wait_timeout_while(self.known(), pause, is_same));
+            drop(self.changed.wait_timeout_while(self.known(), pause, is_same));
         }
     }
 
@@ -109,18 +114,26 @@ impl Heartbeats {
                 open.insert(Open { address: target.address.clone(), connection, previous: None })
             }
         };
-        let (me, epoch) = (target.me.to_string(), target.epoch.to_string());
-        let offset = self.activity.data_offset().to_string();
-        let mut words = vec!["KV", "HEARTBEAT"];
-        words.extend([me.as_str(), epoch.as_str()].into_iter().filter(|_| is_alive));
-        if let Some(previous) = open.previous.take().filter(|_| is_alive) {
-            if self.with(|state| state.grant_on_request(&previous, target.epoch, clock_ms())) {
-                words.push("GRANT");
-            } else if previous.offset.is_some() {
-                words.extend(["OFFSET", &offset]);
-            }
+        let addition =
+            open.previous.take().and_then(|previous| self.respond_to(&previous, target.epoch, is_alive));
+        let mut words = vec!["KV".to_owned(), "HEARTBEAT".to_owned()];
+        if is_alive {
+            words.extend([target.me.to_string(), target.epoch.to_string()]);
+            words.extend(addition.into_iter().flat_map(Addition::to_args));
         }
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
         Ok(open.previous.insert(open.connection.call_json(&words)?).clone())
+    }
+
+    /// Acts on the last reply on a connection, and returns what the next heartbeat says about it.
+    fn respond_to(&self, previous: &Heartbeat, epoch: Epoch, is_alive: bool) -> Option<Addition> {
+        if let Some(offset) = self.release_on_request(previous, epoch) {
+            Some(Addition::Release(offset))
+        } else if is_alive && self.with(|state| state.grant_on_request(previous, epoch, clock_ms())) {
+            Some(Addition::Grant)
+        } else {
+            previous.offset.map(|_| Addition::Offset(self.activity.data_offset()))
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Requests between nodes. This module replaces the node's polling, heartbeat and election threads.
 
 use kv_consensus::{Failure, FailureKind, Output, Poll, PollBackoff, PollEffect, Proposal, Proposer, Reply};
-use kv_protocol::heartbeat::{Busy, Heartbeat};
+use kv_protocol::heartbeat::{Addition, Busy, Heartbeat};
 use kv_protocol::opinion::Trouble;
 use kv_types::id::{Epoch, NodeId};
 
@@ -17,6 +17,8 @@ pub struct Prober {
     pub channel: Channel,
     pub due: u64,
     is_waiting: bool,
+    /// Whether the last heartbeat reply said that the peer has revoked a lease.
+    is_revoked: bool,
     backoff: PollBackoff,
     /// The last reply on the open heartbeat connection, and the process that sent it.
     previous: Option<(Process, HeartbeatReply)>,
@@ -24,7 +26,15 @@ pub struct Prober {
 
 impl Prober {
     pub fn new(peer: NodeId, channel: Channel) -> Self {
-        Self { peer, channel, due: 0, is_waiting: false, backoff: PollBackoff::default(), previous: None }
+        Self {
+            peer,
+            channel,
+            due: 0,
+            is_waiting: false,
+            is_revoked: false,
+            backoff: PollBackoff::default(),
+            previous: None,
+        }
     }
 }
 
@@ -35,16 +45,9 @@ struct HeartbeatReply {
     created: u64,
 }
 
-/// What the receiver of a heartbeat learns.
-#[derive(Clone, Copy)]
-enum Sender {
-    /// The sender's data thread is not alive, or this is the first request on the connection.
-    Anonymous,
-    /// The sender grants the lease that the receiver requested at the time `replied`.
-    Grants { replied: u64 },
-    /// The sender's offset at some time after the receiver's previous reply.
-    Offset { offset: u64, replied: u64 },
-}
+/// What the receiver of a heartbeat learns: the sender's response to the reply that was created at the given time.
+/// `None` if the sender's data thread is not alive, or this is the first request on the connection.
+type Sender = Option<(Addition, u64)>;
 
 /// An election thread.
 #[derive(Clone, Debug)]
@@ -158,13 +161,18 @@ impl World {
     /// Chooses the arguments of the next heartbeat from the thread `n` of the node `i`.
     fn introduce(&mut self, i: usize, n: usize, epoch: Epoch) -> Sender {
         let (now, previous) = (self.now, self.nodes[i].probers[n].previous.take());
-        let previous =
-            previous.filter(|(peer, _)| self.running(*peer).is_some() && self.nodes[i].is_alive(now));
-        let Some((_, HeartbeatReply { heartbeat, created })) = previous else { return Sender::Anonymous };
-        match self.nodes[i].heartbeats.grant_on_request(&heartbeat, epoch, now) {
-            true => Sender::Grants { replied: created },
-            false => Sender::Offset { offset: self.nodes[i].data.len() as u64, replied: created },
-        }
+        let (_, HeartbeatReply { heartbeat, created }) =
+            previous.filter(|(peer, _)| self.running(*peer).is_some())?;
+        let node = &mut self.nodes[i];
+        let (is_released, offset) =
+            (node.heartbeats.release_on_request(&heartbeat, epoch, now), node.data.len() as u64);
+        let addition = match node.is_alive(now) {
+            false => return None,
+            true if is_released => Addition::Release(offset),
+            true if node.heartbeats.grant_on_request(&heartbeat, epoch, now) => Addition::Grant,
+            true => Addition::Offset(offset),
+        };
+        Some((addition, created))
     }
 
     fn call(&mut self, i: usize, to: NodeId, request: Request, timeout_ms: u64) {
@@ -261,17 +269,12 @@ impl World {
 
     fn answer_heartbeat(&mut self, j: usize, from: (Epoch, NodeId), sender: Sender) -> HeartbeatReply {
         let (now, node) = (self.now, &mut self.nodes[j]);
-        match sender {
-            _ if !node.probes.contains_key(&from.1) => {}
-            Sender::Anonymous => {}
-            Sender::Grants { replied } => {
-                node.heartbeats.on_inbound_grant(from, replied);
-                self.ledger.inbound_grants += 1;
-            }
-            Sender::Offset { offset, replied } => node.heartbeats.on_offset(from, offset, replied),
+        if let Some((addition, replied)) = sender.filter(|_| node.probes.contains_key(&from.1)) {
+            node.heartbeats.on_addition(from, addition, replied);
+            self.ledger.inbound_grants += u64::from(addition == Addition::Grant);
         }
         let (is_alive, busy) = (node.is_alive(now), (!node.acts(now)).then(Busy::default));
-        let from = (!matches!(sender, Sender::Anonymous)).then_some(from);
+        let from = sender.map(|_| from);
         let mut heartbeat = node.heartbeats.reply(from, is_alive, busy, now);
         (heartbeat.strain, heartbeat.offset) = (Some(node.strain(now)), Some(node.data.len() as u64));
         HeartbeatReply { heartbeat, created: now }
@@ -283,13 +286,16 @@ impl World {
             node.probers.iter_mut().find(|prober| (prober.peer, prober.channel) == (id, call.route.2));
         if let (Some(prober), Some(targets)) = (prober, &node.targets) {
             let report = if let Response::Report(reply) = &response { Some(&reply.report) } else { None };
+            let was_revoked = prober.is_revoked;
             if let Response::Heartbeat(reply) = &response {
-                prober.previous = Some((call.callee, reply.clone()));
+                (prober.previous, prober.is_revoked) =
+                    (Some((call.callee, reply.clone())), reply.heartbeat.revoked);
             }
             let delay = prober.backoff.delay(report, targets.epoch, targets.interval);
             let is_retargeted = matches!(call.request, Request::Ping(epoch) | Request::Heartbeat(epoch, _) if epoch != targets.epoch);
+            let is_urgent = is_retargeted || (prober.is_revoked && !was_revoked);
             (prober.is_waiting, prober.due) =
-                (false, if is_retargeted { now } else { now + delay.as_millis() as u64 });
+                (false, if is_urgent { now } else { now + delay.as_millis() as u64 });
         } else if call.route.2 != Channel::Election {
             return;
         }

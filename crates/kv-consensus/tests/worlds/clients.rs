@@ -81,7 +81,7 @@ impl World {
         if node.state() != NodeState::Master {
             return;
         }
-        if node.consensus.lease.needs_check(|| now) {
+        if node.consensus.lease.needs_check(|| now) || node.heartbeats.released(now).is_some() {
             node.step(now, |consensus, cx| consensus.lease.check(cx));
         }
         let (config, lease) = (node.config.as_ref().expect("a master has a config"), &node.consensus.lease);

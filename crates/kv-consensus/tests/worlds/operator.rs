@@ -202,11 +202,11 @@ impl World {
             let timeout_ms = probe_timeout(down_after_ms).as_millis() as u64;
             let score = &mut heard.score;
             if let Some(probes) = heard.probes.as_mut().filter(|_| has_route)
-                && let Some(probe) = self.advance_probe(probes, OPERATOR, heard.life.0, timeout_ms)
+                && let Some(probe) =
+                    self.advance_probe(probes, OPERATOR, heard.life.0, score.interval(), timeout_ms)
             {
                 score.record(&probe, heard.strain, down_after_ms);
                 self.note_probe("the operator", heard.life.0, &probe, score.verdict());
-                probes.due = probe.sent + score.interval().as_millis() as u64;
             }
         }
     }
@@ -356,6 +356,8 @@ impl World {
         heard.report =
             Some(NodeReport { commands: loads.clone(), loads, ..node.report(&self.uid, self.now) });
         heard.extension = node.report_extension(self.now);
+        let released = heard.extension.health.as_ref().and_then(|health| health.released_ms);
+        heard.granted.retain(|id, start| *id != node.id || Some(*start) > released);
         (heard.at, heard.first, heard.is_late) = (self.now, heard.first.min(self.now), false);
     }
 

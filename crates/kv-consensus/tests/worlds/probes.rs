@@ -1,6 +1,8 @@
 //! Health probes, and the strain that explains their latency. This module replaces the node's probe threads and its
 //! strain meter. The operator's probes take the same path.
 
+use std::time::Duration;
+
 use kv_protocol::health::{Outcome, Probe, Strain, Verdict};
 use kv_types::id::NodeId;
 
@@ -26,8 +28,8 @@ pub struct Iteration {
 /// An observer's probes of one node.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProbeLoop {
-    /// When the next probe starts.
-    pub due: u64,
+    /// When the last probe started.
+    started: u64,
     attempt: Option<Attempt>,
 }
 
@@ -86,11 +88,14 @@ impl World {
         for (id, probes) in &mut probes {
             let node = &self.nodes[i];
             let timeout_ms = node.heartbeats.probe_timeout().as_millis() as u64;
-            let Some(mut probe) = self.advance_probe(probes, node.place(), *id, timeout_ms) else { continue };
+            let interval = node.heartbeats.probe_interval(*id);
+            let Some(mut probe) = self.advance_probe(probes, node.place(), *id, interval, timeout_ms) else {
+                continue;
+            };
             let node = &mut self.nodes[i];
             probe.own_cpu_percent =
-                if node.heartbeats.needs_cpu_sample(*id) { node.cpu_percent() } else { 0 };
-            probes.due = probe.sent + node.heartbeats.on_probe(*id, &probe).as_millis() as u64;
+                if node.heartbeats.needs_cpu_sample(*id, &probe) { node.cpu_percent() } else { 0 };
+            node.heartbeats.on_probe(*id, &probe);
             if self.is_watched {
                 let node = &self.nodes[i];
                 let verdict = node.consensus.health(node.context(self.now)).verdicts.remove(id);
@@ -114,10 +119,11 @@ impl World {
         probes: &mut ProbeLoop,
         observer: Place,
         id: NodeId,
+        interval: Duration,
         timeout_ms: u64,
     ) -> Option<Probe> {
         let now = self.now;
-        if probes.attempt.is_none() && now < probes.due {
+        if probes.attempt.is_none() && now < probes.started + interval.as_millis() as u64 {
             return None;
         }
         let (sent, outcome) = match self.index(id).filter(|j| self.nodes[*j].running) {
@@ -133,7 +139,7 @@ impl World {
                 (attempt.sent, self.advance_attempt(attempt, route, j, timeout_ms)?)
             }
         };
-        probes.attempt = None;
+        (probes.attempt, probes.started) = (None, sent);
         Some(Probe { sent, ended: now, outcome, own_cpu_percent: 100 })
     }
 

@@ -321,6 +321,20 @@ fn three_nodes_respond_to_every_lasting_fault_without_an_operator() {
     check_every_fault(3, false);
 }
 
+#[test]
+fn a_master_that_gives_up_its_lease_is_replaced_before_the_lease_would_expire() {
+    for nodes in [2, 3] {
+        run(nodes, Acknowledge::Async, |world| {
+            world.advance_by(60);
+            Fault::NoNewConnections.inject(world, 0);
+            world.until("the lease is revoked", |world| world.ledger.revoked > 0);
+            world.within(1000, "a replica acknowledges a write", |world| {
+                world.nodes[1..].iter().any(|node| node.last_acked.is_some())
+            });
+        });
+    }
+}
+
 /// The master's pings bind the replicas between its fsyncs, and arrive too often for an ordinary election.
 #[test]
 fn a_master_that_repeatedly_regains_its_lease_is_replaced_without_an_operator() {

@@ -44,6 +44,10 @@ const UNUSABLE_AFTER: u64 = 4;
 /// The number of consecutive good probes that a healthy node needs.
 const GOOD_PROBES: u8 = 3;
 
+/// A full link explains bad probes only from this many in a row. Packet loss also delays some heartbeats, but rarely
+/// all of them.
+const FULL_LINK_PROBES: u8 = 3;
+
 /// What an observer sees when a node is unhealthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Symptom {
@@ -159,6 +163,9 @@ pub struct HealthReport {
     pub is_drained: bool,
     /// Whether the node renews its master's lease.
     pub revocation: Revocation,
+    /// When this master gave up its lease, on its own clock. It will not use any lease that started by then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub released_ms: Option<u64>,
 }
 
 /// How long a node's data thread has recently kept requests waiting, and why.
@@ -255,9 +262,9 @@ pub fn probe_timeout(down_after_ms: u64) -> Duration {
 
 /// The points for a probe that took `extra_ms` longer than the fastest. One lost packet is enough to make a probe
 /// slow, or to delay its handshake by a second.
-fn points(outcome: Outcome, extra_ms: u64, slow_ms: u64) -> u8 {
+fn points(outcome: Outcome, extra_ms: u64, down_after_ms: u64) -> u8 {
     match outcome {
-        Outcome::Served => match extra_ms / slow_ms {
+        Outcome::Served => match extra_ms / SLOW_MS.max(down_after_ms / 12) {
             0 => 0,
             1 => 1,
             2..6 => 2,
@@ -324,6 +331,8 @@ pub struct Score {
     /// The fastest probe so far. Only latency beyond it counts, because distance is not a fault.
     fastest_ms: Option<u64>,
     good_probes: u8,
+    /// The number of consecutive bad probes while the node's link seemed full.
+    full_link_probes: u8,
     /// When the first of the failed probes since the last answered one was sent.
     unserved_since: Option<u64>,
     is_unusable: bool,
@@ -360,10 +369,27 @@ impl Score {
     /// The time from the start of the last probe to the start of the next.
     #[must_use]
     pub fn interval(&self) -> Duration {
+        self.interval_under(Strain::default())
+    }
+
+    /// Like [`Score::interval`], for an observer that keeps receiving the node's strain, which can give early warning.
+    #[must_use]
+    pub fn interval_under(&self, strain: Strain) -> Duration {
         match self.verdict {
+            Verdict::Healthy if strain.may_be_starved() => SHORT_INTERVAL,
             Verdict::Healthy | Verdict::Unhealthy(_) => INTERVAL,
             Verdict::Uncertain | Verdict::Suspect | Verdict::Recovering(_) => SHORT_INTERVAL,
         }
+    }
+
+    /// Whether the probe failed or was slow, for whatever reason.
+    #[must_use]
+    pub fn is_bad(&self, probe: &Probe, down_after_ms: u64) -> bool {
+        points(probe.outcome, self.extra_ms(probe), down_after_ms) > 0
+    }
+
+    fn extra_ms(&self, probe: &Probe) -> u64 {
+        probe.ended.saturating_sub(probe.sent).saturating_sub(self.fastest_ms.unwrap_or(0))
     }
 
     /// Adds a probe. `heartbeat` is the time and content of the node's latest report of its strain.
@@ -374,9 +400,14 @@ impl Score {
         if probe.outcome == Outcome::Served {
             self.fastest_ms = Some(self.fastest_ms.map_or(took_ms, |fastest| fastest.min(took_ms)));
         }
-        let extra_ms = took_ms.saturating_sub(self.fastest_ms.unwrap_or(0));
-        let points = points(probe.outcome, extra_ms, SLOW_MS.max(down_after_ms / 12));
+        let extra_ms = self.extra_ms(probe);
+        let points = points(probe.outcome, extra_ms, down_after_ms);
         let symptom = (points > 0).then(|| diagnose(probe, extra_ms, strain));
+        let is_link_full = symptom == Some(Symptom::Overloaded) && strain.is_some_and(|it| it.is_link_full);
+        self.full_link_probes = if is_link_full { self.full_link_probes.saturating_add(1) } else { 0 };
+        if (1..FULL_LINK_PROBES).contains(&self.full_link_probes) {
+            return;
+        }
         let fault = symptom.filter(|symptom| *symptom != Symptom::Overloaded);
         self.faults.add(probe, fault.map(|fault| (fault, points)), down_after_ms);
         // Load is normal, so it is reported only if requests wait for about a second, and for twice as long.

@@ -76,7 +76,7 @@ impl Server {
     /// Detects whether the lease has expired or been regained.
     #[inline]
     pub(in crate::server) fn watch_lease(&mut self) {
-        if self.shard.consensus.lease.needs_check(clock_ms) {
+        if self.shared.heartbeats.take_release() || self.shard.consensus.lease.needs_check(clock_ms) {
             self.step_consensus(|consensus, cx| consensus.lease.check(cx));
         }
     }
