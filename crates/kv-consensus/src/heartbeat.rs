@@ -6,9 +6,11 @@ use std::time::Duration;
 
 use kv_protocol::health::{Probe, Score, Strain, probe_timeout};
 use kv_protocol::heartbeat::{Addition, Busy, Heartbeat};
+use kv_protocol::quorum::Electorate;
+use kv_protocol::shard::ShardConfig;
 use kv_protocol::standing::Standing;
 use kv_types::id::{Epoch, NodeId};
-use kv_types::policy::Failover;
+use kv_types::policy::{Failover, OnIsolation};
 
 use crate::voter::grantee;
 
@@ -23,6 +25,8 @@ pub(crate) struct Heard {
     pub granted: Option<(Epoch, u64)>,
     /// The same for the leases that the peer granted in its own heartbeats.
     pub granted_inbound: Option<(Epoch, u64)>,
+    /// Set if the peer's last reply said that it has revoked the lease of this epoch's master.
+    revoked: Option<Epoch>,
     /// The epoch in which the peer last gave up its lease, a time before it did so, and its final offset.
     pub released: Option<(Epoch, u64, u64)>,
     /// The time of the peer's latest offset, its epoch at that time, and the offset.
@@ -49,8 +53,9 @@ pub struct HeartbeatState {
     granted: u64,
     /// The epoch whose master gets no lease, and until when.
     revoked: Option<(Epoch, u64)>,
-    /// When this node last gave up its lease, and until when it holds none.
+    /// When this node last gave up its lease, and when the grants from before then have all expired.
     released: Option<(u64, u64)>,
+    electorates: Vec<Electorate>,
     failover: Failover,
     heard: BTreeMap<NodeId, Heard>,
 }
@@ -61,6 +66,7 @@ impl HeartbeatState {
         self.id = standing.id;
         self.config = standing.config.map(|config| (config.epoch, config.master));
         self.grantee = grantee(standing);
+        self.electorates = standing.config.into_iter().flat_map(ShardConfig::electorates).collect();
         self.failover = standing.config.map(|config| config.failover).unwrap_or_default();
     }
 
@@ -122,21 +128,29 @@ impl HeartbeatState {
         grants
     }
 
-    /// Gives up the lease if `previous`, the last reply on a heartbeat connection, says that it is revoked. Returns
-    /// whether it did.
-    ///
-    /// This node then holds no lease for one lease period, by which time all earlier grants have expired.
+    /// Gives up the lease if `previous`, the last reply on a heartbeat connection, says that it is revoked, and the
+    /// other voters cannot renew it. Returns whether it did. This node then uses no grant that started until now.
     #[must_use]
     pub fn release_on_request(&mut self, previous: &Heartbeat, epoch: Epoch, now: u64) -> bool {
-        let releases =
-            previous.revoked && previous.config == self.config && self.config == Some((epoch, self.id));
+        let can_renew = |electorate: &Electorate| {
+            let renewing = electorate.voters.iter().filter(|id| self.heard(**id).revoked != Some(epoch));
+            renewing.count() >= electorate.majority(false)
+        };
+        // With `KeepWriting`, a master needs no grants, so it cannot tell whether the other voters still renew them.
+        let is_lost = || {
+            self.failover.on_isolation == OnIsolation::KeepWriting || !self.electorates.iter().all(can_renew)
+        };
+        let releases = previous.revoked
+            && previous.config == self.config
+            && self.config == Some((epoch, self.id))
+            && is_lost();
         if releases {
             self.released = Some((now, now.saturating_add(self.failover.lease_ms)));
         }
         releases
     }
 
-    /// When this node gave up its lease, if it may not hold one now.
+    /// When this node gave up its lease, unless all earlier grants have expired anyway.
     #[must_use]
     pub fn released(&self, now: u64) -> Option<u64> {
         self.released.filter(|(_, until)| now < *until).map(|(since, _)| since)
@@ -167,6 +181,7 @@ impl HeartbeatState {
     pub fn on_reply(&mut self, reply: &Heartbeat, epoch: Epoch, sent: u64) {
         let heard = self.heard.entry(reply.id).or_default();
         heard.config = reply.config;
+        heard.revoked = reply.config.filter(|_| reply.revoked).map(|(epoch, _)| epoch);
         heard.offset = heard
             .offset
             .max(reply.config.zip(reply.offset).map(|((epoch, _), offset)| (sent, epoch, offset)));
@@ -235,7 +250,7 @@ impl HeartbeatState {
 
 #[cfg(test)]
 mod tests {
-    use kv_protocol::shard::ShardConfig;
+    use kv_protocol::shard::Member;
     use kv_types::id::ClusterUid;
     use kv_types::slot::SlotSet;
 
@@ -271,11 +286,13 @@ mod tests {
     }
 
     #[test]
-    fn a_master_gives_up_its_lease_only_for_a_revocation_in_its_own_epoch() {
-        let [voter, master] = [1, 2].map(|n| NodeId::from_bytes([n; 20]));
+    fn a_master_gives_up_its_lease_only_if_revocations_in_its_own_epoch_deny_it_a_majority() {
+        let ids @ [master, first, second] = [1, 2, 3].map(|n| NodeId::from_bytes([n; 20]));
         let state = |id, epoch| {
+            let members =
+                ids.map(|id| Member { id, name: id.to_string(), parent: (id != master).then_some(master) });
             let config =
-                ShardConfig::new(ClusterUid("u".into()), 0, epoch, master, Vec::new(), SlotSet::all());
+                ShardConfig::new(ClusterUid("u".into()), 0, epoch, master, members.into(), SlotSet::all());
             let mut state = HeartbeatState::default();
             state.publish(Standing {
                 id,
@@ -286,16 +303,18 @@ mod tests {
             });
             state
         };
-        let mut of_voter = state(voter, Epoch(7));
-        let granting = of_voter.reply(Some((Epoch(7), master)), true, None, 10);
-        of_voter.set_revoked(Some((Epoch(7), 5000)));
-        let revoking = of_voter.reply(Some((Epoch(7), master)), true, None, 20);
-        assert!(!state(master, Epoch(7)).release_on_request(&granting, Epoch(7), 30));
-        assert!(!state(master, Epoch(8)).release_on_request(&revoking, Epoch(8), 30));
-        assert!(!state(voter, Epoch(7)).release_on_request(&revoking, Epoch(7), 30));
-
         let mut of_master = state(master, Epoch(7));
-        assert!(of_master.release_on_request(&revoking, Epoch(7), 30));
+        let mut releases_on = |voter, epoch, is_revoked: bool| {
+            let mut of_voter = state(voter, epoch);
+            of_voter.set_revoked(is_revoked.then_some((epoch, 5000)));
+            let reply = of_voter.reply(Some((Epoch(7), master)), true, None, 20);
+            of_master.on_reply(&reply, Epoch(7), 10);
+            of_master.release_on_request(&reply, Epoch(7), 30)
+        };
+        assert!(!releases_on(first, Epoch(7), true));
+        assert!(!releases_on(second, Epoch(7), false));
+        assert!(!releases_on(second, Epoch(6), true));
+        assert!(releases_on(second, Epoch(7), true));
         let end = 30 + Failover::default().lease_ms;
         assert_eq!([end - 1, end].map(|now| of_master.released(now)), [Some(30), None]);
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kv_protocol::control::NodeState;
 use kv_protocol::lease;
 use kv_types::id::{Epoch, NodeId};
-use kv_types::policy::Failover;
+use kv_types::policy::{Failover, OnIsolation};
 
 use crate::Context;
 
@@ -27,14 +27,14 @@ impl Lease {
     /// Whether this master may acknowledge writes now.
     #[must_use]
     pub fn is_held(&self, cx: Context<'_>) -> bool {
-        cx.heartbeats.released(cx.now).is_none()
-            && (cx.now < self.until || self.expiry(cx).is_some_and(|until| cx.now < until))
+        (cx.now < self.until && cx.heartbeats.released(cx.now).is_none())
+            || self.expiry(cx).is_some_and(|until| cx.now < until)
     }
 
-    /// Whether this master held a lease that has since expired.
+    /// Whether this master held a lease that has since expired, or that it has given up.
     #[must_use]
     pub fn has_expired(&self, cx: Context<'_>) -> bool {
-        self.until > 0 && !self.is_held(cx)
+        (self.until > 0 || cx.heartbeats.released(cx.now).is_some()) && !self.is_held(cx)
     }
 
     /// Whether the last [`Lease::check`] found this node to be a master without a lease.
@@ -109,11 +109,18 @@ impl Lease {
     /// The expiry according to all poll and heartbeat replies so far. `None` unless this node is the master.
     fn expiry(&self, cx: Context<'_>) -> Option<u64> {
         let config = cx.standing.config.filter(|_| cx.standing.state() == NodeState::Master)?;
+        let released = cx.heartbeats.released(cx.now);
+        if released.is_some() && config.failover.on_isolation == OnIsolation::KeepWriting {
+            return Some(0);
+        }
         let granted = |id: NodeId| {
             let by_heartbeat = cx.heartbeats.heard(id).granted.filter(|(epoch, _)| *epoch == config.epoch);
             let inbound = cx.heartbeats.heard(id).granted_inbound.filter(|(epoch, _)| *epoch == config.epoch);
-            self.granted.get(&id).copied().max(by_heartbeat.max(inbound).map(|(_, sent)| sent))
+            let latest = self.granted.get(&id).copied().max(by_heartbeat.max(inbound).map(|(_, sent)| sent));
+            latest.filter(|_| latest > released)
         };
-        Some(lease::until(config, cx.standing.id, granted, self.witness))
+        // The operator may not know about the revocation yet, and the voters take the release's offset for final.
+        let witness = self.witness.filter(|_| released.is_none());
+        Some(lease::until(config, cx.standing.id, granted, witness))
     }
 }

@@ -46,6 +46,8 @@ pub(crate) struct Revocation {
     progressed: u64,
     /// Whether the replica has all writes that the master will have acknowledged.
     pub is_drained: bool,
+    /// A time before the master gave up its lease. It is updated together with `is_drained`, which depends on it.
+    pub released: Option<u64>,
     /// Another replica that has them, so that this one need not wait.
     drained_peer: Option<NodeId>,
     /// When another replica was last seen waiting for its stream. The election needs its vote too.
@@ -61,6 +63,7 @@ impl Revocation {
             first_offset,
             progressed: now,
             is_drained: false,
+            released: None,
             drained_peer: None,
             peer_draining: 0,
         }
@@ -76,13 +79,14 @@ impl Revocation {
 
     /// Called periodically with this replica's offset. `latest` is the time and offset of the master's last heartbeat.
     pub fn tick(&mut self, cx: Context<'_>, failover: Failover, latest: Option<(u64, u64)>, offset: u64) {
+        let release = cx.heartbeats.master_release().filter(|(after, _)| *after >= self.since);
+        self.released = release.map(|(after, _)| after);
         if let Some((at, announced)) = latest {
             let is_idle = Some(announced) == self.first_offset;
             let is_final = at >= self.since + if is_idle { failover.lease_ms / 2 } else { failover.lease_ms };
-            let released = cx.heartbeats.master_release().filter(|(after, _)| *after >= self.since);
-            let is_final = released.map_or(is_final, |(_, last)| offset >= last);
+            let announced = release.map_or(announced, |(_, last)| last.max(announced));
             // The master may turn out to write again, for example if another voter has revoked later.
-            self.is_drained = offset >= announced && (self.is_drained || is_final);
+            self.is_drained = offset >= announced && (self.is_drained || is_final || release.is_some());
         }
         if let Some(stream) = cx.stream.filter(|_| self.is_draining(cx.now, failover)) {
             self.progressed = stream.heard.min(self.since + MAX_DRAIN_MS);

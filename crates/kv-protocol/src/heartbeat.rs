@@ -12,12 +12,13 @@
 //! Otherwise, the sender appends the offset of its last write as `OFFSET n`, if the receiver's replies have one. A
 //! replica therefore knows what it lacks for as long as either of the two connections works.
 //!
-//! If the previous reply says that the receiver has revoked its lease, a master gives up the lease, and appends
-//! `RELEASE n` instead. The receiver can then vote without waiting for the lease to expire.
+//! If the replies say that too many voters have revoked its lease to renew it, a master gives up the lease, and
+//! appends `RELEASE n` for those voters instead. They can then vote without waiting for the lease to expire.
 //!
 //! Older releases reject the command, so their nodes appear unresponsive while busy.
 
 use std::fmt;
+use std::time::Duration;
 
 use kv_types::id::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
@@ -95,6 +96,15 @@ pub struct Heartbeat {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strain: Option<Strain>,
+}
+
+impl Heartbeat {
+    /// The time until the next heartbeat. It is short while an election may be waiting for the lease's release.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn next_after(&self, interval: Duration) -> Duration {
+        if self.revoked { interval.min(Duration::from_millis(50)) } else { interval }
+    }
 }
 
 /// The work that keeps a data thread from answering.

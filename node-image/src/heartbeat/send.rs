@@ -59,7 +59,6 @@ impl Heartbeats {
         let mut open = None;
         let mut replaced_since = None;
         let mut fastest_ms = u64::MAX;
-        let mut was_revoked = false;
         while let Some(target) = self.target(Thread::Heartbeat, id) {
             let (state, sent_ms) = (self.activity.state(), clock_ms());
             let mut pause = target.interval;
@@ -70,10 +69,7 @@ impl Heartbeats {
                         strain.check_link(clock_ms().saturating_sub(sent_ms), &mut fastest_ms)
                     });
                     self.on_reply(&heartbeat, target.epoch, sent_ms);
-                    // The election is waiting for this node to give up its lease.
-                    if !std::mem::replace(&mut was_revoked, heartbeat.revoked) && heartbeat.revoked {
-                        pause = Duration::ZERO;
-                    }
+                    pause = heartbeat.next_after(pause);
                     is_successor_alive = heartbeat.alive
                         && heartbeat
                             .config

@@ -18,6 +18,28 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Less traffic than this, in bytes per second, is assumed not to fill a link.
 const HEAVY_TRAFFIC: u64 = 512 * 1024;
 
+/// The node's recent throughput, in bytes per second.
+#[derive(Clone, Copy, Debug, Default)]
+struct Throughput {
+    /// The last few periods. A shorter burst may only have filled socket buffers.
+    recent: [u64; 3],
+    /// The highest sustained throughput. It halves every 20 periods or so.
+    peak: u64,
+}
+
+impl Throughput {
+    fn record(&mut self, rate: u64) {
+        let [_, older, newer] = self.recent;
+        self.recent = [older, newer, rate];
+        self.peak = (self.peak - self.peak / 32).max(older.min(newer).min(rate));
+    }
+
+    /// A full link keeps carrying as much as it can, whereas packet loss makes the throughput collapse.
+    fn may_fill_link(&self, rate: u64) -> bool {
+        rate >= HEAVY_TRAFFIC.max(self.peak / 4)
+    }
+}
+
 /// The data thread's total time on a CPU, and waiting for one.
 #[derive(Clone, Copy, Debug, Default)]
 struct CpuTime {
@@ -47,6 +69,7 @@ impl Period {
 pub(crate) struct StrainMeter {
     /// The previous period and the current one.
     periods: Mutex<[Period; 2]>,
+    throughput: Mutex<Throughput>,
     /// The thread's `schedstat` file in procfs. If it is unavailable, all delays count as load.
     schedstat: OnceLock<File>,
     /// The last argument of [`StrainMeter::on_traffic`].
@@ -57,6 +80,7 @@ impl Default for StrainMeter {
     fn default() -> Self {
         Self {
             periods: Mutex::new([Period::new(Instant::now(), CpuTime::default()); 2]),
+            throughput: Mutex::default(),
             schedstat: OnceLock::new(),
             total_bytes: AtomicU64::new(0),
         }
@@ -95,7 +119,11 @@ impl StrainMeter {
         let (now, cpu) = (Instant::now(), self.cpu_time());
         let mut periods = self.periods();
         let [previous, current] = *periods;
+        let mut throughput = self.throughput.lock().unwrap_or_else(PoisonError::into_inner);
+        let rate_since =
+            |start: Instant, bytes: u64| bytes / now.saturating_duration_since(start).as_secs().max(1);
         if now.saturating_duration_since(current.started) >= PERIOD {
+            throughput.record(rate_since(current.started, current.traffic));
             *periods = [current, Period::new(now, cpu.unwrap_or_default())];
         }
         let longest = previous.longest.max(current.longest).max(tick);
@@ -105,9 +133,9 @@ impl StrainMeter {
             running: cpu.running.saturating_sub(previous.cpu.running),
             waiting: cpu.waiting.saturating_sub(previous.cpu.waiting),
         };
-        let seconds = now.saturating_duration_since(previous.started).as_secs().max(1);
         Strain {
-            is_link_full: (previous.traffic + current.traffic) / seconds >= HEAVY_TRAFFIC,
+            is_link_full: throughput
+                .may_fill_link(rate_since(previous.started, previous.traffic + current.traffic)),
             longest_ms: u64::try_from(longest.as_millis()).unwrap_or(u64::MAX),
             cpu_percent: cpu.map_or(Some(100), |cpu| cpu_percent(since(cpu), delayed)),
         }
@@ -147,6 +175,22 @@ mod tests {
                 cpu_percent(CpuTime { running: ms(running), waiting: ms(waiting) }, ms(delayed)),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn heavy_traffic_may_fill_the_link_unless_it_has_just_collapsed() {
+        const MB: u64 = 1 << 20;
+        for (history, expected) in [
+            (vec![MB; 5], true),
+            (vec![0, 50 * MB, 50 * MB, MB], true),
+            (vec![50 * MB, 50 * MB, 50 * MB, MB], false),
+            ([vec![50 * MB; 3], vec![MB; 100]].concat(), true),
+        ] {
+            let mut throughput = Throughput::default();
+            history.iter().for_each(|rate| throughput.record(*rate));
+            assert_eq!(throughput.may_fill_link(MB), expected, "{history:?}");
+            assert!(!throughput.may_fill_link(MB / 4));
         }
     }
 

@@ -398,7 +398,6 @@ impl Server {
         if self.tracking.is_used() {
             self.send_invalidations();
         }
-        self.shared.heartbeats.activity.set_data_offset(self.log.data_offset());
         self.hold_replies();
         self.gate.publishers.tick(
             &mut self.clients,

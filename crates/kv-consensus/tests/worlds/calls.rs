@@ -17,8 +17,6 @@ pub struct Prober {
     pub channel: Channel,
     pub due: u64,
     is_waiting: bool,
-    /// Whether the last heartbeat reply said that the peer has revoked a lease.
-    is_revoked: bool,
     backoff: PollBackoff,
     /// The last reply on the open heartbeat connection, and the process that sent it.
     previous: Option<(Process, HeartbeatReply)>,
@@ -26,15 +24,7 @@ pub struct Prober {
 
 impl Prober {
     pub fn new(peer: NodeId, channel: Channel) -> Self {
-        Self {
-            peer,
-            channel,
-            due: 0,
-            is_waiting: false,
-            is_revoked: false,
-            backoff: PollBackoff::default(),
-            previous: None,
-        }
+        Self { peer, channel, due: 0, is_waiting: false, backoff: PollBackoff::default(), previous: None }
     }
 }
 
@@ -286,16 +276,14 @@ impl World {
             node.probers.iter_mut().find(|prober| (prober.peer, prober.channel) == (id, call.route.2));
         if let (Some(prober), Some(targets)) = (prober, &node.targets) {
             let report = if let Response::Report(reply) = &response { Some(&reply.report) } else { None };
-            let was_revoked = prober.is_revoked;
+            let mut delay = prober.backoff.delay(report, targets.epoch, targets.interval);
             if let Response::Heartbeat(reply) = &response {
-                (prober.previous, prober.is_revoked) =
-                    (Some((call.callee, reply.clone())), reply.heartbeat.revoked);
+                prober.previous = Some((call.callee, reply.clone()));
+                delay = reply.heartbeat.next_after(delay);
             }
-            let delay = prober.backoff.delay(report, targets.epoch, targets.interval);
             let is_retargeted = matches!(call.request, Request::Ping(epoch) | Request::Heartbeat(epoch, _) if epoch != targets.epoch);
-            let is_urgent = is_retargeted || (prober.is_revoked && !was_revoked);
             (prober.is_waiting, prober.due) =
-                (false, if is_urgent { now } else { now + delay.as_millis() as u64 });
+                (false, if is_retargeted { now } else { now + delay.as_millis() as u64 });
         } else if call.route.2 != Channel::Election {
             return;
         }

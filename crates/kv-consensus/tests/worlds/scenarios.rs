@@ -335,6 +335,20 @@ fn a_master_that_gives_up_its_lease_is_replaced_before_the_lease_would_expire() 
     }
 }
 
+#[test]
+fn a_revocation_by_a_minority_causes_no_outage() {
+    run(3, Acknowledge::Async, |world| {
+        world.operators.clear();
+        let [first, second] = [1, 2].map(|i| world.nodes[i].place());
+        world.network.cut.extend([(first, second), (second, first)]);
+        assert!(world.revoke(1, world.nodes[0].epoch()));
+        for _ in 0..200 {
+            world.tick();
+            assert!(world.nodes[0].holds_lease(world.now), "the lease is lost\n{}", world.history());
+        }
+    });
+}
+
 /// The master's pings bind the replicas between its fsyncs, and arrive too often for an ordinary election.
 #[test]
 fn a_master_that_repeatedly_regains_its_lease_is_replaced_without_an_operator() {

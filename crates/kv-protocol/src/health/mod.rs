@@ -44,10 +44,6 @@ const UNUSABLE_AFTER: u64 = 4;
 /// The number of consecutive good probes that a healthy node needs.
 const GOOD_PROBES: u8 = 3;
 
-/// A full link explains bad probes only from this many in a row. Packet loss also delays some heartbeats, but rarely
-/// all of them.
-const FULL_LINK_PROBES: u8 = 3;
-
 /// What an observer sees when a node is unhealthy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Symptom {
@@ -176,8 +172,8 @@ pub struct Strain {
     pub longest_ms: u64,
     /// The share of a CPU that the thread got while it had work, or `None` if it was mostly asleep.
     pub cpu_percent: Option<u8>,
-    /// Whether the node's own traffic may fill its network link. The node sets this if its traffic is heavy; see
-    /// [`Strain::check_link`].
+    /// Whether the node's own traffic may fill its network link. The node sets this if its traffic is heavy and has
+    /// not collapsed. See also [`Strain::check_link`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_link_full: bool,
 }
@@ -331,8 +327,6 @@ pub struct Score {
     /// The fastest probe so far. Only latency beyond it counts, because distance is not a fault.
     fastest_ms: Option<u64>,
     good_probes: u8,
-    /// The number of consecutive bad probes while the node's link seemed full.
-    full_link_probes: u8,
     /// When the first of the failed probes since the last answered one was sent.
     unserved_since: Option<u64>,
     is_unusable: bool,
@@ -403,11 +397,6 @@ impl Score {
         let extra_ms = self.extra_ms(probe);
         let points = points(probe.outcome, extra_ms, down_after_ms);
         let symptom = (points > 0).then(|| diagnose(probe, extra_ms, strain));
-        let is_link_full = symptom == Some(Symptom::Overloaded) && strain.is_some_and(|it| it.is_link_full);
-        self.full_link_probes = if is_link_full { self.full_link_probes.saturating_add(1) } else { 0 };
-        if (1..FULL_LINK_PROBES).contains(&self.full_link_probes) {
-            return;
-        }
         let fault = symptom.filter(|symptom| *symptom != Symptom::Overloaded);
         self.faults.add(probe, fault.map(|fault| (fault, points)), down_after_ms);
         // Load is normal, so it is reported only if requests wait for about a second, and for twice as long.

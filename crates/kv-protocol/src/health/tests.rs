@@ -80,19 +80,6 @@ fn heavy_traffic_excuses_nothing_while_heartbeats_are_fast() {
 }
 
 #[test]
-fn packet_loss_is_found_under_heavy_traffic() {
-    for seed in 0..200 {
-        let (mut observer, mut rng) = (Observer::healthy(), fastrand::Rng::with_seed(seed));
-        let is_found = |_| {
-            // The last heartbeat was delayed if one of its two packets was lost.
-            observer.strain.is_link_full = rng.f64() > 0.75 * 0.75;
-            observer.probe_with_loss(&mut rng, 0.25).is_failing()
-        };
-        assert!((0..40).any(is_found), "seed {seed}");
-    }
-}
-
-#[test]
 fn moderate_load_is_not_reported() {
     let mut observer =
         Observer { strain: Strain { longest_ms: 200, ..Strain::UNKNOWN }, ..Observer::healthy() };

@@ -122,6 +122,7 @@ impl Server {
     /// Releases the replies that have become durable, and holds this tick's replies that must wait. The lease is
     /// checked here, immediately before replies are sent.
     pub(crate) fn hold_replies(&mut self) {
+        self.shared.heartbeats.activity.set_data_offset(self.log.data_offset());
         if self.routing.state() != NodeState::Master {
             self.gate.durability.admits_reads = !self.gate.durability.is_former_master(&self.routing);
             return;
