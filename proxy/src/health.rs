@@ -143,6 +143,8 @@ pub fn info(shared: &Shared, stats: &Stats) -> String {
     line("total_errors", stats.errors.iter().sum());
     Failure::NAMES.iter().zip(stats.errors).for_each(|(name, count)| line(&format!("errors_{name}"), count));
     text += &traffic(stats);
+    let verdicts = serde_json::to_string(&lock(&shared.status).verdicts).unwrap_or_default();
+    let _ = write!(text, "\r\n# Health\r\nverdicts:{verdicts}\r\n");
     text += "\r\n# Nodes\r\n";
     for (index, status) in lock(&shared.status).nodes.iter().enumerate() {
         let NodeStatus { node, shard, reason } = status;

@@ -1,5 +1,6 @@
 //! State shared by all proxy threads.
 
+use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -8,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 use foldhash::fast::RandomState;
+use kv_protocol::health::Verdict;
 use kv_protocol::shard::ClusterMap;
+use kv_types::id::NodeId;
 use kv_types::key_groups::KeyGroups;
 use kv_types::key_groups::advice::SplitScope;
 use serde::Deserialize;
@@ -43,7 +46,7 @@ pub struct Zones {
     /// The zone of this proxy.
     pub zone: Option<String>,
     /// Each node's zone, keyed by node name.
-    pub zones: std::collections::BTreeMap<String, String>,
+    pub zones: BTreeMap<String, String>,
 }
 
 /// All cluster nodes, including those without slots. Fetched only when `ASK` redirects to an unknown node.
@@ -62,6 +65,8 @@ pub struct Status {
     /// Number of slots whose master is missing, unresponsive or isolated.
     pub slots_down: usize,
     pub nodes: Vec<NodeStatus>,
+    /// The results of the health checks. Empty while no node is suspected.
+    pub verdicts: BTreeMap<NodeId, Verdict>,
     /// Maps command IDs to names for metrics.
     pub table: Arc<Table>,
 }

@@ -30,6 +30,8 @@ pub struct Node {
     pub as_of: AtomicU64,
     /// This master may lack writes from before this time.
     pub leads_since: AtomicU64,
+    /// When a replica replaced this node as the master, or 0 if none has.
+    pub replaced_at: AtomicU64,
     /// This replica's read weight.
     pub weight: AtomicU32,
     /// The node's `timeout` directive: seconds before it closes an idle client, or 0 for never.
@@ -58,6 +60,7 @@ impl Node {
             is_near: AtomicBool::new(false),
             as_of: AtomicU64::new(0),
             leads_since: AtomicU64::new(0),
+            replaced_at: AtomicU64::new(0),
             weight: AtomicU32::new(0),
             timeout: AtomicU64::new(0),
             busy_timeout: AtomicU64::new(0),
@@ -183,6 +186,15 @@ impl View {
 
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.shards.iter().flat_map(Shard::nodes)
+    }
+
+    /// Each master of `old` that one of its replicas has replaced, with that replica.
+    pub fn successions<'a>(&self, old: &'a Self) -> impl Iterator<Item = (&'a Node, &'a Node)> {
+        old.shards.iter().filter_map(|shard| {
+            let (_, present) = self.shard(shard.slot())?;
+            let successor = shard.replicas.iter().find(|replica| replica.id == present.master.id)?;
+            Some((&*shard.master, &**successor))
+        })
     }
 
     pub fn masters(&self) -> impl Iterator<Item = &Arc<Node>> {

@@ -380,6 +380,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.track_stops(observed);
         wanted.spec.stops.clone_from(&self.stops);
         wanted.spec.health = self.sight.prober.evidence();
+        self.proxies.add_verdicts(&mut wanted.spec.health);
         capacity::apply_storage(&mut wanted.spec, inventory);
         self.groups.resolve(wanted, observed, || self.provider.annotations().unwrap_or_default());
         self.apply_restore(wanted, observed);

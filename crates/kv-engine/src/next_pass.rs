@@ -9,7 +9,7 @@ use kv_types::id::NodeId;
 use tokio::time::Instant;
 
 use super::sight::SILENT_MS;
-use super::{ClusterEngine, prober};
+use super::{ClusterEngine, prober, proxies};
 use crate::provider::Platform;
 
 /// Maximum interval between passes.
@@ -37,6 +37,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let until_free = bound.map(|bound| now + Duration::from_millis(bound + 1));
         let progress =
             (!plan.under_way.is_empty() || self.reporter.has_unpublished_receipts()).then(|| now + PROGRESS);
+        // The proxies' verdicts on a node begin to count once it has been responsive for long enough.
+        let verdicts = proxies::have_verdicts(spec).then(|| now + PROGRESS);
         let alone = plan.shards.iter().any(|shard| needs_grants(shard, observed));
         let grants = alone.then(|| now + prober::STANDS_FOR / 2);
         let retry = self.retry_apply.into_iter().chain([self.tls.due()]).filter(|at| *at > now);
@@ -44,7 +46,8 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let changes = until_down.chain(until_free).chain(self.reporter.health.next_change());
         let changes = changes.chain(self.proxies.next_change()).chain(self.reporter.lifecycle.next_change());
         let sizing = self.sizer.interval.map(|interval| now + interval);
-        changes.chain(retries).chain(sizing).chain(progress).chain(grants).fold(now + TICK, Instant::min)
+        let periodic = sizing.into_iter().chain(progress).chain(verdicts).chain(grants);
+        changes.chain(retries).chain(periodic).fold(now + TICK, Instant::min)
     }
 }
 

@@ -5,13 +5,13 @@ use futures::future::join_all;
 use kv_plan::spec::PlannerSpec;
 use kv_plan::{MASTER_UNHEALTHY, Observed, Revocation, plan_revocations};
 
-use super::ClusterEngine;
 use super::jobs::{Done, Job};
+use super::{ClusterEngine, proxies};
 use crate::provider::Platform;
 
 impl<P: Platform + 'static> ClusterEngine<P> {
     pub(super) fn start_revocations(&mut self, spec: &PlannerSpec, observed: &Observed) {
-        if !self.sight.prober.probe_suspects() {
+        if !self.sight.prober.probe_suspects() && !proxies::have_verdicts(spec) {
             return;
         }
         for Revocation { shard, epoch, nodes, message } in plan_revocations(spec, observed) {

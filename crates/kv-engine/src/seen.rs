@@ -355,7 +355,12 @@ impl Seen {
         let probed = self.score.map(|score| score.verdict()).unwrap_or_default();
         Some((
             self.id()?,
-            NodeEvidence { report: self.health.clone(), data_age_ms: self.data_age_ms, probed },
+            NodeEvidence {
+                report: self.health.clone(),
+                data_age_ms: self.data_age_ms,
+                probed,
+                ..NodeEvidence::default()
+            },
         ))
     }
 

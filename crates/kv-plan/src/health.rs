@@ -7,11 +7,15 @@ use kv_protocol::health::{
 use kv_protocol::opinion;
 use kv_types::id::NodeId;
 
+use crate::proxies;
 use crate::spec::NodeEvidence;
 use crate::view::{Seen, View};
 
 /// The name of the observer that is not a node.
 const OPERATOR: &str = "the operator";
+
+/// The maximum number of observers that a message names.
+const SHOWN: usize = 5;
 
 /// The reason of conditions, events and failover records for a master that fails its health checks.
 #[doc(hidden)]
@@ -26,6 +30,8 @@ pub const HEALTH_REASONS: [&str; 5] =
 pub(super) enum Finding {
     /// Most observers' probes fail or are slow. Includes the names of those observers.
     Probes(Symptom, Vec<String>),
+    /// The probes of these proxies fail, although the node responds to the operator.
+    Proxies(Symptom, Vec<String>),
     /// The replica is falling behind.
     Replication(ReplicationProblem),
 }
@@ -36,8 +42,8 @@ impl Finding {
         let [master, replica, overloaded, stalled, lagging] = HEALTH_REASONS;
         match self {
             Self::Probes(Symptom::Overloaded, _) => overloaded,
-            Self::Probes(..) if is_master => master,
-            Self::Probes(..) => replica,
+            Self::Probes(..) | Self::Proxies(..) if is_master => master,
+            Self::Probes(..) | Self::Proxies(..) => replica,
             Self::Replication(ReplicationProblem::Stalled) => stalled,
             Self::Replication(ReplicationProblem::Lagging) => lagging,
         }
@@ -47,7 +53,7 @@ impl Finding {
     /// because every change would cause a status update.
     pub fn describe(&self) -> String {
         let (symptom, observers) = match self {
-            Self::Probes(symptom, observers) => (symptom, observers.join(", ")),
+            Self::Probes(symptom, observers) | Self::Proxies(symptom, observers) => (symptom, observers),
             Self::Replication(ReplicationProblem::Stalled) => {
                 return "is not receiving the replication stream, although its upstream responds: check the \
                         network between them, and this node's disk"
@@ -81,7 +87,15 @@ impl Finding {
                 "check SLOWLOG and the number of clients, or add CPU or shards",
             ),
         };
-        format!("{evidence} (seen by {observers}): {advice}")
+        let advice = match self {
+            Self::Proxies(..) => {
+                "check network policies, the MTU and packet loss between the proxies and this node"
+            }
+            _ => advice,
+        };
+        let more = (observers.len() > SHOWN).then(|| format!("and {} more", observers.len() - SHOWN));
+        let observers: Vec<_> = observers.iter().take(SHOWN).cloned().chain(more).collect();
+        format!("{evidence} (seen by {}): {advice}", observers.join(", "))
     }
 }
 
@@ -145,6 +159,7 @@ pub(super) fn finding(view: &View<'_>, seen: &Seen<'_>) -> Option<Finding> {
     probes(view, report.id)
         .filter(|found| !matches!(found, Finding::Probes(Symptom::RejectsWrites, _)))
         .or_else(replication)
+        .or_else(|| proxies::finding(view, report.id))
 }
 
 /// Why a replica is falling behind, if it is.

@@ -50,6 +50,7 @@ mod load;
 mod map;
 mod next;
 mod preflight;
+mod proxies;
 mod ranking;
 mod revocation;
 mod rollout;

@@ -8,10 +8,10 @@ use kv_protocol::control::{DataState, NodeReport};
 use kv_types::id::Epoch;
 
 use crate::exposure::{is_exposed, is_reached};
-use crate::health;
 use crate::observed::Template;
 use crate::view::Seen;
 use crate::voters::Voters;
+use crate::{health, proxies};
 
 /// The voter that should become master, or `None` if no responsive voter is known to have every acknowledged
 /// write.
@@ -78,7 +78,9 @@ fn rank(voters: &Voters<'_, '_>, seen: &Seen<'_>, report: &NodeReport) -> impl O
     let ordinal = seen.node.ordinal;
     let has_data = report.data >= DataState::Restored || has_saved_data(voters, report);
     let (epoch, offset) = (history_epoch(voters, report), report.offset);
-    let healthy = report.disk_error.is_none() && health::probes(voters.view, report.id).is_none();
+    let healthy = report.disk_error.is_none()
+        && health::probes(voters.view, report.id).is_none()
+        && proxies::finding(voters.view, report.id).is_none();
     let stays = !seen.leaving() && !report.asked_to_yield && seen.has_stable_host();
     let current = seen.node.template == Template::Current;
     let wanted = voters.view.wants(ordinal);

@@ -8,9 +8,9 @@ use kv_protocol::health::{MAX_LAG_MS, Revocation as State, Symptom, Verdict};
 use kv_protocol::shard::ShardConfig;
 use kv_types::id::{Epoch, NodeId};
 
-use crate::health;
 use crate::view::{Master, Seen, View, epoch_of};
 use crate::voters::{Voters, failed_to_promise};
+use crate::{health, proxies};
 
 /// A request that replicas stop renewing their master's lease.
 #[doc(hidden)]
@@ -31,6 +31,8 @@ pub struct Revocation {
 pub(super) enum Obstacle {
     #[error("no replica is healthier")]
     NoHealthierReplica,
+    #[error("a failover needs the evidence of at least two proxies, and of a majority of them")]
+    TooFewProxies,
     #[error(
         "its healthy replicas are too far behind, and promoting one would lose acknowledged writes: repair or \
          restart the master"
@@ -60,7 +62,9 @@ pub(super) fn due(view: &View<'_>) -> Option<Revocation> {
     let nodes: Vec<_> = nodes.map(|(_, report)| report.id).collect();
     let evidence = match view.node(config.master).and_then(|seen| seen.report?.disk_error.as_ref()) {
         Some(error) => Some(format!("cannot write to its disk ({error})")),
-        None => health::probes(view, config.master).map(|finding| finding.describe()),
+        None => health::probes(view, config.master)
+            .or_else(|| proxies::finding(view, config.master))
+            .map(|finding| finding.describe()),
     };
     let (master, evidence) = (view.name_of(config, config.master), evidence.unwrap_or("is unhealthy".into()));
     let is_behind = |(_, report): &(_, &NodeReport)| health::replication_problem(view, report).is_some();
@@ -85,8 +89,12 @@ fn is_failing(view: &View<'_>, config: &ShardConfig) -> bool {
     };
     let is_against = |report: &NodeReport| is_against_master(view, config, report);
     let is_witness_against = health::operator_verdict(view, config.master).is_some_and(Verdict::is_failing);
+    let are_proxies_against =
+        voters.answering.iter().any(|(_, report)| proxies::prefer(view, report.id, config.master));
     !is_gone
-        && (cannot_vote(view, config) || voters.with_witness(is_witness_against).are_majority(is_against))
+        && (cannot_vote(view, config)
+            || are_proxies_against
+            || voters.with_witness(is_witness_against).are_majority(is_against))
 }
 
 /// Whether the master's disk prevents it from stepping down in a switchover.
@@ -113,15 +121,18 @@ pub(super) fn obstacle(view: &View<'_>, config: &ShardConfig) -> Option<Obstacle
             || health::report_of(view, report.id).is_some_and(|it| it.is_master_unusable);
         let is_usable =
             !verdicts.iter().any(|(_, verdict)| verdict.symptom().is_some_and(Symptom::is_outage));
+        let is_better_for_nodes = (cannot_vote(view, config) || is_against_master(view, config, report))
+            && (is_healthy || (is_master_unusable && is_usable));
         is_fit
             && epoch_of(report) == config.epoch
-            && (cannot_vote(view, config) || is_against_master(view, config, report))
-            && (is_healthy || (is_master_unusable && is_usable))
+            && (is_better_for_nodes || proxies::prefer(view, report.id, config.master))
     };
     let healthier: Vec<_> =
         voters.answering.iter().filter(|(seen, report)| is_healthier(seen, report)).collect();
     let state = |report: &NodeReport| health::revocation(view, report);
-    if healthier.is_empty() {
+    if healthier.is_empty() && proxies::are_too_few(view, config.master) {
+        Some(Obstacle::TooFewProxies)
+    } else if healthier.is_empty() {
         Some(Obstacle::NoHealthierReplica)
     } else if !healthier.iter().any(|(seen, report)| is_up_to_date(view, seen, report)) {
         Some(Obstacle::ReplicasBehind)

@@ -280,7 +280,7 @@ fn state(view: &View<'_>, config: Option<&ShardConfig>, name: &str) -> NodeHealt
         match health::finding(view, seen) {
             Some(Finding::Replication(_)) => NodeHealth::Syncing,
             Some(Finding::Probes(symptom, _)) if symptom.is_outage() => NodeHealth::Down,
-            Some(Finding::Probes(..)) | None => NodeHealth::Ready,
+            Some(Finding::Probes(..) | Finding::Proxies(..)) | None => NodeHealth::Ready,
         }
     } else {
         match report.state {

@@ -60,6 +60,8 @@ pub struct NodeEvidence {
     pub data_age_ms: Option<u64>,
     /// The operator's verdict on the node.
     pub probed: Verdict,
+    /// The verdict of every proxy, by name. Empty if no proxy has reported one.
+    pub proxies: BTreeMap<String, Verdict>,
 }
 
 /// The planner's input for replacing volumes.

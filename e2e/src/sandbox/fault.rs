@@ -23,6 +23,8 @@ pub enum Fault {
     UnreachableFrom(u16),
     /// Packets of more than 1,200 bytes from and to the host are dropped, as with a wrong MTU.
     LargePacketsDropped,
+    /// Packets of more than 1,200 bytes from the proxy to the host are dropped.
+    LargePacketsFromProxyDropped,
     /// This percentage of the packets from and to the host is dropped.
     PacketLoss(u8),
     /// The host gets this percentage of a core.
@@ -64,6 +66,9 @@ impl Sandbox {
             }
             Fault::LargePacketsDropped => {
                 injected.drop_packets(network::all(host, "-m length --length 1201:"))?
+            }
+            Fault::LargePacketsFromProxyDropped => {
+                injected.drop_packets([format!("{} -m length --length 1201:", network::from_proxy(host))])?
             }
             Fault::PacketLoss(percent) => {
                 injected.drop_packets(network::all(host, &network::random(percent)))?

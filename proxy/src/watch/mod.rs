@@ -2,8 +2,9 @@
 //!
 //! One task per node polls its role and offset (`probe`), and `survey` interprets the results. The slot map
 //! comes from the operator and from `CLUSTER SLOTS` on one node, which is polled every second, or immediately
-//! when requests are waiting.
+//! when requests are waiting. `checks` runs the health checks for the operator.
 
+mod checks;
 mod layout;
 mod outages;
 mod probe;
@@ -14,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use checks::Checks;
 use foldhash::HashMap;
 use kv_types::slot::SlotSet;
 use layout::{Address, Layout};
@@ -57,6 +59,7 @@ struct Watcher {
     view: Arc<View>,
     survey: Survey,
     outages: Outages,
+    checks: Checks,
     /// The first problem found in any shard.
     fault: Option<String>,
     /// The slots for which requests fail fast instead of waiting.
@@ -83,6 +86,7 @@ pub async fn watch(shared: Arc<Shared>, crew: Crew, view: Arc<View>) {
     let mut watcher = Watcher {
         survey: Survey::new(micros(shared.config.reads.max_staleness), Arc::clone(&view.table)),
         outages: Outages::default(),
+        checks: Checks::default(),
         fault: lock(&shared.status).not_ready.clone(),
         given_up: SlotSet::default(),
         shared: Arc::clone(&shared),
@@ -164,6 +168,7 @@ impl Watcher {
             });
             self.zones =
                 (zone.or(self.zones.0.take()), placed.chain(self.shared.config.zones.clone()).collect());
+            self.checks.follow(&self.shared, &map);
             self.survey.take_map(now, Layout::of_map(&map));
             self.survey.take_groups(now, key_placement.or(key_groups));
             self.survey.set_spread(map.shards.len() > 1);
@@ -248,6 +253,14 @@ impl Watcher {
                 tracing::info!("The masters are now: [{}]", masters(&view).join(" "));
             }
         }
+        for (former, successor) in view.successions(old) {
+            former.replaced_at.store(now, Relaxed);
+            // The former master may not know of its successor yet.
+            if self.source == Some(former.address) {
+                self.source = Some(successor.address);
+            }
+        }
+        view.masters().for_each(|master| master.replaced_at.store(0, Relaxed));
         self.view = Arc::clone(&view);
         self.crew.send_all(move |worker| worker.show(View::clone(&view)));
     }
@@ -286,7 +299,8 @@ impl Watcher {
         let max_wait = micros(self.shared.config.max_wait);
         let not_ready = self.outages.not_ready(fault.clone(), any_serves, now, max_wait);
         let down = self.slots_down();
-        let status = Status { not_ready, slots_down: down.len(), nodes, table: Arc::clone(&self.view.table) };
+        let (verdicts, table) = (self.checks.verdicts(), Arc::clone(&self.view.table));
+        let status = Status { not_ready, slots_down: down.len(), nodes, verdicts, table };
         let earlier = std::mem::replace(&mut *lock(&self.shared.status), status.clone());
         match (&status.not_ready, &fault) {
             _ if status.not_ready == earlier.not_ready && fault == self.fault => {}

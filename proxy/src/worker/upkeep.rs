@@ -22,6 +22,10 @@ const SUSPECT: Micros = 200_000;
 /// master.
 const ABANDON: Micros = 300_000;
 
+/// A former master redirects its pending requests promptly. Its link is dropped after this long without a response,
+/// even if the node answers probes.
+const REDIRECTING: Micros = 2 * SECOND;
+
 /// Each waiting client adds this much to the retry interval.
 const PER_WAITING_CLIENT: Micros = 200;
 
@@ -57,6 +61,14 @@ fn is_due(timer: &mut Micros, now: Micros, period: Micros) -> bool {
 /// The node's idle client timeout, if enabled.
 fn timeout(node: &Node) -> Option<Micros> {
     Some(node.timeout.load(Relaxed).saturating_mul(SECOND)).filter(|timeout| *timeout > 0)
+}
+
+/// Whether a link to a former master has been unresponsive for too long since the node was replaced.
+fn is_left_behind(link: &Link, now: Micros) -> bool {
+    let replaced_at = link.node.replaced_at.load(Relaxed);
+    matches!(link.key.lane, Lane::Master | Lane::Publisher | Lane::Own)
+        && replaced_at > 0
+        && now.saturating_sub(replaced_at.max(link.heard)) > REDIRECTING
 }
 
 /// Whether `timeout` applies to a client. As in Redis, subscribers and clients waiting for a reply are
@@ -126,6 +138,7 @@ impl Worker {
             if (is_replaced && is_needed && silence > ABANDON)
                 || hub.leads_into_outage(link)
                 || is_slow_replica
+                || (is_expected && is_left_behind(link, hub.now))
                 || (is_expected && silence > hub.max_wait.max(link.node.busy_timeout.load(Relaxed)))
             {
                 silent.push((index, silence));

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_api::PROXY_USER;
+use kv_protocol::health::Verdict;
 use kv_protocol::shard::NodeAddress;
-use kv_types::id::ClusterUid;
+use kv_types::id::{ClusterUid, NodeId};
 use serde_json::json;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -21,7 +22,7 @@ use crate::traffic::Traffic;
 /// Polling interval for a proxy that serves all slots.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Polling interval for a proxy that does not serve all slots.
+/// Polling interval for a proxy that does not serve all slots, or that suspects a node.
 const SOON: Duration = Duration::from_millis(250);
 
 /// Maximum length of a proxy's not-ready reason in the status.
@@ -51,6 +52,8 @@ pub(super) struct Info {
     /// Digest of the proxy's certificate file, or `None` without TLS.
     pub tls_digest: Option<String>,
     pub traffic: Traffic,
+    /// The proxy's verdicts on the nodes that it suspects, and on the replicas of such masters.
+    pub verdicts: BTreeMap<NodeId, Verdict>,
     /// Whether the proxy runs release 0.2.0, which is recognized by its lack of a memory budget.
     pub is_old_release: bool,
     /// Whether this process ever got a map from an operator.
@@ -69,6 +72,7 @@ impl Info {
             clients: count("connected_clients").saturating_sub(1),
             tls_digest: field("tls_digest").map(str::to_owned),
             traffic: Traffic::read(text),
+            verdicts: field("verdicts").and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default(),
             is_old_release: field("memory_budget").is_none(),
             has_map: field("maps_pushed") != Some("0"),
         }
@@ -87,7 +91,8 @@ pub(super) struct ProxyTask {
 }
 
 impl ProxyTask {
-    /// Starts the task. It notifies `wake` when the proxy's readiness, slots, TLS or client error state change.
+    /// Starts the task. It notifies `wake` when the proxy's readiness, slots, verdicts, TLS or client error
+    /// state change.
     pub fn start(
         proxy: &SightedProxy,
         client: NodeClient,
@@ -145,12 +150,14 @@ async fn attend(
         let now = exchange(&client, zone.as_deref(), newest.as_deref()).await;
         // The proxy may have restarted without the provider noticing yet.
         is_due = !now.as_ref().is_ok_and(|info| info.has_map);
-        let is_well = now.as_ref().is_ok_and(|info| info.not_ready.is_none() && info.slots_down == 0);
+        let is_well = now
+            .as_ref()
+            .is_ok_and(|info| info.not_ready.is_none() && info.slots_down == 0 && info.verdicts.is_empty());
         let pause = if is_well { PERIOD } else { SOON };
         let gist = |heard: &ProbeResult| {
-            heard
-                .clone()
-                .map(|info| (info.not_ready, info.slots_down, info.tls_digest, info.traffic.is_failing()))
+            heard.clone().map(|info| {
+                (info.not_ready, info.slots_down, info.verdicts, info.tls_digest, info.traffic.is_failing())
+            })
         };
         let is_news = heard.borrow().as_ref().map(gist) != Some(gist(&now));
         heard.send_replace(Some(now));

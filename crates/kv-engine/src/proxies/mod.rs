@@ -12,8 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kv_api::{KvClusterStatus, ProxyInstance, ProxyStatus};
+use kv_plan::spec::{NodeEvidence, PlannerSpec};
 use kv_plan::{Observed, Plan, Presence, ShardPlan};
 use kv_protocol::shard::ClusterMap;
+use kv_types::id::NodeId;
 use kv_types::key_groups::KeyGroups;
 use kv_types::key_groups::protocol::State;
 use serde::Serialize;
@@ -156,6 +158,24 @@ impl Proxies {
         infos.map(|info| info.traffic).fold(Traffic::default(), Traffic::merge)
     }
 
+    /// Adds the proxies' verdicts to the results of the health checks. A proxy that reports none, because it is
+    /// unresponsive or runs an older release, still counts toward the number of proxies.
+    pub fn add_verdicts(&self, health: &mut BTreeMap<NodeId, NodeEvidence>) {
+        let instances = self.seen.iter().flat_map(|seen| &seen.instances);
+        let reported = |proxy| Some(self.heard(proxy)?.ok()?.verdicts);
+        let all: Vec<_> = instances
+            .filter(|proxy| proxy.presence != Presence::Leaving)
+            .map(|proxy| (&proxy.name, reported(proxy).unwrap_or_default()))
+            .collect();
+        for (id, evidence) in health {
+            if all.iter().any(|(_, verdicts)| verdicts.contains_key(id)) {
+                for (name, verdicts) in &all {
+                    evidence.proxies.insert((*name).clone(), verdicts.get(id).copied().unwrap_or_default());
+                }
+            }
+        }
+    }
+
     /// Updates proxy health. `busy` lists, by name, the nodes that are blocked by a long-running command.
     pub fn note(&mut self, observed: &Observed, plan: &Plan, busy: &BTreeMap<String, String>, now: Instant) {
         let Some(health) = &mut self.health else { return };
@@ -177,6 +197,11 @@ impl Proxies {
             .map(|(seen, health)| health.summary(seen))
             .unwrap_or_default()
     }
+}
+
+/// Whether any proxy suspects a node.
+pub(super) fn have_verdicts(spec: &PlannerSpec) -> bool {
+    spec.health.values().any(|evidence| !evidence.proxies.is_empty())
 }
 
 /// The planner considers a master serving until `downAfter` has passed, but proxies report it as unreachable

@@ -1,3 +1,4 @@
+use kv_protocol::health::{Symptom, Verdict};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -92,6 +93,25 @@ async fn the_status_says_why_a_proxy_is_not_ready() {
     assert_eq!(shown, [(Some(3), None), (Some(0), Some("shard 1 has no master")), (None, Some("no image"))]);
     assert_eq!(status.ready, "1/2");
     assert_eq!(proxies.tls_digests(), [("a".into(), Some("d".into())), ("b".into(), None)].into());
+}
+
+#[tokio::test]
+async fn all_proxies_but_the_terminating_ones_count_as_observers() {
+    const INFO: &str = r#"verdicts:{"0101010101010101010101010101010101010101":{"Unhealthy":"Unreachable"}}"#;
+    let (new, old) = (proxy("new", INFO).await.0, proxy("old", "ready:1").await.0);
+    let leaving = SightedProxy { presence: Presence::Leaving, ..proxy("leaving", INFO).await.0 };
+    let wake = Arc::new(Notify::new());
+    let mut proxies = Proxies::new(Arc::clone(&wake));
+    follow(&mut proxies, vec![leaving, new, old]);
+    while !proxies.attendants.values().all(|task| task.heard().is_some_and(|heard| heard.is_ok())) {
+        wake.notified().await;
+    }
+    let [suspected, other] = [1, 2].map(|byte| NodeId::from_bytes([byte; 20]));
+    let mut health = [suspected, other].map(|id| (id, NodeEvidence::default())).into();
+    proxies.add_verdicts(&mut health);
+    let expected = [("new", Verdict::Unhealthy(Symptom::Unreachable)), ("old", Verdict::Uncertain)];
+    assert_eq!(health[&suspected].proxies, expected.map(|(name, it)| (name.to_owned(), it)).into());
+    assert!(health[&other].proxies.is_empty());
 }
 
 #[test]

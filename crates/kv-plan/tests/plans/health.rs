@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `health 1 0=starved 2=ok` | the verdicts of node 1 on nodes 0 and 2: `ok`, `uncertain`, `suspect` or a symptom |
 //! | `health 1 probed=ok` | the operator's verdict on node 1 |
+//! | `health 1 proxies=ok,unreachable` | the verdicts of all proxies on node 1 |
 //! | `health 1 replication=stalled age=4000` | its replication problem (`none`, `stalled`, `lagging`), and the age of its data |
 //! | `health 1 up-to-date=yes` | it has the writes that its master's heartbeats have announced |
 //! | `health 1 master-unusable=yes` | its master has long answered no probe |
@@ -36,6 +37,10 @@ pub fn set(spec: &mut PlannerSpec, node: &str, words: &[&str]) {
     for (key, value) in pairs(words) {
         match (key, value) {
             ("probed", _) => evidence.probed = verdict(value),
+            ("proxies", _) => {
+                let named = |(index, text)| (format!("proxy-{index}"), verdict(text));
+                evidence.proxies = value.split(',').enumerate().map(named).collect();
+            }
             ("up-to-date", _) => report.is_up_to_date = value == "yes",
             ("master-unusable", _) => report.is_master_unusable = value == "yes",
             ("age", _) => evidence.data_age_ms = Some(number(value)),

@@ -1,8 +1,8 @@
 //! Health checks that measure what a client would see.
 //!
-//! An *observer* (another node of the shard, or the operator) probes a node by opening a new connection,
-//! authenticating and sending `KV PROBE` with a payload that the data thread echoes. A [`Score`] turns the
-//! results into the observer's [`Verdict`]. No single verdict causes an action: the planner compares them.
+//! An *observer* (another node of the shard, the operator or a proxy) probes a node by opening a new connection,
+//! authenticating and sending `KV PROBE` or `PING` with a payload that the data thread echoes. A [`Score`] turns
+//! the results into the observer's [`Verdict`]. No single verdict causes an action: the planner compares them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

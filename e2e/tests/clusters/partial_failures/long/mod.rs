@@ -1,6 +1,7 @@
 //! The remaining partial failures, and the conditions that must cause no failover.
 
 mod exclusive;
+mod proxies;
 
 use std::time::Duration;
 
