@@ -88,7 +88,12 @@ impl Heard {
         let probed = self.score.verdict();
         Some((
             self.report.as_ref()?.id,
-            NodeEvidence { report: health.clone(), data_age_ms: *data_age_ms, probed },
+            NodeEvidence {
+                report: health.clone(),
+                data_age_ms: *data_age_ms,
+                probed,
+                ..NodeEvidence::default()
+            },
         ))
     }
 }
