@@ -654,6 +654,11 @@ fn launched_as(record: Option<&Record>, launch: &LaunchConfig) -> Template {
     if is_current { Template::Current } else { Template::Outdated }
 }
 
+/// Local nodes have no DNS names, except in the tests of DNS failures.
+fn host_name(ports: Ports) -> String {
+    std::env::var("KV_TEST_HOST_NAME").unwrap_or_default().replace("{port}", &ports.data.to_string())
+}
+
 fn sighted(name: &str, seat: Seat, ports: Ports, state: &State) -> SightedNode {
     SightedNode {
         name: name.to_owned(),
@@ -667,6 +672,7 @@ fn sighted(name: &str, seat: Seat, ports: Ports, state: &State) -> SightedNode {
         incarnation: state.record.as_ref().map_or_else(String::new, |r| format!("{}@{}", r.pid, r.started)),
         address: Some(NodeAddress {
             ip: "127.0.0.1".into(),
+            hostname: host_name(ports),
             port: ports.data,
             bus_port: ports.bus,
             ..NodeAddress::default()

@@ -24,7 +24,7 @@ use super::view::View;
 use super::{Cluster, Error, Ledger, POLL, Programs, Result, ledger_pace};
 use crate::ledger::route::Access;
 use crate::ledger::{Clock, Options, Session};
-use crate::sandbox::{Host, Sandbox};
+use crate::sandbox::{Host, Sandbox, dns};
 use crate::scenario::SETTLE_WITHIN;
 use crate::stock;
 
@@ -164,7 +164,10 @@ impl Local {
     /// If a binary is missing or cannot be started.
     pub fn up_sandboxed(manifest: &Value, sandbox: &Sandbox) -> Result<Self> {
         let programs = sandbox.programs()?;
-        let variables = vec![("KV_NODE".to_owned(), programs.path("kv-node").display().to_string())];
+        let mut variables = vec![("KV_NODE".to_owned(), programs.path("kv-node").display().to_string())];
+        if sandbox.has_dns() {
+            variables.push(("KV_TEST_HOST_NAME".to_owned(), dns::HOST_NAME.to_owned()));
+        }
         let mut local = Self::start(manifest, programs, variables, None, None)?;
         local.watcher.abort();
         // All ports are free in a sandbox, and a large cluster needs the one that the reservation occupies.

@@ -96,7 +96,7 @@ impl Sandbox {
         Ok(injected)
     }
 
-    /// Prevents all hosts from opening connections, as a DNS outage would if they addressed each other by name.
+    /// Prevents all hosts from opening connections.
     /// Established connections and the test's own clients are not affected.
     ///
     /// # Errors
@@ -115,7 +115,7 @@ impl Injected<'_> {
         Ok(())
     }
 
-    fn add_rule(&mut self, table: &str, rule: &str) -> Result<()> {
+    pub(super) fn add_rule(&mut self, table: &str, rule: &str) -> Result<()> {
         self.apply(&format!("iptables -w -t {table} -A {rule}"), format!("iptables -w -t {table} -D {rule}"))
     }
 

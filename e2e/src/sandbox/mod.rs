@@ -1,4 +1,4 @@
-//! Injects partial failures of the network, CPU, disk and file descriptors into real processes. Requires root.
+//! Injects partial failures of the network, DNS, CPU, disk and file descriptors into real processes. Requires root.
 //!
 //! A sandbox is a thread with its own network and mount namespaces. The threads and processes that it starts
 //! inherit them, so faults affect nothing else, and several sandboxes can run in parallel. All processes use the
@@ -6,6 +6,7 @@
 //! them apart.
 
 pub(crate) mod cpu;
+pub(crate) mod dns;
 mod fault;
 mod network;
 

@@ -68,6 +68,9 @@ trait World {
     /// second.
     async fn settled(&mut self) -> Result<Vec<Host>>;
 
+    /// Ensures that servers that have exited are restarted.
+    async fn restart_exited(&mut self) -> Result<()>;
+
     /// What the system reports as wrong, if anything. A master other than `master` counts too.
     async fn complaint(&self, master: &Host) -> Option<String>;
 }

@@ -56,6 +56,11 @@ impl World for Ours {
         Ok(self.nodes().await?.into_iter().map(|(_, host)| host).collect())
     }
 
+    /// The operator does this.
+    async fn restart_exited(&mut self) -> Result<()> {
+        Ok(())
+    }
+
     async fn complaint(&self, _: &Host) -> Option<String> {
         complaint(&self.local.view().await.ok()?)
     }

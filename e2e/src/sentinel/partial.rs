@@ -6,7 +6,6 @@ use std::path::Path;
 use std::thread::{Builder, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
-use nix::sys::signal::Signal;
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -23,8 +22,10 @@ use crate::sandbox::{Host, Injected, Sandbox};
 
 /// Writes of each client before the fault.
 const WARM_UP: usize = 30;
-/// How long the replicas fall behind before the master is stopped.
-const BEFORE_STOP: Duration = Duration::from_secs(5);
+/// How long a fault is in effect before the master gets a signal.
+const BEFORE_SIGNAL: Duration = Duration::from_secs(5);
+/// The default timeout of glibc's resolver.
+const DNS_TIMEOUT_SECONDS: u8 = 5;
 /// The table cells of a run that could not be completed.
 const FAILED: &str = "failed | - | -";
 
@@ -107,6 +108,9 @@ fn run(row: &Row, peer: Option<&Path>, duration: Duration) -> Result<Outcome> {
         if row.extra == Extra::Volumes {
             sandbox.enable_volumes()?;
         }
+        if row.needs_dns() {
+            sandbox.enable_dns(DNS_TIMEOUT_SECONDS).await?;
+        }
         if let Some(peer) = peer {
             return measure(sandbox, &mut Valkey::start(sandbox, peer, row.topology())?, row, duration).await;
         }
@@ -136,9 +140,9 @@ async fn measure(
     }
 
     let faults = inject(sandbox, row.target, master, replica)?;
-    if row.extra == Extra::Stop {
-        sleep(BEFORE_STOP).await;
-        signal(master.pid, Signal::SIGTERM)?;
+    if let Some(which) = row.signal() {
+        sleep(BEFORE_SIGNAL).await;
+        signal(master.pid, which)?;
     }
     let (began, mut reported) = (Instant::now(), None);
     while began.elapsed() < duration {
@@ -149,6 +153,10 @@ async fn measure(
     }
     let outage = pooled.stop(began).max(reconnecting.stop(began));
     drop((load, faults));
+    if row.extra == Extra::Crash {
+        // Sentinel promotes no replica that has been disconnected for long, so the old master may be the only one.
+        world.restart_exited().await?;
+    }
     Ok(Outcome { outage, lost: pooled.lost().await? + reconnecting.lost().await?, reported, duration })
 }
 
@@ -161,6 +169,7 @@ fn inject<'a>(
     match target {
         Target::Master(fault) => Ok(vec![sandbox.inject(master, fault)?]),
         Target::MiddleOfChain(faults) => faults.iter().map(|fault| sandbox.inject(replica, *fault)).collect(),
-        Target::AllNewConnections => Ok(vec![sandbox.block_new_connections_between_hosts()?]),
+        Target::DnsOutage => Ok(vec![sandbox.drop_dns_queries()?]),
+        Target::StaleDns => Ok(vec![sandbox.make_dns_record_stale(master, replica)?]),
     }
 }

@@ -1,5 +1,7 @@
 //! The partial failures that are compared.
 
+use nix::sys::signal::Signal;
+
 use super::Topology;
 use crate::sandbox::Fault;
 
@@ -9,8 +11,10 @@ pub(super) enum Target {
     Master(Fault),
     /// The replica between the master and the other replica.
     MiddleOfChain(&'static [Fault]),
-    /// No server, Sentinel or operator can open a connection.
-    AllNewConnections,
+    /// All DNS lookups time out.
+    DnsOutage,
+    /// The master's name resolves to a replica.
+    StaleDns,
 }
 
 /// What else a row needs.
@@ -23,6 +27,8 @@ pub(super) enum Extra {
     Load,
     /// The master gets SIGTERM a few seconds into the fault, and measurements start then.
     Stop,
+    /// The master gets SIGKILL a few seconds into the fault, and measurements start then.
+    Crash,
 }
 
 pub(super) struct Row {
@@ -42,13 +48,27 @@ impl Row {
         Self { extra, ..self }
     }
 
+    /// Whether the servers have DNS names.
+    pub(super) fn needs_dns(&self) -> bool {
+        matches!(self.target, Target::DnsOutage | Target::StaleDns)
+    }
+
+    /// The signal that the master gets during the fault.
+    pub(super) fn signal(&self) -> Option<Signal> {
+        match self.extra {
+            Extra::Stop => Some(Signal::SIGTERM),
+            Extra::Crash => Some(Signal::SIGKILL),
+            Extra::Nothing | Extra::Volumes | Extra::Load => None,
+        }
+    }
+
     pub(super) fn topology(&self) -> Topology {
         if matches!(self.target, Target::MiddleOfChain(_)) { Topology::Chain } else { Topology::Star }
     }
 }
 
 /// The clients write 240 kB/s, so the master's two streams need 480 kB/s.
-pub(super) const ROWS: [Row; 14] = [
+pub(super) const ROWS: [Row; 16] = [
     Row::master("stream-dropped", "Replication streams dropped", Fault::DroppedStreams),
     Row::master(
         "stream-slow",
@@ -63,11 +83,18 @@ pub(super) const ROWS: [Row; 14] = [
     Row::master("eio", "Master's disk returns `EIO`", Fault::FailedDevice).with(Extra::Volumes),
     Row::master("read-only", "Master's volume becomes read-only", Fault::ReadOnlyVolume).with(Extra::Volumes),
     Row::master("descriptors", "Master is out of file descriptors", Fault::NoFileDescriptors),
+    Row { name: "dns", text: "DNS lookups time out", target: Target::DnsOutage, extra: Extra::Nothing },
     Row {
-        name: "dns",
-        text: "DNS outage, emulated: only clients can open connections",
-        target: Target::AllNewConnections,
-        extra: Extra::Nothing,
+        name: "dns-crash",
+        text: "Master crashes while DNS lookups time out",
+        target: Target::DnsOutage,
+        extra: Extra::Crash,
+    },
+    Row {
+        name: "dns-stale",
+        text: "Master crashes while its name resolves to a replica",
+        target: Target::StaleDns,
+        extra: Extra::Crash,
     },
     Row {
         name: "chain",

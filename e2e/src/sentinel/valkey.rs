@@ -1,5 +1,7 @@
 //! A typical non-cluster Valkey deployment: three servers with an AOF, three sentinels, and a supervisor that
 //! restarts exited servers. Each sentinel is a separate host, which the faults of a server do not affect.
+//!
+//! In a sandbox with DNS, the servers are configured by name, as on Kubernetes. Clients still get IP addresses.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -56,16 +58,22 @@ impl Valkey {
         let [master, middle, _] = SERVERS;
         let upstreams = [None, Some(master), Some(if topology == Topology::Chain { middle } else { master })];
         for (port, upstream) in SERVERS.into_iter().zip(upstreams) {
-            let replicaof = upstream.map(|port| format!("replicaof 127.0.0.1 {port}\n")).unwrap_or_default();
-            let text = format!("save \"\"\nappendonly yes\nrepl-diskless-sync-delay 0\n{replicaof}");
+            let replicaof = upstream.map(|port| format!("replicaof {} {port}\n", sandbox.host_name(port)));
+            let text = format!(
+                "save \"\"\nappendonly yes\nrepl-diskless-sync-delay 0\nreplica-announce-ip {}\n{}",
+                sandbox.host_name(port),
+                replicaof.unwrap_or_default()
+            );
             let server = this.spawn(port, &text, &[])?;
             this.servers.push(server);
         }
         for port in SENTINELS {
             let text = format!(
-                "sentinel monitor {MASTER} 127.0.0.1 {master} {QUORUM}\n\
+                "sentinel resolve-hostnames yes\n\
+                 sentinel monitor {MASTER} {} {master} {QUORUM}\n\
                  sentinel down-after-milliseconds {MASTER} 2000\n\
-                 sentinel failover-timeout {MASTER} 10000\n"
+                 sentinel failover-timeout {MASTER} 10000\n",
+                sandbox.host_name(master)
             );
             let sentinel = this.spawn(port, &text, &["--sentinel"])?;
             this.sentinels.push(sentinel);
@@ -155,6 +163,12 @@ impl World for Valkey {
             }
             tokio::time::sleep(POLL).await;
         }
+    }
+
+    async fn restart_exited(&mut self) -> Result<()> {
+        self.restart_ended()?;
+        tokio::time::sleep(RESTART).await;
+        self.restart_ended()
     }
 
     /// Any flag of any sentinel counts, and so does any failure status in a server's `INFO`.

@@ -1,5 +1,6 @@
 //! The remaining partial failures, and the conditions that must cause no failover.
 
+mod dns;
 mod exclusive;
 mod proxies;
 
