@@ -121,6 +121,8 @@ fn poll_loop(id: NodeId, mut target: Target, news: &mpsc::Receiver<Target>, noti
                 Ok((report, extension)) => (Ok(report), extension),
                 Err(trouble) => (Err(trouble), Box::default()),
             };
+            // A stale address or name may lead to another node of the shard, and the peer may return at any time.
+            connection.take_if(|_| report.as_ref().is_ok_and(|report| report.id != id));
             pause = backoff.delay(report.as_deref().ok(), target.epoch, target.interval);
             notify(Answer {
                 id,

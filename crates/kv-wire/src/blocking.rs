@@ -1,10 +1,16 @@
 //! Blocking I/O: connecting to a server and reading replies.
 
+mod fallback;
+
+use std::collections::BTreeSet;
 use std::io::{self, BufRead, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
 use socket2::{Domain, Type};
+
+#[doc(hidden)]
+pub use fallback::resolve_fallback;
 
 use crate::{Reply, Scanner};
 
@@ -26,7 +32,8 @@ pub enum DialError {
 }
 
 /// Connects to the first reachable host, and returns the stream and that host's name. The timeout applies per
-/// address. `from` is the source address; `None` lets the OS choose.
+/// address. `from` is the source address; `None` lets the OS choose. The hosts after the first are fallbacks, which
+/// are skipped while DNS does not answer.
 ///
 /// # Errors
 /// Returns the error for the last address. A DNS error is reported only if no address was tried, because a
@@ -36,13 +43,17 @@ pub fn dial(
     from: Option<IpAddr>,
     timeout: Duration,
 ) -> Result<(TcpStream, &str), DialError> {
-    let (mut failed, mut unresolved) = (None, None);
-    for (host, port) in hosts {
-        let found = (host.as_str(), *port).to_socket_addrs().unwrap_or_else(|error| {
-            unresolved = Some(DialError::Resolve(host.clone(), error));
-            Default::default()
-        });
-        for address in found {
+    let (mut failed, mut unresolved, mut tried) = (None, None, BTreeSet::new());
+    for (index, (host, port)) in hosts.iter().enumerate() {
+        let found = if index > 0 {
+            resolve_fallback(host, *port)
+        } else {
+            (host.as_str(), *port).to_socket_addrs().map(Vec::from_iter).unwrap_or_else(|error| {
+                unresolved = Some(DialError::Resolve(host.clone(), error));
+                Vec::new()
+            })
+        };
+        for address in found.into_iter().filter(|address| tried.insert(*address)) {
             match dial_from(&address, from, timeout) {
                 Ok(stream) => return Ok((stream, host)),
                 Err(error) => failed = Some(DialError::Connect(address, error)),

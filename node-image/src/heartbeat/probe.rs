@@ -1,12 +1,12 @@
 //! Probes the other nodes in the shard as a new client would, using one thread per peer. See
 //! [`kv_protocol::health`].
 
-use std::net::ToSocketAddrs;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use kv_protocol::health::{Outcome, PAYLOAD, Probe};
 use kv_types::id::NodeId;
+use kv_wire::blocking::resolve_fallback;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::{Heartbeats, Thread};
@@ -27,7 +27,7 @@ impl Heartbeats {
             let started = Instant::now();
             if let Some(host) = hosts.current(&target.address) {
                 let (timeout, sent) = (self.with(|state| state.probe_timeout()), clock_ms());
-                let (outcome, is_echoed) = probe(id, &target, host, timeout);
+                let (outcome, _) = probe(id, &target, host, timeout);
                 let mut probe = Probe { sent, ended: clock_ms(), outcome, own_cpu_percent: 0 };
                 cpu_sample.take_if(|(at, _)| at.elapsed() >= SPIN_INTERVAL);
                 if cpu_sample.is_none() && self.with(|state| state.needs_cpu_sample(id, &probe)) {
@@ -40,10 +40,7 @@ impl Heartbeats {
                 }
                 drop(known);
                 if matches!(outcome, Outcome::Disconnected | Outcome::ConnectTimeout) {
-                    hosts.advance();
-                } else if !is_echoed && outcome == Outcome::Served {
-                    // A stale name may lead to another cluster's node, which rejects the password.
-                    hosts = Hosts::default();
+                    hosts.relocate(|other| self::probe(id, &target, other, timeout).1);
                 }
             }
             self.wait_for_next_probe(id, &target.address, started);
@@ -78,12 +75,13 @@ impl Hosts {
         self.current.clone()
     }
 
-    /// Switches to the next address, since the peer may have restarted with another IP address.
-    fn advance(&mut self) {
-        let resolved = self.all.iter().filter_map(|host| host.to_socket_addrs().ok()?.next());
-        let mut others = resolved.map(|address| Some((address.ip().to_string(), address.port())));
-        if let Some(other) = others.find(|other| *other != self.current) {
-            self.current = other;
+    /// Looks for the peer at its other addresses, since it may have restarted with another IP address. A stale name
+    /// may resolve to another node or to none, so an address is used only after `is_peer` has confirmed it.
+    fn relocate(&mut self, is_peer: impl Fn((String, u16)) -> bool) {
+        let resolved = self.all.iter().flat_map(|(host, port)| resolve_fallback(host, *port));
+        let mut hosts = resolved.map(|address| (address.ip().to_string(), address.port()));
+        if let Some(other) = hosts.find(|host| Some(host) != self.current.as_ref() && is_peer(host.clone())) {
+            self.current = Some(other);
         }
     }
 }
@@ -113,23 +111,4 @@ fn own_cpu_percent() -> u8 {
     }
     let percent = cpu_time().saturating_sub(before).as_micros() * 100 / started.elapsed().as_micros();
     u8::try_from(percent).unwrap_or(100)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn another_address_is_tried_only_if_the_name_resolves_to_one() {
-        let host = |name: &str| (name.to_owned(), 7);
-        for (name, expected) in [("127.0.0.2", ["127.0.0.2", "127.0.0.1"]), ("127.0.0.1", ["127.0.0.1"; 2])] {
-            let address = Address { hosts: vec![host("127.0.0.1"), host(name)], ..Address::default() };
-            let mut hosts = Hosts::default();
-            assert_eq!(hosts.current(&address), Some(host("127.0.0.1")));
-            for expected in expected {
-                hosts.advance();
-                assert_eq!(hosts.current(&address), Some(host(expected)));
-            }
-        }
-    }
 }
