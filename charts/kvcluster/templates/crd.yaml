@@ -1145,8 +1145,8 @@ spec:
                         type: integer
                       maxLag:
                         description: |-
-                          For Async and SemiSync: the most that a failover may lose, from 100ms to 1h. While the oldest write that no
-                          replica has is older than this, new writes wait for `timeout` and are then rejected with NOREPLICAS. Reads
+                          For Async and SemiSync: the most that a failover may lose, from 100ms to 1h. While fewer than half of the
+                          replicas are within this lag, new writes wait for `timeout` and are then rejected with NOREPLICAS. Reads
                           continue. With a single replica, this also happens while that replica restarts. Default: no limit.
                         maxLength: 16
                         nullable: true

@@ -1,8 +1,8 @@
 //! Bounds what a failover can lose, as `spec.replication.acknowledge.maxLag` requires.
 //!
-//! The master notes when it appended each batch of writes, and forgets a batch once any replica has acknowledged it.
-//! It admits a write only while the oldest remaining batch is younger than the limit. All writes that exist only on
-//! the master were therefore admitted within one period of that length.
+//! The master notes when it appended each batch of writes, and forgets a batch once enough replicas have it.
+//! It admits a write only while the oldest remaining batch is younger than the limit. All writes that an election can
+//! lose were therefore admitted within one period of that length.
 //!
 //! A batch counts as being as old as its first write, so the lag is overestimated by up to a tenth of the limit, and
 //! never underestimated.
@@ -50,7 +50,7 @@ pub enum Admission {
 pub struct Offsets {
     /// The offset just after the last change to the data.
     pub written: u64,
-    /// The highest offset that a connected replica has acknowledged, or 0 if there is none.
+    /// See [`kv_protocol::max_lag::replicated`].
     pub replicated: u64,
     /// Whether a request for acknowledgments can be appended to the stream now.
     pub may_request: bool,
@@ -65,7 +65,7 @@ pub struct LagUpdate {
     pub retries_writes: bool,
 }
 
-/// Writes that no replica has acknowledged.
+/// Writes that too few replicas have.
 #[derive(Clone, Copy, Debug)]
 struct Batch {
     /// When the first write was appended.
@@ -136,7 +136,7 @@ impl LagBound {
         }
     }
 
-    /// The age of the oldest write that no replica has.
+    /// The age of the oldest write that too few replicas have.
     #[must_use]
     pub fn lag(&self, now: Instant) -> Duration {
         self.batches.front().map_or(Duration::ZERO, |batch| now.saturating_duration_since(batch.since))

@@ -28,8 +28,8 @@ pub(super) fn durable(
         nodes_where(&|report| report.is_some_and(|it| it.refuses_writes))
     {
         let message = format!(
-            "writes to {masters} are refused with NOREPLICAS, because no replica is within the maxLag of {limit_ms} ms: \
-             bring a replica back, or raise or remove spec.replication.acknowledge.maxLag"
+            "writes to {masters} are refused with NOREPLICAS, because too few replicas are within the maxLag of {limit_ms} ms: \
+             bring the replicas back, or raise or remove spec.replication.acknowledge.maxLag"
         );
         (EXCEEDED, message)
     } else if let Some(nodes) = nodes_where(&|report| report.is_none()) {
@@ -39,10 +39,7 @@ pub(super) fn durable(
     } else if reports.is_empty() {
         (NOT_ENFORCED, "no node has confirmed that maxLag is in effect".to_owned())
     } else {
-        let message = format!(
-            "a failover loses at most {limit_ms} ms of acknowledged writes, unless the most up-to-date \
-             replica is unresponsive too"
-        );
+        let message = format!("a failover loses at most {limit_ms} ms of acknowledged writes");
         return Some(Condition::new(ConditionType::Durable, true, "AsSpecified", message));
     };
     Some(Condition::new(ConditionType::Durable, false, reason, message))

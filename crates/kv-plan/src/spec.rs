@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_protocol::health::{HealthReport, Verdict};
 use kv_protocol::lease::Failover;
+use kv_protocol::max_lag::MAX_LAG;
 use kv_protocol::quorum::Acknowledge;
 use kv_protocol::stop::StopRecord;
 #[allow(deprecated)]
@@ -79,6 +80,12 @@ impl PlannerSpec {
     #[must_use]
     pub fn source_of(&self, shard: u16) -> Option<&Source> {
         self.source.as_ref()?.of(shard)
+    }
+
+    /// `spec.replication.acknowledge.maxLag` in milliseconds, if it is set.
+    #[must_use]
+    pub fn max_lag_ms(&self) -> Option<u64> {
+        self.config.get(MAX_LAG)?.parse().ok()
     }
 
     /// Number of nodes per shard, including the master.

@@ -2,6 +2,7 @@
 
 use kv_protocol::control::{DataState, NodeReport};
 use kv_protocol::lease::OnIsolation;
+use kv_protocol::max_lag;
 use kv_protocol::quorum::Electorate;
 use kv_protocol::shard::{Member, ShardConfig};
 use kv_types::id::{Epoch, NodeId};
@@ -39,7 +40,9 @@ impl<'v, 'a> Voters<'v, 'a> {
             config.members.iter().filter(|member| !(all_heard && view.reborn(member))).collect();
         let voters = config.voters().filter(|voter| !(all_heard && view.reborn(voter))).collect();
         let gone = |id: NodeId| all_heard && view.gone(config, id);
-        let electorates = config.electorates().map(|voters| voters.without(gone));
+        let bounded =
+            |voters| if view.spec.max_lag_ms().is_some() { max_lag::bounded(voters) } else { voters };
+        let electorates = config.electorates().map(|voters| bounded(voters).without(gone));
         let electorates: Vec<_> = electorates.filter(|electorate| !electorate.voters.is_empty()).collect();
         let votes = |id: NodeId| electorates.iter().any(|electorate| electorate.voters.contains(&id));
         let answering = view

@@ -123,7 +123,7 @@ impl Server {
             ),
             gauge(
                 "kv_max_lag_exceeded",
-                "Whether this master rejects writes because no replica is within spec.replication.acknowledge.maxLag.",
+                "Whether this master rejects writes because too few replicas are within spec.replication.acknowledge.maxLag.",
                 f64::from(u8::from(self.max_lag_report().refuses_writes)),
             ),
             gauge(

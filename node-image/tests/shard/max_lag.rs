@@ -30,7 +30,7 @@ fn set_timeout(node: &Process, timeout_ms: u64) {
 }
 
 fn replicated(master: &Process) {
-    until("a replica has all writes", || master.info("kv_unreplicated_ms") == "0");
+    until("enough replicas have all writes", || master.info("kv_unreplicated_ms") == "0");
 }
 
 /// Makes one more write, which no replica confirms, and waits until that write exceeds the limit.
@@ -120,6 +120,22 @@ fn only_the_first_node_of_a_chain_counts_and_no_other_server() {
     shard.nodes[1].signal(Signal::STOP);
     set_timeout(shard.master(), IMPATIENT_MS);
     until("writes are refused", || writer.run("SET a 4").starts_with("-NOREPLICAS"));
+}
+
+#[test]
+fn two_of_three_replicas_must_keep_up_wherever_they_are_in_a_cascade() {
+    let shard = shard(&[], 3, |config| {
+        config.members[2].parent = Some(config.members[1].id);
+        config.members[3].parent = Some(config.members[2].id);
+    });
+    let mut writer = Wire::connect(shard.master());
+    shard.nodes[3].signal(Signal::STOP);
+    assert_eq!(writer.run("SET a 2"), "+OK");
+    replicated(shard.master());
+
+    shard.nodes[2].signal(Signal::STOP);
+    set_timeout(shard.master(), IMPATIENT_MS);
+    until("writes are refused", || writer.run("SET a 3").starts_with("-NOREPLICAS"));
 }
 
 #[test]

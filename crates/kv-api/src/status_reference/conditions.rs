@@ -168,7 +168,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ),
             (
                 "MaxLagExceeded",
-                "A master rejects writes, because no replica is within `maxLag`. `Ready` and `Degraded` say so too.",
+                "A master rejects writes, because too few replicas are within `maxLag`. `Ready` and `Degraded` say so too.",
             ),
             ("MaxLagNotEnforced", "A node has not applied `maxLag` yet, or its image is too old."),
         ],

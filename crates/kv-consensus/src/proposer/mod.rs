@@ -55,6 +55,8 @@ pub struct Proposal {
     pub has_files: bool,
     /// The latest stop record that the proposer has.
     pub stop: Option<StopRecord>,
+    /// The `maxLag` that the proposer would enforce as the master, in milliseconds.
+    pub max_lag_ms: Option<u64>,
 }
 
 impl Proposal {
@@ -66,7 +68,16 @@ impl Proposal {
         silent_ms: BTreeMap<NodeId, u64>,
         unserved_ms: u64,
     ) -> Self {
-        Self { config, voters, silent_ms, unserved_ms, is_outdated: false, has_files: false, stop: None }
+        Self {
+            config,
+            voters,
+            silent_ms,
+            unserved_ms,
+            is_outdated: false,
+            has_files: false,
+            stop: None,
+            max_lag_ms: None,
+        }
     }
 }
 

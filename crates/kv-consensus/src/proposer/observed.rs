@@ -1,10 +1,9 @@
 //! Derives the planner's input from the voters' reports.
 
-use std::collections::BTreeMap;
-
 use kv_plan::spec::PlannerSpec;
 use kv_plan::{NodeObserved, Observed, Presence, ShardObserved, Site, Template};
 use kv_protocol::control::NodeReport;
+use kv_protocol::max_lag::MAX_LAG;
 use kv_protocol::shard::Member;
 use kv_types::id::NodeId;
 use kv_types::source::Sources;
@@ -69,7 +68,7 @@ impl Proposer {
             stops: stop.map(|stop| (config.shard, stop)).into_iter().collect(),
             health: self.contacts.iter().map(|(id, contact)| (*id, contact.evidence.clone())).collect(),
             key_groups: Default::default(),
-            config: BTreeMap::new(),
+            config: self.proposal.max_lag_ms.iter().map(|ms| (MAX_LAG.to_owned(), ms.to_string())).collect(),
         }
     }
 

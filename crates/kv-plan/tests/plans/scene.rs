@@ -3,6 +3,7 @@
 //! | line | meaning |
 //! |---|---|
 //! | `spec shards=1 replicas=2 topology=star\|chain\|tree:2 acknowledge=async\|semisync:1\|quorum:2 down-after=2000 durable=yes preferred=zone:eu:60000` | the spec |
+//! | `spec max-lag=1000` | `maxLag` in milliseconds, or `none` |
 //! | `spec batch=100 at-once=2 paused=yes` | slots per batch, concurrent migrations, and whether rebalancing is paused |
 //! | `spec old-volumes=0,1 replacing=yes` | the nodes of shard 0 whose storage is outdated, and whether it has a temporary node for that reason |
 //! | `spec stop=0:1:120` | the stop record of shard 0: its master, epoch and offset. A trailing `:memory` means that the master has no persistence |
@@ -41,6 +42,7 @@ use kv_protocol::control::{
     NodeState, Usage,
 };
 use kv_protocol::lease::Failover;
+use kv_protocol::max_lag::MAX_LAG;
 use kv_protocol::opinion::{Opinion, Trouble};
 use kv_protocol::quorum::{Acknowledge, Electorate};
 use kv_protocol::shard::{ExternalAddress, Member, NodeAddress, ShardConfig};
@@ -291,6 +293,8 @@ impl Scene {
                     self.spec.rebalance.weights =
                         weights.map(|(shard, weight)| (number(shard), number(weight))).collect();
                 }
+                "max-lag" if value == "none" => _ = self.spec.config.remove(MAX_LAG),
+                "max-lag" => _ = self.spec.config.insert(MAX_LAG.to_owned(), value.to_owned()),
                 "batch" => self.spec.rebalance.batch_slots = number(value),
                 "at-once" => self.spec.rebalance.max_concurrent_moves = number(value),
                 "paused" => self.spec.rebalance.paused = value == "yes",

@@ -349,7 +349,7 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("kv-source-key", Kind::Secret, "", "PEM-encoded private key for kv-source-cert.").operator(),
     directive("kv-source-decision", Kind::Text, "", "The user's decision about a copy whose source has lost its data. Set by the source recopy and source abandon commands.").operator(),
     directive("kv-busy-after", Kind::Integer { min: 1000, max: 3_600_000 }, "15000", "Milliseconds after which a node that is busy with a single command is considered unresponsive. Set from spec.failover.busyAfter.").operator(),
-    directive("kv-max-lag", Kind::Integer { min: 0, max: 3_600_000 }, "0", "Milliseconds that a write may exist only on the master before further writes must wait; 0 for no limit. Set from spec.replication.acknowledge.maxLag.").operator(),
+    directive("kv-max-lag", Kind::Integer { min: 0, max: 3_600_000 }, "0", "Milliseconds that a write may take to reach half of the replicas before further writes must wait; 0 for no limit. Set from spec.replication.acknowledge.maxLag.").operator(),
     directive("kv-max-lag-timeout", Kind::Integer { min: 0, max: 60_000 }, "1000", "Milliseconds that writes wait once kv-max-lag is exceeded, before they are rejected with NOREPLICAS. Set from spec.replication.acknowledge.timeout.").operator(),
     directive("kv-game-days", Kind::Bool, "no", "Allow fault injection with KVFAULT. Set from spec.failover.gameDays.").operator(),
     directive("kv-resync-wait-timeout", Kind::Integer { min: 0, max: i64::MAX }, "2000", "Milliseconds that a relaying replica waits to catch up with a downstream replica that is ahead of it, before falling back to a full resync.").operator(),

@@ -4,7 +4,8 @@ use std::time::{Duration, Instant};
 
 use kv_consensus::{Admission, MaxLag, Offsets};
 use kv_protocol::control::{DataState, NodeState};
-use kv_protocol::max_lag::{MAX_LAG, MAX_LAG_TIMEOUT, MaxLagReport};
+use kv_protocol::max_lag::{self, MAX_LAG, MAX_LAG_TIMEOUT, MaxLagReport};
+use kv_types::id::NodeId;
 
 use crate::server::Server;
 use crate::{notice, warning};
@@ -37,11 +38,12 @@ impl Server {
         if is_restored || self.replication.link().is_some() {
             return self.gate.lag.reset(is_restored);
         }
-        // Only the shard's nodes can be elected. One that is further down a cascade never has more than its upstream.
-        let nodes = self.clients.feeds().filter(|(_, feed)| feed.online() && feed.node.is_some());
         let offsets = Offsets {
             written: self.log.data_offset(),
-            replicated: nodes.map(|(_, feed)| feed.acked).max().unwrap_or(0),
+            replicated: self
+                .routing
+                .config()
+                .map_or(0, |config| max_lag::replicated(config, |id| self.offset_of(id))),
             may_request: self.may_signal(),
         };
         // Do not use the tick's cached time, or the writes of a long command would be old before they are sent.
@@ -56,12 +58,24 @@ impl Server {
         }
         match (was_refusing, self.gate.lag.admission(now) == Admission::Refuse) {
             (false, true) => warning!(
-                "No replica has the writes from {} ms ago, which exceeds maxLag: rejecting writes until one catches up",
+                "Too few replicas have the writes from {} ms ago, which exceeds maxLag: rejecting writes until they catch up",
                 self.gate.lag.lag(now).as_millis()
             ),
-            (true, false) => notice!("A replica is within maxLag again: accepting writes"),
+            (true, false) => notice!("Enough replicas are within maxLag again: accepting writes"),
             _ => {}
         }
+    }
+
+    /// How much of this master's stream a replica has. A replica further down a cascade sends its acknowledgments
+    /// to its upstream, so only its replies to pings show its progress.
+    fn offset_of(&self, replica: NodeId) -> Option<u64> {
+        let mut feeds = self.clients.feeds().map(|(_, feed)| feed);
+        let acked = feeds.find(|feed| feed.online() && feed.node == Some(replica)).map(|feed| feed.acked);
+        acked.or_else(|| {
+            let (report, _) = self.shard.consensus.peers.report_of(replica)?;
+            (report.data == DataState::Live && report.replid == self.log.history().replid)
+                .then_some(report.offset)
+        })
     }
 
     /// The state of the bound, for the node report, `INFO` and the metrics.

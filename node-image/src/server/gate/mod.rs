@@ -30,7 +30,7 @@ pub(crate) struct Gate {
     impaired: Option<fault::Impaired>,
     /// Replies waiting for replication.
     pub(crate) durability: durability::HeldReplies,
-    /// The writes that no replica has, if their age is bounded.
+    /// The writes that too few replicas have, if their age is bounded.
     pub(crate) lag: LagBound,
     /// Replies waiting for a published message to reach the other masters.
     pub(super) publishers: publishers::Publishers,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use kv_consensus::{Consensus, Context, Liveness, Poll, PollEffect, PollTargets, Proposal, Proposed, Stream};
 use kv_protocol::control::{self, NodeState};
 use kv_protocol::election::Election;
+use kv_protocol::max_lag::MAX_LAG;
 use kv_protocol::shard::Role;
 use kv_types::id::{Epoch, NodeId};
 use kv_types::policy::Failover;
@@ -225,6 +226,7 @@ impl Server {
     fn start_election(&mut self, mut proposal: Proposal) {
         proposal.has_files = self.config.settings.bool("appendonly");
         proposal.stop = self.shard.stop_record(&self.routing);
+        proposal.max_lag_ms = Some(self.config.settings.number(MAX_LAG)).filter(|ms| *ms > 0);
         let addresses = proposal.voters.iter().map(|id| (*id, self.address(*id))).collect();
         let by = self.routing.identity().map(|identity| identity.name.clone()).unwrap_or_default();
         let (is_outdated, mailbox) = (proposal.is_outdated, self.mailbox());
