@@ -30,6 +30,7 @@ mod free;
 mod health;
 mod hearing;
 mod master;
+mod max_lag;
 mod members;
 mod side;
 mod spare;

@@ -19,7 +19,7 @@ use crate::spec::PlannerSpec;
 use crate::step::{Plan, ShardPlan, Step};
 use crate::survey::survey;
 use crate::view::{Seen, View};
-use crate::{adoption, revocation, spread};
+use crate::{adoption, max_lag, revocation, spread};
 
 /// The state of a cluster's nodes and slots. Each condition covers only those; the operator also takes proxies,
 /// TLS, restores and `spec.state` into account.
@@ -179,7 +179,7 @@ pub fn assess(
         degraded: facts.degraded(),
         up_to_date: up_to_date(spec, observed),
         spread: spread::condition(&views),
-        durable: facts.durable(),
+        durable: facts.durable(max_lag::shortage(&views)),
         adopting: facts.adopting(),
         rebalancing: progress::rebalancing(plan, &moves, hindrance),
         eviction: eviction_warning(plan, &views, &diagnostics.memory),
@@ -373,7 +373,15 @@ impl Facts<'_> {
         Some(Condition::new(ConditionType::Adopting, true, reason, message))
     }
 
-    fn durable(&self) -> Option<Condition> {
+    /// `shortage` is the reason and message if a shard has too few replicas for `maxLag`.
+    fn durable(&self, shortage: Option<(&str, String)>) -> Option<Condition> {
+        let of_mode = self.durable_by_mode();
+        let Some((reason, message)) = shortage else { return of_mode };
+        let weakened = of_mode.filter(|mode| !mode.status).map(|mode| format!("; {}", mode.message));
+        Some(Condition::new(ConditionType::Durable, false, reason, message + &weakened.unwrap_or_default()))
+    }
+
+    fn durable_by_mode(&self) -> Option<Condition> {
         if !self.spec.acknowledge.holds_replies() {
             return None;
         }

@@ -164,8 +164,13 @@ pub(super) const SECTIONS: &[Section] = &[
             ("AsSpecified", "Writes are replicated as set in `spec.replication.acknowledge`."),
             (
                 "NotDurable",
-                "A shard is not currently acknowledging writes with the required number of copies.",
+                "A shard is not currently acknowledging writes with the required number of copies, or has too few replicas in sync for `maxLag`.",
             ),
+            (
+                "ReplicationStalled",
+                "Too few replicas keep up for `maxLag`, because a replication stream has stalled.",
+            ),
+            ("ReplicaLagging", "Too few replicas keep up for `maxLag`, because a replica is far behind."),
             (
                 "MaxLagExceeded",
                 "A master rejects writes, because too few replicas are within `maxLag`. `Ready` and `Degraded` say so too.",
