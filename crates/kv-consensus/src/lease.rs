@@ -37,6 +37,20 @@ impl Lease {
         (self.until > 0 || cx.heartbeats.released(cx.now).is_some()) && !self.is_held(cx)
     }
 
+    /// Whether this node is the master, and the grants of its peers prove that it has no successor. Holding the lease
+    /// is not enough: `KeepWriting` needs no grants, and a new operator may be unaware of its predecessor's election.
+    #[must_use]
+    pub fn rules_out_successor(&self, cx: Context<'_>) -> bool {
+        let Some(config) = cx.standing.config.filter(|_| cx.standing.state() == NodeState::Master) else {
+            return false;
+        };
+        let is_bound = |id: &&NodeId| {
+            let granted = self.last_grant(cx, config.epoch, **id);
+            **id == cx.standing.id || granted.is_some_and(|sent| cx.since(sent) < config.failover.lease_ms)
+        };
+        config.electorates().all(|one| one.voters.iter().filter(is_bound).count() >= one.majority(false))
+    }
+
     /// Whether the last [`Lease::check`] found this node to be a master without a lease.
     #[inline]
     #[must_use]
@@ -113,14 +127,17 @@ impl Lease {
         if released.is_some() && config.failover.on_isolation == OnIsolation::KeepWriting {
             return Some(0);
         }
-        let granted = |id: NodeId| {
-            let by_heartbeat = cx.heartbeats.heard(id).granted.filter(|(epoch, _)| *epoch == config.epoch);
-            let inbound = cx.heartbeats.heard(id).granted_inbound.filter(|(epoch, _)| *epoch == config.epoch);
-            let latest = self.granted.get(&id).copied().max(by_heartbeat.max(inbound).map(|(_, sent)| sent));
-            latest.filter(|_| latest > released)
-        };
+        let granted = |id: NodeId| self.last_grant(cx, config.epoch, id);
         // The operator may not know about the revocation yet, and the voters take the release's offset for final.
         let witness = self.witness.filter(|_| released.is_none());
         Some(lease::until(config, cx.standing.id, granted, witness))
+    }
+
+    /// The start of the latest lease that the voter `id` has granted to this master of `epoch`, unless it was released.
+    fn last_grant(&self, cx: Context<'_>, epoch: Epoch, id: NodeId) -> Option<u64> {
+        let by_heartbeat = cx.heartbeats.heard(id).granted.filter(|(granted_in, _)| *granted_in == epoch);
+        let inbound = cx.heartbeats.heard(id).granted_inbound.filter(|(granted_in, _)| *granted_in == epoch);
+        let latest = self.granted.get(&id).copied().max(by_heartbeat.max(inbound).map(|(_, sent)| sent));
+        latest.filter(|_| latest > cx.heartbeats.released(cx.now))
     }
 }

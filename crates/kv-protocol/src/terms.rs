@@ -4,6 +4,8 @@
 //! the data with which it starts its term and, if it gets the chance, the data with which it ends it. Nodes
 //! store the history and exchange it in their reports, so it does not depend on a running operator.
 //!
+//! A master that may have had a successor without learning of it starts a new term with its next configuration.
+//!
 //! Nothing was lost between two terms only if the second starts with everything that the first ended with.
 //! The history has no influence on elections.
 
@@ -151,6 +153,14 @@ impl TermHistory {
     /// The terms that started after the epoch `after`, up to and including the epoch `until`.
     pub fn between(&self, after: Epoch, until: Epoch) -> impl DoubleEndedIterator<Item = &Term> {
         self.0.iter().filter(move |term| after < term.epoch && term.epoch <= until)
+    }
+
+    /// The master before `term`. That is the predecessor that the term names, unless the history has a later one.
+    #[must_use]
+    pub fn predecessor_of(&self, term: &Term) -> Option<Predecessor> {
+        let named = term.predecessor.clone()?;
+        let later = self.0.iter().rfind(|known| named.epoch < known.epoch && known.epoch < term.epoch);
+        Some(later.map_or(named, |known| Predecessor { master: known.master.clone(), epoch: known.epoch }))
     }
 
     /// How many bytes of the stream were lost between the master of the epoch `after` and the last term up to

@@ -23,6 +23,8 @@ pub struct LossOracle {
     acknowledged_epoch: Option<Epoch>,
     /// The terms that have served, and whether their master lacked acknowledged writes.
     served: Vec<(Term, bool)>,
+    /// How many of those masters lacked writes because of a restart.
+    lossy_restarts: usize,
     /// The term whose writes were lost in a restart. Cleared once an operator reports a loss after that term.
     unreported: Option<Epoch>,
     /// Start time of the latest term for which a loss was reported.
@@ -39,13 +41,18 @@ pub struct LossOracle {
 
 impl LossOracle {
     pub fn lossy_restarts(&self) -> usize {
-        self.served.iter().filter(|(term, has_lost)| term.is_restart && *has_lost).count()
+        self.lossy_restarts
+    }
+
+    /// Whether this master started empty or from files, and no term has served since. It may be in a later term by now.
+    fn is_restart(&self, master: &Node) -> bool {
+        master.term.as_ref().is_some_and(|term| term.is_restart) || master.restarted_ms > self.last_start()
     }
 
     /// Called after a node is sent a config. Records whether a failover lost writes.
     pub fn note_config(&mut self, node: &Node) {
-        let is_failover =
-            node.term.as_ref().is_some_and(|term| !term.is_restart && term.started_ms > self.last_start());
+        let is_failover = node.term.as_ref().is_some_and(|term| term.started_ms > self.last_start())
+            && !self.is_restart(node);
         self.is_lost_by_failover |= is_failover && !self.acknowledged.iter().all(|write| node.has(write));
     }
 
@@ -68,11 +75,10 @@ impl LossOracle {
             let before = self.acknowledged.len();
             self.acknowledged.retain(|write| master.has(write));
             let has_lost = self.acknowledged.len() < before;
+            let is_lossy_restart = has_lost && self.is_restart(master);
+            self.lossy_restarts += usize::from(is_lossy_restart);
             if !std::mem::take(&mut self.is_lost_by_failover)
-                && has_lost
-                && term.is_restart
-                // A master that never learned of its successor keeps its term if it is elected again. That is a failover.
-                && self.served.iter().all(|(earlier, _)| earlier != term)
+                && is_lossy_restart
                 && self.first_epoch.zip(self.acknowledged_epoch).is_some_and(|(first, last)| first <= last)
                 && self.reported_ms <= self.last_start()
             {
@@ -121,9 +127,9 @@ impl Node {
     }
 
     /// Call this after accepting a config, and before the new role changes the data.
-    pub fn record_term_change(&mut self, was_master: bool, predecessor: Option<Predecessor>, now: u64) {
+    pub fn record_term_change(&mut self, had_no_successor: bool, predecessor: Option<Predecessor>, now: u64) {
         let is_master = self.state() == NodeState::Master;
-        if was_master && is_master {
+        if had_no_successor && is_master {
             return;
         }
         self.end_term();
@@ -137,6 +143,9 @@ impl Node {
                 start: self.position(),
                 end: None,
             };
+            if term.is_restart {
+                self.restarted_ms = now;
+            }
             self.terms.begin(term.clone());
             self.term = Some(term);
         }

@@ -94,6 +94,8 @@ pub struct Node {
     // Other volatile state.
     /// The term in which this process is the master.
     pub term: Option<Term>,
+    /// When this master took its role without live data, or 0 if it had live data.
+    pub restarted_ms: u64,
     pub data: Data,
     pub worth: DataState,
     pub owners: Owners,
@@ -386,6 +388,7 @@ impl Node {
             }
             _ => return false,
         }
+        let had_no_successor = self.consensus.lease.rules_out_successor(self.context(now));
         let before = self.config.replace(config.clone());
         self.confirmed = true;
         self.store_promise(Promise { epoch: config.epoch, renewing: false }, now);
@@ -399,7 +402,10 @@ impl Node {
             self.consensus.candidacy.on_new_master(now);
             self.consensus.peers.on_new_master(config.master, now);
         }
-        self.record_term_change(was_master, before.as_ref().map(Predecessor::of), now);
+        if !was_master {
+            self.restarted_ms = 0;
+        }
+        self.record_term_change(had_no_successor, before.as_ref().map(Predecessor::of), now);
         let was_removed = before.as_ref().is_some_and(|old| old.member(self.id).is_none());
         self.take_role(
             was_master,

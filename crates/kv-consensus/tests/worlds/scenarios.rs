@@ -229,6 +229,26 @@ fn a_lost_term_that_no_operator_saw_is_reported() {
     });
 }
 
+/// The first master keeps running, and the volumes of all nodes that know of its successor are destroyed.
+#[test]
+fn a_master_that_is_unaware_of_its_successor_continues_in_a_new_term() {
+    for nodes in [2, 3] {
+        run(nodes, Acknowledge::Async, |world| {
+            world.split_off(&[0]);
+            let second = world.until_failover(0);
+            let epoch = world.nodes[second].epoch();
+            world.operators.clear();
+            (1..world.nodes.len()).for_each(|i| world.lose_volume(i));
+            world.ledger.forget();
+            world.split_off(&[]);
+            world.restart_operator();
+            world.until("the first master has a newer config", |world| world.nodes[0].epoch() > epoch);
+            let term = world.nodes[0].term.as_ref().expect("the first master has kept its role");
+            assert!(term.epoch > epoch, "{term:?}\n{}", world.history());
+        });
+    }
+}
+
 /// Without its promise, the restarted voter would confirm writes of the old master that the new one lacks.
 #[test]
 fn a_promise_survives_a_crash() {

@@ -5,32 +5,38 @@
 
 use kv_api::object::MicroTime;
 use kv_api::{Proposer, Receipt, ReceiptKind};
+use kv_plan::ShardObserved;
 use kv_protocol::shard::ShardConfig;
 use kv_protocol::terms::{DataLoss, Term, TermHistory};
 use kv_types::id::Epoch;
 use kv_types::policy::Acknowledge;
 
-use super::Receipts;
 use super::draft::{self, ELECTED_BY_OTHERS};
 use super::restarts::receipt_fields;
+use super::{Receipts, has_accepted};
 
 impl Receipts {
     /// Adds records for the failovers in epochs that no existing record covers. Returns the new records, oldest
-    /// first.
+    /// first. The epochs are checked again until all members have reported, since any of them may know more terms.
     pub(super) fn report_missed(
         &mut self,
         config: &ShardConfig,
+        seen: &ShardObserved,
         history: &TermHistory,
         now: &MicroTime,
     ) -> Vec<Receipt> {
         let (shard, is_quorum) = (config.shard, matches!(config.acknowledge, Acknowledge::Quorum { .. }));
-        let unexplained = std::mem::take(&mut self.shards.entry(shard).or_default().unexplained);
-        let terms = unexplained.into_iter().flat_map(|(after, until)| history.between(after, until));
+        let state = self.shards.entry(shard).or_default();
+        let terms = state.unexplained.iter().flat_map(|(after, until)| history.between(*after, *until));
         let mut missed = Vec::new();
         for term in terms.filter(|term| !term.is_restart) {
-            let Some(before) = term.predecessor.as_ref().filter(|before| before.master != term.master) else {
+            let Some(before) = history.predecessor_of(term).filter(|before| before.master != term.master)
+            else {
                 continue;
             };
+            if !state.explained.insert(term.epoch) {
+                continue;
+            }
             let loss = history
                 .bytes_lost_between(before.epoch, term.epoch)
                 // With Quorum acknowledgement, the term history does not show whether discarded writes had been
@@ -38,8 +44,13 @@ impl Receipts {
                 .filter(|bytes| *bytes == 0 || !is_quorum)
                 .map_or(DataLoss::Unknown, DataLoss::exactly);
             let receipt = receipt_of_term(shard, term, loss, now);
+            missed.push(Receipt { from: before.master, epoch_before: before.epoch.0, ..receipt });
+        }
+        if config.members.iter().all(|member| has_accepted(member.id, config, seen)) {
+            (state.unexplained, state.explained) = Default::default();
+        }
+        for receipt in &missed {
             self.keep_in_order(receipt.clone(), history);
-            missed.push(receipt);
         }
         missed
     }

@@ -15,7 +15,7 @@ use kv_plan::{Action, Observed, Plan, Reason, ShardObserved, ShardPlan, Step};
 use kv_protocol::control::NodeReport;
 use kv_protocol::shard::ShardConfig;
 use kv_protocol::terms::TermHistory;
-use kv_types::id::Epoch;
+use kv_types::id::{Epoch, NodeId};
 
 use draft::Draft;
 
@@ -58,9 +58,11 @@ struct Shard {
     deposed: Option<(u64, String)>,
     /// The epoch of the last master that this operator proposed.
     proposed: Option<Epoch>,
-    /// Epoch ranges that no failover record covers and that have not been looked up in the term history yet.
+    /// Epoch ranges that no observed failover covers, and whose terms may not all be known yet.
     /// Each range excludes its start and includes its end.
     unexplained: Vec<(Epoch, Epoch)>,
+    /// The first epochs of the terms in `unexplained` that have a failover record.
+    explained: BTreeSet<Epoch>,
     monitor: RestartMonitor,
 }
 
@@ -151,14 +153,17 @@ impl Receipts {
             if let Some(receipt) = made {
                 // Nodes of earlier releases keep no term history, so their data loss can only be detected from
                 // the election.
-                if receipt.lost == Lost::All && history.is_empty() && master_has_accepted(config, seen) {
+                if receipt.lost == Lost::All
+                    && history.is_empty()
+                    && has_accepted(config.master, config, seen)
+                {
                     news.extend(self.count_loss(receipt.clone(), None, &now));
                 }
                 self.keep(0, receipt);
             }
-            if master_has_accepted(config, seen) {
+            if has_accepted(config.master, config, seen) {
                 news.extend(
-                    self.report_missed(config, &history, &now).into_iter().map(ReceiptUpdate::Changed),
+                    self.report_missed(config, seen, &history, &now).into_iter().map(ReceiptUpdate::Changed),
                 );
             }
             for restart in &restarts {
@@ -324,10 +329,10 @@ impl Shard {
     }
 }
 
-/// Whether the master has accepted this configuration, and has therefore reported its term.
-fn master_has_accepted(config: &ShardConfig, seen: &ShardObserved) -> bool {
+/// Whether a node has accepted this configuration, and has therefore reported the terms that it knows up to then.
+fn has_accepted(node: NodeId, config: &ShardConfig, seen: &ShardObserved) -> bool {
     let mut reports = seen.nodes.iter().filter_map(|node| node.report.as_ref());
-    reports.any(|report| report.id == config.master && report.config.as_ref() == Some(config))
+    reports.any(|report| report.id == node && report.config.as_ref() == Some(config))
 }
 
 fn find(observed: &Observed, index: u16) -> Option<&ShardObserved> {

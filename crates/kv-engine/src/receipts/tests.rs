@@ -4,6 +4,7 @@ use kv_api::{Candidate, ReceiptKind};
 use kv_plan::{NodeObserved, Presence, Site, Template, Vote, plan_cluster};
 use kv_protocol::control::{DataState, Discarded, NodeState};
 use kv_protocol::shard::Member;
+use kv_protocol::terms::{Position, Predecessor, Term};
 use kv_types::id::{ClusterUid, Epoch, NodeId};
 use kv_types::policy::Acknowledge;
 use kv_types::slot::SlotSet;
@@ -66,6 +67,37 @@ fn observe(receipts: &mut Receipts, nodes: &[NodeObserved], ms: i64) -> Vec<Rece
     observe_with(receipts, nodes, ms, 10, None)
 }
 
+/// A term that starts with live data at the offset 100. `before` is the config that its master had until then.
+fn term(epoch: u64, master: u8, before: &ShardConfig) -> Term {
+    Term {
+        epoch: Epoch(epoch),
+        master: format!("a-0-{master}"),
+        started_ms: epoch,
+        predecessor: Some(Predecessor::of(before)),
+        is_restart: false,
+        start: Position { epoch: before.epoch, offset: 100, keys: 1 },
+        end: None,
+    }
+}
+
+fn observe_terms(receipts: &mut Receipts, nodes: &[NodeObserved], terms: &[Term]) -> Vec<ReceiptUpdate> {
+    let mut history = TermHistory::default();
+    terms.iter().for_each(|term| history.begin(term.clone()));
+    let observed = observed(nodes, None);
+    receipts.observe(&observed, &plan_cluster(&spec(), &observed), |_| None, |_| history.clone(), at(0))
+}
+
+fn observed(nodes: &[NodeObserved], witness: Option<Vote>) -> Observed {
+    let one = ShardObserved {
+        workload_nodes: Some(3),
+        nodes: nodes.to_vec(),
+        witness,
+        bound_ms: Some(0),
+        ..ShardObserved::default()
+    };
+    Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: vec![one] }
+}
+
 /// `served` is when node a-0-0 was last seen accepting writes.
 fn observe_with(
     receipts: &mut Receipts,
@@ -74,15 +106,7 @@ fn observe_with(
     served: i64,
     witness: Option<Vote>,
 ) -> Vec<ReceiptUpdate> {
-    let nodes = nodes.to_vec();
-    let one = ShardObserved {
-        workload_nodes: Some(3),
-        nodes,
-        witness,
-        bound_ms: Some(0),
-        ..ShardObserved::default()
-    };
-    let observed = Observed { uid: ClusterUid("u".into()), name: "a".into(), shards: vec![one] };
+    let observed = observed(nodes, witness);
     let plan = plan_cluster(&spec(), &observed);
     receipts.observe(
         &observed,
@@ -367,4 +391,21 @@ fn an_election_without_a_record_proves_nothing_under_quorum() {
     observe(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(1, 0) }), 0);
     observe(&mut receipts, &shard(&ShardConfig { acknowledge, ..config(2, 1) }), 100);
     assert_eq!(receipts.list()[0].lost, Lost::Unknown);
+}
+
+#[test]
+fn a_successor_that_the_master_never_knew_gets_records_when_it_returns() {
+    let (first, renewed) = (config(1, 0), config(17, 0));
+    let (successor, again) = (term(2, 1, &first), term(17, 0, &first));
+    let mut receipts = Receipts::default();
+    observe_terms(&mut receipts, &shard(&first), &[]);
+    let mut nodes = shard(&renewed);
+    nodes[1].report = None;
+    assert_eq!(observe_terms(&mut receipts, &nodes, std::slice::from_ref(&again)), []);
+
+    let terms = [successor, again];
+    assert_eq!(observe_terms(&mut receipts, &nodes, &terms).len(), 2);
+    assert_eq!(observe_terms(&mut receipts, &shard(&renewed), &terms), [], "they are reported once");
+    let records: Vec<_> = receipts.list().iter().map(|one| (&*one.from, &*one.to, one.lost)).collect();
+    assert_eq!(records, [("a-0-1", "a-0-0", Lost::Unknown), ("a-0-0", "a-0-1", Lost::Unknown)]);
 }

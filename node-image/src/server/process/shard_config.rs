@@ -18,6 +18,7 @@ impl Server {
         let was_master = self.routing.state() == NodeState::Master;
         let failover = self.routing.config().map(|config| config.failover);
         let predecessor = self.routing.config().map(Predecessor::of);
+        let had_no_successor = self.query_consensus(|consensus, cx| consensus.lease.rules_out_successor(cx));
         self.check_cut_over(&config)?;
         self.hold_replies();
         self.shard.moves.check_transfers(&self.routing, &config)?;
@@ -38,7 +39,7 @@ impl Server {
                 &self.keyspace,
                 &self.log,
                 &self.routing,
-                was_master,
+                had_no_successor,
                 predecessor,
                 self.clock,
             );

@@ -19,18 +19,19 @@ impl Shard {
         self.terms = if routing.config().is_some() { TermLog::open(&dir) } else { TermLog::new(&dir) };
     }
 
-    /// Call this after accepting a config, and before the new role changes the data or its state.
+    /// Call this after accepting a config, and before the new role changes the data or its state. `had_no_successor`
+    /// is [`Lease::rules_out_successor`](kv_consensus::Lease::rules_out_successor) under the previous config.
     pub(crate) fn record_term_change(
         &mut self,
         keyspace: &Keyspace,
         log: &Log,
         routing: &Routing,
-        was_master: bool,
+        had_no_successor: bool,
         predecessor: Option<Predecessor>,
         clock: Clock,
     ) {
         let is_master = routing.role() == Some(Role::Master);
-        if was_master && is_master && self.terms.is_in_term() {
+        if had_no_successor && is_master && self.terms.is_in_term() {
             return;
         }
         self.end_term(keyspace, log, routing, false);
