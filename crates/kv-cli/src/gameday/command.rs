@@ -38,7 +38,7 @@ impl GameDay {
         let options = Options { shards: self.shard, faults: self.fault, within };
         let cluster = access.cluster().await?;
         for fault in &options.faults {
-            if let Some(why) = fault.why_pointless(&cluster) {
+            if let Some(why) = fault.why_skipped(&cluster, within) {
                 crate::note(&format!("skipping {}: {why}", fault.name()));
             }
         }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use kv_api::KvCluster;
+use kv_protocol::max_lag::replicas_needed;
+use kv_types::policy::Acknowledge;
 use serde::Serialize;
 
 /// How long a fault continues after the cluster should have reacted.
@@ -59,8 +61,8 @@ impl Fault {
         self != Self::Stall
     }
 
-    /// Why this fault would test nothing in the cluster, if that is so.
-    pub(super) fn why_pointless(self, cluster: &KvCluster) -> Option<&'static str> {
+    /// Why this fault would test nothing in the cluster, or only cause an outage. `within` overrides [`Fault::limit`].
+    pub(super) fn why_skipped(self, cluster: &KvCluster, within: Option<Duration>) -> Option<&'static str> {
         let is_aof_off = |(name, value): (&String, &kv_api::Scalar)| {
             name.eq_ignore_ascii_case("appendonly") && value.to_string().trim().eq_ignore_ascii_case("no")
         };
@@ -70,6 +72,7 @@ impl Fault {
             Self::Disk if cluster.volume().is_none() || cluster.spec.config.iter().any(is_aof_off) => {
                 Some("the nodes write no AOF")
             }
+            Self::Stall => why_stall_stops_writes(cluster, within),
             _ => None,
         }
     }
@@ -91,6 +94,66 @@ impl Fault {
             Self::Kill => Duration::ZERO,
             Self::Freeze | Self::Isolate => down_after + BEYOND,
             _ => (limit + BEYOND).min(LONGEST),
+        }
+    }
+}
+
+/// Why writes would stop if a direct replica stalled, along with any replicas behind it.
+fn why_stall_stops_writes(cluster: &KvCluster, within: Option<Duration>) -> Option<&'static str> {
+    let (spec, down_after) = (cluster.sized().validate().ok()?, super::down_after(cluster));
+    let limit = within.unwrap_or(Fault::Stall.limit(down_after));
+    let replicas = usize::from(spec.replicas_per_shard);
+    let unaffected = replicas.min(spec.topology.fanout()).saturating_sub(1);
+    let lacks_copies = usize::from(spec.acknowledge.copies()) > unaffected + 1;
+    let exceeds = |max_lag_ms| Duration::from_millis(max_lag_ms) < Fault::Stall.duration(down_after, limit);
+    match spec.acknowledge {
+        Acknowledge::Quorum { .. } if lacks_copies => Some(
+            "Quorum needs the stalled replica, so writes would stop; add a direct replica to test this fault",
+        ),
+        Acknowledge::SemiSync { timeout_ms, .. }
+            if lacks_copies && Duration::from_millis(timeout_ms) >= limit =>
+        {
+            Some(
+                "SemiSync needs the stalled replica, so writes would stop for the whole acknowledge.timeout; add a direct \
+             replica to test this fault",
+            )
+        }
+        _ if replicas_needed(replicas) > unaffected && spec.max_lag_ms().is_some_and(exceeds) => Some(
+            "maxLag can need the stalled replica, so writes could stop; add a direct replica to test this fault",
+        ),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_api::testing::cluster;
+
+    use super::*;
+
+    #[test]
+    fn a_stall_is_skipped_if_writes_need_the_replica() {
+        for (replicas, replication, expected) in [
+            (1, "", None),
+            (1, "acknowledge: {mode: Quorum}", Some("Quorum")),
+            (2, "acknowledge: {mode: Quorum}", None),
+            (2, "acknowledge: {mode: Quorum, copies: 3}", Some("Quorum")),
+            (2, "acknowledge: {mode: Quorum}, topology: {type: Chain}", Some("Quorum")),
+            (1, "acknowledge: {mode: SemiSync}", None),
+            (1, "acknowledge: {mode: SemiSync, timeout: 30s}", Some("SemiSync")),
+            (2, "acknowledge: {mode: SemiSync, timeout: 30s}", None),
+            (1, "acknowledge: {mode: SemiSync, maxLag: 1s}", Some("maxLag")),
+            (1, "acknowledge: {maxLag: 1s}", Some("maxLag")),
+            (1, "acknowledge: {maxLag: 1m}", None),
+            (2, "acknowledge: {maxLag: 1s}", None),
+            (3, "acknowledge: {maxLag: 1s}", None),
+            (3, "acknowledge: {maxLag: 1s}, topology: {type: Tree, fanout: 2}", Some("maxLag")),
+        ] {
+            let fields = format!("replicasPerShard: {replicas}, replication: {{{replication}}}");
+            let cluster = cluster(&fields);
+            assert!(cluster.validate().is_ok(), "{fields}");
+            let why = Fault::Stall.why_skipped(&cluster, None);
+            assert_eq!(why.and_then(|why| why.split(' ').next()), expected, "{fields}");
         }
     }
 }

@@ -179,8 +179,8 @@ impl fmt::Display for Left {
     }
 }
 
-/// Injects each fault into each shard and reports the outcomes. Skips faults that would test nothing in this cluster.
-/// Stops early when `stop` completes.
+/// Injects each fault into each shard and reports the outcomes. Skips faults that would test nothing in this cluster,
+/// or only cause an outage. Stops early when `stop` completes.
 ///
 /// # Errors
 /// Fails if game days are not allowed, or if the game day cannot continue.
@@ -201,7 +201,9 @@ pub async fn inject_faults<G: ClusterAccess>(
     }
     let mut outcomes = Vec::new();
     for shard in shards {
-        for fault in options.faults.iter().filter(|fault| fault.why_pointless(&cluster).is_none()) {
+        for fault in
+            options.faults.iter().filter(|fault| fault.why_skipped(&cluster, options.within).is_none())
+        {
             let previous = outcomes.last().filter(|outcome: &&Outcome| outcome.shard == *shard);
             let pause = previous
                 .map_or(Duration::ZERO, |previous| fault.pause_after(previous.fault, down_after(&cluster)));
