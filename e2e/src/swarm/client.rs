@@ -21,10 +21,11 @@ use super::site::Endpoint;
 const HOST: &str = "127.0.0.1";
 
 /// The errors which promise that a request had no effect.
-const REFUSALS: [&str; 9] = [
+const REFUSALS: [&str; 10] = [
     "CLUSTERDOWN",
     "LOADING",
     "MASTERDOWN",
+    "MISCONF",
     "MOVED",
     "NOREPLICAS",
     "OOM",

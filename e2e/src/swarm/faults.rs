@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use super::client::{Client, Route};
 use super::failure::{Failure, Result, eventually, pending, stretched};
-use super::feature::Feature;
+use super::feature::{Feature, PARTIAL_FAILURES};
 use super::model::Model;
 use super::now;
 use super::site::Site;
@@ -24,6 +24,7 @@ const READY_WITHIN: Duration = Duration::from_secs(15);
 /// Whether the fault is detected by a timeout, and therefore needs a short `downAfter`.
 pub(super) fn needs_detection(fault: Feature) -> bool {
     matches!(fault, Feature::FreezeMaster | Feature::Partition | Feature::FreezeShard)
+        || PARTIAL_FAILURES.contains(&fault)
 }
 
 /// Allows what failovers of any shard may lose from now on: nothing under Quorum, and otherwise later writes.
@@ -81,6 +82,10 @@ pub(super) async fn inject(site: &Site, fault: Feature, target: u8, workload: &W
                 .map(drop)
         }
         Feature::FreezeShard => freeze_shard(site, &shard).await,
+        Feature::SlowMaster => impair_master(site, &shard, "SLOW").await,
+        Feature::NoAccept => impair_master(site, &shard, "NOACCEPT").await,
+        Feature::DiskErrors => impair_master(site, &shard, "DISK").await,
+        Feature::StalledReplica => stall_replica(site, &shard).await,
         _ => restart_master(site, &shard, fault, &workload.model).await,
     }
 }
@@ -121,6 +126,39 @@ pub(super) async fn stop_master_without_replicas(
     site.wait("a new master, or a wait for the old one", is_decided).await?;
     signal(new.pid, Signal::SIGCONT);
     site.wait("a new epoch", |view| view.epoch(index) > shard.epoch).await.map(drop)
+}
+
+/// Keeps renewing a partial failure until the master has been replaced, or is kept because of the failover backoff.
+async fn impair_master(site: &Site, shard: &Shard, how: &str) -> Result<()> {
+    let master = shard.master.as_deref().unwrap_or_default();
+    let (mut client, port) = (Client::new(&site.endpoint, Route::Masters), site.endpoint.port(master)?);
+    let is_decided = |view: &View| {
+        view.master(shard.index.into()).is_some_and(|other| other != master)
+            || reports(view, master, "the last failover was too recent")
+    };
+    eventually(&format!("a failover after KVFAULT {how}"), async || {
+        client.query::<()>(port, 0, &["KVFAULT", how, "5000"]).await?;
+        let decided = timeout(Duration::from_secs(1), site.wait("a failover", is_decided)).await;
+        decided.map_err(|_| pending(site.endpoint.view().map(|view| view.summary()).unwrap_or_default()))?
+    })
+    .await
+    .map(drop)
+}
+
+async fn stall_replica(site: &Site, shard: &Shard) -> Result<()> {
+    let replica = shard.nodes.iter().map(|node| &node.name).find(|name| Some(*name) != shard.master.as_ref());
+    let replica = replica.map_or("", String::as_str);
+    let (mut client, port) = (Client::new(&site.endpoint, Route::Masters), site.endpoint.port(replica)?);
+    client.query::<()>(port, 0, &["KVFAULT", "STALL", "60000"]).await?;
+    let is_reported = |view: &View| reports(view, replica, "is not receiving the replication stream");
+    site.wait(&format!("a report that {replica} has stalled"), is_reported).await?;
+    // A partial failure replaces the previous one.
+    client.query(port, 0, &["KVFAULT", "SLOW", "0"]).await
+}
+
+/// Whether a condition's message names the node, and contains `text`.
+fn reports(view: &View, node: &str, text: &str) -> bool {
+    view.status.conditions.iter().any(|one| one.message.contains(node) && one.message.contains(text))
 }
 
 async fn freeze_shard(site: &Site, shard: &Shard) -> Result<()> {

@@ -88,7 +88,19 @@ pub enum Feature {
     Regrouping,
     /// A bound on the replication lag.
     MaxLag,
+    /// A master's data thread is slow until the master has been replaced.
+    SlowMaster,
+    /// A master accepts no new connections until it has been replaced.
+    NoAccept,
+    /// A master's writes to files fail until it has been replaced.
+    DiskErrors,
+    /// A replica's stream stalls until the status reports it.
+    StalledReplica,
 }
+
+/// The faults that leave a node partly alive.
+pub(super) const PARTIAL_FAILURES: [Feature; 4] =
+    [Feature::SlowMaster, Feature::NoAccept, Feature::DiskErrors, Feature::StalledReplica];
 
 /// The features with which the operator sizes the cluster.
 pub(super) const SIZING: [Feature; 3] = [Feature::Autoscaling, Feature::VolumeGrowth, Feature::StorageChange];

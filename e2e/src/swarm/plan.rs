@@ -4,7 +4,7 @@ use fastrand::Rng;
 use serde_json::{Value, json};
 
 use super::data::Kind;
-use super::feature::{self, Feature, Features, RECOVERIES, SIZING};
+use super::feature::{self, Feature, Features, PARTIAL_FAILURES, RECOVERIES, SIZING};
 use crate::cluster::containers::Limits;
 
 pub(super) const MIB: usize = 1 << 20;
@@ -69,6 +69,7 @@ impl Plan {
             .filter(|one| {
                 !RECOVERIES.contains(one)
                     && !SIZING.contains(one)
+                    && !PARTIAL_FAILURES.contains(one)
                     && ![Feature::Json, Feature::Migration, Feature::Regrouping, Feature::MaxLag]
                         .contains(one)
             })
@@ -95,6 +96,7 @@ impl Plan {
             features,
             upgrade_from: None,
         };
+        plan.draw_partial_failures(&mut Rng::with_seed(seed.rotate_left(40)));
         plan.draw_sizing(&mut Rng::with_seed(seed.rotate_left(32)));
         draw_features(
             &mut plan.features,
@@ -113,6 +115,16 @@ impl Plan {
         let is_async =
             ![Feature::Quorum, Feature::SemiSync, Feature::MaxLag].iter().any(|one| self.has(*one));
         is_async && self.upgrade_from.is_none() && round.target & 2 == 0
+    }
+
+    /// Adds a round for each partial failure. With `Resharding`, half of them migrate slots.
+    fn draw_partial_failures(&mut self, random: &mut Rng) {
+        draw_features(&mut self.features, PARTIAL_FAILURES.to_vec(), random);
+        for fault in PARTIAL_FAILURES {
+            let change = random.bool().then_some(Feature::Resharding);
+            let (delay_ms, target) = (random.u64(..600), random.u8(..));
+            self.rounds.push(Round { fills: false, change, delay_ms, fault: Some(fault), target });
+        }
     }
 
     /// Adds a round that adds a key group, and a round that removes it.
@@ -159,6 +171,8 @@ impl Plan {
         if off.contains(&Feature::Regrouping) {
             plan.rounds.retain(|round| round.change != Some(Feature::Regrouping));
         }
+        let is_dropped = |fault| PARTIAL_FAILURES.contains(&fault) && !plan.features.contains(&fault);
+        plan.rounds.retain(|round| !round.fault.is_some_and(is_dropped));
         for round in &mut plan.rounds {
             round.fills &= fills;
             round.change.take_if(|change| !plan.features.contains(change));
@@ -179,7 +193,8 @@ impl Plan {
     /// This plan for a cluster of an earlier release. An additional first round has a fault, so that at least one
     /// fault meets mixed versions.
     pub fn upgraded_from(&self, commit: &str) -> Self {
-        let mut plan = self.without(&[Feature::Json, Feature::VolumeGrowth, Feature::MaxLag].into());
+        let unsupported = [Feature::Json, Feature::VolumeGrowth, Feature::MaxLag];
+        let mut plan = self.without(&unsupported.into_iter().chain(PARTIAL_FAILURES).collect());
         let first =
             plan.rounds.iter().rfind(|round| round.fault.is_some_and(|fault| fault != Feature::Flush));
         let first = first.map(|round| Round { fills: false, change: None, ..*round });
