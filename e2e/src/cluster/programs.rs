@@ -24,8 +24,20 @@ impl Programs {
     /// # Errors
     /// If the build fails.
     pub async fn of_commit(commit: &str) -> Result<Self> {
+        Self::build(commit, &["kv-operator", "kv-node", "kv-proxy", "kv-backup"]).await
+    }
+
+    /// Like [`Programs::of_commit`], but builds only `kv-node`, and returns its path.
+    ///
+    /// # Errors
+    /// If the build fails.
+    pub async fn node_of_commit(commit: &str) -> Result<PathBuf> {
+        Ok(Self::build(commit, &["kv-node"]).await?.path("kv-node"))
+    }
+
+    async fn build(commit: &str, binaries: &[&str]) -> Result<Self> {
         let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/build/earlier"));
-        command.args([commit, "kv-operator", "kv-node", "kv-proxy", "kv-backup"]);
+        command.arg(commit).args(binaries);
         Ok(Self(Path::new(super::local::output(command).await?.trim()).join("built/out")))
     }
 

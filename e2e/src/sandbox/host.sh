@@ -1,16 +1,18 @@
 #!/bin/sh
 # Stands in for a binary in a sandbox, and runs that binary as a host that faults can target.
 # mod.rs installs this script under the binary's name, with a link to the binary in NAME.target.
+# A link named after a node takes precedence for that node.
 #
 # A host's ID is its --port. The operator, which has no port, is host 1. The ID becomes the process's group, and the mark of every
 # connection that the process opens.
 set -eu
 sandbox=${0%/*}
-id=1 directory='' previous=''
+id=1 binary=$0.target directory='' previous=''
 for argument; do
   case $previous in
     --port) id=$argument ;;
     --dir) directory=$argument ;;
+    --kv-node-name) [ ! -e "$sandbox/$argument.target" ] || binary=$sandbox/$argument.target ;;
   esac
   previous=$argument
 done
@@ -29,4 +31,4 @@ if [ ! -e "$sandbox/$id.started" ]; then
   fi
   : >"$sandbox/$id.started"
 fi
-exec setpriv --regid "$id" --clear-groups "$(readlink "$0.target")" "$@"
+exec setpriv --regid "$id" --clear-groups "$(readlink "$binary")" "$@"

@@ -108,6 +108,14 @@ impl Sandbox {
         Ok(std::fs::write(self.directory.join("has-volumes"), "")?)
     }
 
+    /// Makes the node with this name run another binary, given by its absolute path.
+    ///
+    /// # Errors
+    /// If the sandbox's directory cannot be written, or the node already has its own binary.
+    pub fn choose_binary(&self, node: &str, binary: &Path) -> Result<()> {
+        Ok(std::os::unix::fs::symlink(binary, self.directory.join(format!("{node}.target")))?)
+    }
+
     /// Returns a stand-in for `binary` whose processes are hosts. They must get their port with `--port`, and
     /// their data directory with `--dir`.
     pub(crate) fn wrap(&self, binary: &Path) -> Result<PathBuf> {

@@ -2,6 +2,7 @@
 
 mod dns;
 mod exclusive;
+mod mixed_releases;
 mod proxies;
 
 use std::time::Duration;
