@@ -41,7 +41,7 @@ kv_data::commands! { ServerHandler, Cluster;
             "cluster|failover" -2 [ADMIN STALE PLAIN], keys: None, acl: [], proxy: Refuse(NoCluster),
                 summary: "Starts a manual failover that promotes this replica to master.", usage: "[FORCE | TAKEOVER]", since: "3.0.0",
                 complexity: "O(N + S), where N is the number of nodes and S is the number of slots.";
-            "cluster|flushslot" -3 [WRITE ADMIN], keys: None, scope: AllDatabases, acl: [KEYSPACE],
+            "cluster|flushslot" -3 [WRITE DELETES ADMIN], keys: None, scope: AllDatabases, acl: [KEYSPACE],
                 proxy: Refuse(NoCluster), merge: Never(NO_KEYS),
                 summary: "Deletes all keys in a slot.", usage: "slot [ASYNC | SYNC]", since: "9.0.0",
                 complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.";

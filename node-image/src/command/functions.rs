@@ -24,14 +24,14 @@ kv_data::commands! { ServerHandler, Scripting;
         summary: "Manages function libraries.", usage: "", since: "7.0.0",
         complexity: "Depends on the subcommand.",
         subcommands: {
-            "function|delete" 3 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
+            "function|delete" 3 [WRITE DELETES NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
                 summary: "Deletes a library.", usage: "library-name", since: "7.0.0",
                 complexity: "O(N), where N is the number of scripts or functions.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";
             "function|dump" 2 [NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Forward,
                 summary: "Serializes all libraries for FUNCTION RESTORE.", usage: "", since: "7.0.0",
                 complexity: "O(N), where N is the length of the source code in bytes.";
-            "function|flush" -2 [WRITE NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
+            "function|flush" -2 [WRITE DELETES NOSCRIPT], keys: None, acl: [SCRIPTING], proxy: Masters(First), merge: Primary,
                 summary: "Deletes all libraries.", usage: "[ASYNC | SYNC]", since: "7.0.0",
                 complexity: "O(N), where N is the number of scripts or functions.",
                 tips: "request_policy:all_shards response_policy:all_succeeded";

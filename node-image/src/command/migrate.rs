@@ -7,7 +7,7 @@ use crate::outside::Login;
 use crate::server::{ClientKey, Migrate, Server, ServerHandler};
 
 kv_data::commands! { ServerHandler, Generic;
-    "migrate" -6 [WRITE MOVABLE_KEYS NO_MULTI] => migrate,
+    "migrate" -6 [WRITE DELETES MOVABLE_KEYS NO_MULTI] => migrate,
         keys: Behind { first: 3, word: "KEYS" } [Value(RW ACCESS DELETE), Value(RW ACCESS DELETE INCOMPLETE)],
         acl: [KEYSPACE DANGEROUS], proxy: Forward, merge: Never("use DUMP and RESTORE"),
         summary: "Moves or copies keys to a different server.",

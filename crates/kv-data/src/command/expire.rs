@@ -24,7 +24,7 @@ crate::commands! { DataHandler, Generic;
         summary: "Sets a key to expire at a Unix timestamp in milliseconds.",
         usage: "key unix-time-milliseconds [NX | XX | GT | LT]", since: "2.6.0", complexity: "O(1)",
         history: ["7.0.0" "New options: NX, XX, GT and LT."];
-    "persist" 2 [WRITE FAST] => persist, keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
+    "persist" 2 [WRITE DELETES FAST] => persist, keys: FIRST [Metadata(RW UPDATE)], acl: [KEYSPACE], proxy: Forward, merge: Expiry,
         summary: "Removes a key's TTL.", usage: "key", since: "2.2.0", complexity: "O(1)";
     "ttl" 2 [READONLY FAST] => ttl, keys: FIRST [Metadata(RO ACCESS)], acl: [KEYSPACE], proxy: Forward,
         summary: "Returns a key's remaining TTL in seconds.", usage: "key", since: "1.0.0", complexity: "O(1)",

@@ -32,7 +32,7 @@ crate::commands! { DataHandler, Hash;
         summary: "Sets hash fields to expire at a Unix timestamp in milliseconds.",
         usage: "key unix-time-milliseconds [NX | XX | GT | LT] FIELDS numfields field...", since: "7.4.0",
         complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";
-    "hpersist" -5 [WRITE FAST] => hpersist, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
+    "hpersist" -5 [WRITE DELETES FAST] => hpersist, keys: FIRST [Value(RW UPDATE)], acl: [HASH], proxy: Forward,
         merge: Never(FIELD_EXPIRY),
         summary: "Removes the TTL of hash fields.", usage: "key FIELDS numfields field...", since: "7.4.0",
         complexity: "O(M log N), where M is the number of specified fields and N is the number of fields with a TTL.";

@@ -41,12 +41,12 @@ crate::commands! { DataHandler, Hash;
         keys: FIRST [Value(RO ACCESS)], acl: [HASH], proxy: Forward,
         summary: "Lists a hash's values.", usage: "key", since: "2.0.0",
         complexity: "O(N), where N is the number of elements in the reply.", tips: "nondeterministic_output_order";
-    "hdel" -3 [WRITE FAST MEMBER] => hdel, keys: FIRST [Value(RW DELETE)], acl: [HASH], proxy: Forward,
+    "hdel" -3 [WRITE DELETES FAST MEMBER] => hdel, keys: FIRST [Value(RW DELETE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Deletes hash fields. Deletes the key if the hash becomes empty.",
         usage: "key field...", since: "2.0.0", complexity: "O(N), where N is the number of arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
-    "hgetdel" -5 [WRITE FAST] => hgetdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [HASH], proxy: Forward,
+    "hgetdel" -5 [WRITE DELETES FAST] => hgetdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [HASH], proxy: Forward,
         merge: Elements(|_| Named::from(4, 1, Always)),
         summary: "Returns the value of a field and deletes it from the hash.", usage: "key FIELDS numfields field...",
         since: "8.0.0", complexity: "O(N), where N is the number of arguments.";

@@ -7,12 +7,12 @@ use crate::types;
 use crate::value::Value;
 
 crate::commands! { DataHandler, Generic;
-    "del" -2 [WRITE] => |ctx, args| delete(ctx, args, ctx.keyspace.lazily().user_del),
+    "del" -2 [WRITE DELETES] => |ctx, args| delete(ctx, args, ctx.keyspace.lazily().user_del),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
         summary: "Deletes the specified keys.", usage: "key...", since: "1.0.0",
         complexity: "O(N), where N is the number of keys. Freeing their elements takes additional time.",
         tips: "request_policy:multi_shard response_policy:agg_sum";
-    "unlink" -2 [WRITE FAST] => |ctx, args| delete(ctx, args, true),
+    "unlink" -2 [WRITE DELETES FAST] => |ctx, args| delete(ctx, args, true),
         keys: ALL [Overwrite(RM DELETE)], acl: [KEYSPACE], proxy: Split(Count), merge: Whole,
         summary: "Like DEL, but can free memory asynchronously.", usage: "key...", since: "4.0.0",
         complexity: "O(N), where N is the number of keys. Large values are freed in the background.",
@@ -44,12 +44,12 @@ crate::commands! { DataHandler, Generic;
         acl: [KEYSPACE], proxy: Forward, merge: Conditional,
         summary: "Moves a key from the selected database to the specified one.", usage: "key db", since: "1.0.0",
         complexity: "O(1) for a collection. O(N) for a string, where N is its length in bytes.";
-    "flushdb" -1 [WRITE] => flushdb, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(First), merge: Whole,
+    "flushdb" -1 [WRITE DELETES] => flushdb, keys: None, acl: [KEYSPACE DANGEROUS], proxy: Masters(First), merge: Whole,
         summary: "Deletes every key in the selected database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
         complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.",
         tips: "request_policy:all_shards response_policy:all_succeeded",
         history: ["4.0.0" "New option: ASYNC.", "6.2.0" "New option: SYNC."];
-    "flushall" -1 [WRITE] => flushall, keys: None, scope: AllDatabases, acl: [KEYSPACE DANGEROUS],
+    "flushall" -1 [WRITE DELETES] => flushall, keys: None, scope: AllDatabases, acl: [KEYSPACE DANGEROUS],
         proxy: Masters(First), merge: Whole,
         summary: "Deletes every key in every database.", usage: "[ASYNC | SYNC]", since: "1.0.0",
         complexity: "O(N), where N is the number of keys. With ASYNC, memory is freed in the background.",

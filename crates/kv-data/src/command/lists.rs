@@ -30,17 +30,17 @@ crate::commands! { DataHandler, List;
         summary: "Like RPUSH, but never creates the list.", usage: "key element...", since: "2.2.0",
         complexity: "O(N), where N is the number of arguments.",
         history: ["4.0.0" "Accepts multiple elements."];
-    "lpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Left),
+    "lpop" -2 [WRITE DELETES FAST] => |ctx, args| pop(ctx, args, End::Left),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops elements from the head of a list.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N), where N is the number of elements popped.",
         history: ["6.2.0" "New argument: a count."];
-    "rpop" -2 [WRITE FAST] => |ctx, args| pop(ctx, args, End::Right),
+    "rpop" -2 [WRITE DELETES FAST] => |ctx, args| pop(ctx, args, End::Right),
         keys: FIRST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops elements from the tail of a list.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N), where N is the number of elements popped.",
         history: ["6.2.0" "New argument: a count."];
-    "lmpop" -4 [WRITE MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
+    "lmpop" -4 [WRITE DELETES MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, false),
         keys: NUMBERED [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops elements from the first non-empty list.",
         usage: "numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",
@@ -59,10 +59,10 @@ crate::commands! { DataHandler, List;
     "linsert" 5 [WRITE DENYOOM] => linsert, keys: FIRST [Value(RW INSERT)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Inserts a list element before or after the first occurrence of a pivot.",
         usage: "key <BEFORE | AFTER> pivot element", since: "2.2.0", complexity: "O(N), where N is the length of the list.";
-    "lrem" 4 [WRITE] => lrem, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+    "lrem" 4 [WRITE DELETES] => lrem, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Deletes occurrences of a value in a list.",
         usage: "key count element", since: "1.0.0", complexity: "O(N), where N is the length of the list.";
-    "ltrim" 4 [WRITE] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
+    "ltrim" 4 [WRITE DELETES] => ltrim, keys: FIRST [Value(RW DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Trims a list to a range. Deletes the list if no elements remain.",
         usage: "key start stop", since: "1.0.0", complexity: "O(N), where N is the number of elements removed.";
     "lpos" -3 [READONLY] => lpos, keys: FIRST [Value(RO ACCESS)], acl: [LIST], proxy: Forward,
@@ -79,17 +79,17 @@ crate::commands! { DataHandler, List;
         per_key: |args, at, value| shift_per_key(args, at, value, if at == 1 { End::Right } else { End::Left }),
         summary: "Moves an element from the tail of one list to the head of another.",
         usage: "source destination", since: "1.2.0", complexity: "O(1)";
-    "blpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Left),
+    "blpop" -3 [WRITE DELETES BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Left),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops the head of the first non-empty list. Blocks if all lists are empty.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N), where N is the number of keys.",
         history: ["6.0.0" "Accepts a fractional timeout."];
-    "brpop" -3 [WRITE BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Right),
+    "brpop" -3 [WRITE DELETES BLOCKING] => |ctx, args| blocking_pop(ctx, args, End::Right),
         keys: ALL_BUT_LAST [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Pops the tail of the first non-empty list. Blocks if all lists are empty.",
         usage: "key... timeout", since: "2.0.0", complexity: "O(N), where N is the number of keys.",
         history: ["6.0.0" "Accepts a fractional timeout."];
-    "blmpop" -5 [WRITE BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
+    "blmpop" -5 [WRITE DELETES BLOCKING MOVABLE_KEYS] => |ctx, args| pop_first(ctx, args, true),
         keys: Numbered { count_at: 2, also: None } [Value(RW ACCESS DELETE)], acl: [LIST], proxy: Forward, merge: Primary,
         summary: "Like LMPOP, but blocks if all the lists are empty.",
         usage: "timeout numkeys key... <LEFT | RIGHT> [COUNT count]", since: "7.0.0",

@@ -14,7 +14,7 @@ crate::commands! { DataHandler, Set;
         summary: "Adds members to a new or existing set.", usage: "key member...",
         since: "1.0.0", complexity: "O(N), where N is the number of arguments.",
         history: ["2.4.0" "Accepts multiple elements."];
-    "srem" -3 [WRITE FAST MEMBER] => srem, keys: FIRST [Value(RW DELETE)], acl: [SET], proxy: Forward,
+    "srem" -3 [WRITE DELETES FAST MEMBER] => srem, keys: FIRST [Value(RW DELETE)], acl: [SET], proxy: Forward,
         merge: Elements(|_| Named::from(2, 1, Always)),
         summary: "Removes set members. Deletes the key if the set becomes empty.",
         usage: "key member...", since: "1.0.0", complexity: "O(N), where N is the number of arguments.",
@@ -30,7 +30,7 @@ crate::commands! { DataHandler, Set;
         complexity: "O(N), where N is the number of arguments.";
     "scard" 2 [READONLY FAST] => |ctx, args| length(ctx, args, Set::len), keys: FIRST [Value(RO)], acl: [SET], proxy: Forward,
         summary: "Returns a set's cardinality.", usage: "key", since: "1.0.0", complexity: "O(1)";
-    "spop" -2 [WRITE FAST] => spop, keys: FIRST [Value(RW ACCESS DELETE)], acl: [SET], proxy: Forward, merge: Taken,
+    "spop" -2 [WRITE DELETES FAST] => spop, keys: FIRST [Value(RW ACCESS DELETE)], acl: [SET], proxy: Forward, merge: Taken,
         summary: "Removes and returns randomly selected set members.",
         usage: "key [count]", since: "1.0.0", complexity: "O(N), where N is the number of elements popped.",
         tips: "nondeterministic_output",

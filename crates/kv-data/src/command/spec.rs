@@ -65,6 +65,8 @@ bitflags! {
         const LAST_MEMBER = 1 << 23;
         /// The command also needs the member's position in the sorted set.
         const RANKED = 1 << 25;
+        /// A write that only removes data. No other write runs while the container is almost out of memory.
+        const DELETES = 1 << 26;
     }
 }
 

@@ -36,11 +36,11 @@ crate::commands! { DataHandler, String;
         proxy: Forward, merge: Set,
         summary: "Sets a key to a string, and returns the previous value.", usage: "key value",
         since: "1.0.0", complexity: "O(1)";
-    "getdel" 2 [WRITE FAST LOOKUP] => getdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [STRING], proxy: Forward,
+    "getdel" 2 [WRITE DELETES FAST LOOKUP] => getdel, keys: FIRST [Value(RW ACCESS DELETE)], acl: [STRING], proxy: Forward,
         merge: Whole,
         summary: "Deletes a key and returns its string value.", usage: "key", since: "6.2.0",
         complexity: "O(1)";
-    "delifeq" 3 [WRITE FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
+    "delifeq" 3 [WRITE DELETES FAST] => delifeq, keys: FIRST [Value(RM DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Deletes a key if its string value equals the given value.", usage: "key value", since: "8.4.0",
         complexity: "O(1)";
     "getex" -2 [WRITE FAST LOOKUP] => getex, keys: FIRST [Value(RW ACCESS UPDATE)], acl: [STRING], proxy: Forward,
@@ -48,7 +48,7 @@ crate::commands! { DataHandler, String;
         summary: "Returns a key's string value, and optionally sets or removes its TTL.",
         usage: "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]",
         since: "6.2.0", complexity: "O(1)";
-    "delex" -2 [WRITE FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
+    "delex" -2 [WRITE DELETES FAST] => delex, keys: FIRST [Value(RW DELETE)], acl: [STRING], proxy: Forward, merge: Conditional,
         summary: "Deletes a key, optionally depending on its value.",
         usage: "key [IFEQ comparison-value | IFNE comparison-value | IFDEQ digest | IFDNE digest]", since: "8.4.0",
         complexity: "O(N), where N is the length of the string in bytes.";

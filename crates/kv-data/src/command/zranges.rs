@@ -55,17 +55,17 @@ crate::commands! { DataHandler, SortedSet;
         keys: FIRST [Value(RO ACCESS)], acl: [SORTEDSET], proxy: Forward,
         summary: "Counts sorted set members in a lexicographical range.", usage: "key min max",
         since: "2.8.9", complexity: "O(log N), where N is the size of the sorted set.";
-    "zremrangebyrank" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Rank, "zremrangebyrank"),
+    "zremrangebyrank" 4 [WRITE DELETES] => |ctx, args| remove(ctx, args, By::Rank, "zremrangebyrank"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes sorted set members in a rank range.",
         usage: "key start stop", since: "2.0.0",
         complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
-    "zremrangebyscore" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Score, "zremrangebyscore"),
+    "zremrangebyscore" 4 [WRITE DELETES] => |ctx, args| remove(ctx, args, By::Score, "zremrangebyscore"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes sorted set members in a score range.",
         usage: "key min max", since: "1.2.0",
         complexity: "O(M log N), where M is the number of members removed and N is the size of the sorted set.";
-    "zremrangebylex" 4 [WRITE] => |ctx, args| remove(ctx, args, By::Lex, "zremrangebylex"),
+    "zremrangebylex" 4 [WRITE DELETES] => |ctx, args| remove(ctx, args, By::Lex, "zremrangebylex"),
         keys: FIRST [Value(RW DELETE)], acl: [SORTEDSET], proxy: Forward, merge: Taken,
         summary: "Removes sorted set members in a lexicographical range.",
         usage: "key min max", since: "2.8.9",

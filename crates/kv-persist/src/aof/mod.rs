@@ -31,6 +31,7 @@ use std::time::{Duration, Instant};
 use kv_data::keyspace::Keyspace;
 use kv_data::rdb::AuxFields;
 use kv_disk::{Pin, Store};
+use kv_runtime::memory::budget;
 use kv_types::id::Epoch;
 
 pub use load::{CutTail, LoadError, LoadOptions, LoadStep, ReplayedAof, load_plain};
@@ -52,7 +53,7 @@ use crate::save::{SaveError, SaveOptions, save_blocking};
 pub use values::{ForeignValues, ValuesDir};
 
 /// Maximum number of bytes buffered while the disk is failing. The buffer keeps growing on a replica, which
-/// cannot reject writes from its upstream.
+/// cannot reject writes from its upstream. It is discarded earlier if the container runs short of memory.
 const MAX_BUFFERED: usize = 64 * 1024 * 1024;
 
 /// Delay before retrying a failed rewrite.
@@ -318,7 +319,11 @@ impl Aof {
             let tries_again = log.error().is_some() && !log.rests(now);
             let failed = log.flush(now).is_err() && tries_again;
             self.delayed_fsyncs += log.take_delayed();
-            if failed && log.buffered() > MAX_BUFFERED {
+            let is_too_large = failed && log.buffered() > MAX_BUFFERED;
+            let endangers_node = log.error().is_some()
+                && log.buffered() > budget::LARGE_REQUEST
+                && budget::is_low_after_purge();
+            if is_too_large || endangers_node {
                 self.fault = log.into_error();
             } else {
                 self.log = Some(log);

@@ -267,7 +267,11 @@ impl Server {
         {
             return refuse("NOREPLICAS Not enough good replicas to write.");
         }
-        if flags.contains(Flags::DENYOOM) && self.out_of_memory() {
+        let is_short_of_memory = match flags.contains(Flags::DENYOOM) {
+            true => self.out_of_memory(),
+            false => !flags.contains(Flags::DELETES) && self.must_not_grow(),
+        };
+        if is_short_of_memory {
             return Verdict::Refuse(self.memory_refusal());
         }
         Verdict::Run

@@ -8,6 +8,7 @@ use crate::command::Args;
 use crate::command::events::Events;
 use crate::config::Tunables;
 use crate::keyspace::{At, Keyspace, Policy};
+use crate::memory::budget;
 use crate::server::counters::hit_rates;
 use crate::server::{Cause, PauseReason, PauseScope, Server};
 
@@ -112,6 +113,13 @@ impl Server {
     pub(in crate::server) fn out_of_memory(&self) -> bool {
         self.storage.compaction.is_exhausted
             || (!self.storage.eviction.unfinished && self.is_over_maxmemory() && !self.storage.can_spill())
+    }
+
+    /// Whether all writes but deletions must be rejected. Redis allows commands such as `EXPIRE` above `maxmemory`
+    /// although they can use more memory, so those are rejected only once the container is in danger.
+    #[inline]
+    pub(in crate::server) fn must_not_grow(&self) -> bool {
+        self.out_of_memory() && budget::is_low_after_purge()
     }
 
     /// Whether eviction, and therefore writes, must wait for a snapshot. During a snapshot, the first change

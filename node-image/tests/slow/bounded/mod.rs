@@ -3,6 +3,7 @@
 mod client;
 mod concurrent;
 mod every_command;
+mod growth;
 mod huge_elements;
 mod shard;
 mod tiered;

@@ -25,23 +25,23 @@ crate::commands! { DataHandler, Stream;
         tips: "nondeterministic_output",
         history: ["6.2.0" "New options: NOMKSTREAM, MINID and LIMIT.",
             "7.0.0" "The server can generate the sequence number of an ID: ms-*."];
-    "xtrim" -4 [WRITE] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+    "xtrim" -4 [WRITE DELETES] => entries::xtrim, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Trims a stream by deleting its oldest entries.",
         usage: "key <MAXLEN | MINID> [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]", since: "5.0.0",
         complexity: "O(N), where N is the number of entries removed.", tips: "nondeterministic_output",
         history: ["6.2.0" "New options: MINID and LIMIT."];
-    "xdel" -3 [WRITE FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+    "xdel" -3 [WRITE DELETES FAST] => entries::xdel, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
         summary: "Removes stream entries by ID.", usage: "key id...",
         since: "5.0.0",
         complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
             group's pending entries list.";
-    "xdelex" -5 [WRITE FAST] => references::xdelex, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
+    "xdelex" -5 [WRITE DELETES FAST] => references::xdelex, keys: FIRST [Value(RW DELETE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
         summary: "Deletes stream entries, with a policy for entries that consumer groups still reference.",
         usage: "key [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
         complexity: "O(M log N), where M is the number of entries processed and N is the length of the stream or of the \
             group's pending entries list.";
-    "xackdel" -6 [WRITE FAST] => references::xackdel, keys: FIRST [Value(RW UPDATE DELETE)], acl: [STREAM],
+    "xackdel" -6 [WRITE DELETES FAST] => references::xackdel, keys: FIRST [Value(RW UPDATE DELETE)], acl: [STREAM],
         proxy: Forward, merge: Primary,
         summary: "Acknowledges stream entries for a consumer group, and deletes them.",
         usage: "key group [KEEPREF | DELREF | ACKED] IDS count id...", since: "8.2.0",
@@ -100,10 +100,10 @@ crate::commands! { DataHandler, Stream;
                 merge: Primary,
                 summary: "Adds a consumer to a group.", usage: "key group consumer", since: "6.2.0",
                 complexity: "O(log N), where N is the number of entries, groups or consumers.";
-            "xgroup|delconsumer" 5 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+            "xgroup|delconsumer" 5 [WRITE DELETES], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Deletes a consumer of a group.", usage: "key group consumer", since: "5.0.0",
                 complexity: "O(N log N), where N is the number of pending entries.";
-            "xgroup|destroy" 4 [WRITE], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
+            "xgroup|destroy" 4 [WRITE DELETES], keys: SECOND [Value(RW DELETE)], acl: [STREAM], proxy: Forward, merge: Primary,
                 summary: "Deletes a consumer group.", usage: "key group", since: "5.0.0",
                 complexity: "O(N log N), where N is the number of pending entries.";
             "xgroup|help" 2 [LOADING STALE], keys: None, acl: [STREAM], proxy: Forward,
@@ -136,7 +136,7 @@ crate::commands! { DataHandler, Stream;
                     "7.2.0" "seen-time is now the time of the last read attempt. The new active-time field is \
                          the time of the last successful read."];
         };
-    "xack" -4 [WRITE FAST LOOKUP] => claims::xack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
+    "xack" -4 [WRITE DELETES FAST LOOKUP] => claims::xack, keys: FIRST [Value(RW UPDATE)], acl: [STREAM], proxy: Forward,
         merge: Primary,
         summary: "Acknowledges a consumer group's pending entries.",
         usage: "key group id...", since: "5.0.0",

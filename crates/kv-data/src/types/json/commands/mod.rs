@@ -29,17 +29,17 @@ crate::commands! { DataHandler, Generic;
         summary: "Applies a JSON merge patch to the values at a path.",
         usage: "key path value", since: "8.0.0",
         complexity: "O(P + N), where P is the cost of evaluating the path, and N is the size of the affected values.";
-    "json.del" -2 [WRITE] => write::del, keys: FIRST [Value(RW ACCESS DELETE)],
+    "json.del" -2 [WRITE DELETES] => write::del, keys: FIRST [Value(RW ACCESS DELETE)],
         acl: [JSON], proxy: Forward, merge: Edit,
         summary: "Deletes the JSON values at a path.",
         usage: "key [path]", since: "8.0.0",
         complexity: "O(P + N), where P is the cost of evaluating the path, and N is the size of the affected values.";
-    "json.forget" -2 [WRITE] => write::del, keys: FIRST [Value(RW ACCESS DELETE)],
+    "json.forget" -2 [WRITE DELETES] => write::del, keys: FIRST [Value(RW ACCESS DELETE)],
         acl: [JSON], proxy: Forward, merge: Edit,
         summary: "Deletes the JSON values at a path. An alias of JSON.DEL.",
         usage: "key [path]", since: "8.0.0",
         complexity: "O(P + N), where P is the cost of evaluating the path, and N is the size of the affected values.";
-    "json.clear" -2 [WRITE] => write::clear, keys: FIRST [Value(RW ACCESS UPDATE)],
+    "json.clear" -2 [WRITE DELETES] => write::clear, keys: FIRST [Value(RW ACCESS UPDATE)],
         acl: [JSON], proxy: Forward, merge: Edit,
         summary: "Empties the arrays and objects at a path, and sets the numbers to 0.",
         usage: "key [path]", since: "8.0.0",
@@ -129,12 +129,12 @@ crate::commands! { DataHandler, Generic;
         summary: "Inserts values into the arrays at a path.",
         usage: "key path index value...", since: "8.0.0",
         complexity: "O(P + N), where P is the cost of evaluating the path, and N is the size of the affected values.";
-    "json.arrpop" -2 [WRITE] => arrays::pop, keys: FIRST [Value(RW ACCESS DELETE)],
+    "json.arrpop" -2 [WRITE DELETES] => arrays::pop, keys: FIRST [Value(RW ACCESS DELETE)],
         acl: [JSON], proxy: Forward, merge: Edit,
         summary: "Removes and returns an element of the arrays at a path.",
         usage: "key [path [index]]", since: "8.0.0",
         complexity: "O(P + N), where P is the cost of evaluating the path, and N is the size of the affected values.";
-    "json.arrtrim" 5 [WRITE] => arrays::trim, keys: FIRST [Value(RW ACCESS DELETE)],
+    "json.arrtrim" 5 [WRITE DELETES] => arrays::trim, keys: FIRST [Value(RW ACCESS DELETE)],
         acl: [JSON], proxy: Forward, merge: Edit,
         summary: "Trims the arrays at a path to an inclusive range.",
         usage: "key path start stop", since: "8.0.0",
