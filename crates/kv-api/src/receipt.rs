@@ -129,7 +129,7 @@ pub enum Proposer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(inline)]
 pub enum Lost {
-    /// None were lost: the new master had everything that the old one had.
+    /// None were lost: the new master had every write that the old one acknowledged.
     None,
     /// None were lost: enough nodes had each acknowledged write, so the new master had it as well.
     NoneByQuorum,

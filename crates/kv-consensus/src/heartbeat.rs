@@ -53,6 +53,8 @@ pub struct HeartbeatState {
     granted: u64,
     /// The epoch whose master gets no lease, and until when.
     revoked: Option<(Epoch, u64)>,
+    /// When this node last sent a reply that did not say that the lease is revoked.
+    unrevoked: u64,
     /// When this node last gave up its lease, and when the grants from before then have all expired.
     released: Option<(u64, u64)>,
     electorates: Vec<Electorate>,
@@ -99,6 +101,9 @@ impl HeartbeatState {
         reply.granted = alive && from.is_some() && from == self.grantee;
         reply.revoked = self.is_revoked(now);
         reply.granted &= !reply.revoked;
+        if !reply.revoked {
+            self.unrevoked = now;
+        }
         if reply.granted {
             self.granted = now;
         }
@@ -175,6 +180,18 @@ impl HeartbeatState {
         let (epoch, master) = self.config?;
         let (released_in, after, offset) = self.heard.get(&master)?.released?;
         (released_in == epoch).then_some((after, offset))
+    }
+
+    /// The offset in the master's last release, if the master still cannot have a lease. It has none for a lease period
+    /// after a release, unless it learns that this node has ended its revocation.
+    pub(crate) fn final_offset(&self, now: u64) -> Option<u64> {
+        let (after, offset) = self.master_release()?;
+        (self.unrevoked < after && now.saturating_sub(after) < self.failover.lease_ms).then_some(offset)
+    }
+
+    /// Whether the last reply of any peer said that it has revoked a lease.
+    pub(crate) fn is_revoked_by_a_peer(&self) -> bool {
+        self.heard.values().any(|heard| heard.revoked.is_some())
     }
 
     /// Records the reply to a heartbeat that was sent in `epoch` at the time `sent`.

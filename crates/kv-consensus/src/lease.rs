@@ -124,7 +124,9 @@ impl Lease {
     fn expiry(&self, cx: Context<'_>) -> Option<u64> {
         let config = cx.standing.config.filter(|_| cx.standing.state() == NodeState::Master)?;
         let released = cx.heartbeats.released(cx.now);
-        if released.is_some() && config.failover.on_isolation == OnIsolation::KeepWriting {
+        // A voter that still revokes the lease relies on the release. See `succession.rs`.
+        let keeps_writing = config.failover.on_isolation == OnIsolation::KeepWriting;
+        if released.is_some() && (keeps_writing || cx.heartbeats.is_revoked_by_a_peer()) {
             return Some(0);
         }
         let granted = |id: NodeId| self.last_grant(cx, config.epoch, id);

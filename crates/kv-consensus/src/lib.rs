@@ -33,6 +33,7 @@ mod proposer;
 mod resync;
 mod revocation;
 mod stream;
+mod succession;
 mod voter;
 
 use kv_protocol::standing::Standing;
@@ -52,6 +53,7 @@ pub use proposer::{Failure, FailureKind, Output, Proposal, Proposed, Proposer, R
 pub use resync::{Lineage, PsyncReply, ResyncVerdict, Source, may_feed};
 pub use revocation::RevokeError;
 pub use stream::Progress;
+pub use succession::predecessor;
 pub use voter::Bound;
 
 /// The node's situation at the time of a call.

@@ -6,7 +6,8 @@
 //!
 //! A master that may have had a successor without learning of it starts a new term with its next configuration.
 //!
-//! Nothing was lost between two terms only if the second starts with everything that the first ended with.
+//! Nothing was lost between two terms only if the second starts with everything that the first ended with, or
+//! with every write up to the release of the first master's lease.
 //! The history has no influence on elections.
 
 use kv_types::id::Epoch;
@@ -45,13 +46,16 @@ impl Position {
 pub struct Predecessor {
     pub master: String,
     pub epoch: Epoch,
+    /// Whether it is proven that the node had every write that this master acknowledged.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub drained: bool,
 }
 
 impl Predecessor {
     #[must_use]
-    pub fn of(config: &ShardConfig) -> Self {
+    pub fn of(config: &ShardConfig, drained: bool) -> Self {
         let master = config.member(config.master).map(|member| member.name.clone());
-        Self { master: master.unwrap_or_default(), epoch: config.epoch }
+        Self { master: master.unwrap_or_default(), epoch: config.epoch, drained }
     }
 }
 
@@ -130,7 +134,13 @@ impl TermHistory {
         let before = self.clone();
         for term in &other.0 {
             match self.0.iter_mut().find(|known| known.epoch == term.epoch) {
-                Some(known) if known.started_ms == term.started_ms => known.end = known.end.or(term.end),
+                Some(known) if known.started_ms == term.started_ms => {
+                    known.end = known.end.or(term.end);
+                    // Older releases drop this field from their copies.
+                    if let Some((known, other)) = known.predecessor.as_mut().zip(term.predecessor.as_ref()) {
+                        known.drained |= other.drained;
+                    }
+                }
                 Some(_) => {}
                 None => self.0.push(term.clone()),
             }
@@ -160,7 +170,20 @@ impl TermHistory {
     pub fn predecessor_of(&self, term: &Term) -> Option<Predecessor> {
         let named = term.predecessor.clone()?;
         let later = self.0.iter().rfind(|known| named.epoch < known.epoch && known.epoch < term.epoch);
-        Some(later.map_or(named, |known| Predecessor { master: known.master.clone(), epoch: known.epoch }))
+        Some(later.map_or(named, |known| Predecessor {
+            master: known.master.clone(),
+            epoch: known.epoch,
+            drained: false,
+        }))
+    }
+
+    /// Whether exactly one term started after the epoch `after` and up to the epoch `until`, with every write that
+    /// the master of `after` acknowledged.
+    #[must_use]
+    pub fn is_drained_between(&self, after: Epoch, until: Epoch) -> bool {
+        let mut terms = self.between(after, until);
+        let before = terms.next().filter(|term| !term.is_restart).and_then(|term| term.predecessor.as_ref());
+        before.is_some_and(|before| before.drained && before.epoch == after) && terms.next().is_none()
     }
 
     /// How many bytes of the stream were lost between the master of the epoch `after` and the last term up to

@@ -113,7 +113,8 @@ impl Heartbeats {
         let addition =
             open.previous.take().and_then(|previous| self.respond_to(&previous, target.epoch, is_alive));
         let mut words = vec!["KV".to_owned(), "HEARTBEAT".to_owned()];
-        if is_alive {
+        // A blocked master announces its release too. The receiver has revoked the lease, so it grants none.
+        if is_alive || matches!(addition, Some(Addition::Release(_))) {
             words.extend([target.me.to_string(), target.epoch.to_string()]);
             words.extend(addition.into_iter().flat_map(Addition::to_args));
         }

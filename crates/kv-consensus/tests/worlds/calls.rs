@@ -157,8 +157,8 @@ impl World {
         let (is_released, offset) =
             (node.heartbeats.release_on_request(&heartbeat, epoch, now), node.data.len() as u64);
         let addition = match node.is_alive(now) {
+            _ if is_released => Addition::Release(offset),
             false => return None,
-            true if is_released => Addition::Release(offset),
             true if node.heartbeats.grant_on_request(&heartbeat, epoch, now) => Addition::Grant,
             true => Addition::Offset(offset),
         };

@@ -75,6 +75,9 @@ impl LossOracle {
             let before = self.acknowledged.len();
             self.acknowledged.retain(|write| master.has(write));
             let has_lost = self.acknowledged.len() < before;
+            let drained = term.predecessor.as_ref().filter(|before| before.drained && !term.is_restart);
+            let is_proven = drained.is_some_and(|before| Some(before.epoch) == self.acknowledged_epoch);
+            assert!(!(has_lost && is_proven), "an acknowledged write is missing from {term:?}");
             let is_lossy_restart = has_lost && self.is_restart(master);
             self.lossy_restarts += usize::from(is_lossy_restart);
             if !std::mem::take(&mut self.is_lost_by_failover)

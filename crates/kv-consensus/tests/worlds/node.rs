@@ -12,7 +12,7 @@ use kv_protocol::owners::{Owners, check_transfers};
 use kv_protocol::pulse::ReportExtension;
 use kv_protocol::shard::{ClusterMap, Role, ShardConfig};
 use kv_protocol::standing::{Promise, Standing, Unaccepted};
-use kv_protocol::terms::{Predecessor, Term, TermHistory};
+use kv_protocol::terms::{Term, TermHistory};
 use kv_types::id::{ClusterUid, Epoch, NodeId};
 use kv_types::load::SlotLoads;
 use kv_types::slot::SlotSet;
@@ -389,6 +389,8 @@ impl Node {
             _ => return false,
         }
         let had_no_successor = self.consensus.lease.rules_out_successor(self.context(now));
+        let predecessor =
+            kv_consensus::predecessor(self.context(now), self.data.write_epoch, self.data.len() as u64);
         let before = self.config.replace(config.clone());
         self.confirmed = true;
         self.store_promise(Promise { epoch: config.epoch, renewing: false }, now);
@@ -405,7 +407,7 @@ impl Node {
         if !was_master {
             self.restarted_ms = 0;
         }
-        self.record_term_change(had_no_successor, before.as_ref().map(Predecessor::of), now);
+        self.record_term_change(had_no_successor, predecessor, now);
         let was_removed = before.as_ref().is_some_and(|old| old.member(self.id).is_none());
         self.take_role(
             was_master,

@@ -369,6 +369,27 @@ fn a_revocation_by_a_minority_causes_no_outage() {
     });
 }
 
+#[test]
+fn the_successor_of_a_master_that_gave_up_its_lease_proves_that_nothing_was_lost() {
+    for (nodes, fault) in
+        [(2, Fault::NoNewConnections), (3, Fault::NoNewConnections), (3, Fault::FailedVolume)]
+    {
+        run(nodes, Acknowledge::Async, |world| {
+            world.advance_by(60);
+            let before = world.nodes[0].epoch();
+            fault.inject(world, 0);
+            let second = world.until_failover(0);
+            let node = &world.nodes[second];
+            assert!(
+                node.terms.is_drained_between(before, node.epoch()),
+                "{:?}\n{}",
+                node.terms,
+                world.history()
+            );
+        });
+    }
+}
+
 /// The master's pings bind the replicas between its fsyncs, and arrive too often for an ordinary election.
 #[test]
 fn a_master_that_repeatedly_regains_its_lease_is_replaced_without_an_operator() {

@@ -43,6 +43,8 @@ impl Receipts {
                 // acknowledged.
                 .filter(|bytes| *bytes == 0 || !is_quorum)
                 .map_or(DataLoss::Unknown, DataLoss::exactly);
+            let loss =
+                if history.is_drained_between(before.epoch, term.epoch) { DataLoss::None } else { loss };
             let receipt = receipt_of_term(shard, term, loss, now);
             missed.push(Receipt { from: before.master, epoch_before: before.epoch.0, ..receipt });
         }

@@ -170,7 +170,7 @@ impl Receipts {
                 news.extend(self.report_restart(shard.index, restart, &history, &now));
             }
             let state = self.shards.entry(shard.index).or_default();
-            if let Some(receipt) = state.serve(config, seen, &now) {
+            if let Some(receipt) = state.serve(config, seen, &history, &now) {
                 self.replace(&receipt);
                 news.push(ReceiptUpdate::Changed(receipt));
             }
@@ -316,7 +316,13 @@ impl Shard {
     }
 
     /// Completes and returns the pending failover record once the new master accepts writes.
-    fn serve(&mut self, config: &ShardConfig, seen: &ShardObserved, now: &MicroTime) -> Option<Receipt> {
+    fn serve(
+        &mut self,
+        config: &ShardConfig,
+        seen: &ShardObserved,
+        history: &TermHistory,
+        now: &MicroTime,
+    ) -> Option<Receipt> {
         let mut reports = seen.nodes.iter().filter_map(|node| node.report.as_ref());
         let leads = reports.find(|report| report.id == config.master && report.takes_writes())?;
         let mut receipt = self.open.take_if(|open| open.epoch <= config.epoch.0)?;
@@ -325,6 +331,12 @@ impl Shard {
         let reported = leads.serving_since_ms.and_then(draft::time).filter(|_| receipt.by == Proposer::Nodes);
         receipt.served = Some(reported.unwrap_or_else(|| now.clone()));
         receipt.interruption = receipt.interruption_ms().map(|ms| format!("{ms}ms"));
+        // `AtLeast` can be due to unacknowledged writes or protocol overhead.
+        if matches!(receipt.lost, Lost::Unknown | Lost::AtLeast)
+            && history.is_drained_between(Epoch(receipt.epoch_before), Epoch(receipt.epoch))
+        {
+            (receipt.lost, receipt.discarded_bytes) = (Lost::None, None);
+        }
         Some(receipt)
     }
 }

@@ -73,7 +73,7 @@ fn term(epoch: u64, master: u8, before: &ShardConfig) -> Term {
         epoch: Epoch(epoch),
         master: format!("a-0-{master}"),
         started_ms: epoch,
-        predecessor: Some(Predecessor::of(before)),
+        predecessor: Some(Predecessor::of(before, false)),
         is_restart: false,
         start: Position { epoch: before.epoch, offset: 100, keys: 1 },
         end: None,
@@ -408,4 +408,23 @@ fn a_successor_that_the_master_never_knew_gets_records_when_it_returns() {
     assert_eq!(observe_terms(&mut receipts, &shard(&renewed), &terms), [], "they are reported once");
     let records: Vec<_> = receipts.list().iter().map(|one| (&*one.from, &*one.to, one.lost)).collect();
     assert_eq!(records, [("a-0-1", "a-0-0", Lost::Unknown), ("a-0-0", "a-0-1", Lost::Unknown)]);
+}
+
+#[test]
+fn a_failover_loses_nothing_if_the_successor_has_drained_the_last_master() {
+    let (first, second) = (config(17, 0), config(34, 1));
+    let drained = |before| Term { predecessor: Some(Predecessor::of(before, true)), ..term(34, 1, before) };
+    let outdated = config(1, 0);
+    for (terms, expected) in [
+        (vec![drained(&first)], Lost::None),
+        (vec![term(34, 1, &first)], Lost::Unknown),
+        (vec![drained(&outdated)], Lost::Unknown),
+        (vec![term(19, 2, &first), drained(&first)], Lost::Unknown),
+    ] {
+        let mut receipts = Receipts::default();
+        observe_terms(&mut receipts, &shard(&first), &[]);
+        let reported = observe_terms(&mut receipts, &shard(&second), &terms);
+        let [ReceiptUpdate::Changed(receipt)] = &reported[..] else { panic!("{reported:?}") };
+        assert_eq!((receipt.lost, receipts.list()[0].lost), (expected, expected), "{terms:?}");
+    }
 }

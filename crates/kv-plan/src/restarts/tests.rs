@@ -14,8 +14,11 @@ fn restart(epoch: u64, epoch_before: u64, start: Position) -> Term {
         epoch: Epoch(epoch),
         master: "a".into(),
         started_ms: 1000 + epoch,
-        predecessor: (epoch_before > 0)
-            .then(|| Predecessor { master: "a".into(), epoch: Epoch(epoch_before) }),
+        predecessor: (epoch_before > 0).then(|| Predecessor {
+            master: "a".into(),
+            epoch: Epoch(epoch_before),
+            drained: false,
+        }),
         is_restart: true,
         start,
         end: None,

@@ -2,7 +2,6 @@
 
 use kv_protocol::control::NodeState;
 use kv_protocol::shard::ShardConfig;
-use kv_protocol::terms::Predecessor;
 use kv_types::id::NodeId;
 
 use crate::command::CommandError;
@@ -17,7 +16,8 @@ impl Server {
         let before = self.routing.config().map(|config| config.master);
         let was_master = self.routing.state() == NodeState::Master;
         let failover = self.routing.config().map(|config| config.failover);
-        let predecessor = self.routing.config().map(Predecessor::of);
+        let (write_epoch, offset) = (self.routing.write_epoch(), self.log.offset());
+        let predecessor = self.query_consensus(|_, cx| kv_consensus::predecessor(cx, write_epoch, offset));
         let had_no_successor = self.query_consensus(|consensus, cx| consensus.lease.rules_out_successor(cx));
         self.check_cut_over(&config)?;
         self.hold_replies();
