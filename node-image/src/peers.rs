@@ -217,9 +217,8 @@ mod tests {
         request
     }
 
-    #[test]
-    fn who_lacks_the_config_is_asked_again_long_before_the_interval_is_over() {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    /// Starts polling the node `id` at the listener.
+    fn poll_at(listener: &TcpListener, id: NodeId) -> (Peers, mpsc::Receiver<Answer>) {
         let target = Target {
             address: Address {
                 hosts: vec![("127.0.0.1".into(), listener.local_addr().unwrap().port())],
@@ -235,20 +234,45 @@ mod tests {
         };
         let (sender, answers) = mpsc::channel();
         let mut peers = Peers::default();
-        let id = NodeId::from_bytes([1; 20]);
-        peers.ask(BTreeMap::from([(id, target)]), move |answer| sender.send(answer).unwrap()).unwrap();
+        peers.ask(BTreeMap::from([(id, target)]), move |answer| _ = sender.send(answer)).unwrap();
+        (peers, answers)
+    }
 
+    fn accept(listener: &TcpListener) -> BufReader<TcpStream> {
         let mut connection = BufReader::new(listener.accept().unwrap().0);
         assert_eq!(answer(&mut connection, "OK")[0], "AUTH");
+        connection
+    }
+
+    fn blank_report(id: NodeId) -> String {
         let blank = serde_json::json!({
             "id": id, "name": "a-0-1", "runId": "r", "version": "1", "uid": "u", "shard": 0, "promised": 2,
             "config": null, "state": "Blank", "link": null, "replid": "", "offset": 0, "data": "Empty", "writeEpoch": 0,
             "keys": 0, "replicas": [], "paused": false, "leaving": false, "mapDigest": "", "configDigest": "",
             "fullSyncs": 0, "partialSyncs": 0, "uptimeMs": 1,
         });
+        blank.to_string()
+    }
+
+    #[test]
+    fn who_lacks_the_config_is_asked_again_long_before_the_interval_is_over() {
+        let (listener, id) =
+            (TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap(), NodeId::from_bytes([1; 20]));
+        let (_peers, answers) = poll_at(&listener, id);
+        let mut connection = accept(&listener);
         for _ in 0..2 {
-            assert_eq!(answer(&mut connection, &blank.to_string())[..2], ["KV", "PING"]);
+            assert_eq!(answer(&mut connection, &blank_report(id))[..2], ["KV", "PING"]);
             assert!(answers.recv().unwrap().report.is_ok());
         }
+    }
+
+    #[test]
+    fn a_connection_to_another_node_is_not_kept() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let (_peers, answers) = poll_at(&listener, NodeId::from_bytes([1; 20]));
+        let mut connection = accept(&listener);
+        answer(&mut connection, &blank_report(NodeId::from_bytes([2; 20])));
+        drop(answers.recv().unwrap());
+        assert_eq!(connection.fill_buf().unwrap(), b"");
     }
 }

@@ -112,3 +112,20 @@ fn own_cpu_percent() -> u8 {
     let percent = cpu_time().saturating_sub(before).as_micros() * 100 / started.elapsed().as_micros();
     u8::try_from(percent).unwrap_or(100)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn another_address_is_used_only_if_the_peer_answers_there() {
+        let [first, second] = ["127.0.0.1", "127.0.0.2"].map(|ip| (ip.to_owned(), 7));
+        let address = Address { hosts: vec![first.clone(), second.clone()], ..Address::default() };
+        let mut hosts = Hosts::default();
+        assert_eq!(hosts.current(&address).as_ref(), Some(&first));
+        for (is_peer, expected) in [(false, &first), (true, &second), (false, &second), (true, &first)] {
+            hosts.relocate(|_| is_peer);
+            assert_eq!(hosts.current(&address).as_ref(), Some(expected));
+        }
+    }
+}

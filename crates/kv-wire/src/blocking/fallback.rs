@@ -83,3 +83,34 @@ impl Resolver {
         self.finished.notify_all();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[test]
+    fn a_slow_lookup_blocks_no_caller_and_its_result_is_used_later() {
+        static RESOLVER: Resolver = Resolver::new();
+        let resolve_slowly = || {
+            let (answer, answers) = mpsc::channel();
+            (answer, RESOLVER.resolve("a", move |_| answers.recv().unwrap_or_default()))
+        };
+        let finish = |answer: mpsc::Sender<_>, found: &[SocketAddr]| {
+            answer.send(found.to_vec()).unwrap();
+            drop(RESOLVER.finished.wait_while(RESOLVER.lookups(), |lookups| lookups["a"].is_running));
+        };
+        let address = [SocketAddr::from(([127, 0, 0, 2], 0))];
+
+        let (first, found) = resolve_slowly();
+        assert_eq!(found, []);
+        assert!(resolve_slowly().0.send(Vec::new()).is_err(), "no second lookup has started");
+        finish(first, &address);
+
+        let (second, found) = resolve_slowly();
+        assert_eq!(found, address);
+        finish(second, &[]);
+        assert_eq!(resolve_slowly().1, [], "a failed lookup discards the address");
+    }
+}
