@@ -146,9 +146,31 @@ mod exclusive {
     }
 
     #[test]
+    fn a_healthy_master_stays_whichever_observer_cannot_reach_it() -> Result<()> {
+        each_mix(async |sandbox, shard| {
+            let writers = writers(&shard).await?;
+            for observer in [Host::OPERATOR, shard.nodes[1].1.port, shard.nodes[2].1.port] {
+                let fault = sandbox.inject(shard.master(), Fault::UnreachableFrom(observer))?;
+                sleep(FAULT_LASTS).await;
+                shard.heal(fault).await?;
+                writers[0].wait_for_more(250).await?;
+                shard.assert_no_failover().await?;
+            }
+            assert_no_loss(&shard, &writers).await
+        })
+    }
+
+    #[test]
     fn blocked_connections_are_no_worse_than_with_the_release() -> Result<()> {
         let faults = [Fault::NoInbound, Fault::NoNewConnections, Fault::NoOutbound];
         faults.into_iter().try_for_each(is_no_worse_than_the_release)
+    }
+
+    #[test]
+    fn dropped_packets_are_no_worse_than_with_the_release() -> Result<()> {
+        [Fault::DroppedStreams, Fault::LargePacketsDropped]
+            .into_iter()
+            .try_for_each(is_no_worse_than_the_release)
     }
 
     #[test]
