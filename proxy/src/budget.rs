@@ -11,17 +11,11 @@ const BASELINE: usize = 16 << 20;
 /// The minimum budget, however small the container.
 const MINIMUM: usize = 2 << 20;
 
-/// The container memory that each client needs. It is several times the cost of an idle connection, most of which is in
-/// the kernel or in the TLS session.
-const PER_CLIENT: usize = 16 << 10;
-const PER_TLS_CLIENT: usize = 48 << 10;
-
-/// The client limit in the smallest container.
-const MIN_CLIENTS: usize = 128;
-
-/// The container's memory limit, if it has one.
-pub fn container_limit() -> Option<usize> {
-    kv_cgroup::memory(Path::new("/")).and_then(|memory| usize::try_from(memory.limit).ok())
+/// The memory budget: `maxMemory`, capped at 40 % of the container's limit after [`BASELINE`] is subtracted. The cap
+/// allows for socket buffers, and for data being in memory twice while it is copied from one connection to another.
+pub fn current(max_memory: usize) -> usize {
+    let limit = kv_cgroup::memory(Path::new("/")).and_then(|memory| usize::try_from(memory.limit).ok());
+    limit.map_or(max_memory, |limit| (limit.saturating_sub(BASELINE) / 5 * 2).max(MINIMUM).min(max_memory))
 }
 
 /// The error for data that can be neither streamed nor buffered.
@@ -40,8 +34,6 @@ pub struct Shortfall {
 #[derive(Debug, Default)]
 pub struct Budget {
     limit: AtomicUsize,
-    /// The container's memory limit, or 0 if it has none.
-    container: AtomicUsize,
     /// The size of all clients' buffers, as last reported by the workers.
     buffered: AtomicUsize,
     /// The sum of all [`Reservation`]s.
@@ -65,26 +57,8 @@ impl Budget {
         self.limit.load(Relaxed)
     }
 
-    /// Sets the budget to `max_memory`, capped at 40 % of the container's limit after [`BASELINE`] is subtracted. The
-    /// rest allows for connections, and for data being in memory twice while it is copied from one to another.
-    pub fn resize(&self, max_memory: usize, container: Option<usize>) {
-        let cap = container.map(|limit| (limit.saturating_sub(BASELINE) / 5 * 2).max(MINIMUM));
-        self.limit.store(cap.map_or(max_memory, |cap| cap.min(max_memory)), Relaxed);
-        self.container.store(container.unwrap_or(0), Relaxed);
-    }
-
-    /// Whether the container has a memory limit, which also applies to the kernel's socket queues.
-    pub fn is_in_container(&self) -> bool {
-        self.container.load(Relaxed) > 0
-    }
-
-    /// The number of clients that fit in the container.
-    pub fn max_clients(&self, has_tls: bool) -> usize {
-        let per_client = if has_tls { PER_TLS_CLIENT } else { PER_CLIENT };
-        match self.container.load(Relaxed) {
-            0 => usize::MAX,
-            limit => (limit.saturating_sub(BASELINE) / per_client).max(MIN_CLIENTS),
-        }
+    pub fn set_limit(&self, limit: usize) {
+        self.limit.store(limit, Relaxed);
     }
 
     pub fn buffered(&self) -> usize {
@@ -151,25 +125,5 @@ pub fn configure_allocator() {
         }
         mallopt(M_MMAP_THRESHOLD, 3 << 20);
         mallopt(M_TRIM_THRESHOLD, 8 << 20);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_limits_follow_the_container() {
-        let budget = Budget::new(0);
-        for (container, megabytes, clients) in [
-            (Some(16 << 20), 2, [128, 128]),
-            (Some(64 << 20), 19, [3072, 1024]),
-            (Some(1 << 30), 100, [64_512, 21_504]),
-            (None, 100, [usize::MAX; 2]),
-        ] {
-            budget.resize(100 << 20, container);
-            assert_eq!(budget.limit() >> 20, megabytes);
-            assert_eq!([false, true].map(|has_tls| budget.max_clients(has_tls)), clients);
-        }
     }
 }

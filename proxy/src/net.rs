@@ -19,9 +19,9 @@ const HANDSHAKE: u8 = 0x16;
 /// Idle time before TCP keepalive probes start.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The size of a socket's kernel queues, if they are limited. They count toward the container's memory limit, and
-/// would otherwise grow to several megabytes for each slow reader.
-const QUEUE: u32 = 192 << 10;
+/// The size of the kernel's queues for a streamed reply. They count toward the container's memory limit, and would
+/// otherwise grow to several megabytes for each slow reader.
+const STREAM_QUEUE: u32 = 192 << 10;
 
 /// A connection to a client or to a node.
 #[derive(Debug)]
@@ -169,19 +169,12 @@ impl Socket {
     /// Limits the unsent data that the kernel accepts.
     pub fn limit_send_queue(&self) {
         #[cfg(target_os = "linux")]
-        let _ = SockRef::from(&self.tcp).set_tcp_notsent_lowat(QUEUE);
+        let _ = SockRef::from(&self.tcp).set_tcp_notsent_lowat(STREAM_QUEUE);
     }
 
     /// Limits the unread data that the kernel accepts.
     pub fn limit_receive_queue(&self) {
-        let _ = SockRef::from(&self.tcp).set_recv_buffer_size(QUEUE as usize);
-    }
-
-    /// An estimate of the bytes in the kernel's queues, if they are limited. `is_blocked` says whether the last write
-    /// was incomplete.
-    pub fn queued(&self, is_blocked: bool) -> usize {
-        let unread = self.is_readable.then(|| rustix::io::ioctl_fionread(&self.tcp).ok()).flatten();
-        unread.unwrap_or(0) as usize + if is_blocked { QUEUE as usize } else { 0 }
+        let _ = SockRef::from(&self.tcp).set_recv_buffer_size(STREAM_QUEUE as usize);
     }
 
     /// Makes the kernel discard unsent data when the socket is closed.

@@ -212,8 +212,7 @@ async fn accept(
 
 fn hand_over(stream: TcpStream, shared: &Shared, crew: &Crew) {
     let Ok(mut stream) = stream.into_std() else { return };
-    let max_clients = shared.config.max_clients.min(shared.budget.max_clients(shared.config.tls.is_some()));
-    if shared.clients.load(Relaxed) >= max_clients {
+    if shared.clients.load(Relaxed) >= shared.config.max_clients {
         shared.rejected_connections.fetch_add(1, Relaxed);
         let _ = stream.write_all(b"-ERR max number of clients reached\r\n");
         return;

@@ -129,10 +129,8 @@ impl Shared {
         let (split, config) = (settings.split_scope(), settings.config);
         let needs_writes = config.reads.from != ReadFrom::Master && config.reads.own_writes;
         let read_places = if config.reads.from == ReadFrom::Master { 0 } else { WRITTEN_PLACES };
-        let budget = Budget::new(config.max_memory);
-        budget.resize(config.max_memory, budget::container_limit());
         Self {
-            budget,
+            budget: Budget::new(budget::current(config.max_memory)),
             config,
             split,
             advice: Mutex::default(),

@@ -7,11 +7,10 @@ use kv_types::slot::SlotSet;
 use mio::Registry;
 use slab::Slab;
 
-use super::client::{Client, ClientRef};
+use super::client::{Busy, Client, ClientRef};
 use super::crew::Crew;
 use super::links::Links;
 use super::login::Profiles;
-use super::memory::Spare;
 use super::publishing::Publishing;
 use super::sharing::Leases;
 use crate::freshness::Micros;
@@ -54,7 +53,9 @@ pub(super) struct Hub {
     pub queue: Vec<ClientRef>,
     /// The clients waiting for a node. They are retried every few milliseconds.
     pub parked: Vec<ClientRef>,
-    pub spare: Spare,
+    /// Buffers released by idle clients, kept for reuse.
+    #[expect(clippy::vec_box, reason = "the boxes move to clients and back")]
+    pub spare: Vec<Box<Busy>>,
     pub scratch: Box<[u8]>,
     /// Memory used by this worker's clients, in bytes.
     pub memory: usize,
@@ -64,8 +65,6 @@ pub(super) struct Hub {
     pub reported_memory: usize,
     /// The budget divided by the number of workers. It sizes pipelines, and a worker may exceed it.
     pub fair_share: usize,
-    /// A copy of [`Budget::is_in_container`](crate::budget::Budget::is_in_container).
-    pub is_in_container: bool,
     /// Until this time, the nodes are assumed to require a password.
     pub closed_until: Micros,
     /// Until this time, cross-slot commands are split even with a single shard, because that shard recently
@@ -105,13 +104,12 @@ impl Hub {
             random: fastrand::Rng::new(),
             queue: Vec::new(),
             parked: Vec::new(),
-            spare: Spare::default(),
+            spare: Vec::new(),
             scratch: vec![0; PIECE].into(),
             memory: 0,
             open_memory: 0,
             reported_memory: 0,
             fair_share: shared.budget.limit() / config.threads,
-            is_in_container: shared.budget.is_in_container(),
             closed_until: 0,
             splits_until: 0,
             ending: None,

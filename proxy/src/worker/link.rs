@@ -22,9 +22,6 @@ use crate::wire::{self, Scanner, Value};
 const MAX_UNSENT: usize = 4 << 20;
 const MAX_OPEN: usize = 1 << 17;
 
-/// The capacity that a dedicated link keeps in each empty buffer.
-const KEPT_BYTES: usize = 1024;
-
 /// What a link is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lane {
@@ -208,20 +205,9 @@ impl Link {
         }
     }
 
-    /// Whether the link accepts another request, if its queues may take `max_bytes`.
     #[inline]
-    pub fn has_room(&self, max_bytes: usize) -> bool {
-        let (unsent, open) = (self.output.len() - self.sent, self.open.len());
-        unsent < MAX_UNSENT && open < MAX_OPEN && unsent + open * size_of::<(Expect, u64)>() < max_bytes
-    }
-
-    /// Frees the empty buffers of a dedicated link, because thousands of clients may each have one.
-    pub fn release_buffers(&mut self) {
-        for buffer in [&mut self.input, &mut self.output] {
-            if self.client.is_some() && buffer.is_empty() {
-                buffer.shrink_to(KEPT_BYTES);
-            }
-        }
+    pub fn has_room(&self) -> bool {
+        self.output.len() - self.sent < MAX_UNSENT && self.open.len() < MAX_OPEN
     }
 
     pub fn is_idle(&self) -> bool {

@@ -210,8 +210,7 @@ impl Hub {
         let sharing = if lane.is_pooled() { client.isolation.sharing } else { Sharing::All };
         let key = LinkKey { owner, node: node.id, lane, sharing };
         let Some(index) = self.links.find(&key) else { return Err(self.open(client, profile, node, key)) };
-        let is_usable =
-            self.links.all.get(index).is_some_and(|link| link.is_ready && link.has_room(self.link_share()));
+        let is_usable = self.links.all.get(index).is_some_and(|link| link.is_ready && link.has_room());
         if is_usable {
             Ok(index)
         } else {

@@ -83,7 +83,6 @@ impl Worker {
                 Ok(None) => {
                     consume(&mut input, taken);
                     link.input = input;
-                    link.release_buffers();
                     if link.unreviewed >= REVIEW_BYTES {
                         self.review_link(index);
                     }

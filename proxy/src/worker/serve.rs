@@ -78,9 +78,6 @@ impl Serve<'_> {
         if !self.busy.paused_links.is_empty() {
             self.hub.links.unread.append(&mut self.busy.paused_links);
         }
-        if self.hub.is_in_container {
-            self.client.queued = self.client.socket.queued(!self.busy.output.is_empty());
-        }
         self.charge();
         self.client.phase != Phase::Broken
     }
@@ -88,9 +85,8 @@ impl Serve<'_> {
     /// Updates the worker's memory totals with what this client holds now.
     #[inline]
     pub fn charge(&mut self) {
-        let buffers = if self.busy.is_idle() { 0 } else { self.busy.memory() };
-        let memory =
-            buffers + self.client.queued + self.client.extras.as_ref().map_or(0, |extras| extras.memory());
+        let memory = self.busy.memory() + self.client.extras.as_ref().map_or(0, |extras| extras.memory());
+        let memory = if self.busy.is_idle() && self.client.extras.is_none() { 0 } else { memory };
         self.hub.memory = self.hub.memory + memory - std::mem::replace(&mut self.client.charged, memory);
         let open = self.busy.open_memory();
         self.hub.open_memory =
@@ -383,7 +379,6 @@ impl Serve<'_> {
             return self.append(bytes.to_vec());
         }
         self.busy.output.extend_from_slice(bytes);
-        self.charge();
     }
 
     fn append(&mut self, bytes: Vec<u8>) {

@@ -7,7 +7,6 @@ mod commands;
 mod databases;
 mod keys;
 mod logins;
-mod long;
 mod messages;
 mod pops;
 mod process;

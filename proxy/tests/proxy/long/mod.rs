@@ -1,3 +1,0 @@
-//! Tests with thousands of clients.
-
-mod crowds;
