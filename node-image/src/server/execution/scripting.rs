@@ -56,8 +56,6 @@ struct Rules {
     reads_only: bool,
     /// Memory was available when the script started, so it may add data.
     roomy: bool,
-    /// Whether only deletions were allowed when the script started.
-    must_not_grow: bool,
     /// The script declared `allow-stale`, so it may run on a disconnected replica.
     allows_stale: bool,
     /// All keys must be in one slot (`kv-cluster-strict`).
@@ -189,8 +187,7 @@ impl Execution {
             Some(said) if said.contains(ScriptFlags::NO_WRITES) => {
                 spec.flags.difference(Flags::MAY_REPLICATE)
             }
-            // The script may only delete, and each of its commands is checked when it runs.
-            Some(_) => spec.flags.union(Flags::WRITE | Flags::DELETES),
+            Some(_) => spec.flags.union(Flags::WRITE),
         }
     }
 }
@@ -230,12 +227,12 @@ impl Server {
     /// Determines the restrictions on a script. Fails if its declared flags prevent it from running on this
     /// node right now. Without flags, each command is checked when the script calls it.
     fn rules(&self, said: Option<ScriptFlags>, reads_only: bool) -> Result<Rules, CommandError> {
-        let (roomy, must_not_grow) = (!self.out_of_memory(), self.must_not_grow());
+        let roomy = !self.out_of_memory();
         let Some(said) = said else {
             if !self.tunables.serve_stale {
                 self.allow(Flags::empty())?;
             }
-            return Ok(Rules { reads_only, roomy, must_not_grow, allows_stale: false, one_slot: false });
+            return Ok(Rules { reads_only, roomy, allows_stale: false, one_slot: false });
         };
         let refuse = |text: &'static str| Err(CommandError::text(text));
         let writes = !said.contains(ScriptFlags::NO_WRITES);
@@ -257,7 +254,7 @@ impl Server {
         }
         let one_slot =
             self.unmanaged.peer_monitor.is_strict() && !said.contains(ScriptFlags::ALLOW_CROSS_SLOT_KEYS);
-        Ok(Rules { reads_only: !writes, roomy, must_not_grow, allows_stale, one_slot })
+        Ok(Rules { reads_only: !writes, roomy, allows_stale, one_slot })
     }
 
     /// Rejects a command that the node's current state does not allow, because a script cannot wait.
@@ -532,15 +529,12 @@ impl Run<'_> {
             self.refusal = Some(error.clone());
             return Err(CommandError::text(error.clone()));
         }
-        // Otherwise, a script that begins with a deletion could grow the data without limit.
-        if changes && self.rules.must_not_grow && !spec.flags.contains(Flags::DELETES) {
-            return Err(server.memory_refusal());
-        }
         if !(changes && self.changed) {
             if spec.flags.contains(Flags::DENYOOM) && !self.rules.roomy {
                 return Err(server.memory_refusal());
             }
-            match server.allow(spec.flags.difference(Flags::DENYOOM)) {
+            // Any write may follow a deletion, so a full container must refuse that too.
+            match server.allow(spec.flags.difference(Flags::DENYOOM | Flags::DELETES)) {
                 Err(error) if self.rules.allows_stale && error.to_string().starts_with("MASTERDOWN") => {
                     return refuse("ERR Can not execute the command on a stale replica");
                 }
