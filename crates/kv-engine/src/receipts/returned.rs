@@ -64,7 +64,8 @@ fn loss(
     if let Some(bytes) = proven.filter(|_| terms.last().is_some_and(|term| term.master == receipt.to)) {
         return Some(DataLoss::exactly(bytes));
     }
-    let is_latest = history.between(Epoch(receipt.epoch), discarded.epoch).next().is_none();
+    let mut later_terms = history.between(Epoch(receipt.epoch), discarded.epoch);
+    let is_latest = later_terms.all(|term| term.master == receipt.to && !term.is_restart);
     let bytes = discarded
         .bytes
         .filter(|_| is_latest && report(&receipt.to).is_some_and(|new| new.id == discarded.master))?;

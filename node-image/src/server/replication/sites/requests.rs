@@ -112,7 +112,10 @@ impl Server {
         // A slot migration target has already received the site's previous role, and must not take over the slots with
         // that outdated role.
         self.drop_exports("the role of the site has changed");
-        let is_restart = self.shard.terms().terms().last().is_some_and(|term| term.is_restart);
+        // A master can have several terms in a row.
+        let own_terms =
+            self.shard.terms().terms().chunk_by(|one, next| one.master == next.master).next_back();
+        let is_restart = own_terms.unwrap_or_default().iter().any(|term| term.is_restart);
         self.replication.site.note_missing_data(&record, is_restart, &self.routing, self.clock);
         self.replication.site.note_stream(&self.log, &self.routing, self.clock);
         self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
