@@ -57,6 +57,8 @@ pub struct HeartbeatState {
     unrevoked: u64,
     /// When this node last gave up its lease, and when the grants from before then have all expired.
     released: Option<(u64, u64)>,
+    /// See [`Standing::confirmed`].
+    is_confirmed: bool,
     electorates: Vec<Electorate>,
     failover: Failover,
     heard: BTreeMap<NodeId, Heard>,
@@ -68,6 +70,7 @@ impl HeartbeatState {
         self.id = standing.id;
         self.config = standing.config.map(|config| (config.epoch, config.master));
         self.grantee = grantee(standing);
+        self.is_confirmed = standing.confirmed;
         self.electorates = standing.config.into_iter().flat_map(ShardConfig::electorates).collect();
         self.failover = standing.config.map(|config| config.failover).unwrap_or_default();
     }
@@ -145,7 +148,9 @@ impl HeartbeatState {
         let is_lost = || {
             self.failover.on_isolation == OnIsolation::KeepWriting || !self.electorates.iter().all(can_renew)
         };
+        // A restarted master may have lost writes that it had acknowledged, so its offset is not the final one.
         let releases = previous.revoked
+            && self.is_confirmed
             && previous.config == self.config
             && self.config == Some((epoch, self.id))
             && is_lost();
@@ -334,6 +339,13 @@ mod tests {
         assert!(releases_on(second, Epoch(7), true));
         let end = 30 + Failover::default().lease_ms;
         assert_eq!([end - 1, end].map(|now| of_master.released(now)), [Some(30), None]);
+
+        let mut of_voter = state(second, Epoch(7));
+        of_voter.set_revoked(Some((Epoch(7), 5000)));
+        let reply = of_voter.reply(None, true, None, 40);
+        assert!(of_master.release_on_request(&reply, Epoch(7), 50));
+        let mut restarted = HeartbeatState { is_confirmed: false, ..of_master };
+        assert!(!restarted.release_on_request(&reply, Epoch(7), 50));
     }
 
     #[test]
