@@ -1,9 +1,9 @@
 //! JSON documents.
 
-use kv_testkit::Process;
 use kv_testkit::pair::Pair;
 use kv_testkit::tiering::{ALL_COLD, digest, until_all_cold};
 use kv_testkit::wire::Wire;
+use kv_testkit::{Process, Run};
 use kv_types::slot::key_slot;
 
 const DEBUG: [&str; 2] = ["--enable-debug-command", "yes"];
@@ -70,6 +70,49 @@ fn replies_depend_on_the_path_syntax_and_the_protocol() {
         EXPIRETIME k -> :4000000000
         JSON.DEL k -> :1
         JSON.TYPE k -> *[_]"#,
+    );
+}
+
+#[test]
+fn a_repeated_name_keeps_its_first_position_and_its_last_value() {
+    /// Returns the text with duplicates, and without them.
+    fn object(random: &mut fastrand::Rng, depth: usize) -> (String, String) {
+        let (mut given, mut kept) = (Vec::new(), Vec::<(char, String)>::new());
+        for _ in 0..random.usize(..6) {
+            let (name, number) = (random.char('a'..='c'), random.u8(..).to_string());
+            let (value, canonical) = match random.u8(..3) {
+                0 if depth > 0 => object(random, depth - 1),
+                1 if depth > 0 => Some(object(random, depth - 1))
+                    .map(|(a, b)| (format!("[{a}]"), format!("[{b}]")))
+                    .unwrap(),
+                _ => (number.clone(), number),
+            };
+            let spelling =
+                if random.bool() { format!(" \"\\u00{:x}\" ", name as u8) } else { format!("\"{name}\"") };
+            given.push(format!("{spelling}:{value}"));
+            match kept.iter_mut().find(|(other, _)| *other == name) {
+                Some(member) => member.1 = canonical,
+                None => kept.push((name, canonical)),
+            }
+        }
+        let kept: Vec<_> = kept.iter().map(|(name, value)| format!("\"{name}\":{value}")).collect();
+        (format!("{{{}}}", given.join(",")), format!("{{{}}}", kept.join(",")))
+    }
+    let (node, mut random) = (Process::node(&[]), fastrand::Rng::with_seed(1));
+    let mut connection = node.connect();
+    for (given, kept) in (0..500).map(|_| object(&mut random, 4)) {
+        let () = connection.run(&["JSON.SET", "k", "$", &given]).unwrap();
+        assert_eq!(connection.run::<String>(&["JSON.GET", "k"]).unwrap(), kept, "{given}");
+    }
+}
+
+#[test]
+fn a_merge_omits_null_members_except_in_arrays() {
+    expect(
+        &mut Wire::connect(&Process::node(&[])),
+        r#"JSON.SET k $ 1 -> +OK
+        JSON.MERGE k $ {"a":null,"b":null,"c":{"d":null},"e":[null,{"f":null}],"g":null,"h":{"i":"{","j":null},"k":null} -> +OK
+        JSON.GET k -> "{"c":{},"e":[null,{"f":null}],"h":{"i":"{"}}""#,
     );
 }
 

@@ -1,7 +1,9 @@
 //! Limits on documents and paths, and on the time and memory that one command may use.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use rustix::time::{ClockId, clock_gettime};
 
 use super::error::{JsonError, Result};
 use crate::command::Ctx;
@@ -25,17 +27,21 @@ pub(super) const VISIT_WORK: usize = 16;
 
 /// The work to match a regular expression against one string, which cannot be interrupted.
 const MAX_MATCH_WORK: usize = 128 << 20;
-/// How long a command may continue to match regular expressions after [`BASE_WORK`]. Their work is an estimate, and the
-/// time per unit varies too much between patterns for the work limit alone.
-const MAX_MATCH_TIME: Duration = Duration::from_secs(1);
+/// The CPU time that a command may use for its work. The time per unit varies too much for the work limit alone to keep
+/// a node responsive.
+const MAX_TIME: Duration = Duration::from_secs(1);
+/// The work between two readings of the clock. Most commands need less, and never read it.
+const WORK_PER_CHECK: usize = 256 << 10;
 
-/// The resources that one command has used. Replicated commands have no size or work limit, because the master has
-/// already accepted them.
+/// The resources that one command has used. Replicated commands have no size, work or time limit, because the master
+/// has already accepted them.
 pub(super) struct Budget {
     max_bytes: usize,
     max_work: Cell<usize>,
     work: Cell<usize>,
-    match_deadline: OnceCell<Instant>,
+    /// The work above which the limits are checked again.
+    checkpoint: Cell<usize>,
+    deadline: OnceCell<Duration>,
     memory: RefCell<Meter>,
 }
 
@@ -49,7 +55,8 @@ impl Budget {
             max_bytes,
             max_work: max_work.into(),
             work: 0.into(),
-            match_deadline: OnceCell::new(),
+            checkpoint: WORK_PER_CHECK.into(),
+            deadline: OnceCell::new(),
             memory: ctx.reply.meter().into(),
         }
     }
@@ -66,19 +73,32 @@ impl Budget {
 
     pub(super) fn spend(&self, work: usize) -> Result<()> {
         self.record(work);
-        if self.work > self.max_work { Err(JsonError::TooCostly) } else { Ok(()) }
+        if self.work > self.checkpoint { self.check() } else { Ok(()) }
+    }
+
+    #[cold]
+    fn check(&self) -> Result<()> {
+        if !self.is_replicated() {
+            let now = cpu_time();
+            if self.work > self.max_work || now > *self.deadline.get_or_init(|| now + MAX_TIME) {
+                return Err(JsonError::TooCostly);
+            }
+        }
+        self.checkpoint.set(self.work.get().saturating_add(WORK_PER_CHECK).min(self.max_work.get()));
+        Ok(())
+    }
+
+    fn is_replicated(&self) -> bool {
+        self.max_work.get() == usize::MAX
     }
 
     /// Like [`Self::spend`], for matching a regular expression against one string.
     pub(super) fn spend_on_match(&self, work: usize) -> Result<()> {
-        self.spend(work)?;
-        let is_replicated = self.max_work.get() == usize::MAX;
-        if is_replicated || self.work.get() <= BASE_WORK {
-            return Ok(());
+        if work > MAX_MATCH_WORK && !self.is_replicated() {
+            Err(JsonError::TooCostly)
+        } else {
+            self.spend(work)
         }
-        let now = Instant::now();
-        let is_late = now > *self.match_deadline.get_or_init(|| now + MAX_MATCH_TIME);
-        if is_late || work > MAX_MATCH_WORK { Err(JsonError::TooCostly) } else { Ok(()) }
     }
 
     /// Checks that the node has memory for `bytes` more bytes.
@@ -106,6 +126,11 @@ impl Budget {
     pub(super) fn check_size(&self, bytes: usize) -> Result<()> {
         if bytes > self.max_bytes { Err(JsonError::TooLarge(self.max_bytes)) } else { Ok(()) }
     }
+}
+
+/// The CPU time of this thread. Unlike elapsed time, it does not make a request fail because the host is busy.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 pub(super) fn check_depth(depth: usize) -> Result<()> {

@@ -60,10 +60,26 @@ fn write_value(changes: Reader<'_>, node: Node, out: &mut Vec<u8>) {
     if changes.kind(node) != Kind::Object {
         return changes.document.slices(changes.range(node)).for_each(|text| out.extend_from_slice(text));
     }
-    out.push(b'{');
-    let members = changes.children(node, 0).filter(|member| changes.kind(*member) != Kind::Null);
-    members.enumerate().for_each(|(index, member)| write_member(changes, member, index > 0, out));
-    out.push(b'}');
+    let range = changes.range(node);
+    changes.budget.record(range.len());
+    // Everything inside an array is copied unchanged.
+    let (mut open_arrays, mut member_start) = (0, 0);
+    for token in changes.document.tokens(range) {
+        match token {
+            b"[" => open_arrays += 1,
+            b"]" => open_arrays -= 1,
+            _ if open_arrays > 0 => {}
+            b"{" => member_start = out.len() + 1,
+            b"," if out.ends_with(b"{") => continue,
+            b"," => member_start = out.len(),
+            b"null" => {
+                out.truncate(member_start);
+                continue;
+            }
+            _ => {}
+        }
+        out.extend_from_slice(token);
+    }
 }
 
 fn write_member(changes: Reader<'_>, member: Node, needs_comma: bool, out: &mut Vec<u8>) {

@@ -8,6 +8,7 @@ mod block;
 mod cbor;
 mod commands;
 mod document;
+mod duplicates;
 mod error;
 mod limits;
 mod merge;

@@ -7,7 +7,7 @@ use super::error::Result;
 use super::limits::{Budget, VISIT_WORK};
 use super::number::Number;
 use super::path::Path;
-use super::reader::{Kind, Node, Reader};
+use super::reader::{Node, Reader};
 use super::text::{quote, tokens, unquote};
 use crate::resp::Reply;
 
@@ -141,20 +141,40 @@ pub(super) fn check_decoding(reader: Reader<'_>, node: Node) -> Result<()> {
 
 /// Writes a value in the form of `JSON.RESP`.
 pub(super) fn write_resp(reply: &mut Reply<'_>, reader: Reader<'_>, node: Node) {
-    match reader.kind(node) {
-        Kind::Null => reply.nil(),
-        Kind::Boolean => reply.simple(reader.token(node)),
-        Kind::Number => reply.or_nil(reader.number(node), write_number),
-        Kind::String => reply.bulk(&unquote(reader.token(node))),
-        kind @ (Kind::Array | Kind::Object) => {
-            reply.array(1 + reader.len(node) * if kind == Kind::Object { 2 } else { 1 });
-            reply.simple(reader.token(node));
-            for child in reader.children(node, 0) {
-                if kind == Kind::Object {
-                    reply.bulk(&unquote(reader.name(child)));
-                }
-                write_resp(reply, reader, child);
+    let range = reader.range(node);
+    let items = || reader.document.tokens(range.clone()).filter(|token| !matches!(token, [b',' | b':']));
+    let mut lengths = reply_lengths(items()).into_iter();
+    for token in items() {
+        match token {
+            [b']' | b'}'] => {}
+            [b'[' | b'{'] => {
+                reply.array(lengths.next().unwrap_or(0) as usize);
+                reply.simple(token);
             }
+            [b'"', ..] => reply.bulk(&unquote(token)),
+            [b't' | b'f', ..] => reply.simple(token),
+            [b'n', ..] => reply.nil(),
+            _ => reply.or_nil(Number::parse(token), write_number),
         }
     }
+}
+
+/// The length of the reply for each container, in document order. It counts the opening bracket, the member names and
+/// the values. Counting each container separately would scan a nested value once per level.
+fn reply_lengths<'a>(items: impl Iterator<Item = &'a [u8]>) -> Vec<u32> {
+    let (mut lengths, mut open) = (Vec::new(), Vec::<usize>::new());
+    for token in items {
+        if matches!(token, [b']' | b'}']) {
+            open.pop();
+            continue;
+        }
+        if let Some(len) = open.last().and_then(|index| lengths.get_mut(*index)) {
+            *len += 1;
+        }
+        if matches!(token, [b'[' | b'{']) {
+            open.push(lengths.len());
+            lengths.push(1);
+        }
+    }
+    lengths
 }

@@ -2,12 +2,12 @@
 //! Equal scalars therefore have equal bytes.
 
 use std::borrow::Cow;
-use std::collections::hash_map::Entry;
 use std::ops::Range;
 
 use serde::de::IgnoredAny;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
+use super::duplicates::Duplicates;
 use super::error::{JsonError, Result};
 use super::limits::check_depth;
 use super::number::Number;
@@ -24,34 +24,42 @@ pub(super) struct Canonical<'a> {
 pub(super) fn parse<'a>(input: &'a [u8], allocate: &dyn Fn(usize) -> Result<()>) -> Result<Canonical<'a>> {
     serde_json::from_str::<IgnoredAny>(str::from_utf8(input)?)?;
     let mut output = Rewriter { input, copied: 0, text: Vec::new(), allocate };
-    // For each open container: its offset in the output, and the index of its first entry in `name_hashes`.
+    // For each open container: the index of its first entry in `name_hashes`.
     let mut open = Vec::new();
-    let (mut name_hashes, mut last_string) = (Vec::new(), Cow::default());
+    // For each member of the open objects: the hash of its name, and its offset in the output.
+    let (mut name_hashes, mut member_starts) = (Vec::new(), Vec::new());
+    let (mut duplicates, mut last_string) = (Duplicates::default(), Cow::default());
     let (mut depth, mut end, mut longest_decoded) = (0, 0, 0);
     for token in tokens(input) {
         let range = end..end + token.len();
         end = range.end;
         match token {
             [b'[' | b'{'] => {
-                open.push((output.text.len() + range.start - output.copied, name_hashes.len()));
+                open.push(name_hashes.len());
                 depth = depth.max(open.len());
                 check_depth(depth)?;
             }
             [b']' | b'}'] => {
-                let (start, first) = open.pop().unwrap_or_default();
+                let first = open.pop().unwrap_or_default();
                 let hashes: &mut [u64] = name_hashes.get_mut(first..).unwrap_or_default();
                 hashes.sort_unstable();
                 if !hashes.is_sorted_by(|left, right| left < right) {
                     output.replace(end..end, b"")?;
-                    remove_duplicates(&mut output.text, start, allocate)?;
+                    duplicates.find(
+                        &output.text,
+                        member_starts.get(first..).unwrap_or_default(),
+                        allocate,
+                    )?;
                 }
                 name_hashes.truncate(first);
+                member_starts.truncate(first);
             }
             [b':'] => {
                 if name_hashes.len() == name_hashes.capacity() {
-                    allocate(size_of_val(name_hashes.as_slice()))?;
+                    allocate(2 * size_of_val(name_hashes.as_slice()))?;
                 }
                 name_hashes.push(xxh3_64(&last_string));
+                member_starts.push(output.text.len() + range.start - output.copied - last_string.len());
             }
             [b'"', ..] if !is_canonical_string(token) => {
                 allocate(2 * token.len().saturating_sub(longest_decoded))?;
@@ -77,7 +85,7 @@ pub(super) fn parse<'a>(input: &'a [u8], allocate: &dyn Fn(usize) -> Result<()>)
         return Ok(Canonical { text: input.into(), depth });
     }
     output.replace(end..end, b"")?;
-    Ok(Canonical { text: output.text.into(), depth })
+    Ok(Canonical { text: duplicates.remove(output.text, allocate)?.into(), depth })
 }
 
 /// Whether a valid string token has only the escape sequences that [`quote`] writes.
@@ -110,44 +118,6 @@ impl Rewriter<'_> {
         self.copied = range.end;
         Ok(())
     }
-}
-
-/// Rewrites the object from `start` to the end of `text`. A repeated name keeps its first position and its last value.
-fn remove_duplicates(text: &mut Vec<u8>, start: usize, allocate: &dyn Fn(usize) -> Result<()>) -> Result<()> {
-    const BYTES_PER_MEMBER: usize = 64;
-    allocate(text.len() - start)?;
-    let body = text.split_off(start + 1);
-    let (mut members, mut indexes) = (Vec::new(), foldhash::HashMap::default());
-    let (mut depth, mut from, mut end) = (0, 0, 0);
-    for token in tokens(&body) {
-        end += token.len();
-        match token {
-            [b',' | b'}'] if depth == 0 => {
-                let member = body.get(from..end - 1).unwrap_or_default();
-                from = end;
-                match indexes.entry(first_token(member)) {
-                    Entry::Occupied(index) => {
-                        members.get_mut(*index.get()).into_iter().for_each(|old| *old = member)
-                    }
-                    Entry::Vacant(index) => {
-                        allocate(BYTES_PER_MEMBER)?;
-                        index.insert(members.len());
-                        members.push(member);
-                    }
-                }
-            }
-            [b'[' | b'{'] => depth += 1,
-            [b']' | b'}'] => depth -= 1,
-            _ => {}
-        }
-    }
-    for member in members {
-        text.extend_from_slice(member);
-        text.push(b',');
-    }
-    text.pop();
-    text.push(b'}');
-    Ok(())
 }
 
 /// The length of the string at the start of `text`, including its quotes.
