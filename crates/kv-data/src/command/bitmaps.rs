@@ -170,6 +170,12 @@ fn bitpos(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     Ok(())
 }
 
+/// Combines `other` into `result` with an operator for which a zero byte changes nothing.
+fn merge(result: &mut Vec<u8>, other: &[u8], operator: impl Fn(u8, u8) -> u8) {
+    result.iter_mut().zip(other).for_each(|(byte, other)| *byte = operator(*byte, *other));
+    result.extend_from_slice(other.get(result.len()..).unwrap_or_default());
+}
+
 fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let longest = args.from(3).iter().map(|key| ctx.value_bytes(key)).max().unwrap_or(0);
     if ["DIFF", "DIFF1", "ANDOR", "ONE"].iter().any(|word| args.is(1, word)) {
@@ -178,12 +184,16 @@ fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         return compare_bits(ctx, args);
     }
     let not = args.is(1, "NOT");
-    let combine: fn(u8, u8) -> u8 = if args.is(1, "AND") {
-        |a, b| a & b
+    // The result omits trailing zeros until the end, so that a short key costs little even after a long one.
+    let combine: fn(&mut Vec<u8>, &[u8]) = if args.is(1, "AND") {
+        |result, other| {
+            result.truncate(other.len());
+            result.iter_mut().zip(other).for_each(|(byte, other)| *byte &= other);
+        }
     } else if args.is(1, "OR") {
-        |a, b| a | b
+        |result, other| merge(result, other, |a, b| a | b)
     } else if args.is(1, "XOR") || not {
-        |a, b| a ^ b
+        |result, other| merge(result, other, |a, b| a ^ b)
     } else {
         return Err(CommandError::Syntax);
     };
@@ -193,14 +203,13 @@ fn bitop(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     ctx.reply.ensure(2 * longest)?;
     let at = ctx.at();
     let mut result = ctx.keyspace.read_str(at, args.at(3))?.unwrap_or_default().to_vec();
+    let mut len = result.len();
     for key in args.from(4) {
         let other = ctx.keyspace.read_str(at, key)?.unwrap_or_default();
-        let len = result.len().max(other.len());
-        result.resize(len, 0);
-        // Shorter strings are zero-padded.
-        let other = other.iter().copied().chain(std::iter::repeat(0));
-        result.iter_mut().zip(other).for_each(|(byte, other)| *byte = combine(*byte, other));
+        len = len.max(other.len());
+        combine(&mut result, other);
     }
+    result.resize(len, 0);
     if not {
         result.iter_mut().for_each(|byte| *byte = !*byte);
     }

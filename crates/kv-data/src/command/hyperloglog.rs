@@ -450,9 +450,9 @@ fn raise(text: &mut Str, higher: &[(usize, u8)]) {
 fn merged(ctx: &mut Ctx<'_>, keys: &[&[u8]]) -> Result<(Registers, bool), CommandError> {
     let at = ctx.at();
     let mut highest = vec![0; REGISTERS];
-    let mut any_dense = false;
+    let (mut any_dense, mut seen) = (false, foldhash::HashSet::default());
     for key in keys {
-        let Some(bytes) = ctx.keyspace.read_str(at, key)? else { continue };
+        let Some(bytes) = ctx.keyspace.read_str(at, key)?.filter(|_| seen.insert(key)) else { continue };
         let sketch = Sketch::of(bytes)?;
         any_dense |= matches!(sketch, Sketch::Dense(_));
         sketch.merge_into(&mut highest)?;

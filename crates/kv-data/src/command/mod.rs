@@ -29,6 +29,7 @@ pub(crate) mod keys;
 mod lcs;
 mod lists;
 mod long_reply;
+mod operands;
 #[doc(hidden)]
 pub mod overhead;
 mod polygon;

@@ -2,6 +2,7 @@
 
 use super::data::{counted, length, limit, positive};
 use super::long_reply::{Elements, Form};
+use super::operands::{Operand, Subtrahend, without_repeats};
 use super::scan::{Own, ScanOptions};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler, Event, sample};
 use crate::keyspace::{At, Expire, Keyspace, WrongType};
@@ -70,7 +71,7 @@ crate::commands! { DataHandler, Set;
         summary: "Returns the difference between the first set and the other sets.", usage: "key...", since: "1.0.0",
         complexity: "O(N), where N is the combined size of the sets.", tips: "nondeterministic_output_order";
     "sdiffstore" -3 [WRITE DENYOOM LOOKUP] =>
-        |ctx, args| store(ctx, args, "sdiffstore", |sets, meter| collect(difference(sets), meter)),
+        |ctx, args| store(ctx, args, "sdiffstore", |sets, mut meter| collect(difference(sets, &mut meter)?, meter)),
         keys: ALL [Overwrite(OW UPDATE), Value(RO ACCESS)], acl: [SET], proxy: Forward, merge: Whole,
         summary: "Like SDIFF, but stores the result in a key.", usage: "destination key...", since: "1.0.0",
         complexity: "O(N), where N is the combined size of the sets.";
@@ -243,7 +244,7 @@ fn sets<'k>(
 
 /// The intersection of the sets, computed by iterating over the smallest.
 fn common<'a>(sets: &[Option<&'a Set>]) -> impl Iterator<Item = Text<'a>> {
-    let mut sets = sets.iter().copied().collect::<Option<Vec<&Set>>>().unwrap_or_default();
+    let mut sets = without_repeats(sets).into_iter().collect::<Option<Vec<&Set>>>().unwrap_or_default();
     sets.sort_by_key(|set| set.len());
     let candidates = sets.first().copied().into_iter().flat_map(Set::iter);
     candidates.filter(move |member| sets.iter().skip(1).all(|set| set.contains(member)))
@@ -252,6 +253,7 @@ fn common<'a>(sets: &[Option<&'a Set>]) -> impl Iterator<Item = Text<'a>> {
 fn union(sets: &[Option<&Set>], mut meter: Meter) -> Result<Set, Shortfall> {
     /// A set with at least this many members is copied, because that is faster than adding its members one by one.
     const COPIED: usize = 1000;
+    let sets = without_repeats(sets);
     let largest =
         sets.iter().flatten().copied().filter(|set| set.len() >= COPIED).max_by_key(|set| set.len());
     meter.add(largest.map_or(0, |set| ValueRef::Set(set).memory()))?;
@@ -271,9 +273,14 @@ fn union(sets: &[Option<&Set>], mut meter: Meter) -> Result<Set, Shortfall> {
     Ok(union)
 }
 
-fn difference<'a>(sets: &[Option<&'a Set>]) -> impl Iterator<Item = Text<'a>> {
-    let candidates = sets.first().copied().flatten().into_iter().flat_map(Set::iter);
-    candidates.filter(|member| !sets.iter().skip(1).flatten().any(|set| set.contains(member)))
+fn difference<'a>(
+    sets: &[Option<&'a Set>],
+    meter: &mut Meter,
+) -> Result<impl Iterator<Item = Text<'a>> + use<'a>, Shortfall> {
+    let first = sets.first().copied().flatten();
+    let others: Vec<_> = sets.iter().skip(1).copied().map(Operand::from).collect();
+    let others = Subtrahend::new(first.into(), &others, meter)?;
+    Ok(first.into_iter().flat_map(Set::iter).filter(move |member| !others.contains(member)))
 }
 
 fn sunion(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
@@ -284,8 +291,9 @@ fn sunion(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 fn sdiff(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
-    let members = ctx.reply.meter().collect(difference(&sets(ctx.keyspace, ctx.at(), args.from(1))?))?;
-    ctx.reply.string_set(&members);
+    let mut meter = ctx.reply.meter();
+    let members = difference(&sets(ctx.keyspace, ctx.at(), args.from(1))?, &mut meter)?;
+    ctx.reply.string_set(&meter.collect(members)?);
     Ok(())
 }
 

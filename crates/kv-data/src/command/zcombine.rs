@@ -4,10 +4,11 @@
 use hashbrown::HashMap;
 
 use super::data::{limit, loaded, numbered_keys};
+use super::operands::{Operand, Subtrahend, without_repeats};
 use super::zranges::{reply_members, store_members};
 use super::{Args, CommandError, CommandResult, Ctx, DataHandler};
 use crate::keyspace::WrongType;
-use crate::resp::{Meter, parse_f64};
+use crate::resp::{Meter, Shortfall, parse_f64};
 use crate::value::{ValueRef, ZSet};
 
 crate::commands! { DataHandler, SortedSet;
@@ -168,46 +169,14 @@ fn weights(texts: &[&[u8]], keys: usize) -> Result<Vec<f64>, CommandError> {
 
 type Scores = HashMap<Box<[u8]>, f64>;
 
-/// One of the sets to combine.
-#[derive(Clone, Copy)]
-enum Input<'a> {
-    Missing,
-    Value(ValueRef<'a>),
-}
-
-impl Input<'_> {
-    fn len(self) -> usize {
-        match self {
-            Self::Value(ValueRef::ZSet(set)) => set.len(),
-            Self::Value(ValueRef::Set(set)) => set.len(),
-            _ => 0,
-        }
-    }
-
-    fn score(self, member: &[u8]) -> Option<f64> {
-        match self {
-            Self::Value(ValueRef::ZSet(set)) => set.score(member),
-            Self::Value(ValueRef::Set(set)) => set.contains(member).then_some(1.0),
-            _ => None,
-        }
-    }
-
-    fn for_each(self, mut show: impl FnMut(f64, &[u8])) {
-        match self {
-            Self::Value(ValueRef::ZSet(set)) => set.iter().for_each(|(score, member)| show(score, &member)),
-            Self::Value(ValueRef::Set(set)) => set.iter().for_each(|member| show(1.0, &member)),
-            _ => {}
-        }
-    }
-}
-
-fn inputs<'c>(ctx: &'c mut Ctx<'_>, keys: &[&[u8]]) -> Result<Vec<Input<'c>>, CommandError> {
+fn inputs<'c>(ctx: &'c mut Ctx<'_>, keys: &[&[u8]]) -> Result<Vec<Operand<'c>>, CommandError> {
     let at = ctx.at();
     keys.iter().for_each(|key| _ = ctx.keyspace.use_entry(at, key));
     let keyspace = &*ctx.keyspace;
     let input = |key: &&[u8]| match loaded(keyspace.peek_entry(at, key))?.map(|entry| entry.value) {
-        None => Ok(Input::Missing),
-        Some(value @ (ValueRef::ZSet(_) | ValueRef::Set(_))) => Ok(Input::Value(value)),
+        None => Ok(Operand::Missing),
+        Some(ValueRef::Set(set)) => Ok(Operand::Set(set)),
+        Some(ValueRef::ZSet(set)) => Ok(Operand::ZSet(set)),
         Some(_) => Err(WrongType.into()),
     };
     keys.iter().map(input).collect()
@@ -220,60 +189,63 @@ fn insert(scores: &mut Scores, member: &[u8], score: f64, meter: &mut Meter) {
     }
 }
 
-fn union(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> Scores {
+fn union(inputs: &[Operand<'_>], options: &Options, meter: &mut Meter) -> Scores {
     let mut scores = Scores::default();
     for (input, weight) in inputs.iter().zip(&options.weights) {
         input.for_each(|score, member| {
             let score = number(options.aggregate.weighted(*weight, score));
-            match scores.get_mut(member) {
+            match scores.get_mut(&*member) {
                 Some(total) => *total = options.aggregate.of(*total, score),
-                None => insert(&mut scores, member, score, meter),
+                None => insert(&mut scores, &member, score, meter),
             }
         });
     }
     scores
 }
 
-fn intersection(inputs: &[Input<'_>], options: &Options, meter: &mut Meter) -> Scores {
+fn intersection(inputs: &[Operand<'_>], options: &Options, meter: &mut Meter) -> Scores {
     let mut scores = Scores::default();
     let mut weighted: Vec<_> = inputs.iter().zip(&options.weights).collect();
     weighted.sort_by_key(|(input, _)| input.len());
     let Some(((smallest, first), others)) = weighted.split_first() else { return scores };
     smallest.for_each(|score, member| {
-        let mut others = others
-            .iter()
-            .map(|(input, weight)| Some(options.aggregate.weighted(**weight, input.score(member)?)));
+        let score_in = |input: &Operand<'_>| {
+            if input.identity() == smallest.identity() { Some(score) } else { input.score(&member) }
+        };
+        let mut others =
+            others.iter().map(|(input, weight)| Some(options.aggregate.weighted(**weight, score_in(input)?)));
         let aggregated = others.try_fold(number(options.aggregate.weighted(**first, score)), |a, b| {
             Some(options.aggregate.of(a, b?))
         });
         if let Some(score) = aggregated {
-            insert(&mut scores, member, score, meter);
+            insert(&mut scores, &member, score, meter);
         }
     });
     scores
 }
 
 /// Counts up to `limit` common members without copying them.
-fn intersection_size(inputs: &[Input<'_>], limit: usize) -> usize {
-    let mut inputs = inputs.to_vec();
+fn intersection_size(inputs: &[Operand<'_>], limit: usize) -> usize {
+    let mut inputs = without_repeats(inputs);
     inputs.sort_by_key(|input| input.len());
     let Some((smallest, others)) = inputs.split_first() else { return 0 };
     let mut count = 0;
     smallest.for_each(|_, member| {
-        count += usize::from(count < limit && others.iter().all(|other| other.score(member).is_some()));
+        count += usize::from(count < limit && others.iter().all(|other| other.score(&member).is_some()));
     });
     count
 }
 
-fn difference(inputs: &[Input<'_>], meter: &mut Meter) -> Scores {
+fn difference(inputs: &[Operand<'_>], meter: &mut Meter) -> Result<Scores, Shortfall> {
     let mut scores = Scores::default();
-    let Some((first, others)) = inputs.split_first() else { return scores };
+    let Some((first, others)) = inputs.split_first() else { return Ok(scores) };
+    let others = Subtrahend::new(*first, others, meter)?;
     first.for_each(|score, member| {
-        if others.iter().all(|other| other.score(member).is_none()) {
-            insert(&mut scores, member, score, meter);
+        if !others.contains(&member) {
+            insert(&mut scores, &member, score, meter);
         }
     });
-    scores
+    Ok(scores)
 }
 
 /// Shared implementation of all commands in this module. The key count is at index 1, or at index 2 if the
@@ -298,7 +270,7 @@ fn combine(ctx: &mut Ctx<'_>, args: Args<'_>, operation: Operation, purpose: Pur
     let scores = match operation {
         Operation::Union => union(&inputs, &options, &mut meter),
         Operation::Intersection => intersection(&inputs, &options, &mut meter),
-        Operation::Difference => difference(&inputs, &mut meter),
+        Operation::Difference => difference(&inputs, &mut meter)?,
     };
     meter.status()?;
     let mut members: Vec<_> = scores.into_iter().map(|(member, score)| (score, member)).collect();

@@ -139,31 +139,36 @@ pub(super) fn stream<R: BufRead>(
     }
     stream.set_marks(|own| *own = marks);
     let (mut pending, mut is_valid) = (BTreeMap::new(), true);
+    // Names can be long, so the current group and consumer are not looked up again for each pending entry.
+    let (mut loaded, mut owner) = (None::<(Box<[u8]>, Group)>, None);
     groups(source, kind, |name, item| {
-        match item {
-            GroupItem::Begin { last, read } => {
+        match (item, &mut loaded) {
+            (GroupItem::Begin { last, read }, _) => {
                 let read = if kind == kind::STREAM { stream.added_until(last) } else { read };
-                is_valid &= pending.is_empty() && stream.add_group(name, Group::new(last, read));
+                let previous = loaded.replace((name.into(), Group::new(last, read)));
+                is_valid &=
+                    pending.is_empty() && previous.is_none_or(|(name, group)| stream.add_group(&name, group));
             }
-            GroupItem::Pending(id, delivery) => _ = pending.insert(id, delivery),
-            GroupItem::Consumer { consumer, seen_at, active_at } => {
-                stream.change_group(name, |group| {
-                    group.see(consumer, active_at, active_at != UNKNOWN);
-                    group.see(consumer, seen_at, false);
-                });
+            (GroupItem::Pending(id, delivery), _) => _ = pending.insert(id, delivery),
+            (GroupItem::Consumer { consumer, seen_at, active_at }, Some((_, group))) => {
+                group.see(consumer, active_at, active_at != UNKNOWN);
+                group.see(consumer, seen_at, false);
+                owner = group.shared_name(consumer);
             }
-            GroupItem::Owner(id, consumer) => {
-                let claimed = pending.remove(&id).and_then(|(delivered_at, deliveries)| {
-                    stream.change_group(name, |group| match consumer {
-                        Some(consumer) => _ = group.give(id, consumer, delivered_at, deliveries),
-                        None => group.release(id, deliveries),
-                    })
-                });
-                is_valid &= claimed.is_some();
+            (GroupItem::Owner(id, consumer), Some((_, group))) => {
+                match (pending.remove(&id), consumer.and(owner.as_ref())) {
+                    (Some((delivered_at, deliveries)), Some(owner)) => {
+                        _ = group.give_to(id, owner, delivered_at, deliveries)
+                    }
+                    (Some((_, deliveries)), None) => group.release(id, deliveries),
+                    (None, _) => is_valid = false,
+                }
             }
+            (_, None) => is_valid = false,
         }
         Ok(())
     })?;
+    is_valid &= loaded.is_none_or(|(name, group)| stream.add_group(&name, group));
     idempotence(source, kind, |item| {
         stream.change_idempotence(|state| match item {
             IdempotenceItem::Retention(retention) => state.reset(retention),

@@ -258,17 +258,13 @@ impl Packed {
 
     /// Removes up to `limit` elements equal to `element`, searching from the given end. Returns how many were removed.
     pub(super) fn remove_equal(&mut self, from: End, limit: usize, element: &Encoded<'_>) -> usize {
-        let mut removed = 0;
-        while removed < limit {
-            let place = {
-                let mut equal = self.places().filter(|(_, item)| element.is(*item)).map(|(place, _)| place);
-                if from == End::Left { equal.next() } else { equal.last() }
-            };
-            let Some(place) = place else { break };
-            self.remove(place);
-            removed += 1;
-        }
-        removed
+        let equal: Vec<_> =
+            self.places().filter(|(_, item)| element.is(*item)).map(|(place, _)| place).collect();
+        let count = limit.min(equal.len());
+        let spared = if from == End::Left { equal.len() - count } else { 0 };
+        // Removing an element does not move the ones before it.
+        equal.into_iter().rev().skip(spared).take(count).for_each(|place| self.remove(place));
+        count
     }
 
     /// Returns the location of `element`.

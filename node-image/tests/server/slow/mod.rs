@@ -7,4 +7,5 @@ mod hit_rates;
 mod host_memory;
 pub mod large_replies;
 mod memory;
+mod request_time;
 mod streamed_replies;

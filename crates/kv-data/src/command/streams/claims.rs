@@ -53,8 +53,9 @@ impl Taker<'_> {
     /// Assigns entries to the consumer with the given delivery counts, and replicates the assignment.
     pub fn take(&self, ctx: &mut Ctx<'_>, delivered_at: u64, entries: &[(StreamId, u64)]) -> CommandResult {
         self.change(ctx, |group| {
+            let Some(consumer) = group.shared_name(self.consumer) else { return };
             for (id, deliveries) in entries {
-                group.give(*id, self.consumer, delivered_at, *deliveries);
+                group.give_to(*id, &consumer, delivered_at, *deliveries);
             }
         })?;
         ctx.effects.changed(entries.len());

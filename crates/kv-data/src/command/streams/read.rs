@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use super::claims::Taker;
 use super::{
     count_delivery, id, no_group, reply_entries, reply_entry, reply_id, reply_id_and_fields, since,
@@ -39,6 +41,14 @@ enum From {
     Entry(StreamId),
     /// After the last entry that any consumer of the group received.
     New,
+}
+
+/// What `XREADGROUP` is about to read from one stream.
+#[derive(Clone, Copy, Debug)]
+struct Delivery<'a> {
+    key: &'a [u8],
+    from: From,
+    count: usize,
 }
 
 impl<'a> Request<'a> {
@@ -101,6 +111,21 @@ impl<'a> Request<'a> {
         self.keys.iter().zip(self.from).map(|(key, from)| self.start(ctx, key, from)).collect()
     }
 
+    /// Returns each key with its starting point and the most entries that it delivers. Repeated reads of a stream's new
+    /// entries continue each other, so they are combined. That does not apply to `CLAIM 0`, which delivers entries again.
+    fn deliveries(&self, starts: &[From]) -> SmallVec<[Delivery<'a>; 4]> {
+        let (mut all, mut positions) = (SmallVec::<[Delivery<'a>; 4]>::new(), foldhash::HashMap::default());
+        for (&key, &from) in self.keys.iter().zip(starts) {
+            let may_combine = self.keys.len() > 1 && from == From::New && self.claim != Some(0);
+            let position = if may_combine { *positions.entry(key).or_insert(all.len()) } else { all.len() };
+            match all.get_mut(position) {
+                Some(earlier) => earlier.count = earlier.count.saturating_add(self.count),
+                None => all.push(Delivery { key, from, count: self.count }),
+            }
+        }
+        all
+    }
+
     fn start(&self, ctx: &mut Ctx<'_>, key: &[u8], from: &[u8]) -> Result<From, CommandError> {
         let stream = ctx.keyspace.read_value::<Stream>(ctx.at(), key)?;
         let last = match (from, stream.map(|stream| stream.marks().last)) {
@@ -141,28 +166,32 @@ type Claim = (u64, StreamId, u64);
 
 /// Up to `max` entries that have been idle for at least `least` milliseconds, longest idle first.
 fn claims(stream: &Stream, group: &Group, least: u64, now: u64, max: usize) -> Vec<Claim> {
-    let idle =
-        group.pending().iter().filter(|(_, pending)| now.saturating_sub(pending.delivered_at) >= least);
-    let mut idle: Vec<Claim> =
-        idle.map(|(id, pending)| (pending.delivered_at, *id, pending.deliveries)).collect();
-    idle.sort_unstable();
     // Released entries have the delivery time 0, and are claimed in the order of their release.
-    let released = idle.partition_point(|(delivered_at, ..)| *delivered_at == 0);
-    idle.split_at_mut(released)
-        .0
-        .sort_by_cached_key(|(_, id, _)| group.release_position(*id).unwrap_or(u64::MAX));
-    idle.into_iter().filter(|(_, id, _)| stream.get(*id).is_some()).take(max).collect()
+    let pending = group.released_from(0).map(|id| (0, id)).chain(group.delivered_from(0));
+    let idle = pending.take_while(|(delivered_at, _)| now.saturating_sub(*delivered_at) >= least);
+    let claim = |(delivered_at, id)| Some((delivered_at, id, group.pending().get(&id)?.deliveries));
+    idle.filter(|(_, id)| stream.get(*id).is_some()).filter_map(claim).take(max).collect()
+}
+
+/// Builds the index that [`claims`] and [`next_claim`] need, unless the group already has it.
+fn prepare_claims(ctx: &mut Ctx<'_>, taker: Taker<'_>) -> CommandResult {
+    let stream = ctx.keyspace.peek_value::<Stream>(ctx.at(), taker.key)?;
+    if let Some(bytes) = stream.and_then(|stream| stream.group(taker.group)?.missing_index_bytes()) {
+        ctx.reply.ensure(bytes)?;
+        ctx.keyspace.modify_silently(ctx.at(), taker.key, |stream: &mut Stream| {
+            stream.index_deliveries(taker.group)
+        })?;
+    }
+    Ok(())
 }
 
 /// Milliseconds until an entry in the group could reach the idle time `least`.
 fn next_claim(group: &Group, least: u64, now: u64) -> u64 {
     /// Minimum polling interval in milliseconds. Polling finds entries delivered to other consumers during the wait.
     const SHORTEST_ROUND: u64 = 100;
-    let times = group
-        .pending()
-        .values()
-        .map(|pending| pending.delivered_at.saturating_add(least).saturating_sub(now));
-    times.filter(|left| *left > 0).fold(least.max(SHORTEST_ROUND), u64::min)
+    let next = group.delivered_from((now + 1).saturating_sub(least)).next();
+    let left = next.map(|(delivered_at, _)| delivered_at.saturating_add(least).saturating_sub(now));
+    left.unwrap_or(u64::MAX).min(least.max(SHORTEST_ROUND))
 }
 
 /// `XREAD [COUNT count] [BLOCK ms] STREAMS key ... id ...`
@@ -190,7 +219,8 @@ pub(super) fn xread(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 
 /// Loads the chunks that hold the entries about to be delivered, so that delivery is all-or-nothing across
 /// streams.
-fn read_chunks(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From) -> CommandResult {
+fn read_chunks(ctx: &mut Ctx<'_>, request: &Request<'_>, delivery: Delivery<'_>) -> CommandResult {
+    let Delivery { key, from, count } = delivery;
     let stream =
         ctx.keyspace.tier().and_then(|_| ctx.keyspace.peek_value::<Stream>(ctx.at(), key).ok().flatten());
     let Some((stream, (group, consumer))) =
@@ -201,19 +231,16 @@ fn read_chunks(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From)
     let Some(group) = stream.group(group) else { return Ok(()) };
     match from {
         From::New => {
-            request
-                .claim
-                .into_iter()
-                .for_each(|least| _ = claims(stream, group, least, ctx.now, request.count));
+            request.claim.into_iter().for_each(|least| _ = claims(stream, group, least, ctx.now, count));
             stream
                 .entries(group.last.next().unwrap_or(StreamId::MAX), StreamId::MAX)
-                .take(request.count)
+                .take(count)
                 .for_each(drop);
         }
         From::Entry(from) => {
             let own = group.consumer(consumer).zip(from.next()).into_iter();
             own.flat_map(|(own, from)| own.pending().range(from..))
-                .take(request.count)
+                .take(count)
                 .for_each(|id| _ = stream.get(*id));
         }
     }
@@ -225,10 +252,16 @@ fn read_chunks(ctx: &mut Ctx<'_>, request: &Request<'_>, key: &[u8], from: From)
 pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let request = Request::parse(args, true)?;
     let starts = request.starts(ctx)?;
-    for (key, from) in request.keys.iter().zip(&starts) {
-        read_chunks(ctx, &request, key, *from)?;
+    let deliveries = request.deliveries(&starts);
+    for delivery in &deliveries {
+        if let Some(taker) =
+            request.taker(delivery.key).filter(|_| request.claim.is_some() && delivery.from == From::New)
+        {
+            prepare_claims(ctx, taker)?;
+        }
+        read_chunks(ctx, &request, *delivery)?;
     }
-    ensure_delivery(ctx, &request, &starts)?;
+    ensure_delivery(ctx, &request, &deliveries)?;
     let (mut found, mut retry_ms, now) = (Vec::new(), None, ctx.now);
     for (key, from) in request.keys.iter().zip(&starts) {
         let Some(taker) = request.taker(key) else { continue };
@@ -259,21 +292,21 @@ pub(super) fn xreadgroup(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
 }
 
 /// Checks that there is memory for all entries that `XREADGROUP` will deliver, before any group changes.
-fn ensure_delivery(ctx: &Ctx<'_>, request: &Request<'_>, starts: &[From]) -> CommandResult {
+fn ensure_delivery(ctx: &Ctx<'_>, request: &Request<'_>, deliveries: &[Delivery<'_>]) -> CommandResult {
     let Some((group, consumer)) = request.reader else { return Ok(()) };
     let mut meter = ctx.reply.meter();
-    for (key, from) in request.keys.iter().zip(starts) {
+    for &Delivery { key, from, count } in deliveries {
         let Some(stream) = ctx.keyspace.peek_value::<Stream>(ctx.at(), key)? else { continue };
         let Some(group) = stream.group(group) else { continue };
         if let From::Entry(from) = from {
             let own = group.consumer(consumer).zip(from.next());
             let ids = own.into_iter().flat_map(|(own, from)| own.pending().range(from..));
-            count_delivery(&mut meter, ids.take(request.count).filter_map(|id| stream.get(*id)))?;
+            count_delivery(&mut meter, ids.take(count).filter_map(|id| stream.get(*id)))?;
         } else {
-            let claimed = request.claim.map(|least| claims(stream, group, least, ctx.now, request.count));
+            let claimed = request.claim.map(|least| claims(stream, group, least, ctx.now, count));
             let claimed = claimed.into_iter().flatten().filter_map(|(_, id, _)| stream.get(id));
             let new = group.last.next().into_iter().flat_map(|from| stream.entries(from, StreamId::MAX));
-            count_delivery(&mut meter, claimed.chain(new).take(request.count))?;
+            count_delivery(&mut meter, claimed.chain(new).take(count))?;
         }
     }
     Ok(())

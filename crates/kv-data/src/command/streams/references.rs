@@ -1,13 +1,14 @@
 //! Deletion of stream entries that consumer groups may still reference: XDELEX, XACKDEL and trimming. These
 //! are replicated as XACK, XDEL and XTRIM, because Redis supports the newer forms only from 8.2.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::ids;
 use crate::command::data::counted;
 use crate::command::{Args, CommandError, CommandResult, Ctx, Event};
 use crate::value::Stream;
-use crate::value::stream::{StreamId, Trim};
+use crate::value::stream::{Group, StreamId, Trim};
 
 /// Per-ID reply codes.
 const MISSING: i64 = -1;
@@ -53,45 +54,93 @@ fn parse(args: Args<'_>, mut index: usize) -> Result<(Policy, Vec<StreamId>), Co
     Ok((policy.unwrap_or_default(), ids(texts.ok_or(CommandError::Syntax)?)?))
 }
 
+/// Finds the groups in which entries are pending, without asking every group about every entry.
+struct PendingCursor<'a> {
+    /// Each group under its next pending entry.
+    next: BTreeMap<(StreamId, usize), (&'a [u8], &'a Group)>,
+}
+
+impl<'a> PendingCursor<'a> {
+    fn new(stream: &'a Stream) -> Self {
+        let groups = stream.groups().enumerate();
+        let next =
+            groups.filter_map(|(index, named)| Some(((*named.1.pending().keys().next()?, index), named)));
+        Self { next: next.collect() }
+    }
+
+    /// The positions and names of the groups in which `id` is pending. IDs must be passed in ascending order.
+    fn groups(&mut self, id: StreamId) -> impl Iterator<Item = (usize, &'a [u8])> {
+        while let Some(entry) = self.next.first_entry().filter(|entry| entry.key().0 < id) {
+            let ((_, index), named) = entry.remove_entry();
+            self.next.extend(named.1.pending().range(id..).next().map(|(next, _)| ((*next, index), named)));
+        }
+        self.next
+            .iter()
+            .take_while(move |((next, _), _)| *next == id)
+            .map(|((_, index), (name, _))| (*index, *name))
+    }
+}
+
+/// The entries among `ids` that a group has yet to read or acknowledge.
+fn still_needed(stream: &Stream, ids: &[StreamId]) -> BTreeSet<StreamId> {
+    let (mut cursor, last_read) = (PendingCursor::new(stream), last_read(stream));
+    let mut ids: BTreeSet<_> = ids.iter().copied().collect();
+    ids.retain(|id| *id > last_read || cursor.groups(*id).next().is_some());
+    ids
+}
+
+/// The last entry that all groups have read.
+fn last_read(stream: &Stream) -> StreamId {
+    stream.groups().map(|(_, group)| group.last).min().unwrap_or(StreamId::MAX)
+}
+
 /// What a command has changed in a stream.
 #[derive(Debug, Default)]
 pub(super) struct Done {
     /// The entries that are no longer pending, by group.
-    settled: BTreeMap<Vec<u8>, Vec<StreamId>>,
+    settled: Vec<(Box<[u8]>, Vec<StreamId>)>,
     deleted: Vec<StreamId>,
     /// The number of oldest entries trimmed, and the resulting stream length.
     trimmed: (usize, usize),
 }
 
 impl Done {
-    /// Acknowledges an entry. Returns whether it was pending.
-    fn settle(&mut self, stream: &mut Stream, group: &[u8], id: StreamId) -> bool {
-        let was_pending = stream.change_group(group, |group| group.settle(id)) == Some(true);
-        if was_pending {
-            self.settled.entry(group.to_vec()).or_default().push(id);
-        }
-        was_pending
+    /// Acknowledges entries. Returns whether each was pending.
+    fn settle(&mut self, stream: &mut Stream, group: &[u8], ids: &[StreamId]) -> Vec<bool> {
+        let were_pending =
+            stream.change_group(group, |group| ids.iter().map(|id| group.settle(*id)).collect());
+        let were_pending = were_pending.unwrap_or_else(|| vec![false; ids.len()]);
+        self.settled.push((group.into(), selected(ids, &were_pending)));
+        were_pending
     }
 
-    fn settle_everywhere(&mut self, stream: &mut Stream, id: StreamId) {
-        let holders = stream.groups().filter(|(_, group)| group.pending().contains_key(&id));
-        let holders: Vec<Vec<u8>> = holders.map(|(name, _)| name.to_vec()).collect();
-        holders.iter().for_each(|name| _ = self.settle(stream, name, id));
+    fn settle_everywhere(&mut self, stream: &mut Stream, ids: &[StreamId]) {
+        let (mut cursor, mut by_group) = (PendingCursor::new(stream), BTreeMap::new());
+        for id in ids.iter().copied().collect::<BTreeSet<_>>() {
+            for (index, name) in cursor.groups(id) {
+                by_group.entry(index).or_insert_with(|| (name.to_vec(), Vec::new())).1.push(id);
+            }
+        }
+        by_group.into_values().for_each(|(name, ids)| _ = self.settle(stream, &name, &ids));
     }
 
     /// Trims a stream under `DELREF` or `ACKED`. `max` limits the number of entries, unless it is 0.
     pub(super) fn trim(stream: &mut Stream, policy: Policy, trim: Trim, max: usize) -> Self {
-        let readers = || stream.groups().map(|(_, group)| group).filter(|_| policy == Policy::Wait);
-        let until = readers().map(|group| group.last).min().unwrap_or(StreamId::MAX);
-        let ids =
-            stream.surplus(trim, max, until, |id| readers().any(|group| group.pending().contains_key(&id)));
+        let ids = if policy == Policy::Wait {
+            let (until, cursor) = (last_read(stream), RefCell::new(PendingCursor::new(stream)));
+            stream.surplus(trim, max, until, |id| cursor.borrow_mut().groups(id).next().is_some())
+        } else {
+            stream.surplus(trim, max, StreamId::MAX, |_| false)
+        };
         let entries = stream.entries(StreamId::MIN, StreamId::MAX);
         let oldest = ids.iter().zip(entries).take_while(|(id, entry)| **id == entry.id).count();
         let mut done = Self { trimmed: (oldest, stream.len() - oldest), ..Self::default() };
         if !stream.can_delete(&ids) {
             return done;
         }
-        ids.iter().for_each(|id| done.settle_everywhere(stream, *id));
+        if policy == Policy::Drop {
+            done.settle_everywhere(stream, &ids);
+        }
         stream.trim(Trim::Len(done.trimmed.1), false, 0);
         // Entries after a retained entry are deleted individually, as with XDEL.
         done.deleted = ids.into_iter().skip(oldest).filter(|id| stream.delete(*id)).collect();
@@ -130,33 +179,53 @@ impl Done {
         replicate(&[b"XDEL", key], &self.deleted);
     }
 
-    /// Deletes an entry if the policy allows it. Returns the reply.
-    fn delete(&mut self, stream: &mut Stream, policy: Policy, id: StreamId) -> i64 {
-        if policy == Policy::Wait
-            && stream.groups().any(|(_, it)| it.last < id || it.pending().contains_key(&id))
-        {
-            return STILL_NEEDED;
+    /// Deletes entries as far as the policy allows. With a `group`, acknowledges and deletes only the entries that are
+    /// pending in that group. Returns the reply for each ID.
+    fn delete(
+        &mut self,
+        stream: &mut Stream,
+        group: Option<&[u8]>,
+        policy: Policy,
+        ids: &[StreamId],
+    ) -> Vec<i64> {
+        let applies = group.map_or_else(|| vec![true; ids.len()], |group| self.settle(stream, group, ids));
+        let mut needed = BTreeSet::new();
+        match policy {
+            Policy::Keep => {}
+            Policy::Drop => self.settle_everywhere(stream, &selected(ids, &applies)),
+            Policy::Wait => needed = still_needed(stream, ids),
         }
-        if policy == Policy::Drop {
-            self.settle_everywhere(stream, id);
-        }
-        let existed = stream.delete(id);
-        self.deleted.extend(existed.then_some(id));
-        if existed { DELETED } else { MISSING }
+        let delete = |(id, applies): (&StreamId, bool)| {
+            if !applies {
+                return MISSING;
+            }
+            if needed.contains(id) {
+                return STILL_NEEDED;
+            }
+            let existed = stream.delete(*id);
+            self.deleted.extend(existed.then_some(*id));
+            // A pending entry is reported as deleted, even if it was already gone from the stream.
+            if existed || group.is_some() { DELETED } else { MISSING }
+        };
+        ids.iter().zip(applies).map(delete).collect()
     }
 }
 
-/// Runs `each` for all IDs if the stream exists, replies with the results, and replicates the changes.
+fn selected(ids: &[StreamId], flags: &[bool]) -> Vec<StreamId> {
+    ids.iter().zip(flags).filter(|(_, flag)| **flag).map(|(id, _)| *id).collect()
+}
+
+/// Runs [`Done::delete`] if the stream exists, replies with the results, and replicates the changes.
 fn run(
     ctx: &mut Ctx<'_>,
     key: &[u8],
+    group: Option<&[u8]>,
+    policy: Policy,
     ids: &[StreamId],
-    each: impl Fn(&mut Done, &mut Stream, StreamId) -> i64,
 ) -> CommandResult {
     let mut done = Done::default();
     let outcomes = ctx.keyspace.modify_value(ctx.at(), key, |stream: &mut Stream| {
-        let ids = if stream.can_delete(ids) { ids } else { &[] };
-        ids.iter().map(|id| each(&mut done, stream, *id)).collect()
+        if stream.can_delete(ids) { done.delete(stream, group, policy, ids) } else { Vec::new() }
     })?;
     ctx.reply.array(ids.len());
     outcomes
@@ -173,15 +242,11 @@ fn run(
 /// `XDELEX key [KEEPREF | DELREF | ACKED] IDS count id ...`
 pub(super) fn xdelex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (policy, ids) = parse(args, 2)?;
-    run(ctx, args.at(1), &ids, |done, stream, id| done.delete(stream, policy, id))
+    run(ctx, args.at(1), None, policy, &ids)
 }
 
 /// `XACKDEL key group [KEEPREF | DELREF | ACKED] IDS count id ...`
 pub(super) fn xackdel(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (policy, ids) = parse(args, 3)?;
-    run(ctx, args.at(1), &ids, |done, stream, id| match done.settle(stream, args.at(2), id) {
-        // A pending entry is reported as deleted, even if it was already gone from the stream.
-        true => done.delete(stream, policy, id).max(DELETED),
-        false => MISSING,
-    })
+    run(ctx, args.at(1), Some(args.at(2)), policy, &ids)
 }

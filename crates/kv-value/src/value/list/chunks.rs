@@ -152,6 +152,11 @@ impl Chunks {
 
     fn insert(&mut self, index: usize, chunk: Packed) {
         self.chunks.insert(index, chunk);
+        self.note_inserted(index);
+    }
+
+    /// Tells traversals and snapshots that a chunk was inserted at `index`.
+    fn note_inserted(&mut self, index: usize) {
         self.taps.all().for_each(|cursor| cursor.added(index));
         self.snapshots.shift(index, 1);
     }
@@ -235,19 +240,74 @@ impl Chunks {
     }
 
     fn replace(&mut self, range: Range<usize>, parts: Vec<Packed>) {
-        for chunk in self.chunks.drain(range.clone()) {
-            self.snapshots.before_write(range.start, &chunk);
-            self.snapshots.shift(range.start, -1);
-            self.bytes -= chunk.size();
-            if self.taps.is_set() {
-                let chunk = Arc::new(chunk);
-                self.taps.all().for_each(|cursor| cursor.removed(range.start, &chunk));
+        for _ in range.clone() {
+            if let Some(chunk) = self.chunks.remove(range.start) {
+                self.discard(range.start, chunk);
             }
         }
         for chunk in parts.into_iter().rev() {
             self.bytes += chunk.size();
             self.insert(range.start, chunk);
         }
+    }
+
+    /// Accounts for a chunk that was removed at `index`, and passes it to the traversals and snapshots that need it.
+    fn discard(&mut self, index: usize, chunk: Packed) {
+        self.snapshots.before_write(index, &chunk);
+        self.snapshots.shift(index, -1);
+        self.bytes -= chunk.size();
+        if self.taps.is_set() {
+            let chunk = Arc::new(chunk);
+            self.taps.all().for_each(|cursor| cursor.removed(index, &chunk));
+        }
+    }
+
+    /// Removes up to `limit` elements equal to `element`, searching from the given end. Returns how many were removed.
+    pub(super) fn remove_equal(&mut self, from: End, limit: usize, element: &Encoded<'_>) -> usize {
+        // The searched chunks are set aside, so that removing a chunk does not shift the others.
+        let (mut searched, mut removed, is_left) = (Vec::<Packed>::new(), 0, from == End::Left);
+        while removed < limit
+            && let Some(mut chunk) = if is_left { self.chunks.pop_front() } else { self.chunks.pop_back() }
+        {
+            if chunk.find(element).is_none() {
+                searched.push(chunk);
+                continue;
+            }
+            let index = if is_left { searched.len() } else { self.chunks.len() };
+            if chunk.len() == 1 {
+                removed += 1;
+                self.discard(index, chunk);
+                continue;
+            }
+            self.taps.all().for_each(|cursor| cursor.before(index, &chunk));
+            self.snapshots.before_write(index, &chunk);
+            self.bytes -= chunk.size();
+            removed += chunk.remove_equal(from, limit - removed, element);
+            self.bytes += chunk.size();
+            if chunk.len() == 0 {
+                self.discard(index, chunk);
+            } else if let Some(other) =
+                searched.pop_if(|other| other.size() + chunk.size() <= CHUNK_BYTES / 2)
+            {
+                let (index, both) =
+                    if is_left { (index - 1, [other, chunk]) } else { (index, [chunk, other]) };
+                let mut merged = Packed::default();
+                both.iter()
+                    .flat_map(Packed::items)
+                    .for_each(|item| merged.push_back(&Encoded::text(&item.text())));
+                both.into_iter().for_each(|chunk| self.discard(index, chunk));
+                self.bytes += merged.size();
+                self.note_inserted(index);
+                searched.push(merged);
+            } else {
+                searched.push(chunk);
+            }
+        }
+        for chunk in searched.into_iter().rev() {
+            if is_left { self.chunks.push_front(chunk) } else { self.chunks.push_back(chunk) }
+        }
+        self.len -= removed;
+        removed
     }
 
     /// Merges a chunk with the next one if both are small. The first and last chunks are never merged,

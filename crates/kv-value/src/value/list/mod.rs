@@ -247,26 +247,7 @@ impl List {
         if let Some(chunked) = self.chunked_mut() {
             return chunked.remove_equal(from, limit, item);
         }
-        let element = Encoded::text(item);
-        self.change(limits, |chunks| {
-            let mut left = limit;
-            let mut rest = chunks.chunks.len();
-            let mut index = 0;
-            while rest > 0 && left > 0 {
-                rest -= 1;
-                let before = chunks.chunks.len();
-                let at = if from == End::Left { index } else { rest };
-                // Snapshots and traversals copy each chunk that is passed to `change`.
-                if !(chunks.snapshots.any() || chunks.taps.is_set())
-                    || chunks.chunk(at).is_some_and(|chunk| chunk.find(&element).is_some())
-                {
-                    chunks.change(at, |chunk| left -= chunk.remove_equal(from, left, &element));
-                }
-                // If the chunk was removed, the next one is now at the same index.
-                index += usize::from(chunks.chunks.len() == before);
-            }
-            limit - left
-        })
+        self.change(limits, |chunks| chunks.remove_equal(from, limit, &Encoded::text(item)))
     }
 
     /// Removes all elements outside a range of positions.

@@ -447,6 +447,16 @@ impl Stream {
         Some(result)
     }
 
+    /// Indexes a group's pending entries by their delivery time. The group then keeps the index up to date.
+    #[doc(hidden)]
+    pub fn index_deliveries(&mut self, name: &[u8]) {
+        if let Some(group) = self.0.groups.get_mut(name) {
+            self.0.bytes -= group.memory();
+            group.index_deliveries();
+            self.0.bytes += group.memory();
+        }
+    }
+
     /// The deduplication state, if the stream has used or configured idempotent writes.
     #[must_use]
     #[doc(hidden)]
