@@ -34,6 +34,30 @@ fn times_are_set_kept_and_removed() {
 }
 
 #[test]
+fn a_small_hash_stays_compact_with_ttls() {
+    let (node, long) = (Process::node(&["--hash-max-listpack-entries", "3"]), "x".repeat(100));
+    let script = format!(
+        r#"HSET h a 1 2 b -> :2
+        HEXPIREAT h 4102444800 FIELDS 1 2 -> *[:1]
+        OBJECT ENCODING h -> "listpackex"
+        COPY h other -> :1
+        HSET other a {long} -> :0
+        OBJECT ENCODING other -> "hashtable"
+        HSET h c 3 d 4 -> :2
+        OBJECT ENCODING h -> "hashtable"
+        HEXPIRETIME h FIELDS 2 a 2 -> *[:-1 :4102444800]
+        HSET repeated a 1 a 2 a 3 a 4 -> :1
+        OBJECT ENCODING repeated -> "hashtable"
+        HSET token a {long} -> :1
+        HEXPIRE token 1000 FIELDS 1 a -> *[:1]"#
+    );
+    expect(&node, &script);
+    for key in ["other", "token"] {
+        assert!(node.run::<usize>(&["MEMORY", "USAGE", key]).unwrap() < 250, "{key}");
+    }
+}
+
+#[test]
 fn a_field_is_hidden_until_it_is_removed_and_a_replica_gets_the_same_result() {
     let master = Process::node(&[&DEBUG[..], &["--notify-keyspace-events", "Khg"]].concat());
     let replica = master.start_replica(&[]);

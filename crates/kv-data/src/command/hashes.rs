@@ -82,6 +82,7 @@ fn set_fields(ctx: &mut Ctx<'_>, args: Args<'_>) -> Result<usize, CommandError> 
     let changes = pairs.len();
     let expired = ctx.keyspace.overwrite_due(ctx.at(), args.at(1), args.from(2).iter().copied().step_by(2));
     let added = ctx.keyspace.upsert_value(ctx.at(), args.at(1), |hash: &mut Hash| {
+        hash.prepare_for_fields(changes);
         let pairs = pairs.filter_map(|pair| Some((pair.first()?, pair.get(1)?)));
         pairs.filter(|(field, value)| hash.set(field, value)).count()
     })?;

@@ -11,7 +11,6 @@ use kv_types::slot::Slot;
 
 use super::Keyspace;
 use crate::value::compaction::{Cursor, Mover};
-use crate::value::deadlines::Position;
 
 /// The progress of a defragmentation pass.
 #[derive(Debug, Default)]
@@ -20,7 +19,7 @@ pub struct Compaction {
     slot: Slot,
     at: Cursor,
     /// Position in the index of hashes with expiring fields.
-    hashes: Position,
+    hashes: usize,
     /// Position in the chunk table, which is visited after the databases.
     chunk: usize,
     moved: u64,

@@ -10,11 +10,11 @@ use kv_value::prefetch;
 
 use super::WriteObserver;
 use super::groups::Placement;
+use super::hash_index::{HashIndex, Record};
 use super::slots::SlotBitmap;
 use super::table::{Gone, KeyHash, Place, SlotTable, Watch};
 use super::tier::Accounts;
 use crate::value::compaction::{Cursor, Mover, Progress};
-use crate::value::deadlines::Deadlines;
 use crate::value::{Kind, LONG, Str, Value, ValueRef};
 
 /// The slot and hash of a key. The key need not exist.
@@ -47,6 +47,15 @@ impl Seen<'_> {
     }
 }
 
+/// The earliest field expiry time of a hash. 0 if no field has a TTL or the value is not a hash.
+fn first_field_expiry(entry: &Entry<'_>) -> u64 {
+    match entry.value {
+        Stored::Resident(ValueRef::Hash(hash)) => hash.first_expiry(),
+        Stored::Resident(_) => 0,
+        Stored::Cold(stub) => stub.first_expiry,
+    }
+}
+
 /// The tables of adjacent slots. They are allocated together when the first key is added to any of them.
 type Group = [SlotTable; GROUP];
 const GROUP: usize = 64;
@@ -61,8 +70,8 @@ pub(super) struct Db {
     occupied: SlotBitmap,
     /// Slots with keys that can expire.
     pub(super) expiring: SlotBitmap,
-    /// The keys of hashes with expiring fields, each with its earliest field expiry time.
-    pub(super) hashes: Deadlines,
+    /// The hashes with expiring fields.
+    pub(super) hashes: HashIndex,
     /// Disk usage accounting, or `None` until the first value is spilled to disk.
     pub(super) accounts: Option<Box<Accounts>>,
     len: usize,
@@ -80,7 +89,7 @@ impl Db {
             placement: Placement::of(key_groups),
             occupied: SlotBitmap::default(),
             expiring: SlotBitmap::default(),
-            hashes: Deadlines::default(),
+            hashes: HashIndex::default(),
             accounts: None,
             len: 0,
             expiring_len: 0,
@@ -191,7 +200,6 @@ impl Db {
         mut seen: Seen<'_>,
         address: Address,
         place: Place,
-        key: &[u8],
         change: impl FnOnce(&mut Value) -> R,
     ) -> Option<R> {
         if seen.observer.is_some() {
@@ -205,7 +213,7 @@ impl Db {
         let change = |value: &mut Value| (value.first_expiry(), change(value), value.first_expiry());
         let (before, result, after) =
             self.change(seen, address.slot, |table, watch| table.change_object(watch, place, change))??;
-        self.hashes.change(key, before, after);
+        self.hashes.change(address.slot, address.hash(), before, after);
         if has_accounts {
             self.count_chunks(address.slot, place, 1);
         }
@@ -238,7 +246,7 @@ impl Db {
             self.before_removal(address, place);
         }
         if let NewValue::Object(value) = &value {
-            self.hashes.change(key, 0, value.first_expiry());
+            self.hashes.change(address.slot, address.hash(), 0, value.first_expiry());
             value.chunked().into_iter().for_each(|chunked| self.count_new_chunks(address.slot, chunked));
         }
         self.change(seen, address.slot, |table, watch| {
@@ -336,19 +344,24 @@ impl Db {
     fn before_removal(&mut self, address: Address, place: Place) {
         if self.hashes.len() > 0
             && let Some(entry) = self.slot(address.slot).and_then(|table| table.entry(place))
-            && let before @ 1.. = match entry.value {
-                Stored::Resident(ValueRef::Hash(hash)) => hash.first_expiry(),
-                Stored::Resident(_) => 0,
-                Stored::Cold(stub) => stub.first_expiry,
-            }
         {
-            let key = entry.key.to_vec();
-            self.hashes.change(&key, before, 0);
+            self.hashes.change(address.slot, address.hash(), first_field_expiry(&entry), 0);
         }
         if self.accounts.is_some() {
             self.give_up_record(address.slot, place);
             self.count_chunks(address.slot, place, -1);
         }
+    }
+
+    /// Finds the key that a record of [`Db::hashes`] stands for. Very rarely, several keys share a record.
+    pub(super) fn keys_of(&self, record: Record) -> impl Iterator<Item = &[u8]> {
+        let page = self.slot(record.slot()).and_then(|table| table.entries().page_in_order(record.order()).0);
+        let has_record = move |entry: &Entry<'_>| {
+            let order = KeyHash::of(&self.hasher, entry.key).order();
+            record.has_order(order)
+                && Record::new(first_field_expiry(entry), record.slot(), order) == Some(record)
+        };
+        page.into_iter().flat_map(Page::entries).filter(has_record).map(|entry| entry.key)
     }
 
     /// Changes a page's representation and updates the totals, without notifying the observer.

@@ -59,7 +59,7 @@ impl Keyspace {
             self.watches.touch(at.db, key, Change::Written);
         }
         let (db, seen) = self.writable(at.db).ok_or(WrongType)?;
-        let changed = db.change_object(seen, address, place, key, |value| {
+        let changed = db.change_object(seen, address, place, |value| {
             let begun = is_tiered.then(|| (value.memory(), value.begin_change()));
             let mut result = T::of_mut(value).map(change);
             let before = begun.map(|(memory, newest)| {
@@ -174,7 +174,7 @@ impl Keyspace {
         let (db, seen) = self.writable(at.db).ok_or(WrongType)?;
         let mut change = Some(change);
         let changed =
-            db.change_object(seen, address, place, key, |value| Some((change.take()?)(Str::of_mut(value)?)));
+            db.change_object(seen, address, place, |value| Some((change.take()?)(Str::of_mut(value)?)));
         if let Some(result) = changed {
             return result.ok_or(WrongType);
         }

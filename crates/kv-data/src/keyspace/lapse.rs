@@ -140,10 +140,11 @@ impl Keyspace {
         let mut removed = 0;
         for db in (0..self.dbs.len()).filter(|_| budget > 0) {
             let Some(found) = self.db(db).filter(|_| self.expiry == ExpiryMode::Delete) else { continue };
-            let due = found
-                .hashes
-                .due(now)
-                .filter(|key| self.staged.is_none() || !self.is_staged(self.groups.slot(key)));
+            let is_live = |slot| self.staged.is_none() || !self.is_staged(slot);
+            let records = found.hashes.due(now).filter(|record| is_live(record.slot()));
+            // While key groups change, a key can still be stored in its previous slot.
+            let due =
+                records.flat_map(|record| found.keys_of(record)).filter(|key| is_live(self.groups.slot(key)));
             let keys: Vec<Box<[u8]>> = due.take(budget - removed).map(Box::from).collect();
             for key in keys {
                 let at = At { db, now };

@@ -16,6 +16,7 @@ mod eviction;
 mod expiry;
 mod flushed;
 mod groups;
+mod hash_index;
 mod history;
 mod lapse;
 mod lazy;

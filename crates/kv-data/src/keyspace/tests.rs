@@ -21,6 +21,43 @@ fn a_keyspace_can_be_handed_to_another_thread() {
 }
 
 #[test]
+fn fields_expire_on_time_while_their_keys_are_replaced_and_regrouped() {
+    let (mut keyspace, mut random) = (Keyspace::new(1), fastrand::Rng::with_seed(1));
+    let mut model = std::collections::BTreeMap::new();
+    for now in AT.now..AT.now + 60 {
+        for _ in 0..200 {
+            // Half of the keys share a slot, whose pages are therefore split and merged.
+            let key =
+                format!("{}:{}", if random.bool() { "{a}" } else { "b" }, random.u16(..2000)).into_bytes();
+            let time = now + random.u64(1..30);
+            if random.u8(..5) == 0 || now > AT.now + 40 {
+                assert_eq!(keyspace.remove(later(now), &key), model.remove(&key).is_some());
+            } else {
+                keyspace
+                    .upsert_value(later(now), &key, |hash: &mut Hash| hash.set_expiring(b"f", b"v", time))
+                    .unwrap();
+                model.insert(key, time);
+            }
+        }
+        if now == AT.now + 20 {
+            keyspace.set_groups(vec![kv_types::key_groups::KeyGroup::new("b", None)].try_into().unwrap());
+        }
+        keyspace.regroup(200);
+        while !keyspace.expire_fields(now, 7).round {}
+        let mut expired: Vec<_> =
+            keyspace.take_lapsed().into_iter().map(|lapsed| lapsed.key.into_vec()).collect();
+        expired.sort_unstable();
+        assert_eq!(
+            expired,
+            model.extract_if(.., |_, time| *time < now).map(|(key, _)| key).collect::<Vec<_>>()
+        );
+        assert_eq!(keyspace.expiring_hashes(0), model.len());
+    }
+    while !keyspace.expire_fields(AT.now + 100, 7).round {}
+    assert_eq!((keyspace.expiring_hashes(0), keyspace.db(0).unwrap().hashes.memory()), (0, 0));
+}
+
+#[test]
 fn expired_keys_by_mode() {
     for (mode, seen, kept, recorded) in
         [(ExpiryMode::Delete, false, 0, 1), (ExpiryMode::Hide, false, 1, 0), (ExpiryMode::Ignore, true, 1, 0)]

@@ -88,12 +88,14 @@ pub(super) fn hash<R: BufRead>(
     growth: &mut Growth<'_>,
 ) -> Result<Option<Hash>, RdbError> {
     let earliest = if kind == kind::HASH_2 { 0 } else { u64::from_le_bytes(source.array()?) };
+    hash.prepare_for_ttls();
     if kind == kind::HASH_LISTPACK_EX {
         source.string(text)?;
-        return Ok(triples(text));
+        return Ok(triples(text, hash));
     }
-    let mut field = Vec::new();
-    for _ in 0..source.length()? {
+    let (mut field, count) = (Vec::new(), source.length()?);
+    hash.prepare_for_fields(count as usize);
+    for _ in 0..count {
         let distance = if kind == kind::HASH_2 { 0 } else { source.length()? };
         source.string(&mut field)?;
         source.string(text)?;
@@ -138,8 +140,8 @@ pub(super) fn copy_as_redis<R: BufRead>(source: &mut Source<R>, sink: Sink<'_>) 
     sink(&head).map(|()| size).map_err(|kind| source.error(kind))
 }
 
-fn triples(listpack: &[u8]) -> Option<Hash> {
-    let (mut hash, mut pair, mut is_valid) = (Hash::default(), Vec::<Vec<u8>>::new(), true);
+fn triples(listpack: &[u8], mut hash: Hash) -> Option<Hash> {
+    let (mut pair, mut is_valid) = (Vec::<Vec<u8>>::new(), true);
     packed::listpack(listpack, |entry| {
         let [field, value] = pair.as_slice() else { return pair.push(entry.to_vec()) };
         match parse_i64(entry).and_then(|time| u64::try_from(time).ok()) {

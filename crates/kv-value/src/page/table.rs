@@ -138,7 +138,7 @@ impl Pages {
     }
 
     /// Returns the page that holds a position in [scan order](KeyHash::order), and the last position in that page.
-    pub(crate) fn page_in_order(&self, order: u64) -> (Option<&Page>, u64) {
+    pub fn page_in_order(&self, order: u64) -> (Option<&Page>, u64) {
         let (page, level) = (self.page_of(KeyHash(order.reverse_bits())), self.level());
         let is_split = (page | 1 << level) < self.list.len();
         (self.list.get(page), order | u64::MAX >> (level + u32::from(is_split)))

@@ -1,5 +1,4 @@
-//! An index of names ordered by expiry time. Used for hash fields, and for the keys of hashes with expiring
-//! fields.
+//! An index of the fields of a large hash, ordered by expiry time.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -70,11 +69,6 @@ impl Deadlines {
     /// Iterates over all expiry times and names, earliest first.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.entries.iter().map(|(time, name)| (*time, name.bytes()))
-    }
-
-    /// Iterates over the names that expired before `now`, earliest first.
-    pub fn due(&self, now: u64) -> impl Iterator<Item = &[u8]> {
-        self.iter().take_while(move |(time, _)| *time < now).map(|(_, name)| name)
     }
 
     /// Resumes defragmentation. B-tree nodes cannot be moved directly, so their entries are removed and

@@ -68,12 +68,19 @@ impl<'a> Item<'a> {
 
     /// The element as text.
     pub(super) fn text(self) -> Text<'a> {
-        let (code, bytes) = (self.code, self.bytes);
-        match code {
-            TEXT_8 => Text::Bytes(bytes.get(1..).unwrap_or_default()),
-            TEXT_40 => Text::Bytes(bytes.get(5..).unwrap_or_default()),
-            INT_8..=INT_64 => Text::from(little_endian(bytes)),
-            _ => Text::Bytes(bytes),
+        match self.code {
+            INT_8..=INT_64 => Text::from(little_endian(self.bytes)),
+            _ => Text::Bytes(self.string()),
+        }
+    }
+
+    /// The bytes of an element that is not encoded as an integer.
+    #[inline(always)]
+    pub(super) fn string(self) -> &'a [u8] {
+        match self.code {
+            TEXT_8 => self.bytes.get(1..).unwrap_or_default(),
+            TEXT_40 => self.bytes.get(5..).unwrap_or_default(),
+            _ => self.bytes,
         }
     }
 
@@ -96,11 +103,17 @@ pub(super) struct Encoded<'a> {
 }
 
 impl<'a> Encoded<'a> {
-    /// Encodes a string.
+    /// Encodes a string, as an integer if possible.
     pub(super) fn text(text: &'a [u8]) -> Self {
-        if let Some(number) = parse_i64(text) {
-            return Self::integer(number);
+        match parse_i64(text) {
+            Some(number) => Self::integer(number),
+            None => Self::string(text),
         }
+    }
+
+    /// Encodes a string as its bytes, even if it is a number.
+    #[inline(always)]
+    pub(super) fn string(text: &'a [u8]) -> Self {
         let len = text.len();
         if len <= usize::from(SHORT_MAX) {
             Self { code: len as u8, head_len: 0, head: [0; 8], body: text }

@@ -1,6 +1,7 @@
 //! Hashes.
 
-use either::Either;
+use either::Either::{Left, Right};
+use smallvec::SmallVec;
 
 use super::chunked::Chunked;
 use super::compaction::{Mover, Progress, Within};
@@ -9,8 +10,15 @@ use super::fields::Fields;
 use super::large::Large;
 use super::limits::Limits;
 use super::packed::Packed;
+use super::timed::{LONG_ELEMENTS_UP_TO, Timed};
 use super::traversal::{Element, Reader, Tap};
-use super::{Seed, Text, WALK_FROM};
+use super::{Seed, Shape, Text, WALK_FROM};
+
+/// The bytes that a hash is estimated to take in addition to its block or table.
+const OVERHEAD: usize = 16;
+
+/// The shape of an [oversized](Timed::is_oversized) block. Older versions load such a disk record as a table.
+const OVERSIZED: Shape = Shape::Table(Seed(0));
 
 /// A map from fields to values. Fields may have a TTL. The methods of this type include expired fields,
 /// whereas [`Unexpired`](super::Unexpired) hides them.
@@ -20,6 +28,7 @@ pub struct Hash(Form);
 #[derive(Clone, Debug)]
 enum Form {
     Packed(Packed),
+    Timed(Timed),
     Table(Box<Large<Fields>>),
 }
 
@@ -30,9 +39,21 @@ impl Default for Hash {
 }
 
 impl Hash {
-    /// Creates an empty hash with the large encoding.
-    pub(super) fn seeded(seed: Seed) -> Self {
-        Self(Form::Table(Box::new(Large::Whole(Fields::seeded(seed)))))
+    /// Creates an empty hash with the given encoding.
+    pub(super) fn shaped(shape: Shape) -> Self {
+        Self(match shape {
+            Shape::Usual => Form::Packed(Packed::default()),
+            Shape::Grown | OVERSIZED => Form::Timed(Timed::new(std::iter::empty(), shape == OVERSIZED)),
+            Shape::Table(seed) => Form::Table(Box::new(Large::Whole(Fields::seeded(seed)))),
+        })
+    }
+
+    pub(super) fn shape(&self) -> Shape {
+        match &self.0 {
+            Form::Timed(timed) if timed.is_oversized => OVERSIZED,
+            Form::Timed(_) => Shape::Grown,
+            _ => self.fields().map_or(Shape::Usual, |fields| Shape::Table(fields.seed())),
+        }
     }
 
     pub(super) fn from_chunks(chunked: Chunked) -> Self {
@@ -48,10 +69,14 @@ impl Hash {
         if let Form::Table(large) = &mut self.0 { large.chunked_mut() } else { None }
     }
 
-    /// The packed block, if the hash uses the small encoding.
+    /// The block, if the hash uses a small encoding.
     #[inline]
-    pub(super) fn packed(&self) -> Option<&Packed> {
-        if let Form::Packed(packed) = &self.0 { Some(packed) } else { None }
+    pub(super) fn block(&self) -> Option<&[u8]> {
+        match &self.0 {
+            Form::Packed(packed) => Some(packed.block()),
+            Form::Timed(timed) => Some(timed.block()),
+            Form::Table(_) => None,
+        }
     }
 
     /// The table, if the hash uses the large encoding and is not chunked.
@@ -65,6 +90,7 @@ impl Hash {
     pub fn len(&self) -> usize {
         match &self.0 {
             Form::Packed(packed) => packed.len(),
+            Form::Timed(timed) => timed.len(),
             Form::Table(fields) => fields.len(),
         }
     }
@@ -80,6 +106,7 @@ impl Hash {
     pub fn get(&self, field: &[u8]) -> Option<Text<'_>> {
         match &self.0 {
             Form::Packed(packed) => packed.find_pair(&Encoded::text(field)).map(|pair| pair.second.text()),
+            Form::Timed(timed) => timed.find(field).map(|entry| entry.value()),
             Form::Table(fields) => fields.get(field).map(Text::Bytes),
         }
     }
@@ -90,8 +117,28 @@ impl Hash {
     }
 
     pub(super) fn set_within(&mut self, limits: Limits, field: &[u8], value: &[u8]) -> bool {
-        if let Form::Packed(packed) = &mut self.0 {
-            if field.len().max(value.len()) <= limits.hash_value {
+        self.set_expiring_within(limits, field, value, 0)
+    }
+
+    /// Sets a field and its expiry time in Unix milliseconds (0 for no TTL). Returns whether the field is
+    /// new.
+    pub fn set_expiring(&mut self, field: &[u8], value: &[u8], expire_at: u64) -> bool {
+        self.set_expiring_within(Limits::current(), field, value, expire_at)
+    }
+
+    #[inline]
+    pub(super) fn set_expiring_within(
+        &mut self,
+        limits: Limits,
+        field: &[u8],
+        value: &[u8],
+        expire_at: u64,
+    ) -> bool {
+        if expire_at != 0 {
+            self.allow_ttls();
+        }
+        match &mut self.0 {
+            Form::Packed(packed) if field.len().max(value.len()) <= limits.hash_value => {
                 let key = Encoded::text(field);
                 if let Some(range) = packed.find_pair(&key).map(|pair| pair.range()) {
                     packed.replace_second(range, &Encoded::text(value));
@@ -102,19 +149,14 @@ impl Hash {
                     return true;
                 }
             }
-            self.grow();
+            Form::Timed(timed) => {
+                if let Some(is_new) = timed.set(limits, field, value, expire_at) {
+                    return is_new;
+                }
+            }
+            _ => {}
         }
-        let Form::Table(fields) = &mut self.0 else { return false };
-        fields.set(field, value)
-    }
-
-    /// Sets a field and its expiry time in Unix milliseconds (0 for no TTL). Returns whether the field is
-    /// new.
-    pub fn set_expiring(&mut self, field: &[u8], value: &[u8], expire_at: u64) -> bool {
-        match expire_at {
-            0 => self.set(field, value),
-            _ => self.table().is_some_and(|fields| fields.set_expiring(field, value, expire_at)),
-        }
+        self.table().is_some_and(|fields| fields.set_expiring(field, value, expire_at))
     }
 
     /// Like [`Hash::set_expiring`] for a long field or value, which is not copied unless the hash is tiered.
@@ -127,8 +169,14 @@ impl Hash {
 
     /// Sets the expiry time of an existing field, where 0 removes the TTL.
     pub fn set_expiry(&mut self, field: &[u8], expire_at: u64) {
-        if let Some(fields) = self.table() {
-            fields.set_expiry(field, expire_at);
+        if let Form::Table(fields) = &mut self.0 {
+            return fields.set_expiry(field, expire_at);
+        }
+        let changed = self.get_expiring(field).filter(|(_, time)| *time != expire_at);
+        let Some(value) = changed.map(|(value, _)| SmallVec::<[u8; 64]>::from_slice(&value)) else { return };
+        self.allow_ttls();
+        if let Form::Timed(timed) = &mut self.0 {
+            timed.insert(field, &value, expire_at);
         }
     }
 
@@ -137,6 +185,7 @@ impl Hash {
     pub fn get_expiring(&self, field: &[u8]) -> Option<(Text<'_>, u64)> {
         match &self.0 {
             Form::Packed(_) => self.get(field).map(|value| (value, 0)),
+            Form::Timed(timed) => timed.find(field).map(|entry| (entry.value(), entry.expire_at())),
             Form::Table(fields) => fields.get_expiring(field).map(|(value, time)| (Text::Bytes(value), time)),
         }
     }
@@ -153,10 +202,15 @@ impl Hash {
     /// Iterates over the fields with their values and expiry times (0 for no TTL), in no particular order.
     pub fn entries(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>, u64)> {
         match &self.0 {
-            Form::Packed(_) => Either::Left(self.iter().map(|(field, value)| (field, value, 0))),
-            Form::Table(fields) => Either::Right(
+            Form::Packed(packed) => {
+                Left(packed.pairs().map(|(field, value)| (field.text(), value.text(), 0)))
+            }
+            Form::Timed(timed) => Right(Left(
+                timed.entries().map(|entry| (Text::Bytes(entry.field()), entry.value(), entry.expire_at())),
+            )),
+            Form::Table(fields) => Right(Right(
                 fields.entries().map(|(field, value, time)| (Text::Bytes(field), Text::Bytes(value), time)),
-            ),
+            )),
         }
     }
 
@@ -164,13 +218,24 @@ impl Hash {
     #[inline]
     #[must_use]
     pub fn first_expiry(&self) -> u64 {
-        if let Form::Table(fields) = &self.0 { fields.first_expiry() } else { 0 }
+        match &self.0 {
+            Form::Packed(_) => 0,
+            Form::Timed(timed) => timed.first_expiry(),
+            Form::Table(fields) => fields.first_expiry(),
+        }
     }
 
     /// Iterates over the fields with a TTL as (expiry time, field) pairs, earliest first.
     pub fn expiring(&self) -> impl Iterator<Item = (u64, &[u8])> {
-        let table = if let Form::Table(fields) = &self.0 { Some(fields) } else { None };
-        table.into_iter().flat_map(|fields| fields.expiring())
+        let fields = match &self.0 {
+            Form::Packed(_) => None,
+            Form::Timed(timed) => {
+                let all = timed.entries().map(|entry| (entry.expire_at(), entry.field()));
+                Some(Left(all.take_while(|(time, _)| *time != 0)))
+            }
+            Form::Table(fields) => Some(Right(fields.expiring())),
+        };
+        fields.into_iter().flatten()
     }
 
     /// Iterates over the fields that have expired by `now`, earliest first.
@@ -179,19 +244,52 @@ impl Hash {
         due.take_while(move |(time, _)| *time < now).map(|(_, field)| field)
     }
 
-    /// Converts the hash to a table, the only encoding that can store expiry times.
-    fn table(&mut self) -> Option<&mut Large<Fields>> {
+    /// Converts the hash to an encoding that can store expiry times, if necessary.
+    fn allow_ttls(&mut self) {
         if matches!(self.0, Form::Packed(_)) {
+            self.0 = Form::Timed(Timed::new(self.iter(), false));
+        }
+    }
+
+    /// Converts the hash to the most compact encoding for fields with TTLs. Call this before setting them.
+    #[doc(hidden)]
+    pub fn prepare_for_ttls(&mut self) {
+        // An empty table is about to be loaded from disk, and must keep its seed.
+        let is_small = |fields: &Fields| {
+            (1..=Limits::current().hash_entries).contains(&fields.len())
+                && fields.memory() <= LONG_ELEMENTS_UP_TO
+                && fields.deadlines().is_none()
+                && [Reader::Snapshot, Reader::Move].into_iter().all(|reader| fields.tap(reader).is_none())
+        };
+        if self.fields().is_some_and(is_small) {
+            self.0 = Form::Timed(Timed::new(self.iter(), true));
+        }
+        self.allow_ttls();
+    }
+
+    /// Converts the hash to a table before `count` fields are set, if they are more than a small encoding can hold. Each
+    /// would otherwise need a linear search.
+    #[inline]
+    #[doc(hidden)]
+    pub fn prepare_for_fields(&mut self, count: usize) {
+        if count > 1 && count > Limits::current().hash_entries {
+            self.table();
+        }
+    }
+
+    /// Converts the hash to a table, if necessary.
+    #[inline]
+    fn table(&mut self) -> Option<&mut Large<Fields>> {
+        if !matches!(self.0, Form::Table(_)) {
             self.grow();
         }
         if let Form::Table(fields) = &mut self.0 { Some(fields) } else { None }
     }
 
-    /// Converts the packed encoding to a table.
     fn grow(&mut self) {
         let mut fields = Box::<Large<Fields>>::default();
-        for (field, value) in self.iter() {
-            fields.set(&field, &value);
+        for (field, value, expire_at) in self.entries() {
+            fields.set_expiring(&field, &value, expire_at);
         }
         self.0 = Form::Table(fields);
     }
@@ -203,6 +301,7 @@ impl Hash {
                 let range = packed.find_pair(&Encoded::text(field)).map(|pair| pair.range());
                 range.map(|range| packed.remove_pair(range)).is_some()
             }
+            Form::Timed(timed) => timed.remove(field),
             Form::Table(fields) => fields.remove(field),
         }
     }
@@ -210,10 +309,11 @@ impl Hash {
     /// The fields and their values in no particular order.
     pub fn iter(&self) -> impl Iterator<Item = (Text<'_>, Text<'_>)> {
         match &self.0 {
-            Form::Packed(packed) => {
-                Either::Left(packed.pairs().map(|(field, value)| (field.text(), value.text())))
+            Form::Packed(packed) => Left(packed.pairs().map(|(field, value)| (field.text(), value.text()))),
+            Form::Timed(timed) => {
+                Right(Left(timed.entries().map(|entry| (Text::Bytes(entry.field()), entry.value()))))
             }
-            Form::Table(fields) => Either::Right(fields.iter().map(texts)),
+            Form::Table(fields) => Right(Right(fields.iter().map(texts))),
         }
     }
 
@@ -221,7 +321,7 @@ impl Hash {
     #[must_use]
     pub fn nth(&self, index: usize) -> Option<(Text<'_>, Text<'_>)> {
         match &self.0 {
-            Form::Packed(_) => self.iter().nth(index),
+            Form::Packed(_) | Form::Timed(_) => self.iter().nth(index),
             Form::Table(fields) => fields.nth(index).map(texts),
         }
     }
@@ -229,7 +329,7 @@ impl Hash {
     /// Returns the fields at `positions`, which must be in range and may contain duplicates.
     #[must_use]
     pub fn pick(&self, positions: &[usize]) -> Vec<(Text<'_>, Text<'_>)> {
-        let is_small = matches!(self.0, Form::Packed(_));
+        let is_small = !matches!(self.0, Form::Table(_));
         if is_small || (positions.len() > self.len() / WALK_FROM && self.chunked().is_none()) {
             let all: Vec<_> = self.iter().collect();
             return positions.iter().filter_map(|index| all.get(*index).copied()).collect();
@@ -240,7 +340,7 @@ impl Hash {
     /// Visits about `count` fields. Returns the next cursor, or 0 at the end.
     pub fn scan(&self, cursor: u64, count: usize, mut visit: impl FnMut(&[u8], &[u8])) -> u64 {
         match &self.0 {
-            Form::Packed(_) => {
+            Form::Packed(_) | Form::Timed(_) => {
                 self.iter().for_each(|(field, value)| visit(&field, &value));
                 0
             }
@@ -249,9 +349,10 @@ impl Hash {
     }
 
     pub(super) fn encoding(&self) -> &'static str {
-        match self.0 {
+        match &self.0 {
             Form::Packed(_) => "listpack",
-            Form::Table(_) => "hashtable",
+            Form::Timed(timed) if !timed.is_oversized => "listpackex",
+            Form::Timed(_) | Form::Table(_) => "hashtable",
         }
     }
 
@@ -282,7 +383,7 @@ impl Hash {
     /// Approximate number of allocations that the hash owns.
     pub(super) fn blocks(&self) -> usize {
         match &self.0 {
-            Form::Packed(_) => 1,
+            Form::Packed(_) | Form::Timed(_) => 1,
             Form::Table(_) => self.len(),
         }
     }
@@ -290,21 +391,23 @@ impl Hash {
     pub(crate) fn memory(&self) -> usize {
         let form = match &self.0 {
             Form::Packed(packed) => packed.size(),
+            Form::Timed(timed) => timed.block().len(),
             Form::Table(fields) => fields.memory(),
         };
-        size_of::<Self>() + form
+        OVERHEAD + form
     }
 
     /// Computes [`Hash::memory`] from scratch for tests.
     #[cfg(test)]
     pub(super) fn recounted(&self) -> usize {
         let Form::Table(fields) = &self.0 else { return self.memory() };
-        size_of::<Self>() + fields.recounted()
+        OVERHEAD + fields.recounted()
     }
 
     pub(super) fn compact(&mut self, at: &mut Within, mover: &mut Mover<'_>) -> Progress {
         match &mut self.0 {
             Form::Packed(packed) => packed.compact(mover),
+            Form::Timed(timed) => timed.compact(mover),
             Form::Table(fields) => {
                 mover.boxed(fields);
                 fields.compact(at, mover)?;

@@ -4,23 +4,21 @@
 //! | type | small encoding | large encoding |
 //! |---|---|---|
 //! | list | one block of packed elements | a sequence of such blocks, about 1 kB each |
-//! | hash | one block of packed pairs | pages, as in the keyspace |
+//! | hash | one block of packed pairs, with expiry times once a field has a TTL | pages, as in the keyspace |
 //! | set | one block of integers or packed elements | pages, as in the keyspace |
 //! | sorted set | one block of sorted packed pairs | a member array, a name index and a score tree |
 //! | stream | a sequence of blocks with a few dozen entries each | the same |
 //!
 //! Directives set the size limits of the small encodings ([`Limits`]). Only lists convert back to the small
-//! encoding when they shrink. A hash switches to the large encoding as soon as a field has a TTL. Modifying a
-//! large value moves at most a few hundred elements. With tiering, the largest collections are [split into
-//! chunks](chunked).
+//! encoding when they shrink. Modifying a large value moves at most a few hundred elements. With tiering, the largest
+//! collections are [split into chunks](chunked).
 
 #[doc(hidden)]
 pub mod chunked;
 #[doc(hidden)]
 pub mod compaction;
 mod counts;
-#[doc(hidden)]
-pub mod deadlines;
+mod deadlines;
 mod element;
 mod fields;
 mod hash;
@@ -40,6 +38,7 @@ pub mod stream;
 mod string;
 mod table;
 mod text;
+mod timed;
 mod traversal;
 mod tree;
 mod unexpired;
@@ -184,7 +183,7 @@ impl Value {
         const START: usize = 256;
         let bytes = match self {
             Self::Str(value) => Some(value.bytes()),
-            Self::Hash(value) => value.packed().map(packed::Packed::block),
+            Self::Hash(value) => value.block(),
             Self::Set(value) => value.packed().map(packed::Packed::block),
             Self::ZSet(value) => value.packed().map(packed::Packed::block),
             _ => None,

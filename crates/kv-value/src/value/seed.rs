@@ -32,8 +32,8 @@ impl BuildHasher for Seed {
 pub enum Shape {
     /// The default encoding for the value's elements.
     Usual,
-    /// A string that was modified in place, a list that has exceeded the small-list limit, or a set that has
-    /// held non-integer members.
+    /// A string that was modified in place, a list that has exceeded the small-list limit, a set that has
+    /// held non-integer members, or a small hash that has had a field TTL.
     Grown,
     /// A hash table with the given seed.
     Table(Seed),
@@ -45,7 +45,7 @@ impl Shape {
             ValueRef::Str { edited, .. } => (None, edited),
             ValueRef::List(list) => (None, list.is_large()),
             ValueRef::Set(set) => (set.fields().map(|fields| fields.seed()), set.packed().is_some()),
-            ValueRef::Hash(hash) => (hash.fields().map(|fields| fields.seed()), false),
+            ValueRef::Hash(hash) => return hash.shape(),
             ValueRef::ZSet(set) => (set.seed(), false),
             ValueRef::Stream(_) | ValueRef::Module(_) => (None, false),
         };
@@ -55,7 +55,7 @@ impl Shape {
     /// Gives an empty set, hash or sorted set this encoding, before its elements are added.
     pub fn before_elements(self, value: &mut Value) {
         match (self, value) {
-            (Self::Table(seed), Value::Hash(hash)) => *hash = Hash::seeded(seed),
+            (_, Value::Hash(hash)) => *hash = Hash::shaped(self),
             (Self::Table(seed), Value::ZSet(set)) => *set = ZSet::seeded(seed),
             (Self::Table(seed), Value::Set(set)) => *set = Set::seeded(seed),
             (Self::Grown, Value::Set(set)) => *set = Set::of_texts(),

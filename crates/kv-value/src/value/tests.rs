@@ -37,6 +37,16 @@ fn text() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
+/// Generates expiry times that are equal, close, or far enough apart for every width of their difference.
+fn expiry_time() -> impl Strategy<Value = u64> {
+    prop_oneof![
+        Just(0),
+        (0..3u64).prop_map(|later| 4_102_444_800_000 + later),
+        (0..63u32, 0..3u64).prop_map(|(bits, later)| (1 << bits) + later),
+        Just(i64::MAX as u64),
+    ]
+}
+
 fn limits() -> impl Strategy<Value = Limits> {
     prop::sample::select(vec![LIMITS, DEFAULTS])
 }
@@ -44,7 +54,7 @@ fn limits() -> impl Strategy<Value = Limits> {
 #[test]
 fn a_name_takes_sixteen_bytes() {
     assert_eq!(size_of::<name::Name>(), 16);
-    assert_eq!((size_of::<Hash>(), size_of::<Set>()), (16, 24));
+    assert_eq!((size_of::<Hash>(), size_of::<Set>(), size_of::<Value>()), (24, 24, 32));
 }
 
 #[test]
@@ -167,6 +177,59 @@ proptest! {
         }
         prop_assert_eq!(scanned, model);
         prop_assert_eq!(hash.pick(&[0, 0]).len(), 2 * hash.len().min(1));
+        prop_assert_eq!(hash.memory(), hash.recounted());
+    }
+
+    #[test]
+    fn a_hash_with_ttls_is_its_model(
+        limits in prop::sample::select(vec![LIMITS, DEFAULTS, Limits { hash_value: 1000, ..DEFAULTS }]),
+        changes in prop::collection::vec((text(), text(), expiry_time(), 0..6u8), 0..150),
+    ) {
+        let (mut hash, mut encoding) = (Hash::default(), "listpack");
+        let mut model: BTreeMap<Vec<u8>, (Vec<u8>, u64)> = BTreeMap::new();
+        for (field, value, time, action) in changes {
+            let existing = model.keys().nth(value.len() % model.len().max(1));
+            let field = existing.filter(|_| action % 2 == 0).cloned().unwrap_or(field);
+            match action {
+                0 => prop_assert_eq!(hash.remove(&field), model.remove(&field).is_some()),
+                1 | 2 => {
+                    if action == 2 && model.len() <= limits.hash_entries {
+                        hash.prepare_for_ttls();
+                        encoding = if encoding == "listpack" { "listpackex" } else { encoding };
+                    }
+                    hash.set_expiry(&field, time);
+                    model.entry(field.clone()).and_modify(|entry| entry.1 = time);
+                }
+                _ => {
+                    let is_new = hash.set_expiring_within(limits, &field, &value, time);
+                    if field.len().max(value.len()) > limits.hash_value {
+                        encoding = "hashtable";
+                    }
+                    prop_assert_eq!(is_new, model.insert(field.clone(), (value, time)).is_none());
+                }
+            }
+            let expiring: BTreeSet<_> =
+                model.iter().map(|(field, (_, time))| (*time, &field[..])).filter(|(time, _)| *time != 0).collect();
+            if model.len() > limits.hash_entries {
+                encoding = "hashtable";
+            } else if encoding == "listpack" && !expiring.is_empty() {
+                encoding = "listpackex";
+            }
+            prop_assert_eq!((hash.encoding(), hash.len()), (encoding, model.len()));
+            let found = hash.get_expiring(&field).map(|(value, time)| (value.to_vec(), time));
+            prop_assert_eq!(found.as_ref(), model.get(&field));
+            prop_assert_eq!(hash.first_expiry(), expiring.first().map_or(0, |(time, _)| *time));
+            prop_assert!(hash.expiring().is_sorted_by_key(|(time, _)| time));
+            prop_assert_eq!(hash.expired(time).count(), expiring.iter().filter(|(at, _)| *at < time).count());
+            prop_assert_eq!(hash.expiring().collect::<BTreeSet<_>>(), expiring);
+            let entries = hash.entries().map(|(field, value, time)| (field.to_vec(), (value.to_vec(), time)));
+            prop_assert_eq!(&entries.collect::<BTreeMap<_, _>>(), &model);
+        }
+        let mut scanned = 0;
+        prop_assert_eq!(hash.scan(0, usize::MAX, |_, _| scanned += 1), 0);
+        prop_assert_eq!((scanned, hash.iter().count()), (model.len(), model.len()));
+        let all: Vec<_> = (0..hash.len()).collect();
+        prop_assert_eq!(hash.pick(&all), all.iter().filter_map(|index| hash.nth(*index)).collect::<Vec<_>>());
         prop_assert_eq!(hash.memory(), hash.recounted());
     }
 
@@ -419,6 +482,32 @@ fn a_list_is_drained_from_both_ends_whatever_the_size_of_its_elements() {
                 }
             }
         }
+    }
+}
+
+#[test]
+fn equal_elements_are_removed_from_a_long_list_from_either_end() {
+    let mut random = fastrand::Rng::with_seed(1);
+    for round in 0..200 {
+        let lengths = [[0, 0], [1, 5], [300, 2], [1, 300], [3000, 3], [20, 3000]][round % 6];
+        let (unwanted, other) = (vec![b'a'; lengths[0]], vec![b'b'; lengths[1] + 1]);
+        let (mut list, mut model, share) = (List::default(), Vec::new(), random.u8(..));
+        for _ in 0..random.usize(..2000) {
+            model.push(if random.u8(..) < share { &unwanted } else { &other });
+            list.push(End::Right, model[model.len() - 1]);
+        }
+        let (from, limit) = (if random.bool() { End::Left } else { End::Right }, random.usize(1..1500));
+        let (before, mut left) = (model.len(), limit);
+        if from == End::Right {
+            model.reverse();
+        }
+        model.retain(|item| *item != &unwanted || left.checked_sub(1).map(|rest| left = rest).is_none());
+        if from == End::Right {
+            model.reverse();
+        }
+        assert_eq!(list.remove(from, limit, &unwanted), before - model.len());
+        assert!(list.iter().map(|item| item.to_vec()).eq(model.into_iter().cloned()));
+        assert_eq!(list.memory(), list.recounted());
     }
 }
 

@@ -166,7 +166,7 @@ impl Db {
         let gone = self.insert(seen, address, found, key, NewValue::string(&stub.to_bytes()), meta);
         let (place, _) = self.place(address, key)?;
         self.change_residence(store, address.slot, place, |page| page.set_stub(place.index, stub));
-        self.hashes.change(key, 0, stub.first_expiry);
+        self.hashes.change(address.slot, address.hash(), 0, stub.first_expiry);
         gone
     }
 

@@ -338,13 +338,13 @@ fn a_collection_that_is_sorted_in_several_passes_keeps_every_element_and_its_ord
 fn random_fields_leave_out_those_that_have_expired() {
     let dir = tempfile::tempdir().unwrap();
     let ((_, tier), mut hash) = (tiered(dir.path()), Hash::default());
-    (0..300).for_each(|number| {
+    (0..600).for_each(|number| {
         _ = hash.set_expiring(number.to_string().as_bytes(), b"v", if number % 3 == 0 { 0 } else { 5 })
     });
     let mut value = Value::from(hash);
     value.split_into_chunks(&tier.parts).unwrap();
     let hash = Unexpired::new(Hash::of(&value).unwrap(), 10);
-    assert_eq!(hash.pick(&(0..100).collect::<Vec<_>>()), hash.iter().collect::<Vec<_>>());
+    assert_eq!(hash.pick(&(0..200).collect::<Vec<_>>()), hash.iter().collect::<Vec<_>>());
 }
 
 #[test]

@@ -111,7 +111,17 @@ fn collections_keep_their_encoding_and_their_order() {
         names.sort();
         (value.encoding(), value.elements(), names)
     };
-    for value in [Value::from(hash), set.into(), zset.into(), list.into(), numbers.into()] {
+    // Small hashes keep their encoding after the TTL or the long value that caused it is gone.
+    let small = [(1, 1), (1, 0), (100, 1), (100, 0)].map(|(len, ttl)| {
+        let mut hash = Hash::default();
+        hash.set_expiring(b"f", &vec![b'v'; len], AT.now + 5);
+        hash.set_expiring(b"f", b"v", ttl * (AT.now + 5));
+        Value::from(hash)
+    });
+    assert_eq!(small.each_ref().map(Value::encoding), ["listpackex", "listpackex", "hashtable", "hashtable"]);
+    for value in
+        [Value::from(hash), set.into(), zset.into(), list.into(), numbers.into()].into_iter().chain(small)
+    {
         let dir = tempfile::tempdir().unwrap();
         let (mut keyspace, _) = tiered(&dir);
         let name = value.type_name();
