@@ -486,7 +486,7 @@ fn a_list_is_drained_from_both_ends_whatever_the_size_of_its_elements() {
 }
 
 #[test]
-fn equal_elements_are_removed_from_a_long_list_from_either_end() {
+fn equal_elements_are_removed_from_either_end_while_a_traversal_sees_the_old_list() {
     let mut random = fastrand::Rng::with_seed(1);
     for round in 0..200 {
         let lengths = [[0, 0], [1, 5], [300, 2], [1, 300], [3000, 3], [20, 3000]][round % 6];
@@ -498,6 +498,16 @@ fn equal_elements_are_removed_from_a_long_list_from_either_end() {
         }
         let (from, limit) = (if random.bool() { End::Left } else { End::Right }, random.usize(1..1500));
         let (before, mut left) = (model.len(), limit);
+        let (original, (sender, emitted)) = (model.clone(), std::sync::mpsc::channel());
+        let sink: Sink = Box::new(move |elements| {
+            while let Some(Element::One(item)) = elements.next() {
+                sender.send(item.to_vec()).unwrap();
+            }
+        });
+        let (_cursor, tap) = ElementCursor::new(0, b"k", before, sink);
+        let is_traversed = list.can_tap();
+        list.set_tap(tap);
+        (0..random.u8(..3)).for_each(|_| _ = list.visit_more(Reader::Snapshot));
         if from == End::Right {
             model.reverse();
         }
@@ -508,6 +518,8 @@ fn equal_elements_are_removed_from_a_long_list_from_either_end() {
         assert_eq!(list.remove(from, limit, &unwanted), before - model.len());
         assert!(list.iter().map(|item| item.to_vec()).eq(model.into_iter().cloned()));
         assert_eq!(list.memory(), list.recounted());
+        while list.visit_more(Reader::Snapshot) {}
+        assert!(!is_traversed || emitted.try_iter().eq(original.into_iter().cloned()));
     }
 }
 
