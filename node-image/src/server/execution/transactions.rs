@@ -183,6 +183,15 @@ impl Server {
             "failover" => Some("FAILOVER"),
             _ => None,
         };
+        // A Sentinel sends `CLIENT KILL` in the same transaction as a `REPLICAOF` that would fail.
+        if open.any.contains(Flags::ADMIN)
+            && self.routing.is_managed()
+            && let Some(name) = open.queued.iter().find_map(turn)
+        {
+            return Verdict::Refuse(CommandError::text(format!(
+                "ERR {name} not allowed: the topology of this node is set by its KvCluster (spec.replication)"
+            )));
+        }
         if open.any.intersects(Flags::WRITE | Flags::MAY_REPLICATE)
             && let Some(name) = open.queued.iter().find_map(turn)
         {
