@@ -155,11 +155,13 @@ impl Thread {
                 self.observe()
             }
             Writers::Stopped => {
-                let before = self.observe()?;
+                let (changes, before) = (self.changes(), self.observe()?);
                 thread::sleep(QUIET);
                 let seen = self.observe()?;
                 match seen.offset.abs_diff(before.offset) {
                     0 => Ok(seen),
+                    // Pings, expirations and published messages, such as those of Sentinels, also advance the offset.
+                    _ if changes.is_some() && self.changes() == changes => Ok(seen),
                     bytes => Err(format!(
                         "the source is still receiving writes ({bytes} bytes in one second): stop its \
                          writers"
@@ -167,6 +169,14 @@ impl Thread {
                 }
             }
         }
+    }
+
+    /// The number of changes that clients have made to the data, and the time of the save that last reset that number.
+    /// `None` if the source does not report them.
+    fn changes(&mut self) -> Option<(u64, u64)> {
+        let info = String::from_utf8(self.query(&["INFO", "persistence"]).ok()?).ok()?;
+        let number = |name| kv_wire::info_field(&info, name)?.parse().ok();
+        number("rdb_changes_since_last_save").zip(number("rdb_last_save_time"))
     }
 
     fn let_go(&mut self) {

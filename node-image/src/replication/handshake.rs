@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use kv_heap::HEAP;
 use kv_protocol::continuity::{CopyOrigin, SourceState};
 use kv_script::Text;
 use kv_types::id::{ClusterUid, Epoch, NodeId};
@@ -20,6 +21,7 @@ use kv_wire::blocking::DialError;
 use crate::keyspace::{Keyspace, Tracking};
 use crate::outside::{self, Address, Connection, Options, OutsideError, request};
 use crate::persist::{Blank, rdb, warn_of_modules};
+use crate::replication::Capacity;
 use crate::replication::room::{self, Taker};
 
 /// The upstream to attach to, and how this node identifies itself.
@@ -152,6 +154,8 @@ impl From<io::Error> for Outcome {
 pub(crate) struct SourceCheck {
     /// Where this node's data came from. `None` if the data may be replaced.
     pub copy: Option<CopyOrigin>,
+    /// `None` with tiering, which moves the data to disk while it is loaded.
+    pub capacity: Option<Capacity>,
 }
 
 /// Handle to a connection attempt in progress. Dropping the handle cancels the attempt.
@@ -173,6 +177,12 @@ struct Shared {
     socket: Mutex<Socket>,
     rejection: OnceLock<PsyncRejection>,
     progress: Progress,
+}
+
+impl Shared {
+    fn capacity(&self) -> Option<&Capacity> {
+        self.source_check.as_ref()?.capacity.as_ref()
+    }
 }
 
 /// Why the upstream did not accept `PSYNC`.
@@ -323,14 +333,17 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     }
     let mut unchecked = shared.source_check.as_ref().and_then(|check| check.copy.as_ref());
     // Checking before PSYNC spares the source a snapshot that would be rejected.
-    if shared.source_check.is_some()
-        && let Some(source) = link.source_state()?
-    {
+    let info = if shared.source_check.is_some() { link.info()? } else { None };
+    if let Some(source) = info.as_deref().map(SourceState::parse) {
         if let Some(copy) = unchecked.take() {
             copy.check(&source).map_err(io::Error::other)?;
             shared.missing_at_source.get_or_init(|| copy.missing_bytes(&source));
         }
         shared.source_run_id.get_or_init(|| source.run_id);
+    }
+    if let Some(capacity) = shared.capacity() {
+        let source_bytes = info.and_then(|info| kv_wire::info_field(&info, "used_memory")?.parse().ok());
+        capacity.begin(source_bytes.unwrap_or(0))?;
     }
     let resync = |link, origin: Origin| {
         let source = SourceState { replid: origin.replid.clone(), ..SourceState::default() };
@@ -389,7 +402,7 @@ fn load(
     let empty = shared.blank.keyspace(target.databases, target.tracking);
     let budget = shared.blank.tier.as_ref().and_then(|tier| tier.budget).map(|bytes| bytes as u64);
     let prepare = |aux: &rdb::AuxFields| room::make(aux, target.held, budget, report);
-    let loaded = link.snapshot(empty, &shared.progress, prepare)?;
+    let loaded = link.snapshot(empty, shared, prepare)?;
     warn_of_modules(&loaded.aux);
     let stream_db = loaded.aux.repl_stream_db.and_then(|db| usize::try_from(db).ok());
     if let Some(db) = stream_db.filter(|db| *db >= target.databases) {
@@ -494,9 +507,9 @@ impl Handshake {
     }
 
     /// Returns `None` if the upstream does not allow `INFO`.
-    fn source_state(&mut self) -> io::Result<Option<SourceState>> {
+    fn info(&mut self) -> io::Result<Option<String>> {
         match self.connection.call(&["INFO"]) {
-            Ok(info) => Ok(Some(SourceState::parse(&String::from_utf8_lossy(&info)))),
+            Ok(info) => Ok(Some(String::from_utf8_lossy(&info).into_owned())),
             Err(OutsideError::Refused(_)) => Ok(None),
             Err(error) => Err(io::Error::other(error)),
         }
@@ -529,14 +542,29 @@ impl Handshake {
     fn snapshot(
         &mut self,
         empty: Keyspace,
-        progress: &Progress,
+        shared: &Shared,
         prepare: impl FnOnce(&rdb::AuxFields) -> io::Result<()>,
     ) -> io::Result<rdb::LoadedSnapshot> {
         let head = self.line()?;
         // `prepare` may free the old data, so memory is not checked before that.
-        let next_check = &Cell::new(u64::MAX);
-        let prepare = |aux: &rdb::AuxFields| prepare(aux).inspect(|()| next_check.set(0));
-        let mut input = Counted { input: self.connection.reader(), read: &progress.read, next_check };
+        let (next_check, baseline, progress) = (&Cell::new(u64::MAX), Cell::new(0), &shared.progress);
+        let prepare = |aux: &rdb::AuxFields| {
+            prepare(aux)?;
+            baseline.set(HEAP.allocated());
+            next_check.set(0);
+            Ok(())
+        };
+        let check = &|| {
+            shared.capacity().map_or(Ok(()), |capacity| capacity.check(baseline.get()))?;
+            room::check_host()
+        };
+        let mut input = Counted {
+            input: self.connection.reader(),
+            read: &progress.read,
+            next_check,
+            check,
+            failure: None,
+        };
         if let Some(mark) = head.strip_prefix("$EOF:") {
             let loaded = rdb::load_prepared(&mut input, empty, prepare).map_err(io::Error::other)?;
             let mut end = vec![0; mark.len()];
@@ -558,43 +586,41 @@ impl Handshake {
     }
 }
 
-/// A reader of a snapshot that counts the bytes consumed, and fails before the data exhausts the host's memory.
+/// The most input that is handed out between two checks of the memory. Decompression can multiply it by almost 100.
+const MAX_UNCHECKED: usize = 32 << 10;
+
+/// A reader of a snapshot that counts the bytes consumed, and fails before the data exhausts the memory.
 struct Counted<'a, R> {
     input: R,
     read: &'a AtomicU64,
-    /// The count at which to check the memory again.
+    /// The value of `HEAP.grown()` at which to check the memory again. The input is no measure, since it is compressed.
     next_check: &'a Cell<u64>,
-}
-
-impl<R> Counted<'_, R> {
-    fn check_memory(&self) -> io::Result<()> {
-        const INTERVAL: u64 = 64 << 10;
-        let read = self.read.load(Ordering::Relaxed);
-        if read >= self.next_check.get() {
-            self.next_check.set(read + INTERVAL);
-            room::check_host()?;
-        }
-        Ok(())
-    }
+    check: &'a dyn Fn() -> io::Result<()>,
+    /// The result of the last check. The loader ignores errors while it has unconsumed input, so checks follow `consume`.
+    failure: Option<io::Error>,
 }
 
 impl<R: BufRead> Read for Counted<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.check_memory()?;
-        let count = self.input.read(buffer)?;
-        self.read.fetch_add(count as u64, Ordering::Relaxed);
+        let count = self.fill_buf()?.read(buffer)?;
+        self.consume(count);
         Ok(count)
     }
 }
 
 impl<R: BufRead> BufRead for Counted<'_, R> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        self.check_memory()?;
-        self.input.fill_buf()
+        self.failure.take().map_or(Ok(()), Err)?;
+        self.input.fill_buf().map(|ready| ready.get(..MAX_UNCHECKED).unwrap_or(ready))
     }
 
     fn consume(&mut self, count: usize) {
+        const INTERVAL: u64 = 256 << 10;
         self.read.fetch_add(count as u64, Ordering::Relaxed);
         self.input.consume(count);
+        if HEAP.grown() >= self.next_check.get() {
+            self.next_check.set(HEAP.grown() + INTERVAL);
+            self.failure = (self.check)().err();
+        }
     }
 }

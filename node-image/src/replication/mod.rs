@@ -5,6 +5,7 @@
 
 mod absent;
 mod backlog;
+mod capacity;
 mod feed;
 mod handshake;
 mod history;
@@ -14,6 +15,7 @@ mod sync;
 
 pub use absent::Absent;
 pub use backlog::Backlog;
+pub(crate) use capacity::{Capacity, NO_SPACE};
 pub use feed::{Feed, FeedState};
 pub use handshake::{Attach, LINEAGE, Outcome, Peer, Target};
 pub(crate) use handshake::{PsyncRejection, SourceCheck};

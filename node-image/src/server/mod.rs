@@ -390,6 +390,7 @@ impl Server {
         self.flush_aof();
         self.execution.interlude.note_flushed(&self.log);
         self.acknowledge_stream();
+        self.leave_source_if_full();
         self.answer_offsets();
         self.feed_replicas();
         if self.storage.is_tiered() {

@@ -322,8 +322,76 @@ fn there_is_no_cut_over_while_keys_are_outside_the_slots() {
     assert_eq!(get(master, "b").as_deref(), Some("1"));
 }
 
+#[test]
+fn the_sentinels_of_the_source_cannot_find_the_node_or_disconnect_its_clients() {
+    for peer in peers::all() {
+        let source = source(&peer);
+        let shard = shard(&source, Writers::Stopped, 0);
+        until("the source lists its replica", || {
+            source.run::<String>(&["INFO", "replication"]).unwrap().contains("state=online")
+        });
+        assert!(source.info("slave0").contains(",port=0,"), "{}", source.info("slave0"));
+
+        // A Sentinel may know the node from an earlier release.
+        let mut client = shard.master().connect();
+        let mut sentinel = shard.master().connect();
+        for command in [&["MULTI"][..], &["SLAVEOF", "127.0.0.1", "1"], &["CLIENT", "KILL", "TYPE", "normal"]]
+        {
+            let () = sentinel.run(command).unwrap();
+        }
+        let error = sentinel.run::<()>(&["EXEC"]).unwrap_err().to_string();
+        assert!(error.contains("REPLICAOF not allowed"), "{error}");
+        let () = client.run(&["PING"]).unwrap();
+    }
+}
+
+#[test]
+fn a_copy_stops_at_maxmemory_and_continues_when_that_is_raised() {
+    let source = source(&peers::all()[0]);
+    let () = source.run(&["DEBUG", "POPULATE", "3000", "large", "10000"]).unwrap();
+    let shard =
+        Shard::with(&["--maxmemory", "10mb"], 0, |config| config.source = of(&source, Writers::Pause));
+    let master = shard.master();
+    let limit = |size: &str| master.control(&["CONFIG", &format!(r#"{{"maxmemory":"{size}"}}"#)]).unwrap();
+    until("the snapshot is rejected", || problem(master).contains("no space"));
+    let connections = number(&source, "total_connections_received");
+    until("the node has tried again", || {
+        problem(master).starts_with("this node has no space")
+            && number(&source, "total_connections_received") > connections
+    });
+    assert_eq!((master.report().keys, number(&source, "sync_full")), (0, 1));
+
+    limit("40mb");
+    until("the snapshot is loaded", || follows(master));
+    let value = "v".repeat(10_000);
+    let mut connection = source.connect();
+    (0..4000).for_each(|n| connection.run::<()>(&["SET", &format!("more:{n}"), &value]).unwrap());
+    until("the stream is interrupted", || problem(master).contains("no space"));
+    assert!(master.report().usage.used_bytes < 50 << 20, "{:?}", master.report().usage);
+    assert_eq!(get(master, "key:1").as_deref(), Some("1"));
+
+    limit("200mb");
+    until("the rest arrives", || master.report().keys == KEYS as u64 + 7000);
+}
+
 mod slow {
     use super::*;
+
+    #[test]
+    fn published_messages_and_expirations_do_not_count_as_writes() {
+        for peer in peers::all() {
+            let source = source(&peer);
+            let shard = shard(&source, Writers::Stopped, 0);
+            let master = shard.master();
+            until("the master is in sync", || follows(master));
+            let script = "for i = 1, 20000 do redis.call('SET', 'volatile' .. i, 1, 'PX', 50 * i) end";
+            let () = source.run(&["EVAL", script, "0"]).unwrap();
+            until("the copy is complete", || {
+                let () = source.run(&["PUBLISH", "__sentinel__:hello", "hello"]).unwrap();
+                cut_over(master).source.unwrap().complete
+            });
+        }
+    }
 
     #[test]
     fn what_has_no_place_here_is_named() {

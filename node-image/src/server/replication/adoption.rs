@@ -17,8 +17,9 @@ use kv_types::source::{Following, Source};
 use super::Replication;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
+use crate::memory::budget;
 use crate::outside::{Address, Login};
-use crate::replication::{SourceCheck, Stage};
+use crate::replication::{Capacity, NO_SPACE, ParentLink, SourceCheck, Stage};
 use crate::server::write_log::Log;
 use crate::server::{Clock, Event, Mailbox, Refusal, Routing, Server};
 use crate::source::{HELD, News, Seen, Watch, Watched};
@@ -47,6 +48,7 @@ pub struct Adoption {
     retry_at: Instant,
     /// The copied bytes that the source has lost in failovers.
     discarded_bytes: u64,
+    capacity: Capacity,
 }
 
 /// A cutover in progress.
@@ -61,6 +63,11 @@ impl Adoption {
     /// The source being replicated.
     pub(in crate::server) fn source(&self) -> &Source {
         &self.source
+    }
+
+    /// Whether the source is an external server, rather than `kv-backup` with a restore or a routed copy.
+    fn is_direct(&self) -> bool {
+        !is_restore(&self.source) && !is_migration(&self.source)
     }
 
     /// Aborts a failed cutover and lets writes resume on the source.
@@ -109,6 +116,7 @@ impl Replication {
                     cut_over: None,
                     retry_at,
                     discarded_bytes: 0,
+                    capacity: Capacity::default(),
                 });
             }
             Err(error) => warning!("Cannot start a thread to watch the source: {error}"),
@@ -134,24 +142,22 @@ impl Replication {
     }
 
     /// What the source must prove before it may replace this node's data. `None` if the upstream is not an external
-    /// server: a restore can be repeated, and the migrator checks its source itself.
+    /// server: a restore can be repeated, and the migrator checks its source itself. `maxmemory` is `None` with tiering.
     pub(super) fn source_check(
         &self,
         config: &Config,
         keyspace: &Keyspace,
         log: &Log,
+        maxmemory: Option<u64>,
     ) -> Option<SourceCheck> {
-        let source = &self.adoption.as_ref()?.source;
-        if is_restore(source) || is_migration(source) {
-            return None;
-        }
+        let adoption = self.adoption.as_ref().filter(|adoption| adoption.is_direct())?;
         let must_keep = !keyspace.is_empty() && !config.has_decision(Decision::Recopy, log);
         // The history has no ID after a command in the stream was rejected.
         let replid = Some(&log.history().replid).filter(|id| !id.is_empty()).unwrap_or(&self.origin.replid);
         let (offset, keys) = (Some(log.offset()), Some(keyspace.total() as u64));
         let copy =
             must_keep.then(|| CopyOrigin { replid: replid.clone(), offset, keys, ..self.origin.clone() });
-        Some(SourceCheck { copy })
+        Some(SourceCheck { copy, capacity: maxmemory.map(|bytes| adoption.capacity.with_maxmemory(bytes)) })
     }
 
     /// The copied bytes that the source has lost in failovers, or `None` without a source.
@@ -323,6 +329,30 @@ impl Server {
             );
         }
         self.follow(address, None);
+    }
+
+    /// Whether this master has no space for more data from an external source. `kv-backup` checks that itself.
+    pub(super) fn lacks_space_for_source(&self) -> bool {
+        if !self.replication.adoption.as_ref().is_some_and(Adoption::is_direct) {
+            return false;
+        }
+        let used = self.footprint().counted() + self.keyspace.cold().bytes as u64;
+        let is_full = (1..used).contains(&self.storage.capacity(&self.tunables))
+            || (!self.storage.spills() && budget::is_low_after_purge());
+        is_full && !self.config.has_decision(Decision::Recopy, &self.log)
+    }
+
+    /// Disconnects from the source while there is no space for its writes. If the node only stopped reading, the source
+    /// would have to buffer them.
+    #[inline]
+    pub(in crate::server) fn leave_source_if_full(&mut self) {
+        if self.replication.adoption.is_some()
+            && self.replication.link.as_ref().and_then(ParentLink::client).is_some()
+            && self.lacks_space_for_source()
+        {
+            self.drop_link();
+            self.note_link_error(NO_SPACE);
+        }
     }
 
     /// Rejects a configuration that removes the source while some of the source's data is still missing.

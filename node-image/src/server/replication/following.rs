@@ -12,7 +12,7 @@ use super::unsupported::check_snapshot;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
-use crate::replication::{Attach, Feed, Outcome, ParentLink, Peer, Stage, Target};
+use crate::replication::{Attach, Feed, NO_SPACE, Outcome, ParentLink, Peer, Stage, Target};
 use crate::server::{Clients, Event, HOST_LIMIT, Kind, Routing, Server, Stats, User, WARM};
 use crate::tls::{Identity, Socket};
 use crate::{notice, verbose, warning};
@@ -182,13 +182,17 @@ impl Server {
         if early || self.routing.is_fenced() || self.gate.blocks_upstream() {
             return;
         }
+        if self.lacks_space_for_source() {
+            return self.note_link_error(NO_SPACE);
+        }
+        let maxmemory = (!self.storage.spills()).then_some(self.tunables.maxmemory);
         let (generation, target) = (link.generation, self.attach_target(link));
         let mailbox = self.mailbox();
         let started = Attach::start_into(
             target,
             self.storage.blank(&self.keyspace, &self.tunables),
             Default::default(),
-            self.replication.source_check(&self.config, &self.keyspace, &self.log),
+            self.replication.source_check(&self.config, &self.keyspace, &self.log, maxmemory),
             move |outcome| mailbox.send(Event::Attached(generation, outcome)),
         );
         let Some(link) = &mut self.replication.link else { return };
@@ -246,7 +250,12 @@ impl Server {
         }
     }
 
+    /// A source gets port 0. Its Sentinels would otherwise discover this node as one of its replicas, try to reconfigure
+    /// it, and wait for it during a failover.
     fn announced_port(&self) -> u16 {
+        if self.replication.adoption.is_some() {
+            return 0;
+        }
         let announced = announcements(&self.routing, "port").map(|name| self.config.settings.number(&name));
         let announced =
             announced.into_iter().filter_map(|port| u16::try_from(port).ok()).find(|port| *port > 0);
@@ -359,9 +368,14 @@ impl Server {
             self.failover_refused(rejection);
         }
         verbose!("Cannot sync with the upstream: {text}");
+        self.note_link_error(&text);
+    }
+
+    /// Reports why the link is down, and logs the cause if it is new.
+    pub(super) fn note_link_error(&mut self, text: &str) {
         if self.stats.last_link_error != text {
             warning!("Cannot sync with the upstream: {text}");
-            self.stats.last_link_error = text;
+            text.clone_into(&mut self.stats.last_link_error);
         }
     }
 
