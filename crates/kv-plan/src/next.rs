@@ -66,7 +66,7 @@ fn needed(
 pub(super) struct Candidates {
     /// What the shard itself needs.
     own: Step,
-    /// The restart of a node that cannot become ready.
+    /// The restart of a node that cannot become ready, or cannot copy its source.
     repair: Option<Step>,
     /// The restart of an outdated node.
     renewal: Option<Step>,
@@ -124,13 +124,16 @@ impl Candidates {
     /// slots.
     fn of(view: &View<'_>, all: &[View<'_>], free: &Free) -> Self {
         let own = own(view, all, free);
-        let is_settled = matches!(own, Step::Nothing | Step::Wait(Reason::FollowsSource { .. }));
+        let is_settled = matches!(
+            own,
+            Step::Nothing | Step::Wait(Reason::FollowsSource { .. } | Reason::FollowsSourceBut { .. })
+        );
         let lacks_nodes = matches!(
             own,
             Step::Nothing | Step::Wait(Reason::WaitingForNodes { .. } | Reason::NodesNotReady { .. })
         );
         Self {
-            repair: rollout::repair(view),
+            repair: rollout::repair(view).or_else(|| rollout::unblock_copy(view, &own)),
             renewal: rollout::renew(view).filter(|_| is_settled),
             stray: stray(view).filter(|_| lacks_nodes).map(Step::Wait),
             own,

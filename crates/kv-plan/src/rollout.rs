@@ -6,6 +6,7 @@
 //! one replica. Shards without replicas stop during a restart, so they restart one at a time, and a bad spec stops only
 //! one shard.
 
+use kv_protocol::continuity::has_complete_copy;
 use kv_protocol::control::NodeReport;
 use kv_protocol::shard::ShardConfig;
 
@@ -27,6 +28,37 @@ const DNS_MS: u64 = 32_000;
 pub(super) fn repair(view: &View<'_>) -> Option<Step> {
     let stuck = |seen: &&Seen<'_>| seen.node.template == Template::Stuck && !seen.answers && !seen.leaving();
     view.nodes.iter().find(stuck).map(|seen| restart(seen, |node| Reason::Replacing { node }))
+}
+
+/// Restarts the outdated nodes of a shard that may need the new spec to copy its source. Such nodes never get in sync, so
+/// each restart only waits until all nodes respond, and the master restarts last without a switchover.
+///
+/// A complete copy may be the only one left if the source is down or has lost its data. It is therefore put at risk only
+/// if the master has reached the source, and asks for a change of the spec.
+pub(super) fn unblock_copy(view: &View<'_>, own: &Step) -> Option<Step> {
+    const ADVICE: [&str; 2] = ["the databases directive", "raise the memory limit"];
+    let config = view.config?;
+    let has_copy = || view.nodes.iter().filter_map(|seen| seen.report).any(has_complete_copy);
+    let is_blocked = match own {
+        Step::Wait(Reason::SourceFails { problem, .. }) => {
+            !has_copy() || ADVICE.iter().any(|advice| problem.contains(advice))
+        }
+        // The migrator holds its stream back from a full node, and no other rule restarts an only node without a volume.
+        Step::Wait(Reason::FollowsSource { .. }) => {
+            view.nodes_wanted() == 1 && !view.spec.durable && !has_copy()
+        }
+        _ => false,
+    };
+    let all_respond = view.nodes.len() == usize::from(view.nodes_wanted())
+        && view.nodes.iter().all(|seen| seen.answers && !seen.leaving());
+    let may_go =
+        |seen: &&Seen<'_>| is_outdated(seen) && !view.spec.volumes.outdated.contains(&seen.node.name);
+    let next = view
+        .nodes
+        .iter()
+        .filter(may_go)
+        .max_by_key(|seen| (seen.id() != Some(config.master), seen.node.ordinal));
+    next.filter(|_| is_blocked && all_respond).map(|seen| restart(seen, |node| Reason::Renewing { node }))
 }
 
 /// Restarts the next outdated replica if all nodes are in sync. When only the master is left, reports any DNS

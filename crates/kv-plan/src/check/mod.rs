@@ -9,6 +9,7 @@ use std::fmt;
 
 use election::{check_election, check_founding};
 use facts::Facts;
+use kv_protocol::continuity::has_complete_copy;
 use kv_protocol::control::{Consent, NodeReport};
 use kv_protocol::quorum::Electorate;
 use kv_protocol::shard::{ShardConfig, Transfer};
@@ -127,9 +128,17 @@ fn check_replace(facts: &Facts<'_>, node: &str, template: Template, rules: &mut 
         "a replaced node must have the observed template and not be terminating already",
     );
     rules.must(template != Template::Current, "only an outdated node may be replaced");
+    let source = facts.serving().and_then(|(_, master)| master.source.as_ref());
+    let is_copy_stalled = source.is_some_and(|source| {
+        source.problem.is_some() || !facts.heard().any(|(_, report)| has_complete_copy(report))
+    });
     match facts.heard().find(|(other, _)| other.name == node) {
         None => rules
             .must(template == Template::Stuck, "an unresponsive node may be replaced only if it is stuck"),
+        Some(_) if is_copy_stalled && !facts.spec.volumes.outdated.contains(node) => rules.must(
+            facts.heard().count() == nodes.len(),
+            "a node that cannot copy its source may be replaced only while all nodes respond",
+        ),
         Some((_, report)) => {
             rules.must(facts.whole(), "a responsive node may be replaced only while all nodes are in sync");
             let leads = facts.newest.is_some_and(|config| config.master == report.id);

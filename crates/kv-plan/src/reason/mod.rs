@@ -276,7 +276,7 @@ pub enum Reason {
         node: String,
     },
     /// A node runs with an older spec, and all others are in sync.
-    #[error("restarting {node} with the current spec; all other nodes of the shard are in sync")]
+    #[error("restarting {node} with the current spec")]
     Renewing {
         /// The node.
         node: String,

@@ -19,7 +19,7 @@
 //! | `node 1 disk=full` | it cannot write data to disk. `disk=dead`: it cannot even persist a promise |
 //! | `node 0 memory=100:110:150` | data size, total memory usage and `maxmemory`, in megabytes |
 //! | `node 0 loads=100-199:80,5000:20` | the size of slot ranges in megabytes. `commands=`: their commands per second |
-//! | `spec source=old:6379` | the external source. In a configuration, `source=old:6379` replicates from it and `source=none` stops. `node 0 link=streaming lag=0 cutting-over=yes complete=yes problem=...` sets the master's progress |
+//! | `spec source=old:6379` | the external source. In a configuration, `source=old:6379` replicates from it and `source=none` stops. `node 0 link=streaming lag=0 cutting-over=yes complete=yes problem=two+words` sets the master's progress |
 //! | `node 0 export=following`, `export=h1` | the master has sent all keys of the requested slots, or has paused writes to them with the ID `h1`. `import=h1`: all writes before that pause have arrived. `import=lost`: the import has failed |
 //! | `groups ...` | key groups; see `groups.rs` |
 //! | `health ...` | the results of health checks; see `health.rs` |
@@ -688,7 +688,8 @@ fn set_report(
         ("cutting-over", _) => report.source.get_or_insert_default().cutting_over = value == "yes",
         ("complete", _) => report.source.get_or_insert_default().complete = value == "yes",
         ("problem", _) => {
-            report.source.get_or_insert_default().problem = (value != "none").then(|| value.into());
+            report.source.get_or_insert_default().problem =
+                (value != "none").then(|| value.replace('+', " "));
         }
         // The node's view of a peer: NODE:ok, NODE:down, NODE:ended and so on.
         ("thinks", _) => {

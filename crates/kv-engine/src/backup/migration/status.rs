@@ -131,7 +131,8 @@ fn describe_direct(reason: &mut Reason, report: &MigrationReport, goal: Goal) {
         (Reason::CopiesSource { of }, _) => Reason::CopiesSource { of: with_detail(&of, report) },
         (Reason::SourceFails { of, problem }, _)
             if (problem.contains("not supported") || problem.contains("cannot be applied"))
-                && !problem.contains("spec.source.exclude") =>
+                && !problem.contains("spec.source.exclude")
+                && !problem.contains("the databases directive") =>
         {
             Reason::SourceFails { of, problem: format!("{problem}; {UNSUPPORTED_ADVICE}") }
         }
