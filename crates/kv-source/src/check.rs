@@ -20,6 +20,7 @@ pub struct Check {
     pub types: BTreeMap<String, u64>,
     /// Whether all keys were examined.
     pub is_complete: bool,
+    pub has_sentinels: bool,
     pub libraries: Vec<String>,
     pub obstacles: Vec<Obstacle>,
 }
@@ -105,6 +106,6 @@ pub fn check(location: &Location, access: &Access, max_keys: u64) -> Result<Chec
     obstacles.extend(extras.obstacles.iter().cloned());
     obstacles.extend((extras.unlisted_libraries > 0).then_some(Obstacle::UnlistedLibraries));
     obstacles.extend(extras.unsupported_commands());
-    let libraries = extras.libraries.into_keys().collect();
-    Ok(Check { topology, surveys, method, changes, types, is_complete, libraries, obstacles })
+    let (has_sentinels, libraries) = (extras.has_sentinels, extras.libraries.into_keys().collect());
+    Ok(Check { topology, surveys, method, changes, types, is_complete, has_sentinels, libraries, obstacles })
 }

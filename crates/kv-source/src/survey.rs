@@ -135,6 +135,7 @@ pub struct Extras {
     /// The highest number of libraries on a server that does not list them.
     pub unlisted_libraries: u64,
     pub obstacles: BTreeSet<Obstacle>,
+    pub has_sentinels: bool,
     commands: BTreeSet<String>,
 }
 
@@ -161,6 +162,10 @@ impl Extras {
                 Err(_) => (has_search && method == Method::Scan).then_some(Obstacle::UnlistedIndexes),
             });
         }
+        if info.is_redis() && info.calls_of(|name| name == "publish") > Some(0) {
+            let subscribers = connection.attempt("PUBSUB NUMSUB __sentinel__:hello")?;
+            self.has_sentinels |= subscribers.is_ok_and(|reply| reply.value().at(1).integer() > Some(0));
+        }
         let listed = libraries(connection)?;
         if listed.is_none() && !exclude.has_library("*") {
             self.unlisted_libraries =
@@ -174,6 +179,13 @@ impl Extras {
             }
         }
         Ok(())
+    }
+
+    /// A paused master does not answer its Sentinels, because their connections wait for `PUBLISH`.
+    pub fn sentinel_warning(&self, pauses_writers: bool) -> Option<String> {
+        const WARNING: &str = "Sentinels would replace the source's master once it is paused: stop them before the \
+            cutover, or set spec.source.writers to Stopped and stop the writers yourself";
+        (self.has_sentinels && pauses_writers).then(|| WARNING.to_owned())
     }
 
     /// The unsupported commands that clients have used. They cause no data loss, so they do not prevent a cutover.

@@ -26,7 +26,7 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
 }
 
 fn can_pause(check: &Check) -> bool {
-    check.surveys.iter().all(|survey| survey.can_pause)
+    !check.has_sentinels && check.surveys.iter().all(|survey| survey.can_pause)
 }
 
 fn databases(check: &Check) -> BTreeSet<u64> {
@@ -80,8 +80,11 @@ pub(super) fn findings(check: &Check) -> String {
         format!("Writers:   {writers}"),
     ]);
     let notes = [
+        (check.has_sentinels, "the source has Sentinels, which would replace a paused master"),
         (
-            !is_cluster && infos(check).any(|info| info.number("connected_slaves") > Some(0)),
+            !is_cluster
+                && !check.has_sentinels
+                && infos(check).any(|info| info.number("connected_slaves") > Some(0)),
             "the source has replicas; stop any Sentinels before the cutover",
         ),
         (
