@@ -3,15 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use kv_archive::{
-    Address, CopySettings, Goal, Location, Method, MigrationPhase, MigrationReport, WriteCounters,
-};
+use kv_archive::{CopySettings, Goal, Location, Method, MigrationPhase, MigrationReport, WriteCounters};
 use kv_protocol::continuity::CopyOrigin;
-use kv_source::{Connection, Extras, Survey, Topology};
+use kv_source::{Connection, Extras, Master, Survey, Topology};
 
 use crate::error::{Error, Result};
 use crate::origins::{Origins, discarded_warning};
-use crate::{Context, libraries, progress, target, writers};
+use crate::{Context, inexact, libraries, progress, target, writers};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
@@ -24,6 +22,8 @@ struct Watcher {
     /// Taken only once, because servers log the probes.
     surveys: Vec<Survey>,
     loading_since: Option<Instant>,
+    /// A command that the masters may apply differently from the source.
+    inexact: Option<String>,
 }
 
 pub(crate) fn run(context: &Context, settings: &CopySettings, origins: &mut Origins) {
@@ -40,6 +40,13 @@ pub(crate) fn run(context: &Context, settings: &CopySettings, origins: &mut Orig
                 next.phase = MigrationPhase::Connecting;
             }
         }
+        if let Some(name) = &watcher.inexact {
+            next.needs_routing = true;
+            next.obstacles.push(format!(
+                "the results of {} must be read from the source, so the copy will be routed through kv-backup",
+                name.to_uppercase()
+            ));
+        }
         if !next.origins.is_empty() {
             *origins = Some(next.origins.clone());
         }
@@ -49,10 +56,6 @@ pub(crate) fn run(context: &Context, settings: &CopySettings, origins: &mut Orig
 }
 
 impl Watcher {
-    fn addresses(&self) -> impl Iterator<Item = &Address> {
-        self.topology.masters.iter().map(|master| &master.address)
-    }
-
     fn observe(
         &mut self,
         context: &Context,
@@ -80,7 +83,7 @@ impl Watcher {
         }
 
         let (mut extras, mut bytes, mut origins) = (Extras::default(), 0, Vec::new());
-        for (address, survey) in self.addresses().zip(&self.surveys) {
+        for (Master { address, .. }, survey) in self.topology.masters.iter().zip(&self.surveys) {
             let mut connection = Connection::open(address, &access)?;
             extras.add(&mut connection, Method::Replicate, &settings.exclude)?;
             let info = connection.statistics()?;
@@ -92,10 +95,14 @@ impl Watcher {
             if context.order().pauses_writers && !survey.can_pause {
                 report.warnings = vec![Error::CannotPause(address.clone()).to_string()];
             }
+            // `GEORADIUS` is usually a read. Only the masters' statistics show whether it has been replicated.
+            let used = inexact::in_statistics(&info).find(|name| !name.starts_with("georadius"));
+            self.inexact = self.inexact.take().or(used.filter(|_| !info.is_kvcluster()));
             bytes += info.bytes();
             origins.push(info.source_state().origin());
         }
         report.warnings.extend(extras.unsupported_commands().map(|commands| commands.to_string()));
+        report.warnings.extend(extras.sentinel_warning(context.order().pauses_writers));
         report.obstacles = extras.obstacles.iter().map(ToString::to_string).collect();
         self.observe_masters(context, &extras, bytes, origins, report)
     }
@@ -120,6 +127,9 @@ impl Watcher {
                 return Ok(());
             };
             let info = kv_source::Info::new(reply.value().bytes());
+            if self.inexact.is_none() && self.surveys.iter().any(|survey| !survey.info.is_kvcluster()) {
+                self.inexact = inexact::in_statistics(&master.info("commandstats")?).next();
+            }
             is_synced &= info.text("master_link_status") == Some("up");
             loaded += info.bytes().max(info.number("master_sync_read_bytes").unwrap_or(0));
             replids.push(info.source_state().replid);

@@ -90,7 +90,8 @@ impl Error {
         match self {
             Self::Snapshot { cause, .. } => !cause.is_io(),
             Self::NoPsync(_) | Self::Unroutable(_) | Self::Flushed(_) | Self::TooManyChanges => true,
-            Self::Rejected { .. } | Self::Unreadable { .. } | Self::KeyCount { .. } => true,
+            Self::Rejected { problem, .. } => !problem.contains("the databases directive"),
+            Self::Unreadable { .. } | Self::KeyCount { .. } => true,
             _ => false,
         }
     }

@@ -7,6 +7,7 @@
 //! | `session`, `worker` | one attempt at a copy, and its thread for each source server |
 //! | `replicate`, `scan` | the two methods of reading a server |
 //! | `read` | turning single keys into commands |
+//! | `inexact`, `throttle` | which commands require reading their keys again, and how often that may happen |
 //! | `output`, `feed`, `monitor`, `target` | writing to the shards, flow control, and reading from the shards |
 //! | `findings`, `libraries` | keys and functions that prevent a cutover |
 //! | `origins` | keeping the copy if the source has lost its data |
@@ -27,6 +28,7 @@ mod findings;
 #[cfg(any(test, fuzzing))]
 #[allow(clippy::unwrap_used, clippy::indexing_slicing)] // a fuzzer reports by panicking
 pub mod fuzz;
+mod inexact;
 mod libraries;
 mod monitor;
 mod origins;
@@ -38,6 +40,7 @@ mod routed;
 mod scan;
 mod session;
 mod target;
+mod throttle;
 mod worker;
 mod writers;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kv_archive::{Address, CopySettings, Goal, Method, MigrationOrder, MigrationPhase};
-use kv_source::{ChangeSource, Extras, Obstacle, Survey, Topology};
+use kv_source::{ChangeSource, Extras, Obstacle, Survey, Topology, quoted};
 
 use crate::cutover::{Cutover, Sample};
 use crate::error::{Error, Result};
@@ -303,7 +303,12 @@ impl<'a> Supervisor<'a> {
         let changes = statuses.iter().filter_map(|status| status.changes).min();
         let unpausable = servers.iter().find(|server| order.pauses_writers && !server.survey.can_pause);
         let restart = self.restart_reason.as_ref().filter(|_| phase < MigrationPhase::Following);
+        let busy_key = statuses.iter().find_map(|status| status.busy_key.as_deref()).map(quoted);
         let warnings = [
+            self.extras.sentinel_warning(order.pauses_writers),
+            busy_key.map(|key| {
+                format!("large keys such as {key} keep changing, so the cutover must copy them again")
+            }),
             unpausable.map(|server| Error::CannotPause(server.address()).to_string()),
             self.extras.unsupported_commands().map(|commands| commands.to_string()),
             restart.map(|reason| format!("the copy was restarted: {reason}")),

@@ -47,6 +47,8 @@ pub(crate) struct Status {
     /// `None` for replication.
     pub changes: Option<ChangeSource>,
     pub problem: Option<String>,
+    /// A large key that keeps changing.
+    pub busy_key: Option<Vec<u8>>,
 }
 
 /// A master of the source, or its successor after a failover.

@@ -4,7 +4,7 @@
 //! A value that changes meanwhile can be inconsistent, so the caller must read changed keys again.
 
 pub(crate) mod dump;
-mod pages;
+pub(crate) mod pages;
 pub(crate) mod stream;
 
 use std::collections::VecDeque;

@@ -17,11 +17,11 @@ static LARGE_ELEMENT: Mutex<()> = Mutex::new(());
 const PAGE: usize = 1 << 20;
 
 /// The number of elements in the first page, whose sizes are unknown, and in the largest page.
-pub(super) const FIRST_COUNT: usize = 16;
+pub(crate) const FIRST_COUNT: usize = 16;
 const MAX_COUNT: usize = 4096;
 
 /// The number of elements to request after a page of `count` elements had `bytes` bytes.
-pub(super) fn next_count(count: usize, bytes: u64) -> usize {
+pub(crate) fn next_count(count: usize, bytes: u64) -> usize {
     (count * PAGE / (bytes as usize).max(1)).clamp(1, MAX_COUNT.min(8 * count))
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
+use std::ops::RangeInclusive;
 
 use kv_source::Connection;
 use kv_wire::Value;
@@ -15,19 +16,52 @@ use crate::unix_ms;
 const MAX_PENDING: usize = 2_000_000;
 
 /// An entry ID, with the time in the upper half.
-type Id = u128;
+pub(crate) type Id = u128;
 
-fn parse(id: &Value<'_>) -> Option<Id> {
+pub(crate) fn parse(id: &Value<'_>) -> Option<Id> {
     let (time, sequence) = id.text().split_once('-')?;
     Some(Id::from(time.parse::<u64>().ok()?) << 64 | Id::from(sequence.parse::<u64>().ok()?))
 }
 
-fn text(id: Id) -> Vec<u8> {
+pub(crate) fn text(id: Id) -> Vec<u8> {
     format!("{}-{}", id >> 64, id as u64).into_bytes()
 }
 
-fn digits(number: impl ToString) -> Vec<u8> {
+pub(crate) fn digits(number: impl ToString) -> Vec<u8> {
     number.to_string().into_bytes()
+}
+
+/// The command that adds an element of a reply to `XRANGE`.
+pub(crate) fn xadd<'a>(key: &'a [u8], entry: &Value<'a>) -> Vec<&'a [u8]> {
+    let head = [&b"XADD"[..], key, entry.at(0).bytes()];
+    head.into_iter().chain(entry.at(1).items().iter().map(Value::bytes)).collect()
+}
+
+/// The `ENTRIESREAD` argument for an element of a reply to `XINFO GROUPS`.
+pub(crate) fn entries_read(group: &Value<'_>) -> Vec<u8> {
+    digits(group.get("entries-read").integer().unwrap_or(-1).max(-1))
+}
+
+/// An element of a reply to `XPENDING`.
+pub(crate) struct Pending {
+    pub consumer: Vec<u8>,
+    /// The last delivery, in Unix milliseconds.
+    pub time: u64,
+    pub deliveries: u64,
+}
+
+impl Pending {
+    pub fn of(entry: &Value<'_>) -> Self {
+        let [idle, deliveries] = [2, 3].map(|index| entry.at(index).integer().unwrap_or(0).unsigned_abs());
+        Self { consumer: entry.at(1).bytes().to_vec(), time: unix_ms().saturating_sub(idle), deliveries }
+    }
+
+    /// Passes the command that makes an existing entry pending to `visit`.
+    pub fn claim(&self, key: &[u8], group: &[u8], id: Id, visit: Visit<'_>) -> Result<()> {
+        let (id, count, time) = (text(id), digits(self.deliveries), digits(self.time));
+        let head: [&[u8]; 6] = [b"XCLAIM", key, group, &self.consumer, b"0", &id];
+        visit(&[head, [b"RETRYCOUNT", &count, b"TIME", &time, b"FORCE", b"JUSTID"]].concat())
+    }
 }
 
 pub(crate) struct StreamReader<'a> {
@@ -38,19 +72,21 @@ pub(crate) struct StreamReader<'a> {
 
 impl StreamReader<'_> {
     /// Visits the stream's entries, or the pending entries of `group`, in order.
-    fn each(
+    pub fn each(
         &mut self,
         group: Option<&[u8]>,
+        ids: RangeInclusive<Id>,
         mut visit: impl FnMut(Id, &Value<'_>) -> Result<()>,
     ) -> Result<()> {
-        let (mut next, mut count) = (Some(0), FIRST_COUNT);
-        while let Some(from) = next {
+        let (mut next, mut count) = (Some(*ids.start()), FIRST_COUNT);
+        let end = if *ids.end() == Id::MAX { b"+".to_vec() } else { text(*ids.end()) };
+        while let Some(from) = next.filter(|next| ids.contains(next)) {
             match group {
                 Some(group) => {
-                    self.connection.push(&[b"XPENDING", self.key, group, &text(from), b"+", &digits(count)])
+                    self.connection.push(&[b"XPENDING", self.key, group, &text(from), &end, &digits(count)])
                 }
                 None => {
-                    self.connection.push(&[b"XRANGE", self.key, &text(from), b"+", b"COUNT", &digits(count)])
+                    self.connection.push(&[b"XRANGE", self.key, &text(from), &end, b"COUNT", &digits(count)])
                 }
             }
             let (before, items) = (self.connection.received(), self.connection.array()?);
@@ -86,7 +122,7 @@ impl StreamReader<'_> {
         );
         let (info, groups, mut pending) = (info.value(), groups.value(), BTreeSet::new());
         for group in groups.items().iter().filter(|_| has_placeholders) {
-            self.each(Some(group.get("name").bytes()), |id, _| {
+            self.each(Some(group.get("name").bytes()), 0..=Id::MAX, |id, _| {
                 pending.insert(id);
                 if pending.len() > MAX_PENDING { Err(Error::TooManyPending(key.to_vec())) } else { Ok(()) }
             })?;
@@ -94,12 +130,11 @@ impl StreamReader<'_> {
         visit(&[b"UNLINK", key])?;
         let (mut length, mut first, mut last) = (0_i64, None, 0);
         let placeholder = |id: &Id, visit: Visit<'_>| visit(&[b"XADD", key, &text(*id), b"x", b""]);
-        self.each(None, |id, entry| {
+        self.each(None, 0..=Id::MAX, |id, entry| {
             pending.remove(&id);
             pending.range(last..id).try_for_each(|id| placeholder(id, visit))?;
             (length, first, last) = (length + 1, first.or(Some(id)), id);
-            let head = [&b"XADD"[..], key, entry.at(0).bytes()];
-            visit(&head.into_iter().chain(entry.at(1).items().iter().map(Value::bytes)).collect::<Vec<_>>())
+            visit(&xadd(key, entry))
         })?;
         pending.range(last..).try_for_each(|id| placeholder(id, visit))?;
         if length == 0 && pending.is_empty() {
@@ -117,8 +152,7 @@ impl StreamReader<'_> {
 
     fn group(&mut self, group: &Value<'_>, visit: Visit<'_>) -> Result<()> {
         let (key, name, last) = (self.key, group.get("name").bytes(), group.get("last-delivered-id").bytes());
-        let read = digits(group.get("entries-read").integer().unwrap_or(-1).max(-1));
-        visit(&[b"XGROUP", b"CREATE", key, name, last, b"ENTRIESREAD", &read])?;
+        visit(&[b"XGROUP", b"CREATE", key, name, last, b"ENTRIESREAD", &entries_read(group)])?;
         // Kvrocks appends the consumers of later groups.
         let count = group.get("consumers").integer().map_or(usize::MAX, |count| count as usize);
         for consumer in
@@ -126,25 +160,6 @@ impl StreamReader<'_> {
         {
             visit(&[b"XGROUP", b"CREATECONSUMER", key, name, consumer.get("name").bytes()])?;
         }
-        self.each(Some(name), |id, entry| {
-            let [idle, deliveries] =
-                [2, 3].map(|index| entry.at(index).integer().unwrap_or(0).unsigned_abs());
-            let (consumer, time, count) =
-                (entry.at(1).bytes(), digits(unix_ms().saturating_sub(idle)), digits(deliveries));
-            visit(&[
-                b"XCLAIM",
-                key,
-                name,
-                consumer,
-                b"0",
-                &text(id),
-                b"RETRYCOUNT",
-                &count,
-                b"TIME",
-                &time,
-                b"FORCE",
-                b"JUSTID",
-            ])
-        })
+        self.each(Some(name), 0..=Id::MAX, |id, entry| Pending::of(entry).claim(key, name, id, visit))
     }
 }

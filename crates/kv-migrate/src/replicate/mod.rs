@@ -17,6 +17,7 @@ use crate::lock;
 use crate::output::Output;
 use crate::read::{Entry, Features, dump};
 use crate::session::{Server, Session};
+use crate::throttle::Throttle;
 use crate::worker::{Follower, check_role};
 
 /// How long one step waits for commands, and the most that it handles.
@@ -48,6 +49,7 @@ pub(crate) struct Replica<'a> {
     /// The end of the last routed command. `None` before the snapshot.
     position: Option<Position>,
     router: Router,
+    throttle: Throttle,
     output: Output<'a>,
     poll_at: Instant,
     read_at: Instant,
@@ -63,6 +65,7 @@ impl<'a> Replica<'a> {
             master: server.master(),
             position: None,
             router,
+            throttle: Throttle::default(),
             output,
             poll_at: now,
             read_at: now,
@@ -141,11 +144,8 @@ impl<'a> Replica<'a> {
         let may_lack_keys = session.findings.has_skipped.load(Ordering::Relaxed);
         let needs_read =
             is_any(&["restore"]) || (may_lack_keys && is_any(&["rename", "renamenx", "copy", "move"]));
-        let stale_bytes = self.router.stale_bytes;
         let route = self.router.route(&session.placement, args, offset, !command.is_truncated && !needs_read);
-        let is_copied =
-            !matches!(route, Route::Skip | Route::Unknown) || self.router.stale_bytes > stale_bytes;
-        if is_copied && !is_any(&["del", "unlink", "hdel"]) {
+        if !matches!(route, Route::Skip | Route::Unknown) && !is_any(&["del", "unlink", "hdel"]) {
             session.note_write();
         }
         match route {
@@ -157,6 +157,9 @@ impl<'a> Replica<'a> {
             Route::Split { keys, width } => keys.into_iter().try_for_each(|at| {
                 let part = args.from(at).get(..width).unwrap_or_default();
                 self.output.command(db, args.at(at), &[&[args.at(0)], part].concat())
+            }),
+            Route::Effects(effects) => effects.iter().try_for_each(|(at, words)| {
+                self.output.command(db, args.at(*at), &words.iter().map(AsRef::as_ref).collect::<Vec<_>>())
             }),
             Route::Broadcast if session.servers.len() == 1 && !(may_lack_keys && is_any(&["swapdb"])) => {
                 self.output.broadcast(db, &words)
@@ -220,7 +223,10 @@ impl<'a> Replica<'a> {
     fn read_stale(&mut self, requests: &mut Connection) -> Result<()> {
         let (began, changed) = (Instant::now(), std::mem::take(&mut *lock(&self.server.changed)));
         changed.keys.iter().for_each(|key| self.router.invalidate(&self.session.placement, key));
-        let keys = self.router.unread(self.offset());
+        // Deferred keys remain stale, so the router lists them too.
+        self.throttle.due(began);
+        let mut keys = self.router.unread(self.offset());
+        keys.retain(|key| !self.throttle.defers(key, began));
         if changed.is_incomplete || self.router.stale_bytes > self.server.max_changed_bytes {
             return Err(Error::TooManyChanges);
         }
@@ -239,7 +245,8 @@ impl<'a> Replica<'a> {
                 batch.iter().try_for_each(|key| self.receive_key(requests, features, key))?;
             }
         }
-        // A large key that is always stale must leave time for the stream, and for the source's clients.
+        lock(&self.server.status).busy_key = self.throttle.busy_key();
+        // Many stale keys must leave time for the stream, and for the source's clients.
         self.read_at = Instant::now() + INTERVAL.max(2 * began.elapsed());
         self.output.flush()
     }
@@ -256,7 +263,7 @@ impl<'a> Replica<'a> {
     }
 
     fn receive_key(&mut self, requests: &mut Connection, features: Features, key: &[u8]) -> Result<()> {
-        let queued = 1 + 4 * self.router.databases.len();
+        let (queued, before) = (1 + 4 * self.router.databases.len(), requests.received());
         (0..=queued).try_for_each(|_| requests.header().map(drop))?;
         if requests.array()? != queued {
             return Err(requests.unexpected().into());
@@ -278,6 +285,7 @@ impl<'a> Replica<'a> {
             dump::copy(self.session, requests, &mut self.output, (db, key, expire_at))?;
         }
         self.router.note_read(key, offset);
+        self.throttle.note_read(key, requests.received() - before, Instant::now());
         Ok(())
     }
 }
@@ -305,6 +313,7 @@ impl Follower for Replica<'_> {
             self.step()?;
         }
         let mut link = self.take_link()?;
+        self.throttle.expire(Instant::now());
         self.read_stale(&mut link.requests)?;
         self.link = Some(link);
         Ok(())

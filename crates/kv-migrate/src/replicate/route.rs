@@ -1,23 +1,24 @@
 //! Decides what to do with each command of a source's replication stream. Does no I/O.
 //!
-//! As at a standby site, a command goes to the shard of its keys, or is split by key. If neither is possible, the keys
-//! that it changes are *stale* and must be read again. Such a read returns a later state, so commands for the key are
+//! As at a standby site, a command goes to the shard of its keys, or is split by key. A key whose new value no shard
+//! can compute exactly is *stale* and must be read again. Such a read returns a later state, so commands for the key are
 //! skipped until the stream reaches the offset of the read.
 
 use std::collections::{BTreeSet, HashMap};
 
 use kv_data::command::replicated::Change;
-use kv_data::command::row::{KeyFlags, Row, Scope};
+use kv_data::command::row::{KeyFlags, Row, Scope, Words};
 use kv_data::command::{Args, DataHandler};
 use kv_data::transfer::effects::arguments_per_key;
 
+use crate::inexact::is_inexact;
 use crate::session::{KEY_OVERHEAD, Placement};
 
 /// The offset of a stale key that has not been read again yet.
 const UNREAD: u64 = u64::MAX;
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Route {
+pub(super) enum Route<'a> {
     Skip,
     /// Send the command unchanged. These arguments are its keys, which are all in one shard.
     Forward(Vec<usize>),
@@ -26,6 +27,8 @@ pub(super) enum Route {
         keys: Vec<usize>,
         width: usize,
     },
+    /// Send these commands for the keys at these arguments. The other copied keys that the command changes are stale.
+    Effects(Vec<(usize, Words<'a>)>),
     /// The command affects whole databases.
     Broadcast,
     /// The nodes do not have this command.
@@ -45,13 +48,13 @@ pub(super) struct Router {
 
 impl Router {
     /// Routes the command that ends at `offset`. `is_applicable` is false if no shard could run it even with all its keys.
-    pub fn route(
+    pub fn route<'a>(
         &mut self,
         placement: &Placement,
-        args: Args<'_>,
+        args: Args<'a>,
         offset: u64,
         is_applicable: bool,
-    ) -> Route {
+    ) -> Route<'a> {
         match Change::of(args) {
             Change::Keys(row) => self.route_keys(placement, (row, args), offset, is_applicable),
             Change::Unknown => Route::Unknown,
@@ -65,13 +68,13 @@ impl Router {
         }
     }
 
-    fn route_keys(
+    fn route_keys<'a>(
         &mut self,
         placement: &Placement,
-        (row, args): (&Row<DataHandler>, Args<'_>),
+        (row, args): (&Row<DataHandler>, Args<'a>),
         offset: u64,
         is_applicable: bool,
-    ) -> Route {
+    ) -> Route<'a> {
         if let Scope::Databases(places) = row.details.scope {
             places(args)
                 .into_iter()
@@ -84,7 +87,9 @@ impl Router {
             self.forget_reads();
             return Route::Broadcast;
         };
-        if is_applicable && !row.details.reads_by_pattern(args) {
+        let is_applicable =
+            is_applicable && !row.details.reads_by_pattern(args) && !is_inexact(row.spec.name, args);
+        if is_applicable {
             if first.is_some() && keys.iter().skip(1).all(|at| feed(at) == first) {
                 return Route::Forward(keys);
             }
@@ -93,13 +98,20 @@ impl Router {
                 return Route::Split { keys, width };
             }
         }
+        let mut effects = None;
         for (at, access) in row.details.keys(row.spec.keys, args) {
-            let is_written = access.changes() || !access.flags.contains(KeyFlags::RO);
-            if is_written && !self.is_stale(args.at(at), offset) {
-                self.invalidate(placement, args.at(at));
+            let (key, is_written) = (args.at(at), access.changes() || !access.flags.contains(KeyFlags::RO));
+            if !is_written || placement.of(key).is_none() {
+                continue;
+            }
+            let effects = effects.get_or_insert_with(Vec::new);
+            match (row.details.per_key)(args, at, None).filter(|_| is_applicable) {
+                _ if self.is_stale(key, offset) => {}
+                Some(words) => effects.push((at, words)),
+                None => self.invalidate(placement, key),
             }
         }
-        Route::Skip
+        effects.map_or(Route::Skip, Route::Effects)
     }
 
     pub fn select(&mut self, db: u64) {
@@ -150,8 +162,9 @@ mod tests {
 
     use super::*;
 
-    /// Routes into two shards. The keys `a` and `d` are in one, `b` and `c` in the other, and `x` is excluded.
-    fn route(router: &mut Router, offset: u64, line: &str) -> Route {
+    /// Routes into two shards, and describes the route. The keys `a` and `d` are in one shard, `b` and `c` in the other,
+    /// and `x` is excluded.
+    fn route(router: &mut Router, offset: u64, line: &str) -> String {
         let settings = CopySettings {
             location: Location::Servers(Vec::new()),
             method: None,
@@ -160,12 +173,14 @@ mod tests {
             is_routed: true,
         };
         let placement = Placement::new(settings, &[0, 1].map(|shard| (shard, even_share(shard, 2))));
-        router.route(
-            &placement,
-            Args::new(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()),
-            offset,
-            true,
-        )
+        let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+        match router.route(&placement, Args::new(&words), offset, true) {
+            Route::Effects(effects) => {
+                let lines = effects.iter().map(|(_, words)| String::from_utf8(words.join(&b' ')).unwrap());
+                lines.collect::<Vec<_>>().join("; ")
+            }
+            other => format!("{other:?}"),
+        }
     }
 
     fn unread(router: &mut Router) -> String {
@@ -175,19 +190,29 @@ mod tests {
     #[test]
     fn only_the_keys_that_no_shard_can_compute_are_read_again() {
         for (line, expected, stale) in [
-            ("RENAME a d", Route::Forward(vec![1, 2]), ""),
-            ("XGROUP CREATE a g 0", Route::Forward(vec![2]), ""),
-            ("MSET a 1 x 2 b 3", Route::Split { keys: vec![1, 5], width: 2 }, ""),
-            ("INCR x", Route::Skip, ""),
-            ("LMOVE a b LEFT LEFT", Route::Skip, "ab"),
-            ("SUNIONSTORE a b c", Route::Skip, "a"),
-            ("RENAME x a", Route::Skip, "a"),
-            ("SORT a BY w* STORE d", Route::Skip, "d"),
-            ("FLUSHDB", Route::Broadcast, ""),
-            ("TS.ADD a 1 1", Route::Unknown, ""),
+            ("RENAME a d", "Forward([1, 2])", ""),
+            ("XGROUP CREATE a g 0", "Forward([2])", ""),
+            ("MSET a 1 x 2 b 3", "Split { keys: [1, 5], width: 2 }", ""),
+            ("INCR x", "Skip", ""),
+            ("LMOVE a b LEFT LEFT", "LPOP a", "b"),
+            ("RPOPLPUSH a x", "RPOP a", ""),
+            ("SMOVE a b m", "SREM a m; SADD b m", ""),
+            ("SUNIONSTORE a b c", "", "a"),
+            ("RENAME x a", "", "a"),
+            ("SORT a BY w* STORE d", "", "d"),
+            ("FLUSHDB", "Broadcast", ""),
+            ("TS.ADD a 1 1", "Unknown", ""),
+            ("JSON.SET a $ 1", "Forward([1])", ""),
+            ("JSON.SET a $ 1 NX", "", "a"),
+            ("JSON.DEL a $.b", "", "a"),
+            ("JSON.MSET a $.b 1 b $.c 2", "", "ab"),
+            ("BF.ADD a m", "", "a"),
+            ("ZUNIONSTORE a 2 d d", "Forward([1, 3, 4])", ""),
+            ("ZUNIONSTORE a 3 d d d", "", "a"),
+            ("GEORADIUS a 0 0 1 m STOREDIST d", "", "d"),
         ] {
             let router = &mut Router::default();
-            assert_eq!((route(router, 1, line), &*unread(router)), (expected, stale), "{line}");
+            assert_eq!((&*route(router, 1, line), &*unread(router)), (expected, stale), "{line}");
         }
     }
 
@@ -196,9 +221,10 @@ mod tests {
         let router = &mut Router::default();
         route(router, 10, "SUNIONSTORE a b");
         router.note_read(b"a", 30);
-        assert_eq!(route(router, 20, "SMOVE a d m"), Route::Skip);
-        assert_eq!(route(router, 30, "SADD a m"), Route::Skip);
-        assert_eq!(route(router, 31, "SADD a m"), Route::Forward(vec![1]));
+        assert_eq!(route(router, 20, "SMOVE a d m"), "SADD d m");
+        assert_eq!(route(router, 25, "SUNIONSTORE d a"), "");
+        assert_eq!(route(router, 30, "SADD a m"), "");
+        assert_eq!(route(router, 31, "SADD a m"), "Forward([1])");
         assert_eq!(unread(router), "d");
     }
 

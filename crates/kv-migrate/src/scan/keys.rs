@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use kv_source::{Connection, Kind};
 
 use super::digest::Digest;
+use super::patch::{Depth, Patch, Patched};
 use crate::error::{Error, Result};
 use crate::output::Output;
 use crate::read::stream::StreamReader;
@@ -54,7 +55,18 @@ pub(super) struct Copier<'a> {
     pacer: Pacer<'a>,
 }
 
-fn digests(
+/// What copying a key took.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Copied {
+    pub exists: bool,
+    /// The size of the value, if it was read whole.
+    pub bytes: u64,
+    /// The number of entries that the copy of a stream kept, if it was updated in place.
+    pub kept_entries: u64,
+}
+
+/// Reads keys and digests their values. [`complete_digest`] must be called for each of them.
+fn begin_digests(
     reader: &mut Reader,
     db: u64,
     keys: &[Vec<u8>],
@@ -65,30 +77,36 @@ fn digests(
         digests.get_mut(index).into_iter().for_each(|digest| digest.add(words));
         Ok(())
     })?;
-    let mut all: Vec<_> = entries.into_iter().zip(digests).collect();
-    for (key, (entry, digest)) in keys.iter().zip(&mut all) {
-        let mut add = |words: &[&[u8]]| {
-            digest.add(words);
-            Ok(())
-        };
-        let connection = &mut reader.connection;
-        let outcome = match entry {
-            Entry::Value { kind: Kind::Stream, .. } => {
-                StreamReader { connection, key, pace }.read(false, &mut add)
-            }
-            Entry::Value { kind: Kind::Bloom, .. } => {
-                bloom_items(connection, key).and_then(|items| add(&[&items.to_le_bytes()]))
-            }
-            _ => Ok(()),
-        };
-        if !is_intact(key, outcome)? {
-            *entry = Entry::Changed;
-        } else if matches!(entry, Entry::Value { kind: Kind::Hash, .. }) && *digest == Digest::default() {
-            // A paused server keeps a hash whose fields have all expired.
-            *entry = Entry::Missing;
+    Ok(entries.into_iter().zip(digests).collect())
+}
+
+/// Adds the types that are not read in pages.
+fn complete_digest(
+    connection: &mut Connection,
+    key: &[u8],
+    (entry, mut digest): (Entry, Digest),
+    pace: &mut dyn FnMut(u64) -> Result<()>,
+) -> Result<(Entry, Digest)> {
+    let mut add = |words: &[&[u8]]| {
+        digest.add(words);
+        Ok(())
+    };
+    let outcome = match entry {
+        Entry::Value { kind: Kind::Stream, .. } => {
+            StreamReader { connection, key, pace }.read(false, &mut add)
         }
-    }
-    Ok(all)
+        Entry::Value { kind: Kind::Bloom, .. } => {
+            bloom_items(connection, key).and_then(|items| add(&[&items.to_le_bytes()]))
+        }
+        _ => Ok(()),
+    };
+    let entry = match entry {
+        _ if !is_intact(key, outcome)? => Entry::Changed,
+        // A paused server keeps a hash whose fields have all expired.
+        Entry::Value { kind: Kind::Hash, .. } if digest == Digest::default() => Entry::Missing,
+        entry => entry,
+    };
+    Ok((entry, digest))
 }
 
 fn bloom_items(connection: &mut Connection, key: &[u8]) -> Result<i64> {
@@ -140,19 +158,71 @@ impl<'a> Copier<'a> {
         Ok(keys)
     }
 
-    /// Makes distinct keys equal to those on the source. Returns whether any of them exists.
-    pub fn copy(&mut self, db: u64, keys: &[Vec<u8>]) -> Result<bool> {
+    /// Updates the long streams among `keys` in place. Returns `None` for each key that must be read whole.
+    fn patch_streams<'k>(
+        &mut self,
+        db: u64,
+        keys: impl Iterator<Item = (&'k Vec<u8>, &'k Entry)>,
+        depth: Option<Depth>,
+    ) -> Result<Vec<Option<Patched>>> {
+        // With independent servers, the copy of a key may have come from another one.
+        let depth =
+            depth.filter(|_| self.server.survey.info.is_redis() && !self.session.topology.may_overlap());
+        let (mut all, mut has_waited) = (Vec::new(), false);
+        for (key, entry) in keys {
+            all.push(match (entry, depth) {
+                (Entry::Value { kind: Kind::Stream, expire_at }, Some(depth)) => {
+                    if !std::mem::replace(&mut has_waited, true) {
+                        self.await_masters()?;
+                    }
+                    self.patch_stream(db, key, *expire_at, depth)?
+                }
+                _ => None,
+            });
+        }
+        Ok(all)
+    }
+
+    fn patch_stream(&mut self, db: u64, key: &[u8], expire_at: u64, depth: Depth) -> Result<Option<Patched>> {
+        let Some(feed) = self.session.placement.of(key) else { return Ok(None) };
+        self.target(feed)?.connection.select(db)?;
+        let Self { source, targets, output, pacer, .. } = self;
+        let target = targets.get_mut(&feed).ok_or(Error::ShardsChanged)?;
+        let patched = Patch::new(
+            StreamReader { connection: &mut source.connection, key, pace: &mut |bytes| pacer.spend(bytes) },
+            StreamReader { connection: &mut target.connection, key, pace: &mut |_| Ok(()) },
+            &mut |words| output.command(db, key, words),
+        )
+        .apply(depth)?;
+        match (patched, expire_at) {
+            (None, _) => {}
+            (_, 0) => output.command(db, key, &[b"PERSIST", key])?,
+            (_, time) => output.command(db, key, &[b"PEXPIREAT", key, time.to_string().as_bytes()])?,
+        }
+        Ok(patched)
+    }
+
+    /// Makes distinct keys equal to those on the source. With a `depth`, long streams are updated in place.
+    pub fn copy(&mut self, db: u64, keys: &[Vec<u8>], depth: Option<Depth>) -> Result<Vec<Copied>> {
+        let mut all = vec![Copied::default(); keys.len()];
+        let write = |index: usize, words: &[&[u8]]| {
+            let Some((key, copied)) = keys.get(index).zip(all.get_mut(index)) else { return Ok(()) };
+            copied.bytes += words.iter().map(|word| word.len() as u64).sum::<u64>();
+            self.output.command(db, key, words)
+        };
+        let entries = self.source.read(db, keys, &mut |bytes| self.pacer.spend(bytes), write)?;
+        let patches = self.patch_streams(db, keys.iter().zip(&entries), depth)?;
         let Self { session, server, source, output, pacer, .. } = self;
         let pace = &mut |bytes| pacer.spend(bytes);
-        let write = |index: usize, words: &[&[u8]]| {
-            keys.get(index).map_or(Ok(()), |key| output.command(db, key, words))
-        };
-        let entries = source.read(db, keys, pace, write)?;
-        for (key, entry) in keys.iter().zip(&entries) {
-            let (connection, mut expiry) = (&mut source.connection, 0);
+        for (((key, entry), patched), copied) in keys.iter().zip(&entries).zip(patches).zip(&mut all) {
+            copied.exists = matches!(entry, Entry::Value { .. });
+            if let Some(patched) = patched {
+                copied.kept_entries = patched.kept;
+                continue;
+            }
+            let (before, connection, mut expiry) = (source.connection.received(), &mut source.connection, 0);
             let outcome = match *entry {
                 Entry::Value { kind: Kind::Stream | Kind::Bloom, expire_at } if source.features.can_dump => {
-                    let before = connection.received();
                     connection.push(&[b"DUMP", key]);
                     dump::copy(session, connection, output, (db, key, expire_at))
                         .and_then(|()| pace(connection.received() - before))
@@ -168,6 +238,7 @@ impl<'a> Copier<'a> {
                 }
                 _ => output.command(db, key, &[b"UNLINK", key]),
             };
+            copied.bytes += source.connection.received() - before;
             if !is_intact(key, outcome)? || *entry == Entry::Changed {
                 server.mark_changed(key);
             }
@@ -178,8 +249,7 @@ impl<'a> Copier<'a> {
                 session.findings.note_unsupported(session, db, key, name);
             }
         }
-        output.flush()?;
-        Ok(entries.iter().any(|entry| matches!(entry, Entry::Value { .. })))
+        output.flush().map(|()| all)
     }
 
     /// Waits until the masters have applied everything that was copied so far.
@@ -203,11 +273,20 @@ impl<'a> Copier<'a> {
         })
     }
 
-    /// Returns the keys whose contents or TTLs differ between the source and the copy.
+    /// Returns the keys whose contents or TTLs differ between the source and the copy. Long streams are corrected
+    /// while they are compared, which also works if they keep growing.
     fn differing(&mut self, db: u64, keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>> {
-        let expected = digests(&mut self.source, db, &keys, &mut |bytes| self.pacer.spend(bytes))?;
+        let expected = begin_digests(&mut self.source, db, &keys, &mut |bytes| self.pacer.spend(bytes))?;
+        let entries = keys.iter().zip(expected.iter().map(|(entry, _)| entry));
+        let patches = self.patch_streams(db, entries, Some(Depth::Everything))?;
         let (mut by_feed, mut differing) = (BTreeMap::<_, (Vec<_>, Vec<_>)>::new(), Vec::new());
-        for (key, expected) in keys.into_iter().zip(expected) {
+        for ((key, expected), patched) in keys.into_iter().zip(expected).zip(patches) {
+            if let Some(patched) = patched {
+                patched.has_changes.then(|| self.session.note_write());
+                continue;
+            }
+            let pace = &mut |bytes| self.pacer.spend(bytes);
+            let expected = complete_digest(&mut self.source.connection, &key, expected, pace)?;
             if let Entry::Unsupported(name) = &expected.0 {
                 self.session.findings.note_unsupported(self.session, db, &key, name);
             }
@@ -218,13 +297,14 @@ impl<'a> Copier<'a> {
             }
         }
         for (feed, (keys, expected)) in by_feed {
-            let (found, now_ms) = (digests(self.target(feed)?, db, &keys, &mut |_| Ok(()))?, unix_ms());
-            let equal = expected
-                .iter()
-                .zip(&found)
-                .map(|(source, copy)| are_equal(source, copy, self.source.features, now_ms));
-            differing
-                .extend(keys.into_iter().zip(equal).filter(|(_, is_equal)| !is_equal).map(|(key, _)| key));
+            let (features, target, pace) = (self.source.features, self.target(feed)?, &mut |_| Ok(()));
+            let found = begin_digests(target, db, &keys, pace)?;
+            for ((key, expected), found) in keys.into_iter().zip(expected).zip(found) {
+                let found = complete_digest(&mut target.connection, &key, found, pace)?;
+                if !are_equal(&expected, &found, features, unix_ms()) {
+                    differing.push(key);
+                }
+            }
         }
         self.output.flush().map(|()| differing)
     }
@@ -236,7 +316,7 @@ impl<'a> Copier<'a> {
             return Ok(differing);
         }
         self.session.note_write();
-        self.copy(db, &differing)?;
+        self.copy(db, &differing, None)?;
         self.await_masters()?;
         self.differing(db, differing)
     }

@@ -7,6 +7,7 @@
 mod changes;
 mod digest;
 mod keys;
+mod patch;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,9 +19,11 @@ use kv_source::{ChangeSource, Info, Master};
 
 use self::changes::Listener;
 use self::keys::Copier;
+use self::patch::Depth;
 use crate::error::{Error, Result};
 use crate::lock;
 use crate::session::{Server, Session};
+use crate::throttle::Throttle;
 use crate::worker::{Follower, check_role};
 
 /// The number of changed keys that are read together.
@@ -32,6 +35,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 /// The most keys that are remembered for a comparison at the cutover. The rest are still copied after each change.
 const MAX_UNVERIFIED: usize = 10_000;
 
+/// How often streams that may have been replaced are compared.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(60);
+
 /// A scan of one database.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Pass {
@@ -39,7 +45,7 @@ enum Pass {
     Compare,
     /// Scans the shard with this feed for keys to delete.
     Surplus(usize),
-    /// Copies the streams, because changes to consumer groups are not reported.
+    /// Updates the streams, because changes to consumer groups are not reported.
     Streams,
 }
 
@@ -60,11 +66,37 @@ impl Unreported {
     }
 }
 
+/// The numbers of commands that can replace a stream with one that has the same IDs. Updating a stream in place would
+/// not notice that.
+#[derive(Clone, Copy)]
+struct Replacements {
+    /// Commands that create a whole value.
+    keys: Option<u64>,
+    entries: Option<u64>,
+}
+
+impl Replacements {
+    fn of(info: &Info) -> Self {
+        Self {
+            keys: info.calls_of(|name| ["rename", "renamenx", "restore", "copy", "move"].contains(&name)),
+            entries: info.calls_of(|name| name == "xadd"),
+        }
+    }
+
+    /// Whether a stream of this length can have been created since `before`.
+    fn may_include(self, before: Self, length: u64) -> bool {
+        let added = self.entries.zip(before.entries).and_then(|(now, before)| now.checked_sub(before));
+        self.keys != before.keys || added.is_none_or(|added| added >= length)
+    }
+}
+
 struct Link<'a> {
     master: Master,
     listener: Listener,
     copier: Copier<'a>,
     unreported: Unreported,
+    /// As of the last two refreshes, because the name of a changed key can arrive after the statistics.
+    replacements: [Replacements; 2],
     /// The scans that remain, with their databases, and the position in the first one.
     passes: VecDeque<(Pass, u64)>,
     cursor: Vec<u8>,
@@ -80,12 +112,16 @@ pub(crate) struct Scanner<'a> {
     needs_comparison: bool,
     /// Keys that changed too often to be compared.
     unverified: BTreeSet<(u64, Vec<u8>)>,
+    /// Streams that were updated in place, but may have been replaced.
+    suspect_streams: BTreeSet<(u64, Vec<u8>)>,
+    throttle: Throttle,
     refresh_at: Instant,
+    audit_at: Instant,
 }
 
 impl<'a> Scanner<'a> {
     pub fn new(session: &'a Arc<Session>, server: &'a Server) -> Self {
-        let (databases, unverified) = Default::default();
+        let (databases, unverified, suspect_streams, throttle) = Default::default();
         Self {
             session,
             server,
@@ -93,7 +129,10 @@ impl<'a> Scanner<'a> {
             databases,
             needs_comparison: false,
             unverified,
+            suspect_streams,
+            throttle,
             refresh_at: Instant::now(),
+            audit_at: Instant::now(),
         }
     }
 
@@ -113,6 +152,7 @@ impl<'a> Scanner<'a> {
             listener,
             copier,
             unreported: Unreported::of(&info),
+            replacements: [Replacements::of(&info); 2],
             passes: VecDeque::new(),
             cursor: Vec::new(),
         };
@@ -135,6 +175,7 @@ impl<'a> Scanner<'a> {
     /// Replaces all scheduled scans with a complete comparison. Deletions come first, because they free memory.
     fn schedule_comparison(&mut self, link: &mut Link<'_>) {
         (link.passes, link.cursor, self.unverified, self.needs_comparison) = Default::default();
+        self.suspect_streams.clear();
         lock(&self.server.status).keys = 0;
         self.schedule(link, (0..self.session.feeds.len()).map(Pass::Surplus).chain([Pass::Compare]));
     }
@@ -153,17 +194,58 @@ impl<'a> Scanner<'a> {
         self.needs_comparison |= changed.is_incomplete || unreported.databases != link.unreported.databases;
         link.unreported.databases = unreported.databases;
         lock(&self.server.status).lag_bytes = changed.bytes as u64;
-        for keys in Vec::from_iter(changed.keys).chunks(BATCH) {
-            for db in &self.databases {
-                if link.copier.copy(*db, keys)? {
-                    self.session.note_write();
-                }
-            }
-        }
-        lock(&self.server.status).lag_bytes = 0;
-        // A large key that changes constantly must leave time for the scan, and for the source's clients.
+        let ([earlier, last], now) = (link.replacements, Replacements::of(&info));
+        link.replacements = [last, now];
+        let (deferred, mut keys) = (self.throttle.due(began), changed.keys);
+        keys.retain(|key| !self.throttle.defers(key, began) && deferred.binary_search(key).is_err());
+        self.copy_changed(&mut link.copier, &Vec::from_iter(keys), |length| {
+            now.may_include(earlier, length)
+        })?;
+        self.copy_changed(&mut link.copier, &deferred, |_| true)?;
+        link.copier.close_targets();
+        self.needs_comparison |= self.suspect_streams.len() >= MAX_UNVERIFIED;
+        let mut status = lock(&self.server.status);
+        (status.lag_bytes, status.busy_key) = (0, self.throttle.busy_key());
+        // Many changes must leave time for the scan, and for the source's clients.
         self.refresh_at = Instant::now() + REFRESH_INTERVAL.max(began.elapsed());
         Ok(unreported)
+    }
+
+    /// Copies keys in all databases. `is_suspect` tells whether a stream of some length may have been replaced.
+    fn copy_changed(
+        &mut self,
+        copier: &mut Copier<'_>,
+        keys: &[Vec<u8>],
+        is_suspect: impl Fn(u64) -> bool,
+    ) -> Result<()> {
+        for keys in keys.chunks(BATCH) {
+            let mut sizes = vec![0; keys.len()];
+            for &db in &self.databases {
+                let copied = copier.copy(db, keys, Some(Depth::Recent))?;
+                for ((key, copied), size) in keys.iter().zip(copied).zip(&mut sizes) {
+                    *size += copied.bytes;
+                    copied.exists.then(|| self.session.note_write());
+                    let has_room = self.suspect_streams.len() < MAX_UNVERIFIED;
+                    if copied.kept_entries > 0 && is_suspect(copied.kept_entries) && has_room {
+                        self.suspect_streams.insert((db, key.clone()));
+                    }
+                }
+            }
+            let now = Instant::now();
+            keys.iter().zip(sizes).for_each(|(key, bytes)| self.throttle.note_read(key, bytes, now));
+        }
+        Ok(())
+    }
+
+    /// Compares the streams that may have been replaced.
+    fn audit(&mut self, copier: &mut Copier<'_>) -> Result<()> {
+        for &db in &self.databases {
+            let keys = self.suspect_streams.extract_if(.., |(of, _)| *of == db).map(|(_, key)| key).collect();
+            self.unverified.extend(copier.repair(db, keys)?.into_iter().map(|key| (db, key)));
+        }
+        copier.close_targets();
+        self.audit_at = Instant::now() + AUDIT_INTERVAL;
+        Ok(())
     }
 
     /// Handles the next batch of the current scan. Returns false if there is none.
@@ -183,7 +265,7 @@ impl<'a> Scanner<'a> {
             let room = MAX_UNVERIFIED.saturating_sub(self.unverified.len());
             self.unverified.extend(copier.repair(db, keys)?.into_iter().take(room).map(|key| (db, key)));
         } else {
-            copier.copy(db, &keys)?;
+            copier.copy(db, &keys, (pass == Pass::Streams).then_some(Depth::Groups))?;
         }
         if cursor.is_empty() {
             passes.pop_front();
@@ -225,6 +307,9 @@ impl Follower for Scanner<'_> {
         match self.advance(&mut link)? {
             true => {}
             false if self.needs_comparison => self.schedule_comparison(&mut link),
+            false if !self.suspect_streams.is_empty() && Instant::now() >= self.audit_at => {
+                self.audit(&mut link.copier)?
+            }
             false => self.session.sleep(Duration::from_millis(10))?,
         }
         self.link = Some(link);
@@ -234,6 +319,7 @@ impl Follower for Scanner<'_> {
     fn finish(&mut self) -> Result<()> {
         let mut link = self.take_link()?;
         link.listener.synchronize()?;
+        self.throttle.expire(Instant::now());
         let unreported = self.refresh(&mut link)?;
         if self.needs_comparison
             || link.listener.source != ChangeSource::Tracking
@@ -247,6 +333,7 @@ impl Follower for Scanner<'_> {
         while !link.passes.is_empty() && self.session.is_cutting_over.load(Ordering::SeqCst) {
             self.advance(&mut link)?;
         }
+        self.audit(&mut link.copier)?;
         let differing = self.verify_rest(&mut link.copier)?;
         self.link = Some(link);
         differing.map_or(Ok(()), |key| Err(Error::Differs(key)))

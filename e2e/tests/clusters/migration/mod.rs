@@ -1,10 +1,12 @@
 //! Migrations that `kv-backup` routes, checks or fences. `adoption` covers direct replication.
 
+mod changes;
 mod data;
 mod faults;
 mod long;
 mod lost_source;
 mod obstacles;
+mod remedies;
 mod servers;
 mod sources;
 

@@ -230,7 +230,9 @@ impl Migrating {
             (Goal::Verify | Goal::CutOver, _) if let Some(outage) = abandoned => {
                 (next.stage, next.abandoned) = (Stage::Committed, outage.copies.clone());
             }
-            (Goal::Copy | Goal::Verify, Some(report)) if report.needs_routing && !replicates => {
+            (Goal::Copy | Goal::Verify, Some(report))
+                if report.needs_routing && (!replicates || !report.obstacles.is_empty()) =>
+            {
                 next.is_routed = true
             }
             (Goal::Verify | Goal::CutOver, Some(report))
