@@ -129,6 +129,15 @@ fn lists() {
 }
 
 #[test]
+fn lists_with_removals_from_many_chunks() {
+    let long = "y".repeat(900);
+    let writes = format!(
+        "RPOP k, LPUSH k @, LSET k ? @, LREM k 40 {long}, LREM k -40 {long}, LREM k -9 a, LREM k 9 a"
+    );
+    check(&format!("RPUSH k @ {long} a"), "LRANGE k 0 -1, LRANGE k 1001 -1002", &writes);
+}
+
+#[test]
 fn sorted_sets() {
     let reads = "ZRANGE k 0 -1 WITHSCORES, ZREVRANGE k 500 -500 WITHSCORES, ZRANGEBYSCORE k 500 2500";
     check("ZADD k ? @", reads, "ZREM k @, ZADD k ? @, ZINCRBY k 1 @, ZINCRBY k -1 @, ZPOPMIN k, ZPOPMAX k 2");

@@ -30,6 +30,7 @@ pub mod listpack;
 mod module;
 mod name;
 mod packed;
+mod ring;
 mod scored;
 mod seed;
 mod set;

@@ -14,6 +14,7 @@ use kv_disk::ReadError;
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use super::packed::Packed;
+use super::ring::Ring;
 use super::{ModuleValue, Stream, Unreadable, Value};
 use crate::page::Page;
 
@@ -363,7 +364,7 @@ pub(super) struct ListCursor {
     tap: Tap,
     /// One mark per chunk: its sequence number plus one if it is still to be emitted, otherwise 0. The
     /// numbers increase along the list.
-    marks: VecDeque<u32>,
+    marks: Ring,
     /// Number of leading marks known to be 0.
     clear: usize,
     /// The chunks that were modified or removed before they were emitted, keyed by sequence number.
@@ -416,7 +417,8 @@ impl ListCursor {
             let saved = &mut self.tap.lock().saved;
             *saved = saved.saturating_sub(chunk.size());
         } else {
-            self.clear += self.marks.iter().skip(self.clear).take_while(|mark| **mark == 0).count();
+            self.clear +=
+                (self.clear..).take_while(|index| self.marks.get_mut(*index) == Some(&mut 0)).count();
             let Some((chunk, mark)) = chunks.get(self.clear).zip(self.marks.get_mut(self.clear)) else {
                 return false;
             };
