@@ -1,5 +1,7 @@
 //! Tests for hash field expiry.
 
+use std::collections::BTreeSet;
+
 use kv_testkit::pair::Pair;
 use kv_testkit::wire::{Wire, expect};
 use kv_testkit::{Process, Run, until};
@@ -54,6 +56,83 @@ fn a_small_hash_stays_compact_with_ttls() {
     expect(&node, &script);
     for key in ["other", "token"] {
         assert!(node.run::<usize>(&["MEMORY", "USAGE", key]).unwrap() < 250, "{key}");
+    }
+}
+
+#[test]
+fn a_scan_returns_every_field_while_the_hash_gets_a_ttl_and_grows() {
+    let node = Process::node(&[]);
+    let mut connection = node.connect();
+    // The second hash starts as a large table, and shrinks once the scan has begun.
+    for (key, extra) in [("small", 0), ("shrunk", 1000)] {
+        let mut missing: BTreeSet<_> = (0..100).map(|index| format!("f{index}")).collect();
+        let extra: Vec<_> = (0..extra).map(|index| format!("extra{index}")).collect();
+        let _: usize = connection.run(&["HSET", key, "long", &"x".repeat(65)]).unwrap();
+        for field in missing.iter().chain(&extra) {
+            let _: usize = connection.run(&["HSET", key, field, "value"]).unwrap();
+        }
+        let mut scan = |cursor: u64| {
+            let (next, fields): (u64, Vec<String>) =
+                node.run(&["HSCAN", key, &cursor.to_string(), "COUNT", "10", "NOVALUES"]).unwrap();
+            missing.retain(|field| !fields.contains(field));
+            next
+        };
+        let mut cursor = scan(0);
+        extra.iter().for_each(|field| _ = connection.run::<usize>(&["HDEL", key, field]).unwrap());
+        let blob = "y".repeat(4000);
+        let _: usize = connection.run(&["HSETEX", key, "EX", "9000", "FIELDS", "1", "blob", &blob]).unwrap();
+        while cursor != 0 {
+            cursor = scan(cursor);
+        }
+        assert!(missing.is_empty(), "{key}: {missing:?}");
+    }
+}
+
+/// Returns a command that sets or removes some fields of a hash, or their TTLs.
+fn random_hash_command(random: &mut fastrand::Rng, key: &str) -> String {
+    let (first, count) = (random.usize(..3) * 40, [1, 1, 2, 10, 40, 150, 450][random.usize(..7)]);
+    let len = if count > 10 { random.usize(..40) } else { [1, 24, 65, 100, 400, 2000][random.usize(..6)] };
+    let list =
+        |suffix: &str| (first..first + count).map(|index| format!(" f{index}{suffix}")).collect::<String>();
+    let (fields, pairs) = (list(""), list(&format!(" v{}", "v".repeat(len))));
+    let time = 4_102_444_800 + random.u64(..4).pow(15);
+    match random.u8(..8) {
+        0 => format!("HDEL {key}{fields}"),
+        1 => format!("HPERSIST {key} FIELDS {count}{fields}"),
+        2 | 3 => format!("HEXPIREAT {key} {time} FIELDS {count}{fields}"),
+        4 | 5 => format!("HSETEX {key} EXAT {time} FIELDS {count}{pairs}"),
+        _ => format!("HSET {key}{pairs}"),
+    }
+}
+
+#[test]
+fn hashes_take_no_more_memory_after_a_reload() {
+    let (node, mut random) = (Process::node(&DEBUG), fastrand::Rng::with_seed(1));
+    let (mut client, mut connection) = (Wire::connect(&node), node.connect());
+    let (long, short) = ("x".repeat(100), "v".repeat(24));
+    // The long value is inserted first, but is last in the snapshot.
+    let mut lines = vec![format!("HSETEX 0 EX 9000 FIELDS 1 token {long}")];
+    lines.extend((0..150).map(|index| format!("HSETEX 0 EX 8000 FIELDS 1 f{index} {short}")));
+    // The hash has no TTL left when it is saved.
+    lines.push(format!("HSET 1 token {long} otp 1"));
+    lines.extend(["HEXPIRE 1 9000 FIELDS 1 otp", "HDEL 1 otp"].map(String::from));
+    let keys: Vec<_> = (0..300).map(|key| key.to_string()).collect();
+    for _ in 0..3 {
+        for key in &keys[2..] {
+            lines.extend((0..random.u8(1..5)).map(|_| random_hash_command(&mut random, key)));
+        }
+        lines.drain(..).for_each(|line| assert!(!client.run(&line).starts_with('-'), "{line:.60}"));
+        let mut usage =
+            |key: &String| connection.run::<Option<usize>>(&["MEMORY", "USAGE", key]).unwrap().unwrap_or(0);
+        let (before, digest): (Vec<_>, _) =
+            (keys.iter().map(&mut usage).collect(), client.run("DEBUG DIGEST"));
+        assert_eq!(client.run("DEBUG RELOAD"), "+OK");
+        assert_eq!(client.run("DEBUG DIGEST"), digest);
+        for (key, before) in keys.iter().zip(before) {
+            // The spare capacity of a table depends on its random seed.
+            let after = usage(key);
+            assert!(after <= before + before / 3, "hash {key} grew from {before} to {after} bytes");
+        }
     }
 }
 

@@ -143,9 +143,6 @@ fn retime(ctx: &mut Ctx<'_>, key: &[u8], fields: &[&[u8]], time: u64) -> Command
         ctx.keyspace.lapse(ctx.at(), key, fields.iter().copied().map(Box::from).collect());
     } else if !fields.is_empty() {
         ctx.keyspace.modify_value(ctx.at(), key, |hash: &mut Hash| {
-            if time != 0 {
-                hash.prepare_for_ttls();
-            }
             fields.iter().for_each(|field| hash.set_expiry(field, time));
         })?;
         ctx.changed(key, Event::Hash(if time == 0 { "hpersist" } else { "hexpire" }), fields.len());
@@ -349,9 +346,6 @@ fn hsetex(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
         None => ctx.keyspace.lapse_if_due(ctx.at(), key, fields.clone()),
     }
     ctx.keyspace.upsert_value(ctx.at(), key, |hash: &mut Hash| {
-        if time.is_some_and(|time| time != 0) {
-            hash.prepare_for_ttls();
-        }
         hash.prepare_for_fields(words.len() / 2);
         for (field, value) in fields.zip(words.iter().skip(1).step_by(2)) {
             let time = time.unwrap_or_else(|| hash.expiry(field).unwrap_or(0));

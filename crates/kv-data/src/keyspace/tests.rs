@@ -361,6 +361,19 @@ fn a_key_among_many_staged_ones_is_counted_drawn_and_evicted_alone() {
 }
 
 #[test]
+fn compaction_moves_the_block_of_a_small_hash_with_a_ttl_or_a_long_value() {
+    for (len, expire_at) in [(60, 9000), (100, 0)] {
+        let (mut keyspace, mut hash) = (Keyspace::new(1), Hash::default());
+        (0..30).for_each(|field| _ = hash.set_expiring(&[field], &vec![b'v'; len], expire_at));
+        keyspace.set_value(AT, b"h", hash.into(), Expire::Never);
+        let (before, mut pass) = (crate::testing::content::content(&keyspace), Compaction::default());
+        assert!(keyspace.compact(&mut pass, usize::MAX, &|_| true));
+        assert!(pass.gained() as usize > 30 * len, "{} bytes were moved", pass.gained());
+        assert!(crate::testing::content::content(&keyspace) == before);
+    }
+}
+
+#[test]
 fn compaction_in_slices_reaches_all_blocks_and_changes_no_data() {
     use super::value::{End, List, ZSet};
     let mut keyspace = Keyspace::new(2);

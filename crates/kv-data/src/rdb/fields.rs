@@ -9,6 +9,7 @@
 use std::io::BufRead;
 
 use kv_value::module_format::push_length;
+use kv_value::value::HashLoader;
 
 use super::collection::{Growth, report_growth};
 use super::raw::{CHUNK, Sink};
@@ -88,13 +89,13 @@ pub(super) fn hash<R: BufRead>(
     growth: &mut Growth<'_>,
 ) -> Result<Option<Hash>, RdbError> {
     let earliest = if kind == kind::HASH_2 { 0 } else { u64::from_le_bytes(source.array()?) };
-    hash.prepare_for_ttls();
     if kind == kind::HASH_LISTPACK_EX {
         source.string(text)?;
-        return Ok(triples(text, hash));
+        return Ok(triples(text, HashLoader::new(hash)));
     }
     let (mut field, count) = (Vec::new(), source.length()?);
     hash.prepare_for_fields(count as usize);
+    let mut loader = HashLoader::new(hash);
     for _ in 0..count {
         let distance = if kind == kind::HASH_2 { 0 } else { source.length()? };
         source.string(&mut field)?;
@@ -108,13 +109,15 @@ pub(super) fn hash<R: BufRead>(
         }
         let expire_at = time.map_or(0, |time| time.max(1));
         if field.len().max(text.len()) >= LONG {
-            hash.set_long(std::mem::take(&mut field), std::mem::take(text), expire_at);
+            loader.table().set_long(std::mem::take(&mut field), std::mem::take(text), expire_at);
         } else {
-            hash.set_expiring(&field, text, expire_at);
+            loader.add(&field, text, expire_at);
         }
-        report_growth(growth, &mut hash);
+        if let Some(hash) = loader.large() {
+            report_growth(growth, hash);
+        }
     }
-    Ok(Some(hash))
+    Ok(Some(loader.finish()))
 }
 
 /// Converts a hash from type 22 to type 24, one field at a time. Returns the size of the fields and values.
@@ -140,15 +143,15 @@ pub(super) fn copy_as_redis<R: BufRead>(source: &mut Source<R>, sink: Sink<'_>) 
     sink(&head).map(|()| size).map_err(|kind| source.error(kind))
 }
 
-fn triples(listpack: &[u8], mut hash: Hash) -> Option<Hash> {
+fn triples(listpack: &[u8], mut loader: HashLoader) -> Option<Hash> {
     let (mut pair, mut is_valid) = (Vec::<Vec<u8>>::new(), true);
     packed::listpack(listpack, |entry| {
         let [field, value] = pair.as_slice() else { return pair.push(entry.to_vec()) };
         match parse_i64(entry).and_then(|time| u64::try_from(time).ok()) {
-            Some(time) => _ = hash.set_expiring(field, value, time),
+            Some(time) => loader.add(field, value, time),
             None => is_valid = false,
         }
         pair.clear();
     })?;
-    (is_valid && pair.is_empty()).then_some(hash)
+    (is_valid && pair.is_empty()).then(|| loader.finish())
 }

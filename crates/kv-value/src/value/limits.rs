@@ -113,6 +113,12 @@ impl Limits {
         CURRENT.stream_entries.store(self.stream_entries, Ordering::Relaxed);
     }
 
+    /// Whether a field or its value exceeds `hash-max-listpack-value`.
+    #[inline]
+    pub(super) fn is_long_in_hash(self, field: &[u8], value: &[u8]) -> bool {
+        field.len().max(value.len()) > self.hash_value
+    }
+
     /// The maximum element count and byte size of a small list.
     pub(super) fn list(self) -> (usize, usize) {
         const KB: usize = 1024;

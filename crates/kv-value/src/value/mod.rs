@@ -4,7 +4,7 @@
 //! | type | small encoding | large encoding |
 //! |---|---|---|
 //! | list | one block of packed elements | a sequence of such blocks, about 1 kB each |
-//! | hash | one block of packed pairs, with expiry times once a field has a TTL | pages, as in the keyspace |
+//! | hash | one block of packed pairs, with expiry times once a field has a TTL or is long | pages, as in the keyspace |
 //! | set | one block of integers or packed elements | pages, as in the keyspace |
 //! | sorted set | one block of sorted packed pairs | a member array, a name index and a score tree |
 //! | stream | a sequence of blocks with a few dozen entries each | the same |
@@ -53,6 +53,8 @@ mod boundaries;
 mod tests;
 
 pub use hash::Hash;
+#[doc(hidden)]
+pub use hash::HashLoader;
 pub use limits::Limits;
 pub use list::{End, List};
 pub use module::{MigrationChunks, ModuleValue};

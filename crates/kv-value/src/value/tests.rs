@@ -193,10 +193,6 @@ proptest! {
             match action {
                 0 => prop_assert_eq!(hash.remove(&field), model.remove(&field).is_some()),
                 1 | 2 => {
-                    if action == 2 && model.len() <= limits.hash_entries {
-                        hash.prepare_for_ttls();
-                        encoding = if encoding == "listpack" { "listpackex" } else { encoding };
-                    }
                     hash.set_expiry(&field, time);
                     model.entry(field.clone()).and_modify(|entry| entry.1 = time);
                 }
@@ -231,6 +227,26 @@ proptest! {
         let all: Vec<_> = (0..hash.len()).collect();
         prop_assert_eq!(hash.pick(&all), all.iter().filter_map(|index| hash.nth(*index)).collect::<Vec<_>>());
         prop_assert_eq!(hash.memory(), hash.recounted());
+    }
+
+    #[test]
+    fn a_loaded_hash_has_the_last_occurrence_of_each_field(
+        fields in prop::collection::vec((text(), text(), expiry_time()), 0..80),
+        is_distinct in any::<bool>(),
+    ) {
+        let (mut loader, mut model) = (HashLoader::new(Hash::default()), BTreeMap::new());
+        for (field, value, time) in fields {
+            if !is_distinct || !model.contains_key(&field) {
+                loader.add(&field, &value, time);
+                model.insert(field, (value, time));
+            }
+        }
+        let hash = loader.finish();
+        let entries = hash.entries().map(|(field, value, time)| (field.to_vec(), (value.to_vec(), time)));
+        prop_assert_eq!(&entries.collect::<BTreeMap<_, _>>(), &model);
+        prop_assert_eq!(hash.len(), model.len());
+        prop_assert!(hash.expiring().is_sorted_by_key(|(time, _)| time));
+        prop_assert_eq!(hash.expiring().count(), model.values().filter(|(_, time)| *time != 0).count());
     }
 
     #[test]

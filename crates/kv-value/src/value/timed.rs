@@ -1,4 +1,5 @@
-//! The encoding of a small hash with field TTLs, which stores all fields in one block in the order of their expiry.
+//! The encoding of a small hash with field TTLs or long elements, which stores all fields in one block in the order of
+//! their expiry.
 //!
 //! The block starts with a two-byte count. Each entry has its expiry time, one byte with the two four-bit element
 //! codes, the field and the value. A time is a variable-length difference from the previous entry's time, so fields
@@ -12,9 +13,9 @@ use super::compaction::Mover;
 use super::element::{Encoded, Item};
 use super::{Limits, Text};
 
-/// A field or value over `hash-max-listpack-value` is accepted if the block stays within this size. A table and its
-/// expiry index would take far more memory than a few such fields.
-pub(super) const LONG_ELEMENTS_UP_TO: usize = 4096;
+/// The maximum size of an [oversized](Timed::is_oversized) block. A table and its expiry index would take far more
+/// memory than a few long fields.
+pub(super) const OVERSIZED_UP_TO: usize = 4096;
 
 /// Size of the count.
 const HEADER: usize = 2;
@@ -26,7 +27,7 @@ type Buffer = SmallVec<[u8; 256]>;
 const NEVER: u64 = u64::MAX;
 
 /// Converts an expiry time to a sort key.
-fn order_of(expire_at: u64) -> u64 {
+pub(super) fn order_of(expire_at: u64) -> u64 {
     expire_at.wrapping_sub(1)
 }
 
@@ -100,16 +101,20 @@ impl<'a> Entry<'a> {
 #[derive(Clone, Debug)]
 pub(super) struct Timed {
     block: Box<[u8]>,
-    /// Whether the hash has exceeded the limits at which Redis converts it to a table.
+    /// Whether the hash has had a field or value over `hash-max-listpack-value`, for which Redis converts it to a table.
     pub(super) is_oversized: bool,
 }
 
 impl Timed {
-    /// Creates a block of distinct fields that have no TTL.
-    pub(super) fn new<'a>(pairs: impl Iterator<Item = (Text<'a>, Text<'a>)>, is_oversized: bool) -> Self {
-        let (mut block, mut count) = (Buffer::from_elem(0, HEADER), 0);
-        for (field, value) in pairs {
-            push_order(&mut block, 0, NEVER);
+    /// Creates a block of distinct fields, which must be sorted by [`order_of`] their expiry times.
+    pub(super) fn new<'a>(
+        entries: impl Iterator<Item = (Text<'a>, Text<'a>, u64)>,
+        is_oversized: bool,
+    ) -> Self {
+        let (mut block, mut count, mut previous) = (Buffer::from_elem(0, HEADER), 0, 0);
+        for (field, value, expire_at) in entries {
+            push_order(&mut block, previous, order_of(expire_at));
+            previous = order_of(expire_at);
             push_pair(&mut block, &field, &value);
             count += 1;
         }
@@ -124,6 +129,12 @@ impl Timed {
 
     pub(super) fn len(&self) -> usize {
         self.block.first_chunk().map_or(0, |count| u16::from_le_bytes(*count).into())
+    }
+
+    /// Whether the hash must become a table. A subset of the fields never needs a larger block, so a hash that passes this
+    /// check after every change also passes it while it is loaded, in any order.
+    pub(super) fn is_too_large(&self) -> bool {
+        self.is_oversized && self.block.len() > OVERSIZED_UP_TO
     }
 
     fn count(&mut self, change: i32) {
@@ -164,10 +175,10 @@ impl Timed {
         }
     }
 
-    /// Sets a field, and returns whether it is new. Returns `None` if the hash must become a table instead.
+    /// Sets a field, and returns whether it is new. Returns `None` if only a table can hold the field.
     pub(super) fn set(&mut self, limits: Limits, field: &[u8], value: &[u8], expire_at: u64) -> Option<bool> {
-        let is_long = field.len().max(value.len()) > limits.hash_value;
-        if (is_long && self.block.len() + field.len() + value.len() > LONG_ELEMENTS_UP_TO)
+        let is_long = limits.is_long_in_hash(field, value);
+        if (is_long && field.len() + value.len() > OVERSIZED_UP_TO)
             || (self.len() >= limits.hash_entries && self.find(field).is_none())
         {
             return None;

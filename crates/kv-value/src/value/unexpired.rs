@@ -109,6 +109,11 @@ impl<'a> Unexpired<'a> {
 
     /// Checks about `count` fields and visits the visible ones. Returns the next cursor, or 0 at the end.
     pub fn scan(self, cursor: u64, count: usize, mut visit: impl FnMut(&[u8], &[u8])) -> u64 {
+        // A block is scanned in one call, and looking up each of its fields would take quadratic time.
+        if self.hash.block().is_some() {
+            self.iter().for_each(|(field, value)| visit(&field, &value));
+            return 0;
+        }
         self.hash.scan(cursor, count, |field, value| {
             if !self.hides_any() || self.expiry(field).is_some() {
                 visit(field, value);

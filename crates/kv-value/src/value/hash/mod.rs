@@ -1,8 +1,11 @@
 //! Hashes.
 
+mod loader;
+
 use either::Either::{Left, Right};
 use smallvec::SmallVec;
 
+pub use self::loader::HashLoader;
 use super::chunked::Chunked;
 use super::compaction::{Mover, Progress, Within};
 use super::element::Encoded;
@@ -10,7 +13,7 @@ use super::fields::Fields;
 use super::large::Large;
 use super::limits::Limits;
 use super::packed::Packed;
-use super::timed::{LONG_ELEMENTS_UP_TO, Timed};
+use super::timed::Timed;
 use super::traversal::{Element, Reader, Tap};
 use super::{Seed, Shape, Text, WALK_FROM};
 
@@ -25,6 +28,7 @@ const OVERSIZED: Shape = Shape::Table(Seed(0));
 #[derive(Clone, Debug)]
 pub struct Hash(Form);
 
+/// A hash only moves to a later form. In particular, a table stays a table, because scan cursors depend on its seed.
 #[derive(Clone, Debug)]
 enum Form {
     Packed(Packed),
@@ -134,11 +138,11 @@ impl Hash {
         value: &[u8],
         expire_at: u64,
     ) -> bool {
-        if expire_at != 0 {
-            self.allow_ttls();
+        if expire_at != 0 || limits.is_long_in_hash(field, value) {
+            self.make_timed();
         }
         match &mut self.0 {
-            Form::Packed(packed) if field.len().max(value.len()) <= limits.hash_value => {
+            Form::Packed(packed) => {
                 let key = Encoded::text(field);
                 if let Some(range) = packed.find_pair(&key).map(|pair| pair.range()) {
                     packed.replace_second(range, &Encoded::text(value));
@@ -151,10 +155,11 @@ impl Hash {
             }
             Form::Timed(timed) => {
                 if let Some(is_new) = timed.set(limits, field, value, expire_at) {
+                    self.grow_if_too_large();
                     return is_new;
                 }
             }
-            _ => {}
+            Form::Table(_) => {}
         }
         self.table().is_some_and(|fields| fields.set_expiring(field, value, expire_at))
     }
@@ -174,10 +179,11 @@ impl Hash {
         }
         let changed = self.get_expiring(field).filter(|(_, time)| *time != expire_at);
         let Some(value) = changed.map(|(value, _)| SmallVec::<[u8; 64]>::from_slice(&value)) else { return };
-        self.allow_ttls();
+        self.make_timed();
         if let Form::Timed(timed) = &mut self.0 {
             timed.insert(field, &value, expire_at);
         }
+        self.grow_if_too_large();
     }
 
     /// Returns a field's value and expiry time (0 if it has no TTL).
@@ -244,27 +250,18 @@ impl Hash {
         due.take_while(move |(time, _)| *time < now).map(|(_, field)| field)
     }
 
-    /// Converts the hash to an encoding that can store expiry times, if necessary.
-    fn allow_ttls(&mut self) {
+    /// Converts the hash to an encoding that can store expiry times and long elements, if necessary.
+    #[inline]
+    fn make_timed(&mut self) {
         if matches!(self.0, Form::Packed(_)) {
-            self.0 = Form::Timed(Timed::new(self.iter(), false));
+            self.0 = Form::Timed(Timed::new(self.entries(), false));
         }
     }
 
-    /// Converts the hash to the most compact encoding for fields with TTLs. Call this before setting them.
-    #[doc(hidden)]
-    pub fn prepare_for_ttls(&mut self) {
-        // An empty table is about to be loaded from disk, and must keep its seed.
-        let is_small = |fields: &Fields| {
-            (1..=Limits::current().hash_entries).contains(&fields.len())
-                && fields.memory() <= LONG_ELEMENTS_UP_TO
-                && fields.deadlines().is_none()
-                && [Reader::Snapshot, Reader::Move].into_iter().all(|reader| fields.tap(reader).is_none())
-        };
-        if self.fields().is_some_and(is_small) {
-            self.0 = Form::Timed(Timed::new(self.iter(), true));
+    fn grow_if_too_large(&mut self) {
+        if matches!(&self.0, Form::Timed(timed) if timed.is_too_large()) {
+            self.grow();
         }
-        self.allow_ttls();
     }
 
     /// Converts the hash to a table before `count` fields are set, if they are more than a small encoding can hold. Each
