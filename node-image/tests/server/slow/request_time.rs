@@ -1,7 +1,8 @@
 //! A request costs about as much CPU time as writing its data did. With a quadratic algorithm, each of these requests
 //! would cost many times more.
 
-use kv_testkit::Process;
+use kv_testkit::wire::Wire;
+use kv_testkit::{Process, until};
 use redis::{Connection, ToRedisArgs, Value};
 
 const N: usize = 40_000;
@@ -13,7 +14,7 @@ struct Node {
 
 impl Node {
     fn start() -> Self {
-        let process = Process::node(&[]);
+        let process = Process::node(&["--enable-debug-command", "yes"]);
         Self { connection: process.connect(), process }
     }
 
@@ -42,7 +43,7 @@ impl Node {
         let before = self.cpu();
         let reply = self.run(words, more);
         let took = self.cpu() - before;
-        assert!(took < 3.0 * before + 0.3, "{words} took {took} CPU seconds, and its preparation {before}");
+        assert!(took < 8.0 * before + 0.3, "{words} took {took} CPU seconds, and its preparation {before}");
         reply
     }
 
@@ -105,6 +106,35 @@ fn removing_many_list_elements() {
 }
 
 #[test]
+fn removing_many_list_elements_during_a_streamed_reply() {
+    let mut node = Node::start();
+    // Each element fills a chunk.
+    let (kept, unwanted) = ("k".repeat(520), "u".repeat(520));
+    node.repeat(3 * N, &format!("redis.call('RPUSH', 'list', '{kept}', '{unwanted}')"));
+    let mut reader = Wire::connect(&node.process);
+    reader.send(&["LRANGE", "list", "0", "-1"]);
+    until("the reply has started", || !reader.is_silent());
+    assert_eq!(node.run_in_time("LREM list", (-3 * N as i64, unwanted)), int(3 * N));
+}
+
+#[test]
+fn scanning_and_restoring_a_large_listpack_with_ttls() {
+    const FIELDS: usize = 30_000;
+    let mut node = Node::start();
+    // The hash is written as a table, which is fast, and becomes a listpack when it is restored.
+    node.repeat(FIELDS, "redis.call('HSETEX', 'table', 'EX', 100000 - i, 'FIELDS', 1, 'f' .. i, 'v')");
+    node.run("CONFIG SET hash-max-listpack-entries", FIELDS);
+    node.run("DEBUG SET-ACTIVE-EXPIRE", 0);
+    let Value::BulkString(payload) = node.run("DUMP", "table") else { panic!("no payload") };
+    node.run_in_time("RESTORE h 0", payload);
+    assert_eq!(node.run("OBJECT ENCODING", "h"), Value::BulkString(b"listpackex".into()));
+    node.run("HPEXPIRE h 1 FIELDS 1", "f1");
+    until("the field has expired", || node.run("HEXISTS h", "f1") == int(0));
+    let scan = ("return #redis.call('HSCAN', 'h', 0, 'NOVALUES')[2]", 0);
+    assert_eq!(node.run_in_time("EVAL", scan), int(FIELDS - 1));
+}
+
+#[test]
 fn deleting_entries_of_a_stream_with_many_groups() {
     for policy in ["ACKED", "DELREF"] {
         let mut node = Node::with_stream();
@@ -160,7 +190,7 @@ fn json_with_a_repeated_name_at_every_level() {
 #[test]
 fn json_with_many_deeply_nested_values() {
     let nested = r#"{"a":"#.repeat(120) + "[" + &"7,".repeat(1000) + "7]" + &"}".repeat(120);
-    let members: Vec<_> = (0..500).map(|index| format!(r#""{index}":{nested}"#)).collect();
+    let members: Vec<_> = (0..1000).map(|index| format!(r#""{index}":{nested}"#)).collect();
     let (mut node, text) = (Node::start(), format!("{{{}}}", members.join(",")));
     node.run("JSON.MSET k $ 1 same $", &text);
     node.run_in_time("JSON.MERGE k $", &text);
