@@ -79,6 +79,17 @@ impl Server {
         Self::redis_from(&install("peer", "redis"), options)
     }
 
+    /// A Sentinel that monitors `master` under the name `main`. Its failovers never time out.
+    pub fn sentinel(master: &Self) -> Self {
+        Self::start(&install("peer", "redis"), |port, dir| {
+            let monitor = format!("monitor main 127.0.0.1 {} 2", master.port);
+            let lines = [&monitor, "down-after-milliseconds main 3000", "failover-timeout main 3600000"];
+            std::fs::write(dir.join("conf"), lines.map(|line| format!("sentinel {line}\n")).concat())
+                .unwrap();
+            format!("conf --sentinel --port {port} --bind 127.0.0.1")
+        })
+    }
+
     pub fn kvrocks() -> Self {
         Self::start(&(install("conda", "kvrocks=2.14.0") + "/kvrocks"), |port, _| {
             format!("--port {port} --bind 127.0.0.1 --dir .")

@@ -1,3 +1,4 @@
 //! Tests that only `make test-long` runs.
 
 mod fence;
+mod sentinel;
