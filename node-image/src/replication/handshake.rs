@@ -154,8 +154,7 @@ impl From<io::Error> for Outcome {
 pub(crate) struct SourceCheck {
     /// Where this node's data came from. `None` if the data may be replaced.
     pub copy: Option<CopyOrigin>,
-    /// `None` with tiering, which moves the data to disk while it is loaded.
-    pub capacity: Option<Capacity>,
+    pub capacity: Capacity,
 }
 
 /// Handle to a connection attempt in progress. Dropping the handle cancels the attempt.
@@ -181,7 +180,7 @@ struct Shared {
 
 impl Shared {
     fn capacity(&self) -> Option<&Capacity> {
-        self.source_check.as_ref()?.capacity.as_ref()
+        self.source_check.as_ref().map(|check| &check.capacity)
     }
 }
 
@@ -343,7 +342,13 @@ fn attach(target: &Target, shared: &Shared, report: &dyn Fn(Outcome)) -> io::Res
     }
     if let Some(capacity) = shared.capacity() {
         let source_bytes = info.and_then(|info| kv_wire::info_field(&info, "used_memory")?.parse().ok());
-        capacity.begin(source_bytes.unwrap_or(0))?;
+        capacity.begin(source_bytes.unwrap_or(0)).map_err(|error| match unchecked {
+            Some(_) => io::Error::other(
+                "this node has no space for more data, and cannot check that the source still has the copied data: \
+                 allow the user to run INFO",
+            ),
+            None => error,
+        })?;
     }
     let resync = |link, origin: Origin| {
         let source = SourceState { replid: origin.replid.clone(), ..SourceState::default() };

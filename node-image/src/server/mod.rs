@@ -424,7 +424,9 @@ impl Server {
                 self.follow_successor(id);
             }
             Event::Proposed(outcome, election) => self.on_proposed(outcome, election),
-            Event::Source(of, news) => self.replication.on_source(&of, news, self.clock.instant),
+            Event::Source(of, news) => {
+                self.replication.on_source(&of, news, &mut self.stats, self.clock.instant)
+            }
             Event::Told(epoch, ids) => self.shard.herald.on_notified(epoch, ids, self.clock.instant),
             Event::Import(generation, arrival) => self.on_import(generation, arrival),
             Event::Heard(heard) => self.on_heard(heard),

@@ -15,6 +15,7 @@ use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{Process, Run, until};
 use kv_types::source::{Source, Writers};
 use redis::RedisResult;
+use rustix::process::Signal;
 
 const KEYS: usize = 1000;
 
@@ -372,6 +373,70 @@ fn a_copy_stops_at_maxmemory_and_continues_when_that_is_raised() {
 
     limit("200mb");
     until("the rest arrives", || master.report().keys == KEYS as u64 + 7000);
+}
+
+/// Starts a shard with a `maxmemory` of 10 MB, and waits until it has copied 5 MB from the source.
+fn half_full_shard(source: &Process) -> Shard {
+    let () = source.run(&["DEBUG", "POPULATE", "500", "large", "10000"]).unwrap();
+    let shard = Shard::with(&["--maxmemory", "10mb"], 0, |config| config.source = of(source, Writers::Pause));
+    until("the snapshot is loaded", || follows(shard.master()));
+    shard
+}
+
+/// The planner restarts the nodes for this advice, which can discard their copy.
+fn advises_restart(node: &Process) -> bool {
+    problem(node).contains("raise the memory limit")
+}
+
+fn full_shard(source: &Process) -> Shard {
+    let shard = half_full_shard(source);
+    let () = source.run(&["SETRANGE", "filler", "12000000", "x"]).unwrap();
+    until("the node is full", || advises_restart(shard.master()));
+    shard
+}
+
+#[test]
+fn a_full_node_reports_a_source_that_is_down_or_has_lost_its_data() {
+    let mut source = source(&peers::all()[0]);
+    let shard = full_shard(&source);
+    let (master, keys) = (shard.master(), shard.master().report().keys);
+    source.kill();
+    until("the outage is reported", || problem(master).contains("cannot connect"));
+    source.restart();
+    until("the empty source is reported", || problem(master).contains(COPY_KEPT));
+    assert_eq!(master.report().keys, keys);
+}
+
+#[test]
+fn a_full_node_advises_no_restart_while_its_source_is_unresponsive() {
+    let source = source(&peers::all()[0]);
+    let shard = full_shard(&source);
+    shard.master().control(&["CONFIG", r#"{"repl-timeout":"3600"}"#]).unwrap();
+    source.signal(Signal::STOP);
+    until("the advice is withdrawn", || !advises_restart(shard.master()));
+    source.signal(Signal::CONT);
+    until("the advice returns", || advises_restart(shard.master()));
+}
+
+#[test]
+fn a_full_node_advises_no_restart_if_it_cannot_check_its_source() {
+    let source = source(&peers::all()[0]);
+    let shard = full_shard(&source);
+    let () = source.run(&["ACL", "SETUSER", "default", "-info"]).unwrap();
+    until("the missing permission is reported", || problem(shard.master()).contains("to run INFO"));
+    assert!(!advises_restart(shard.master()));
+}
+
+#[test]
+fn the_buffer_of_a_transaction_does_not_count_as_data() {
+    let source = source(&peers::all()[0]);
+    let shard = half_full_shard(&source);
+    let script = "for i = 0, 1499 do redis.call('SET', 'large:' .. i % 500, string.rep('x', 10000)) end";
+    let () = source.run(&["CONFIG", "SET", "repl-backlog-size", "64mb"]).unwrap();
+    let () = source.run(&["EVAL", script, "0"]).unwrap();
+    set(&source, "marker").unwrap();
+    until("the transaction is applied", || get(shard.master(), "marker").is_some());
+    assert_eq!((number(&source, "sync_full"), number(&source, "sync_partial_ok")), (1, 0));
 }
 
 mod slow {

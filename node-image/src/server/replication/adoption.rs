@@ -21,7 +21,7 @@ use crate::memory::budget;
 use crate::outside::{Address, Login};
 use crate::replication::{Capacity, NO_SPACE, ParentLink, SourceCheck, Stage};
 use crate::server::write_log::Log;
-use crate::server::{Clock, Event, Mailbox, Refusal, Routing, Server};
+use crate::server::{Clock, Event, Mailbox, Refusal, Routing, Server, Stats};
 use crate::source::{HELD, News, Seen, Watch, Watched};
 use crate::tls::Identity;
 use crate::{notice, warning};
@@ -141,25 +141,6 @@ impl Replication {
         config.source.as_ref()
     }
 
-    /// What the source must prove before it may replace this node's data. `None` if the upstream is not an external
-    /// server: a restore can be repeated, and the migrator checks its source itself. `maxmemory` is `None` with tiering.
-    pub(super) fn source_check(
-        &self,
-        config: &Config,
-        keyspace: &Keyspace,
-        log: &Log,
-        maxmemory: Option<u64>,
-    ) -> Option<SourceCheck> {
-        let adoption = self.adoption.as_ref().filter(|adoption| adoption.is_direct())?;
-        let must_keep = !keyspace.is_empty() && !config.has_decision(Decision::Recopy, log);
-        // The history has no ID after a command in the stream was rejected.
-        let replid = Some(&log.history().replid).filter(|id| !id.is_empty()).unwrap_or(&self.origin.replid);
-        let (offset, keys) = (Some(log.offset()), Some(keyspace.total() as u64));
-        let copy =
-            must_keep.then(|| CopyOrigin { replid: replid.clone(), offset, keys, ..self.origin.clone() });
-        Some(SourceCheck { copy, capacity: maxmemory.map(|bytes| adoption.capacity.with_maxmemory(bytes)) })
-    }
-
     /// The copied bytes that the source has lost in failovers, or `None` without a source.
     pub(crate) fn source_discarded_bytes(&self) -> Option<u64> {
         self.adoption.as_ref().map(|adoption| adoption.discarded_bytes)
@@ -182,7 +163,7 @@ impl Replication {
     }
 
     /// Handles a report from the thread that monitors the source.
-    pub(in crate::server) fn on_source(&mut self, of: &Source, news: News, now: Instant) {
+    pub(in crate::server) fn on_source(&mut self, of: &Source, news: News, stats: &mut Stats, now: Instant) {
         let Some(adoption) = self.adoption.as_mut().filter(|adoption| adoption.source == *of) else {
             return;
         };
@@ -194,7 +175,18 @@ impl Replication {
                 (adoption.seen, adoption.problem) = (Some(seen), None);
             }
             Err(problem) if news.final_look => adoption.give_up(problem, now),
-            Err(problem) => (adoption.seen, adoption.problem) = (None, Some(problem)),
+            Err(problem) => {
+                // The link's last error may advise a restart, which is unsafe until the source has been checked again.
+                if adoption.seen.is_some()
+                    && adoption.is_direct()
+                    && !stats.last_link_error.is_empty()
+                    && let Some(link) = &mut self.link
+                {
+                    stats.last_link_error.clone_from(&problem);
+                    link.held_back = link.held_back.min(now);
+                }
+                (adoption.seen, adoption.problem) = (None, Some(problem));
+            }
         }
     }
 
@@ -331,12 +323,28 @@ impl Server {
         self.follow(address, None);
     }
 
+    /// What the source must prove before it may replace this node's data. `None` if the upstream is not an external
+    /// server: a restore can be repeated, and the migrator checks its source itself.
+    pub(super) fn source_check(&self) -> Option<SourceCheck> {
+        let Self { replication: Replication { adoption, origin, .. }, config, keyspace, log, .. } = self;
+        let adoption = adoption.as_ref().filter(|adoption| adoption.is_direct())?;
+        let must_keep = !keyspace.is_empty() && !config.has_decision(Decision::Recopy, log);
+        // The history has no ID after a command in the stream was rejected.
+        let replid = Some(&log.history().replid).filter(|id| !id.is_empty()).unwrap_or(&origin.replid);
+        let (offset, keys) = (Some(log.offset()), Some(keyspace.total() as u64));
+        let copy = must_keep.then(|| CopyOrigin { replid: replid.clone(), offset, keys, ..origin.clone() });
+        let maxmemory = (!self.storage.spills()).then_some(self.tunables.maxmemory);
+        let capacity = adoption.capacity.for_attempt(maxmemory, self.lacks_space_for_source());
+        Some(SourceCheck { copy, capacity })
+    }
+
     /// Whether this master has no space for more data from an external source. `kv-backup` checks that itself.
-    pub(super) fn lacks_space_for_source(&self) -> bool {
+    fn lacks_space_for_source(&self) -> bool {
         if !self.replication.adoption.as_ref().is_some_and(Adoption::is_direct) {
             return false;
         }
-        let used = self.footprint().counted() + self.keyspace.cold().bytes as u64;
+        // Buffers do not count. A transaction is buffered until it is complete, and would be sent again after a disconnect.
+        let used = self.keyspace.used_memory() as u64 + self.keyspace.cold().bytes as u64;
         let is_full = (1..used).contains(&self.storage.capacity(&self.tunables))
             || (!self.storage.spills() && budget::is_low_after_purge());
         is_full && !self.config.has_decision(Decision::Recopy, &self.log)
@@ -352,6 +360,10 @@ impl Server {
         {
             self.drop_link();
             self.note_link_error(NO_SPACE);
+            // Disconnecting frees buffers, so a container may have space again until the same data arrives.
+            if let Some(link) = &mut self.replication.link {
+                link.hold_back(self.clock.instant, false);
+            }
         }
     }
 

@@ -12,7 +12,7 @@ use super::unsupported::check_snapshot;
 use crate::config::Config;
 use crate::keyspace::Keyspace;
 use crate::outside::{Address, Login};
-use crate::replication::{Attach, Feed, NO_SPACE, Outcome, ParentLink, Peer, Stage, Target};
+use crate::replication::{Attach, Feed, Outcome, ParentLink, Peer, Stage, Target};
 use crate::server::{Clients, Event, HOST_LIMIT, Kind, Routing, Server, Stats, User, WARM};
 use crate::tls::{Identity, Socket};
 use crate::{notice, verbose, warning};
@@ -182,17 +182,13 @@ impl Server {
         if early || self.routing.is_fenced() || self.gate.blocks_upstream() {
             return;
         }
-        if self.lacks_space_for_source() {
-            return self.note_link_error(NO_SPACE);
-        }
-        let maxmemory = (!self.storage.spills()).then_some(self.tunables.maxmemory);
         let (generation, target) = (link.generation, self.attach_target(link));
         let mailbox = self.mailbox();
         let started = Attach::start_into(
             target,
             self.storage.blank(&self.keyspace, &self.tunables),
             Default::default(),
-            self.replication.source_check(&self.config, &self.keyspace, &self.log, maxmemory),
+            self.source_check(),
             move |outcome| mailbox.send(Event::Attached(generation, outcome)),
         );
         let Some(link) = &mut self.replication.link else { return };
