@@ -30,20 +30,24 @@ pub(super) fn repair(view: &View<'_>) -> Option<Step> {
     view.nodes.iter().find(stuck).map(|seen| restart(seen, |node| Reason::Replacing { node }))
 }
 
+/// Whether a master's problem asks for a change of the spec. A master reports such a problem only if it has reached the
+/// source and found that the source still has the copied data.
+pub(super) fn advises_restart(problem: &str) -> bool {
+    ["the databases directive", "raise the memory limit"].iter().any(|advice| problem.contains(advice))
+}
+
 /// Restarts the outdated nodes of a shard that may need the new spec to copy its source. Such nodes never get in sync, so
 /// each restart only waits until all nodes respond, and the master restarts last without a switchover.
 ///
 /// A complete copy may be the only one left if the source is down or has lost its data. It is therefore put at risk only
-/// if the master has reached the source, and asks for a change of the spec.
+/// if the master [`advises_restart`].
 pub(super) fn unblock_copy(view: &View<'_>, own: &Step) -> Option<Step> {
-    const ADVICE: [&str; 2] = ["the databases directive", "raise the memory limit"];
     let config = view.config?;
     let has_copy = || view.nodes.iter().filter_map(|seen| seen.report).any(has_complete_copy);
     let is_blocked = match own {
-        Step::Wait(Reason::SourceFails { problem, .. }) => {
-            !has_copy() || ADVICE.iter().any(|advice| problem.contains(advice))
-        }
-        // The migrator holds its stream back from a full node, and no other rule restarts an only node without a volume.
+        Step::Wait(Reason::SourceFails { problem, .. }) => !has_copy() || advises_restart(problem),
+        // The migrator holds its stream back from a full node. If an only node without a volume has a complete copy, a
+        // second node takes over instead (`spare.rs`).
         Step::Wait(Reason::FollowsSource { .. }) => {
             view.nodes_wanted() == 1 && !view.spec.durable && !has_copy()
         }

@@ -6,6 +6,8 @@
 //! While a shard's volumes are replaced, a temporary node with a new volume joins first. No old volume is deleted
 //! unless that node is in sync, so storage that cannot be provisioned harms no existing node.
 
+use kv_protocol::backup::orders::is_migration;
+use kv_protocol::continuity::has_complete_copy;
 use kv_protocol::control::DataState;
 use kv_protocol::shard::ShardConfig;
 
@@ -48,12 +50,21 @@ fn is_needed_for_volumes(view: &View<'_>) -> bool {
 }
 
 fn is_needed_for_restart(view: &View<'_>) -> bool {
-    // A shard that replicates from an external source can recover its data with a full resync.
-    let config = view.config.filter(|config| is_only_copy_in_memory(view) && config.source.is_none());
+    let config = view.config.filter(|config| is_only_copy_in_memory(view) && must_keep_data(view, config));
     // Right after a workload change, it is unknown whether the first node is outdated, so keep an existing
     // second node.
     let stays = || view.is_settling && view.workload_nodes.is_some_and(|nodes| nodes > 1);
     config.is_some_and(|config| stays() || must_take_over(view, config))
+}
+
+/// Whether the shard's data must survive a restart. A restore can be repeated, and the master of a direct copy knows
+/// whether its source still has the data (`rollout::unblock_copy`). The master of a routed copy sees only the migrator.
+fn must_keep_data(view: &View<'_>, config: &ShardConfig) -> bool {
+    let has_copy = || view.nodes.iter().filter_map(|seen| seen.report).any(has_complete_copy);
+    config
+        .source
+        .as_ref()
+        .is_none_or(|source| is_migration(source) && (has_copy() || leads_elsewhere(config)))
 }
 
 fn must_take_over(view: &View<'_>, config: &ShardConfig) -> bool {

@@ -19,6 +19,7 @@ use kv_types::slot::SlotSet;
 #[allow(deprecated)]
 pub use crate::compat::plan::check;
 use crate::observed::{NodeObserved, Observed, Presence, Template};
+use crate::rollout::advises_restart;
 use crate::spec::PlannerSpec;
 use crate::step::{Action, Plan, ShardPlan, Step};
 
@@ -130,7 +131,8 @@ fn check_replace(facts: &Facts<'_>, node: &str, template: Template, rules: &mut 
     rules.must(template != Template::Current, "only an outdated node may be replaced");
     let source = facts.serving().and_then(|(_, master)| master.source.as_ref());
     let is_copy_stalled = source.is_some_and(|source| {
-        source.problem.is_some() || !facts.heard().any(|(_, report)| has_complete_copy(report))
+        source.problem.as_deref().is_some_and(advises_restart)
+            || !facts.heard().any(|(_, report)| has_complete_copy(report))
     });
     match facts.heard().find(|(other, _)| other.name == node) {
         None => rules

@@ -19,7 +19,7 @@
 //! | `node 1 disk=full` | it cannot write data to disk. `disk=dead`: it cannot even persist a promise |
 //! | `node 0 memory=100:110:150` | data size, total memory usage and `maxmemory`, in megabytes |
 //! | `node 0 loads=100-199:80,5000:20` | the size of slot ranges in megabytes. `commands=`: their commands per second |
-//! | `spec source=old:6379` | the external source. In a configuration, `source=old:6379` replicates from it and `source=none` stops. `node 0 link=streaming lag=0 cutting-over=yes complete=yes problem=two+words` sets the master's progress |
+//! | `spec source=old:6379` | the external source, which is routed if its host is `migrator`. In a configuration, `source=old:6379` replicates from it and `source=none` stops. `node 0 link=streaming lag=0 cutting-over=yes complete=yes problem=two+words` sets the master's progress |
 //! | `node 0 export=following`, `export=h1` | the master has sent all keys of the requested slots, or has paused writes to them with the ID `h1`. `import=h1`: all writes before that pause have arrived. `import=lost`: the import has failed |
 //! | `groups ...` | key groups; see `groups.rs` |
 //! | `health ...` | the results of health checks; see `health.rs` |
@@ -37,6 +37,7 @@ use kv_plan::{
     Action, Diagnostics, Memory, NodeObserved, Observed, Plan, Presence, ShardObserved, Site, Step, Template,
     Vote, assess, plan_cluster, plan_revocations,
 };
+use kv_protocol::backup::orders::MIGRATION_SECRET;
 use kv_protocol::control::{
     Completion, Consent, DataState, Durability, ExportReport, ImportReport, Link, LinkState, NodeReport,
     NodeState, Usage,
@@ -175,7 +176,8 @@ fn sources(text: &str) -> Option<Sources> {
 
 fn source(text: &str) -> Option<Source> {
     let (host, port) = text.split_once(':')?;
-    Some(Source { host: host.into(), port: number(port), secret: None, tls: None, writers: Writers::Pause })
+    let secret = (host == "migrator").then(|| MIGRATION_SECRET.into());
+    Some(Source { host: host.into(), port: number(port), secret, tls: None, writers: Writers::Pause })
 }
 
 pub fn pairs<'a>(words: &[&'a str]) -> Vec<(&'a str, &'a str)> {
