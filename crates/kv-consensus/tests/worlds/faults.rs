@@ -307,6 +307,11 @@ impl World {
         let id = self.new_id();
         self.nodes[i] =
             Node { running: false, storage: self.storage, ..Node::new(self.nodes[i].place(), id, self.now) };
+        let shard = self.nodes[i].shard;
+        let mut volumes = self.nodes.iter().chain(self.volumes.values());
+        if !volumes.any(|node| node.shard == shard && node.config.is_some()) {
+            self.ledger.restart_epochs(shard);
+        }
     }
 
     fn hurt_links(&mut self, i: usize) {
@@ -405,6 +410,7 @@ impl World {
                 self.volumes.insert(node.place(), node);
             }
         }
+        self.retained.retain(|shard| self.sets.contains_key(shard));
         let places = self.sets.iter().flat_map(|(shard, nodes)| (0..*nodes).map(|ordinal| (*shard, ordinal)));
         let there = |place: &Place| self.nodes.iter().any(|node| node.place() == *place);
         let missing: Vec<Place> = places.filter(|place| !there(place)).collect();

@@ -81,9 +81,14 @@ impl Ledger {
         self.recent.iter().filter_map(|key| Some((*key, (*self.promised.get(key)?)?)))
     }
 
-    /// Records that a shard was removed. If it is recreated, its epochs start over.
-    pub fn end_shard(&mut self, shard: u16) {
+    /// Records that no volume has a configuration of the shard. Its epochs may start over, as in a recreated shard.
+    pub fn restart_epochs(&mut self, shard: u16) {
         self.newest.remove(&shard);
+    }
+
+    /// Records that a shard was removed.
+    pub fn end_shard(&mut self, shard: u16) {
+        self.restart_epochs(shard);
         self.guaranteed.remove(&shard);
     }
 

@@ -286,7 +286,8 @@ impl World {
         for shard in std::mem::replace(&mut self.sets, sets).into_keys() {
             if !self.sets.contains_key(&shard) {
                 self.votes.remove(&shard);
-                self.retained.remove(&shard);
+                // If the workload is recreated before its nodes are removed, their volumes predate it.
+                self.retained.insert(shard);
                 self.ledger.end_shard(shard);
                 self.losses.remove(&shard);
             }

@@ -40,7 +40,8 @@ pub(super) fn check_election(
     let (total, mut answering) = facts.voters(old);
     // A node that could not persist its promise for this epoch cannot become master, regardless of its data.
     answering.retain(|report| report.disk_error.is_none() || report.promised >= config.epoch);
-    answering.retain(|report| report.id != old.master || !facts.is_revoked());
+    // Nor can a master whose lease was revoked, unless this election reinstates it.
+    answering.retain(|report| report.id != old.master || report.id == master.id || !facts.is_revoked());
     let votes_still = |voter: &Member| config.voters().any(|kept| kept.id == voter.id);
     let forced = facts.shard.and_then(|shard| shard.forced) == Some(old.epoch);
     let gives_up = forced && !old.voters().all(votes_still);

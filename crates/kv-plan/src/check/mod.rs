@@ -373,7 +373,9 @@ fn check_transfers(facts: &Facts<'_>, old: &ShardConfig, config: &ShardConfig, r
             "the source must keep its certificate until a majority of the target shard has the slots",
         );
     }
-    for transfer in new(&old.taken, &config.taken) {
+    // A shard that concedes slots after a disaster drops their certificate too. `check_claims` covers that case.
+    let is_conceded = |it: &Transfer| facts.serving().is_none() && !config.slots.is_superset(&it.slots);
+    for transfer in new(&old.taken, &config.taken).into_iter().filter(|it| !is_conceded(it)) {
         let source = Facts::of(facts.spec, facts.observed, transfer.from);
         let forgot = source.newest.filter(|newest| !newest.given.contains(&transfer));
         rules.must(
