@@ -92,10 +92,18 @@ impl Consensus {
 
     /// This node's verdict on a peer. Pings and heartbeats detect a complete failure sooner than probes do.
     fn verdict(&self, cx: Context<'_>, id: NodeId) -> Verdict {
-        let heard = cx.heartbeats.heard(id);
-        match heard.score.verdict() {
+        let score = cx.heartbeats.heard(id).score;
+        let is_starved = |config: &ShardConfig| {
+            let since = cx.now.saturating_sub(config.failover.down_after_ms);
+            score.is_starved(since) && self.peers.report_of(id).is_some_and(|(_, answered)| *answered < since)
+        };
+        match score.verdict() {
             Verdict::Uncertain | Verdict::Suspect if self.peers.is_down(id) => {
                 Verdict::Unhealthy(Symptom::Unreachable)
+            }
+            // Heartbeats excuse a busy node from answering pings, but only if its load is the cause.
+            Verdict::Suspect if cx.standing.config.is_some_and(is_starved) => {
+                Verdict::Unhealthy(Symptom::Starved)
             }
             verdict => verdict,
         }

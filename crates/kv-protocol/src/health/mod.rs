@@ -330,6 +330,7 @@ pub struct Score {
     /// When the first of the failed probes since the last answered one was sent.
     unserved_since: Option<u64>,
     is_unusable: bool,
+    is_starved: bool,
     /// When the last bad probe ended.
     last_bad: Option<u64>,
     verdict: Verdict,
@@ -346,6 +347,12 @@ impl Score {
     #[must_use]
     pub fn is_unusable(&self) -> bool {
         self.is_unusable
+    }
+
+    /// Whether the last probe timed out because the node gets too little CPU time, and ended after the time `since`.
+    #[must_use]
+    pub fn is_starved(&self, since: u64) -> bool {
+        self.is_starved && self.last_bad > Some(since)
     }
 
     /// Whether any probe has been answered. Later ones are compared with it, so it should precede any fault.
@@ -411,6 +418,7 @@ impl Score {
         let unusable_ms = down_after_ms.saturating_mul(UNUSABLE_AFTER);
         self.is_unusable =
             self.unserved_since.is_some_and(|since| probe.ended.saturating_sub(since) >= unusable_ms);
+        self.is_starved = fault == Some(Symptom::Starved) && probe.outcome != Outcome::Served;
         self.good_probes = if symptom.is_some() { 0 } else { self.good_probes.saturating_add(1) };
         self.last_bad = symptom.and(Some(probe.ended)).or(self.last_bad);
         // A node must outlast the others' recovery from a shared fault before it counts as the healthier one.

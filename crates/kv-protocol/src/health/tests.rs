@@ -177,3 +177,17 @@ fn an_error_reply_proves_that_the_node_serves_connections_unless_it_says_otherwi
         assert_eq!(Outcome::of_error(reply), expected, "{reply}");
     }
 }
+
+#[test]
+fn only_a_recent_timeout_for_lack_of_cpu_time_means_starvation() {
+    for (cpu_percent, outcome, expected) in
+        [(2, Outcome::ReplyTimeout, true), (2, Outcome::Served, false), (100, Outcome::ReplyTimeout, false)]
+    {
+        let mut observer = Observer::healthy();
+        observer.strain = Strain { longest_ms: 900, cpu_percent: Some(cpu_percent), is_link_full: false };
+        let sent = observer.now;
+        observer.probe(outcome, 1000);
+        assert_eq!(observer.score.is_starved(sent), expected, "{cpu_percent}%, {outcome:?}");
+        assert!(!observer.score.is_starved(observer.now));
+    }
+}
