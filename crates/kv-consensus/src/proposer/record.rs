@@ -1,6 +1,6 @@
 //! Collects the [`Election`] record. Times are Unix milliseconds.
 
-use kv_plan::{Action, Reason};
+use kv_plan::{Action, MASTER_UNHEALTHY, Reason};
 use kv_protocol::control::NodeReport;
 use kv_protocol::election::{Candidate, Cause, Election};
 use kv_protocol::shard::ShardConfig;
@@ -35,7 +35,9 @@ impl Record {
         now: u64,
     ) {
         let cause = reason.cause(self.cause.is_some());
-        self.cause = self.cause.take().or(cause);
+        // A master that is half alive may first have seemed unresponsive.
+        let diagnosis = cause.clone().filter(|cause| cause.code == MASTER_UNHEALTHY);
+        self.cause = diagnosis.or(self.cause.take()).or(cause);
         let Action::Accept { config: new, .. } = action else { return };
         let Some(cause) = self.cause.clone().filter(|_| new.master != config.master) else { return };
         self.election = Some(Box::new(Election {

@@ -109,7 +109,9 @@ impl Draft {
         self.forced = matches!(reason, Reason::Forcing { .. });
         self.anew = matches!(reason, Reason::FoundingAnew { .. });
         let kind = ReceiptKind::from(cause.planned);
-        if self.forced || kind != ReceiptKind::Unknown && self.kind != kind {
+        // A master that is half alive may first have seemed unresponsive to the operator.
+        let is_diagnosis = cause.code == MASTER_UNHEALTHY;
+        if self.forced || is_diagnosis || kind != ReceiptKind::Unknown && self.kind != kind {
             (self.kind, self.reason, self.message) = (kind, cause.code, cause.message);
         }
         self.last_served = last_served.or(self.last_served.take());

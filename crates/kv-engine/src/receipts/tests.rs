@@ -428,3 +428,40 @@ fn a_failover_loses_nothing_if_the_successor_has_drained_the_last_master() {
         assert_eq!((receipt.lost, receipts.list()[0].lost), (expected, expected), "{terms:?}");
     }
 }
+
+#[test]
+fn a_returned_master_reports_its_loss_unless_another_master_or_a_restart_came_between() {
+    let (first, second, renewed) = (config(1, 0), config(2, 1), config(34, 1));
+    let again = term(34, 1, &second);
+    for (later, expected) in [
+        (vec![again.clone()], Some(41)),
+        (vec![Term { is_restart: true, ..again.clone() }], None),
+        (vec![term(19, 2, &second), again], None),
+    ] {
+        let (mut receipts, mut terms) = (Receipts::default(), vec![term(2, 1, &first)]);
+        observe_terms(&mut receipts, &shard(&first), &[]);
+        observe_terms(&mut receipts, &shard(&second), &terms);
+        terms.extend(later);
+        let mut nodes = shard(&renewed);
+        report(&mut nodes[0]).discarded =
+            Some(Discarded { master: id(1), epoch: Epoch(34), bytes: Some(41) });
+        observe_terms(&mut receipts, &nodes, &terms);
+        let failover = receipts.list().iter().find(|receipt| receipt.epoch == 2).unwrap();
+        assert_eq!(failover.discarded_bytes, expected, "{terms:?}");
+    }
+}
+
+#[test]
+fn failed_health_checks_explain_a_failover_better_than_an_earlier_lack_of_response() {
+    let reason = |silent_ms| Reason::Electing {
+        loss: kv_plan::Loss::Silent { master: "a-0-0".into(), silent_ms },
+        candidate: "a-0-1".into(),
+    };
+    let (unresponsive, unhealthy) = (reason(2000), reason(0));
+    let mut draft = Draft::new(unresponsive.cause(false).unwrap(), MicroTime(at(0)));
+    for reason in [&unhealthy, &unresponsive] {
+        draft.note(reason, reason.cause(true).unwrap(), None);
+    }
+    let receipt = draft.receipt(("a-0-0".into(), 1), "a-0-1".into(), &config(2, 1), None, &MicroTime(at(1)));
+    assert_eq!(receipt.reason, "MasterUnhealthy");
+}

@@ -2,6 +2,7 @@
 
 use kv_protocol::backup::stream::SnapshotStart;
 use kv_protocol::sites::{Local, Loss, Order, Position, Record, Status};
+use kv_protocol::terms::Term;
 use kv_types::digest::digest;
 use kv_types::slot::SlotSet;
 
@@ -112,10 +113,7 @@ impl Server {
         // A slot migration target has already received the site's previous role, and must not take over the slots with
         // that outdated role.
         self.drop_exports("the role of the site has changed");
-        // A master can have several terms in a row.
-        let own_terms =
-            self.shard.terms().terms().chunk_by(|one, next| one.master == next.master).next_back();
-        let is_restart = own_terms.unwrap_or_default().iter().any(|term| term.is_restart);
+        let is_restart = has_master_restarted(self.shard.terms().terms());
         self.replication.site.note_missing_data(&record, is_restart, &self.routing, self.clock);
         self.replication.site.note_stream(&self.log, &self.routing, self.clock);
         self.replication.site.write_record(&mut self.log, &self.routing, Some(record));
@@ -174,5 +172,37 @@ impl Server {
         self.replicate(Cause::Client, 0, &words);
         self.replication.site.applied = self.log.offset();
         Ok(())
+    }
+}
+
+/// Whether the latest master has restarted since it took over. It can have several terms in a row.
+fn has_master_restarted(terms: &[Term]) -> bool {
+    let own = terms.chunk_by(|one, next| one.master == next.master).next_back();
+    own.unwrap_or_default().iter().any(|term| term.is_restart)
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_protocol::terms;
+    use kv_types::id::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn a_restart_counts_until_another_node_takes_over() {
+        // Each letter is the master of a term. A capital letter means that the term began with a restart.
+        let term = |master: char| Term {
+            epoch: Epoch(1),
+            master: master.to_lowercase().collect(),
+            started_ms: 0,
+            predecessor: None,
+            is_restart: master.is_uppercase(),
+            start: terms::Position { epoch: Epoch(0), offset: 0, keys: 0 },
+            end: None,
+        };
+        for (masters, expected) in [("", false), ("bA", true), ("Aa", true), ("Ab", false), ("Aba", false)] {
+            let terms: Vec<_> = masters.chars().map(term).collect();
+            assert_eq!(has_master_restarted(&terms), expected, "{masters}");
+        }
     }
 }
