@@ -72,7 +72,7 @@ impl Fault {
             Self::Disk if cluster.volume().is_none() || cluster.spec.config.iter().any(is_aof_off) => {
                 Some("the nodes write no AOF")
             }
-            Self::Stall => why_stall_stops_writes(cluster, within),
+            Self::Freeze | Self::Isolate | Self::Stall => self.why_writes_stop(cluster, within),
             _ => None,
         }
     }
@@ -96,32 +96,37 @@ impl Fault {
             _ => (limit + BEYOND).min(LONGEST),
         }
     }
-}
 
-/// Why writes would stop if a direct replica stalled, along with any replicas behind it.
-fn why_stall_stops_writes(cluster: &KvCluster, within: Option<Duration>) -> Option<&'static str> {
-    let (spec, down_after) = (cluster.sized().validate().ok()?, super::down_after(cluster));
-    let limit = within.unwrap_or(Fault::Stall.limit(down_after));
-    let replicas = usize::from(spec.replicas_per_shard);
-    let unaffected = replicas.min(spec.topology.fanout()).saturating_sub(1);
-    let lacks_copies = usize::from(spec.acknowledge.copies()) > unaffected + 1;
-    let exceeds = |max_lag_ms| Duration::from_millis(max_lag_ms) < Fault::Stall.duration(down_after, limit);
-    match spec.acknowledge {
-        Acknowledge::Quorum { .. } if lacks_copies => Some(
-            "Quorum needs the stalled replica, so writes would stop; add a direct replica to test this fault",
-        ),
-        Acknowledge::SemiSync { timeout_ms, .. }
-            if lacks_copies && Duration::from_millis(timeout_ms) >= limit =>
-        {
-            Some(
-                "SemiSync needs the stalled replica, so writes would stop for the whole acknowledge.timeout; add a direct \
-             replica to test this fault",
-            )
+    /// Why writes would stop while one node receives no writes: a former master, or a direct replica along with any
+    /// replicas behind it.
+    fn why_writes_stop(self, cluster: &KvCluster, within: Option<Duration>) -> Option<&'static str> {
+        let (spec, down_after) = (cluster.sized().validate().ok()?, super::down_after(cluster));
+        let limit = within.unwrap_or(self.limit(down_after));
+        let replicas = usize::from(spec.replicas_per_shard);
+        let (direct, detection) = match self.hits_master() {
+            true => (replicas, down_after),
+            false => (replicas.min(spec.topology.fanout()), Duration::ZERO),
+        };
+        let unaffected = direct.saturating_sub(1);
+        let lacks_copies = usize::from(spec.acknowledge.copies()) > unaffected + 1;
+        let exceeds = |max_lag_ms| Duration::from_millis(max_lag_ms) < self.duration(down_after, limit);
+        match spec.acknowledge {
+            Acknowledge::Quorum { .. } if lacks_copies => Some(
+                "Quorum needs the affected node, so writes would stop; add a direct replica to test this fault",
+            ),
+            Acknowledge::SemiSync { timeout_ms, .. }
+                if lacks_copies && detection + Duration::from_millis(timeout_ms) >= limit =>
+            {
+                Some(
+                    "SemiSync needs the affected node, so writes would stop for the whole acknowledge.timeout; add a \
+                     direct replica to test this fault",
+                )
+            }
+            _ if replicas_needed(replicas) > unaffected && spec.max_lag_ms().is_some_and(exceeds) => Some(
+                "maxLag can need the affected node, so writes could stop; add a direct replica to test this fault",
+            ),
+            _ => None,
         }
-        _ if replicas_needed(replicas) > unaffected && spec.max_lag_ms().is_some_and(exceeds) => Some(
-            "maxLag can need the stalled replica, so writes could stop; add a direct replica to test this fault",
-        ),
-        _ => None,
     }
 }
 
@@ -149,11 +154,32 @@ mod tests {
             (3, "acknowledge: {maxLag: 1s}", None),
             (3, "acknowledge: {maxLag: 1s}, topology: {type: Tree, fanout: 2}", Some("maxLag")),
         ] {
-            let fields = format!("replicasPerShard: {replicas}, replication: {{{replication}}}");
-            let cluster = cluster(&fields);
-            assert!(cluster.validate().is_ok(), "{fields}");
-            let why = Fault::Stall.why_skipped(&cluster, None);
-            assert_eq!(why.and_then(|why| why.split(' ').next()), expected, "{fields}");
+            assert_skipped(Fault::Stall, replicas, replication, expected);
         }
+    }
+
+    #[test]
+    fn a_lost_master_is_skipped_if_the_other_nodes_cannot_acknowledge_writes() {
+        for (replicas, replication, expected) in [
+            (1, "", None),
+            (1, "acknowledge: {mode: Quorum}", Some("Quorum")),
+            (2, "acknowledge: {mode: Quorum}, topology: {type: Chain}", None),
+            (2, "acknowledge: {mode: Quorum, copies: 3}", Some("Quorum")),
+            (1, "acknowledge: {mode: SemiSync}", None),
+            (1, "acknowledge: {mode: SemiSync, timeout: 3s}", Some("SemiSync")),
+        ] {
+            assert_skipped(Fault::Freeze, replicas, replication, expected);
+            assert_skipped(Fault::Isolate, replicas, replication, expected);
+            assert_skipped(Fault::Kill, replicas, replication, None);
+        }
+    }
+
+    /// `expected` is the first word of the reason.
+    fn assert_skipped(fault: Fault, replicas: u16, replication: &str, expected: Option<&str>) {
+        let fields = format!("replicasPerShard: {replicas}, replication: {{{replication}}}");
+        let cluster = cluster(&fields);
+        assert!(cluster.validate().is_ok(), "{fields}");
+        let why = fault.why_skipped(&cluster, None);
+        assert_eq!(why.and_then(|why| why.split(' ').next()), expected, "{fault:?}, {fields}");
     }
 }
