@@ -59,6 +59,16 @@ enum Topology {
     Chain,
 }
 
+/// Calls `check` until it returns a value.
+async fn poll<T>(check: impl AsyncFn() -> Option<T>) -> T {
+    loop {
+        if let Some(found) = check().await {
+            return found;
+        }
+        tokio::time::sleep(crate::cluster::POLL).await;
+    }
+}
+
 /// A master and its replicas with automatic failover.
 trait World {
     /// The Sentinel addresses.
@@ -68,11 +78,11 @@ trait World {
     /// second.
     async fn settled(&mut self) -> Result<Vec<Host>>;
 
-    /// Ensures that servers that have exited are restarted.
-    async fn restart_exited(&mut self) -> Result<()>;
+    /// Restarts the servers that exited a second ago. Call this repeatedly.
+    fn restart_exited(&mut self) -> Result<()>;
 
-    /// What the system reports as wrong, if anything. A master other than `master` counts too.
-    async fn complaint(&self, master: &Host) -> Option<String>;
+    /// Waits until the system reports a problem, and describes it. A master other than `master` counts too.
+    async fn complaint(&self, master: &Host) -> String;
 }
 
 /// Runs the selected faults against both systems, and returns the results as Markdown. `peer` is the Valkey server

@@ -57,12 +57,12 @@ impl World for Ours {
     }
 
     /// The operator does this.
-    async fn restart_exited(&mut self) -> Result<()> {
+    fn restart_exited(&mut self) -> Result<()> {
         Ok(())
     }
 
-    async fn complaint(&self, _: &Host) -> Option<String> {
-        complaint(&self.local.view().await.ok()?)
+    async fn complaint(&self, _: &Host) -> String {
+        super::poll(async || complaint(&self.local.view().await.ok()?)).await
     }
 }
 

@@ -7,7 +7,7 @@ use std::thread::{Builder, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::load::Load;
 use super::ours::Ours;
@@ -17,11 +17,15 @@ use super::valkey::Valkey;
 use super::writer::{Workload, Writer};
 use super::{Options, Topology, World};
 use crate::cluster::local::signal;
-use crate::cluster::{Error, POLL, Result};
+use crate::cluster::{Error, Result};
 use crate::sandbox::{Host, Injected, Sandbox};
 
 /// Writes of each client before the fault.
 const WARM_UP: usize = 30;
+/// How often exited servers are looked for.
+const SUPERVISION: Duration = Duration::from_millis(500);
+/// How long no problem may be reported before the fault.
+const QUIET: Duration = Duration::from_millis(300);
 /// How long a fault is in effect before the master gets a signal.
 const BEFORE_SIGNAL: Duration = Duration::from_secs(5);
 /// The default timeout of glibc's resolver.
@@ -135,7 +139,7 @@ async fn measure(
     let [master, replica, ..] = hosts.as_slice() else {
         return Err(Error::Unexpected("there is no replica".into()));
     };
-    if let Some(complaint) = world.complaint(master).await {
+    if let Ok(complaint) = timeout(QUIET, world.complaint(master)).await {
         return Err(Error::Unexpected(format!("a problem was reported before the fault: {complaint}")));
     }
 
@@ -145,18 +149,22 @@ async fn measure(
         signal(master.pid, which)?;
     }
     let (began, mut reported) = (Instant::now(), None);
-    while began.elapsed() < duration {
-        if reported.is_none() {
-            reported = world.complaint(master).await.map(|how| (began.elapsed(), how));
+    while let Some(left) = duration.checked_sub(began.elapsed()) {
+        let slice = left.min(SUPERVISION);
+        match reported {
+            None => {
+                reported =
+                    timeout(slice, world.complaint(master)).await.ok().map(|how| (began.elapsed(), how))
+            }
+            Some(_) => sleep(slice).await,
         }
-        sleep(POLL).await;
+        // In other rows, a master that returns just as it is being replaced would make Valkey lose writes.
+        if row.extra == Extra::Crash {
+            world.restart_exited()?;
+        }
     }
     let outage = pooled.stop(began).max(reconnecting.stop(began));
     drop((load, faults));
-    if row.extra == Extra::Crash {
-        // Sentinel promotes no replica that has been disconnected for long, so the old master may be the only one.
-        world.restart_exited().await?;
-    }
     Ok(Outcome { outage, lost: pooled.lost().await? + reconnecting.lost().await?, reported, duration })
 }
 

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::future::select_all;
 use redis::{FromRedisValue, RedisResult};
 use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 use super::writer::MASTER;
-use super::{Topology, World};
+use super::{Topology, World, poll};
 use crate::cluster::{Error, POLL, Result};
 use crate::ledger::route::{Access, CONNECT};
 use crate::sandbox::{Host, Sandbox};
@@ -92,19 +92,6 @@ impl Valkey {
         Ok(Process { port, arguments, child, ended: None })
     }
 
-    /// Not called during a fault, because a master that returns just as it is being replaced would lose writes.
-    fn restart_ended(&mut self) -> Result<()> {
-        for server in &mut self.servers {
-            if server.child.try_wait()?.is_none() {
-                server.ended = None;
-            } else if server.ended.get_or_insert_with(Instant::now).elapsed() >= RESTART {
-                server.child = run(&self.program, &server.arguments)?;
-                server.ended = None;
-            }
-        }
-        Ok(())
-    }
-
     /// The master's port, if all sentinels agree on it and all replicas are in sync.
     async fn settled_now(&self) -> RedisResult<Option<u16>> {
         // Sentinels know only the master's direct replicas.
@@ -151,7 +138,7 @@ impl World for Valkey {
     async fn settled(&mut self) -> Result<Vec<Host>> {
         let began = Instant::now();
         loop {
-            self.restart_ended()?;
+            self.restart_exited()?;
             let last = match self.settled_now().await {
                 Ok(Some(master)) => return Ok(self.hosts(master)),
                 Ok(None) => "not all replicas are in sync".to_owned(),
@@ -165,17 +152,28 @@ impl World for Valkey {
         }
     }
 
-    async fn restart_exited(&mut self) -> Result<()> {
-        self.restart_ended()?;
-        tokio::time::sleep(RESTART).await;
-        self.restart_ended()
+    fn restart_exited(&mut self) -> Result<()> {
+        for server in &mut self.servers {
+            if server.child.try_wait()?.is_none() {
+                server.ended = None;
+            } else if server.ended.get_or_insert_with(Instant::now).elapsed() >= RESTART {
+                server.child = run(&self.program, &server.arguments)?;
+                server.ended = None;
+            }
+        }
+        Ok(())
     }
 
-    /// Any flag of any sentinel counts, and so does any failure status in a server's `INFO`.
-    async fn complaint(&self, master: &Host) -> Option<String> {
-        let sentinels = join_all(SENTINELS.map(|port| sentinel_complaint(port, master.port)));
-        let (sentinels, servers) = tokio::join!(sentinels, join_all(SERVERS.map(server_complaint)));
-        sentinels.into_iter().chain(servers).flatten().next()
+    /// Any flag of any sentinel counts, and so does any failure status in a server's `INFO`. Each process is polled
+    /// independently, so that a faulty server does not delay the reports of the others.
+    async fn complaint(&self, master: &Host) -> String {
+        let sentinels =
+            SENTINELS.map(|port| Box::pin(poll(async move || sentinel_complaint(port, master.port).await)));
+        let servers = SERVERS.map(|port| Box::pin(poll(async move || server_complaint(port).await)));
+        tokio::select! {
+            (complaint, ..) = select_all(sentinels) => complaint,
+            (complaint, ..) = select_all(servers) => complaint,
+        }
     }
 }
 
@@ -200,7 +198,6 @@ fn fact<'a>(facts: &'a Facts, name: &str) -> &'a str {
     facts.get(name).map_or("", String::as_str)
 }
 
-/// The timeout is short, so that an unreachable server does not delay the other queries much.
 async fn query<T: FromRedisValue>(port: u16, words: &[&str]) -> RedisResult<T> {
     let mut connection = Access::default().connect(&format!("127.0.0.1:{port}"), CONNECT).await?;
     redis::Cmd::new().arg(words).query_async(&mut connection).await

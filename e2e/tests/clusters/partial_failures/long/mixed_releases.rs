@@ -21,15 +21,21 @@ type Mix = [bool; 3];
 const RELEASE_ONLY: Mix = [true; 3];
 const MIXES: [Mix; 3] = [[true, false, false], [false, true, true], [false, false, true]];
 
-/// Runs `trial` on a new `Quorum` shard.
-fn with_shard<T: Send>(mix: Mix, trial: impl AsyncFnOnce(&Sandbox, Shard) -> Result<T> + Send) -> Result<T> {
+/// Runs `trial` on a new shard with this acknowledgement `mode`.
+fn with_shard<T: Send>(
+    mix: Mix,
+    mode: &str,
+    trial: impl AsyncFnOnce(&Sandbox, Shard) -> Result<T> + Send,
+) -> Result<T> {
+    // The build may download crates, which is impossible in the sandbox.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let release = runtime.block_on(Programs::node_of_commit(RELEASE))?.canonicalize()?;
     Sandbox::run(async |sandbox| {
-        let release = Programs::node_of_commit(RELEASE).await?.canonicalize()?;
         for ordinal in (0..mix.len()).filter(|ordinal| mix[*ordinal]) {
             sandbox.choose_binary(&format!("shop-0-{ordinal}"), &release)?;
         }
         sandbox.enable_volumes()?;
-        let acknowledge = json!({"mode": "Quorum", "copies": 2});
+        let acknowledge = json!({"mode": mode});
         let shard = Shard::start(sandbox, 2, json!({"replication": {"acknowledge": acknowledge}})).await?;
         let binary = |host: &Host| std::fs::read_link(format!("/proc/{}/exe", host.pid));
         let runs_release = |(_, host): &(_, Host)| binary(host).is_ok_and(|it| it == release);
@@ -71,7 +77,9 @@ struct Outcome {
 
 /// Injects a fault into the master. Fails if an acknowledged write is lost, or the shard does not heal afterwards.
 fn outcome(mix: Mix, fault: Fault) -> Result<Outcome> {
-    with_shard(mix, async |sandbox, shard| {
+    // With Quorum, no release can write while its streams are dropped, so there would be nothing to compare.
+    let mode = if fault == Fault::DroppedStreams { "Async" } else { "Quorum" };
+    with_shard(mix, mode, async |sandbox, shard| {
         let writers = writers(&shard).await?;
         let injected = sandbox.inject(shard.master(), fault)?;
         sleep(FAULT_LASTS).await;
@@ -113,7 +121,7 @@ fn each_mix(trial: impl AsyncFn(&Sandbox, Shard) -> Result<()> + Sync) -> Result
     if !Sandbox::is_available_or_skip() {
         return Ok(());
     }
-    for_mixes(&MIXES, |mix| with_shard(mix, &trial)).map(drop)
+    for_mixes(&MIXES, |mix| with_shard(mix, "Quorum", &trial)).map(drop)
 }
 
 fn a_crashed_master_is_replaced(operator: Operator) -> Result<()> {
