@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::ops::Range;
 
 use kv_testkit::Process;
 
+use super::cases::{Section, expand, sections};
 use super::client::Client;
 use super::shard::{FULL, LIMIT, MB, Proxy, Shard};
 
@@ -42,39 +42,6 @@ enum Memory {
 struct Setup {
     shape: Shape,
     memory: Memory,
-}
-
-/// A section of `commands.txt`.
-struct Section {
-    name: String,
-    builders: Vec<String>,
-    requests: Vec<String>,
-}
-
-fn sections() -> Vec<Section> {
-    let text =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/slow/bounded/commands.txt"))
-            .unwrap();
-    let split = |line: &str| line.split(", ").map(str::to_owned).collect::<Vec<_>>();
-    let parse = |section: &str| {
-        let mut lines = section.lines().filter(|line| !line.is_empty() && !line.starts_with("//"));
-        let (name, builders) = lines.next().unwrap().split_once(']').unwrap();
-        Section {
-            name: name.to_owned(),
-            builders: split(builders),
-            requests: lines.flat_map(split).collect(),
-        }
-    };
-    text.split("\n[").skip(1).map(parse).collect()
-}
-
-/// Repeats the part in braces for each number, and replaces `#` with that number and `@` with `padding` bytes.
-fn expand(template: &str, numbers: Range<usize>, padding: usize) -> String {
-    let (before, rest) = template.split_once('{').unwrap_or((template, "}"));
-    let (part, after) = rest.split_once('}').unwrap();
-    let numbered = |text: &str, n: usize| text.replace('#', &n.to_string()) + " ";
-    let parts = numbers.clone().filter(|_| !part.is_empty()).map(|n| numbered(part, n)).collect::<String>();
-    (numbered(before, numbers.start) + &parts + after).replace('@', &"x".repeat(padding))
 }
 
 struct Bench {

@@ -49,6 +49,21 @@ fn a_full_node_refuses_longer_key_names_before_it_is_killed() {
 }
 
 #[test]
+fn a_script_that_moves_jobs_on_a_full_node_loses_none() {
+    let Some(shard) = Shard::start("") else { return };
+    let mut client = shard.client().unwrap();
+    client.require(&format!("RPUSH jobs {}", "job ".repeat(KEYS))).unwrap();
+    shard.fill_to(FULL + 4 * MB).unwrap();
+    let script = "redis.call('LPOP',KEYS[1])return(redis.call('RPUSH',KEYS[2],ARGV[1]))";
+    let request = format!("EVAL {script} 2 jobs done {}", "x".repeat(LIMIT / KEYS));
+    let refused = (0..KEYS).filter(|_| client.run(&request).unwrap().starts_with("-OOM")).take(5).count();
+    assert_eq!(refused, 5);
+    let length = |key: &str| shard.master.run::<usize>(&["LLEN", key]).unwrap();
+    assert_eq!(length("jobs") + length("done"), KEYS);
+    assert_eq!(shard.master.run::<String>(&["LPOP", "jobs"]).unwrap(), "job");
+}
+
+#[test]
 fn a_replica_with_a_full_volume_keeps_replicating() {
     const SMALL_LIMIT: usize = 48 * MB;
     let Some(group) = Group::with_memory(SMALL_LIMIT as u64) else { return };
