@@ -1,9 +1,10 @@
 //! The memory budget for buffered requests and replies.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use crate::config::Config;
 
 /// The memory that the process needs without any traffic.
 const BASELINE: usize = 16 << 20;
@@ -11,11 +12,44 @@ const BASELINE: usize = 16 << 20;
 /// The minimum budget, however small the container.
 const MINIMUM: usize = 2 << 20;
 
-/// The memory budget: `maxMemory`, capped at 40 % of the container's limit after [`BASELINE`] is subtracted. The cap
-/// allows for socket buffers, and for data being in memory twice while it is copied from one connection to another.
-pub fn current(max_memory: usize) -> usize {
-    let limit = kv_cgroup::memory(Path::new("/")).and_then(|memory| usize::try_from(memory.limit).ok());
-    limit.map_or(max_memory, |limit| (limit.saturating_sub(BASELINE) / 5 * 2).max(MINIMUM).min(max_memory))
+/// The memory of a connection to a client or a node, without its buffers. Most of it is in the kernel or in the TLS session.
+const PER_CONNECTION: usize = 6 << 10;
+const PER_TLS_CONNECTION: usize = 24 << 10;
+
+/// [`BASELINE`] includes this many connections.
+const MIN_CONNECTIONS: usize = 128;
+
+/// The limits of a proxy's buffers and connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    pub budget: usize,
+    /// Whether the memory allows another client, and another dedicated link for an existing client.
+    pub admits_client: bool,
+    pub admits_link: bool,
+}
+
+impl Limits {
+    /// The limits with this many `connections` in a container of this size.
+    ///
+    /// New clients are admitted until connections take two thirds of the memory above [`BASELINE`].
+    /// Buffers get 40 % of what the connections
+    /// leave, because data is in memory twice while it is copied from one connection to another.
+    pub fn of(config: &Config, container: Option<usize>, connections: usize) -> Self {
+        let Some(spare) = container.map(|limit| limit.saturating_sub(BASELINE)) else {
+            return Self { budget: config.max_memory, admits_client: true, admits_link: true };
+        };
+        let each = if config.tls.is_some() || config.node_tls.is_some() {
+            PER_TLS_CONNECTION
+        } else {
+            PER_CONNECTION
+        };
+        let used = connections.saturating_sub(MIN_CONNECTIONS).saturating_mul(each);
+        Self {
+            budget: (spare.saturating_sub(used) / 5 * 2).max(MINIMUM).min(config.max_memory),
+            admits_client: connections < MIN_CONNECTIONS + spare / 3 * 2 / each,
+            admits_link: connections < 2 * MIN_CONNECTIONS + spare / 5 * 4 / each,
+        }
+    }
 }
 
 /// The error for data that can be neither streamed nor buffered.
@@ -125,5 +159,31 @@ pub fn configure_allocator() {
         }
         mallopt(M_MMAP_THRESHOLD, 3 << 20);
         mallopt(M_TRIM_THRESHOLD, 8 << 20);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_reduce_the_budget_and_are_limited_by_the_container() {
+        let config = Config { max_memory: 100 << 20, ..Config::default() };
+        for (megabytes, connections, expected) in [
+            (Some(16), 127, (2, false)),
+            (Some(16), 128, (2, true)),
+            (Some(64), 100, (19, false)),
+            (Some(64), 5588, (6, false)),
+            (Some(64), 5589, (6, true)),
+            (Some(1024), 10_000, (100, false)),
+            (None, 10_000, (100, false)),
+        ] {
+            let limits = Limits::of(&config, megabytes.map(|megabytes: usize| megabytes << 20), connections);
+            assert_eq!(
+                (limits.budget >> 20, !limits.admits_client),
+                expected,
+                "{megabytes:?}, {connections}"
+            );
+        }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kv_cgroup::sockets;
 use kv_tls::Session;
 use mio::net::TcpStream;
 use socket2::{SockRef, TcpKeepalive};
@@ -19,9 +21,9 @@ const HANDSHAKE: u8 = 0x16;
 /// Idle time before TCP keepalive probes start.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The size of the kernel's queues for a streamed reply. They count toward the container's memory limit, and would
+/// The size of the kernel's receive queue for a streamed reply. It counts toward the container's memory limit, and would
 /// otherwise grow to several megabytes for each slow reader.
-const STREAM_QUEUE: u32 = 192 << 10;
+const STREAM_QUEUE: usize = 192 << 10;
 
 /// A connection to a client or to a node.
 #[derive(Debug)]
@@ -32,6 +34,8 @@ pub struct Socket {
     is_readable: bool,
     /// Whether the peer has closed its side. If so, reading must continue after a short read.
     has_hung_up: bool,
+    /// The bytes read and written since [`Socket::take_traffic`].
+    traffic: usize,
 }
 
 #[derive(Debug)]
@@ -56,7 +60,7 @@ impl Socket {
         let _ = tcp.set_nodelay(true);
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE / 6);
         let _ = SockRef::from(&tcp).set_tcp_keepalive(&keepalive);
-        Self { tcp, layer, is_readable: false, has_hung_up: false }
+        Self { tcp, layer, is_readable: false, has_hung_up: false, traffic: 0 }
     }
 
     /// The socket of a new client.
@@ -128,7 +132,10 @@ impl Socket {
         };
         let got = match outcome {
             Ok(0) => Got::End,
-            Ok(count) => return Ok(Got::Bytes(count)),
+            Ok(count) => {
+                self.traffic += count;
+                return Ok(Got::Bytes(count));
+            }
             Err(error) => match error.kind() {
                 ErrorKind::Interrupted => return Ok(Got::Nothing),
                 ErrorKind::WouldBlock => Got::Nothing,
@@ -146,7 +153,7 @@ impl Socket {
     /// when to continue.
     #[inline]
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        match &mut self.layer {
+        let outcome = match &mut self.layer {
             Layer::Tls(tls) => tls.write(&mut self.tcp, bytes),
             _ if bytes.is_empty() => Ok(0),
             _ => match self.tcp.write(bytes) {
@@ -155,7 +162,8 @@ impl Socket {
                 }
                 outcome => outcome,
             },
-        }
+        };
+        outcome.inspect(|count| self.traffic += count)
     }
 
     /// Shuts down the write side.
@@ -168,18 +176,30 @@ impl Socket {
 
     /// Limits the unsent data that the kernel accepts.
     pub fn limit_send_queue(&self) {
-        #[cfg(target_os = "linux")]
-        let _ = SockRef::from(&self.tcp).set_tcp_notsent_lowat(STREAM_QUEUE);
+        sockets::limit_send_queue(self.tcp.as_raw_fd());
     }
 
     /// Limits the unread data that the kernel accepts.
     pub fn limit_receive_queue(&self) {
-        let _ = SockRef::from(&self.tcp).set_recv_buffer_size(STREAM_QUEUE as usize);
+        let _ = SockRef::from(&self.tcp).set_recv_buffer_size(STREAM_QUEUE);
+    }
+
+    /// The kernel memory of the socket's queues, in bytes.
+    pub fn queued_bytes(&self) -> usize {
+        sockets::queued_bytes(self.tcp.as_raw_fd())
+    }
+
+    /// Returns by how much the kernel's queues may have grown since the last call. `will_read` says whether the next read is
+    /// already scheduled.
+    #[inline]
+    pub fn take_traffic(&mut self, will_read: bool) -> usize {
+        const UNREAD: usize = 64 << 10;
+        std::mem::take(&mut self.traffic) + if self.is_readable && !will_read { UNREAD } else { 0 }
     }
 
     /// Makes the kernel discard unsent data when the socket is closed.
     pub fn abandon(&self) {
-        let _ = SockRef::from(&self.tcp).set_linger(Some(Duration::ZERO));
+        sockets::discard_on_close(self.tcp.as_raw_fd());
     }
 }
 

@@ -212,8 +212,15 @@ async fn accept(
 
 fn hand_over(stream: TcpStream, shared: &Shared, crew: &Crew) {
     let Ok(mut stream) = stream.into_std() else { return };
-    if shared.clients.load(Relaxed) >= shared.config.max_clients {
-        shared.rejected_connections.fetch_add(1, Relaxed);
+    let lacks_memory = !shared.update_limits().admits_client;
+    if lacks_memory || shared.clients.load(Relaxed) >= shared.config.max_clients {
+        let rejected = shared.rejected_connections.fetch_add(1, Relaxed) + 1;
+        if lacks_memory && rejected.is_power_of_two() {
+            let sockets = shared.sockets();
+            tracing::warn!(
+                "The container's memory limit allows only {sockets} connections. Raise it to accept more clients"
+            );
+        }
         let _ = stream.write_all(b"-ERR max number of clients reached\r\n");
         return;
     }

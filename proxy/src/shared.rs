@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -18,7 +20,7 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 
 use crate::advice::Advice;
-use crate::budget::{self, Budget};
+use crate::budget::{Budget, Limits};
 use crate::config::{Config, ReadFrom, Settings};
 use crate::freshness::{Micros, Reason, Written};
 use crate::scripts::Scripts;
@@ -114,7 +116,11 @@ pub struct Shared {
     pub alarm: Notify,
     pub is_ending: AtomicBool,
     pub budget: Arc<Budget>,
+    /// The container's memory limit, or 0 if it has none.
+    pub container: AtomicUsize,
     pub clients: AtomicUsize,
+    /// Every link to a node holds a clone, so the reference count is their number.
+    pub links: Arc<()>,
     pub connections: AtomicU64,
     pub rejected_connections: AtomicU64,
     pub maps_pushed: AtomicU64,
@@ -129,8 +135,10 @@ impl Shared {
         let (split, config) = (settings.split_scope(), settings.config);
         let needs_writes = config.reads.from != ReadFrom::Master && config.reads.own_writes;
         let read_places = if config.reads.from == ReadFrom::Master { 0 } else { WRITTEN_PLACES };
+        let container = kv_cgroup::memory(Path::new("/")).map(|memory| memory.limit as usize);
         Self {
-            budget: Budget::new(budget::current(config.max_memory)),
+            budget: Budget::new(Limits::of(&config, container, 0).budget),
+            container: AtomicUsize::new(container.unwrap_or(0)),
             config,
             split,
             advice: Mutex::default(),
@@ -148,6 +156,7 @@ impl Shared {
             alarm: Notify::new(),
             is_ending: AtomicBool::new(false),
             clients: AtomicUsize::new(0),
+            links: Arc::default(),
             connections: AtomicU64::new(0),
             rejected_connections: AtomicU64::new(0),
             maps_pushed: AtomicU64::new(0),
@@ -155,6 +164,19 @@ impl Shared {
             started: Instant::now(),
             hasher: RandomState::default(),
         }
+    }
+
+    /// The number of connections to clients and to nodes.
+    pub fn sockets(&self) -> usize {
+        self.clients.load(Relaxed) + Arc::strong_count(&self.links) - 1
+    }
+
+    /// Adapts the budget to the container and the number of connections, and returns the limits.
+    pub fn update_limits(&self) -> Limits {
+        let container = Some(self.container.load(Relaxed)).filter(|limit| *limit > 0);
+        let limits = Limits::of(&self.config, container, self.sockets());
+        self.budget.set_limit(limits.budget);
+        limits
     }
 
     /// The current time, which is never 0.

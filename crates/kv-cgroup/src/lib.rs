@@ -5,11 +5,13 @@
 //! Source: "Control Group v2" and "CFS Bandwidth Control" (v1) of the kernel's documentation.
 
 mod memory;
+#[doc(hidden)]
+pub mod sockets;
 
 use std::path::{Path, PathBuf};
 
 #[doc(hidden)]
-pub use memory::{Memory, memory};
+pub use memory::{Memory, Usage, memory, usage};
 
 /// A control group.
 struct Group {

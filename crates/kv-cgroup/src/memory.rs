@@ -4,6 +4,9 @@
 
 use std::path::Path;
 
+use crate::Group;
+use crate::sockets::CONNECTION;
+
 /// cgroup v1 reports "no limit" as a number near 2⁶³.
 const UNLIMITED: u64 = 1 << 60;
 
@@ -16,55 +19,81 @@ pub struct Memory {
     pub free: u64,
 }
 
-/// The file names used by one cgroup version.
-struct Version {
-    limit: &'static str,
-    usage: &'static str,
-    /// Memory that the kernel reclaims before it OOM-kills a process: the page cache and reclaimable slab.
-    caches: &'static [&'static str],
-    /// The file that reports kernel memory usage, if `memory.stat` does not.
-    kernel: Option<&'static str>,
+/// The memory of a container that has many connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Usage {
+    /// The limit and the free memory.
+    pub memory: Memory,
+    /// The bytes in socket queues, or `None` if the kernel does not charge them to the container.
+    pub socket_queues: Option<u64>,
 }
-
-const V1: Version = Version {
-    limit: "memory.limit_in_bytes",
-    usage: "memory.usage_in_bytes",
-    caches: &["total_inactive_file", "total_active_file"],
-    kernel: Some("memory.kmem.usage_in_bytes"),
-};
 
 /// Cgroup v1 does not say how much kernel memory is reclaimable. Page tables and thread stacks take about this much.
 const UNRECLAIMABLE_KERNEL: u64 = 1536 << 10;
 
-const V2: Version = Version {
-    limit: "memory.max",
-    usage: "memory.current",
-    caches: &["inactive_file", "active_file", "slab_reclaimable"],
-    kernel: None,
-};
+/// Cgroup v2 counts a socket's inode and directory entry as reclaimable, even while the socket is open.
+const SOCKET_INODE: u64 = 1280;
 
 /// Returns the lowest limit and the lowest free memory across this process's cgroups, or `None` if there is
 /// no limit. `root` is the filesystem root.
 #[must_use]
 pub fn memory(root: &Path) -> Option<Memory> {
-    let groups = crate::around(root, "memory").into_iter();
-    groups
-        .filter_map(|group| of_group(&group.folder, if group.is_v2 { &V2 } else { &V1 }))
-        .reduce(|a, b| Memory { limit: a.limit.min(b.limit), free: a.free.min(b.free) })
+    usage(root, 0).map(|usage| usage.memory)
 }
 
-/// The memory of one cgroup. `None` if it has no limit.
-fn of_group(group: &Path, version: &Version) -> Option<Memory> {
-    let read = |name: &str| std::fs::read_to_string(group.join(name)).ok();
-    let number = |name: &str| read(name)?.trim().parse::<u64>().ok();
-    let (limit, usage) = (number(version.limit).filter(|limit| *limit < UNLIMITED)?, number(version.usage)?);
-    let stat = read("memory.stat").unwrap_or_default();
-    let lines = stat.lines().filter_map(|line| line.split_once(' '));
-    let caches = lines.filter(|(name, _)| version.caches.contains(name));
-    let caches: u64 = caches.filter_map(|(_, bytes)| bytes.trim().parse::<u64>().ok()).sum();
-    let kernel_caches = version.kernel.and_then(number).unwrap_or(0).saturating_sub(UNRECLAIMABLE_KERNEL);
-    let used = usage.saturating_sub(caches + kernel_caches);
-    Some(Memory { limit, free: limit.saturating_sub(used) })
+/// Like [`memory`], for a process with this many `connections`. Their kernel memory would otherwise seem reclaimable.
+#[must_use]
+pub fn usage(root: &Path, connections: u64) -> Option<Usage> {
+    let groups = crate::around(root, "memory").into_iter();
+    let of_group =
+        |group: Group| if group.is_v2 { of_v2(&group, connections) } else { of_v1(&group, connections) };
+    groups.filter_map(of_group).reduce(|inner, outer| {
+        let (limit, free) =
+            (inner.memory.limit.min(outer.memory.limit), inner.memory.free.min(outer.memory.free));
+        Usage { memory: Memory { limit, free }, ..inner }
+    })
+}
+
+impl Group {
+    /// The number in a file. `None` for a limit that is not set.
+    fn number(&self, file: &str) -> Option<u64> {
+        let text = std::fs::read_to_string(self.folder.join(file)).ok()?;
+        text.trim().parse().ok().filter(|number| *number < UNLIMITED)
+    }
+
+    /// Returns a function that looks up a field of `memory.stat`.
+    fn statistics(&self) -> impl Fn(&str) -> u64 {
+        let text = std::fs::read_to_string(self.folder.join("memory.stat")).unwrap_or_default();
+        move |name| {
+            let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+            value.and_then(|value| value.trim().parse().ok()).unwrap_or(0)
+        }
+    }
+}
+
+/// The kernel reclaims the page cache and reclaimable slab before it OOM-kills a process.
+fn of_v2(group: &Group, connections: u64) -> Option<Usage> {
+    let (limit, usage) = (group.number("memory.max")?, group.number("memory.current")?);
+    let stat = group.statistics();
+    let slab = stat("slab_reclaimable").saturating_sub(connections * SOCKET_INODE);
+    let used = usage.saturating_sub(stat("inactive_file") + stat("active_file") + slab);
+    Some(Usage {
+        memory: Memory { limit, free: limit.saturating_sub(used) },
+        socket_queues: Some(stat("sock")),
+    })
+}
+
+/// Socket queues have their own counter, which works only if it has a limit. They are then treated as in cgroup v2.
+fn of_v1(group: &Group, connections: u64) -> Option<Usage> {
+    let (limit, usage) = (group.number("memory.limit_in_bytes")?, group.number("memory.usage_in_bytes")?);
+    let (stat, kernel) = (group.statistics(), group.number("memory.kmem.usage_in_bytes").unwrap_or(0));
+    let slab = kernel.saturating_sub(UNRECLAIMABLE_KERNEL + connections * CONNECTION);
+    let socket_queues = group
+        .number("memory.kmem.tcp.limit_in_bytes")
+        .and_then(|_| group.number("memory.kmem.tcp.usage_in_bytes"));
+    let used = usage.saturating_sub(stat("total_inactive_file") + stat("total_active_file") + slab);
+    let free = limit.saturating_sub(used + socket_queues.unwrap_or(0));
+    Some(Usage { memory: Memory { limit, free }, socket_queues })
 }
 
 #[cfg(test)]
@@ -109,5 +138,29 @@ mod tests {
             assert_eq!(memory(root.path()), Some(Memory { limit: 700, free: 150 }), "{own}");
         }
         assert_eq!(memory(system(&[]).path()), None);
+    }
+
+    #[test]
+    fn the_kernel_memory_of_connections_is_not_free() {
+        const MB: u64 = 1 << 20;
+        let (limit, used) = ((64 * MB).to_string(), (40 * MB).to_string());
+        let stat = format!("sock {}\nslab_reclaimable {}\n", 3 * MB, 5 * MB);
+        let v2 = system(&[
+            ("proc/self/mountinfo", "30 23 0:26 / /cgroup rw - cgroup2 cgroup2 rw\n"),
+            ("cgroup/memory.max", &limit),
+            ("cgroup/memory.current", &used),
+            ("cgroup/memory.stat", &stat),
+        ]);
+        let v1 = system(&[
+            ("proc/self/mountinfo", "40 39 0:33 / /cgroup ro - cgroup cgroup rw,memory\n"),
+            ("cgroup/memory.limit_in_bytes", &limit),
+            ("cgroup/memory.usage_in_bytes", &used),
+            ("cgroup/memory.kmem.usage_in_bytes", &(UNRECLAIMABLE_KERNEL + 10 * MB).to_string()),
+            ("cgroup/memory.kmem.tcp.limit_in_bytes", "9223372036854771712"),
+            ("cgroup/memory.kmem.tcp.usage_in_bytes", "0"),
+        ]);
+        let read = |root: &Path| usage(root, 2048).map(|usage| (usage.memory.free / MB, usage.socket_queues));
+        assert_eq!(read(v2.path()), Some((26, Some(3 * MB))));
+        assert_eq!(read(v1.path()), Some((26, None)));
     }
 }

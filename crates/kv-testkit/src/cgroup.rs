@@ -33,6 +33,14 @@ impl Group {
         std::fs::write(self.0.join(self.1), bytes.to_string()).unwrap();
     }
 
+    /// Counts socket queues toward the usage that processes see, as cgroup v2 always does. Call this before they connect.
+    pub fn count_socket_queues(&self) {
+        let limit = self.0.join("memory.kmem.tcp.limit_in_bytes");
+        if limit.exists() {
+            std::fs::write(limit, (1_u64 << 40).to_string()).unwrap();
+        }
+    }
+
     /// The file to which a process writes its ID to join the cgroup.
     pub fn process_list(&self) -> PathBuf {
         self.0.join("cgroup.procs")

@@ -21,6 +21,7 @@ pub mod cgroup;
 mod child;
 pub mod commands;
 pub mod content;
+pub mod crowd;
 mod environment;
 mod mutate;
 pub mod pair;

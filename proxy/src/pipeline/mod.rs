@@ -135,6 +135,11 @@ impl<J> Pipeline<J> {
         self.entries.len() * size_of::<Entry<J>>() + self.reply_bytes
     }
 
+    /// Memory allocated for further entries, in bytes.
+    pub fn unused_memory(&self) -> usize {
+        (self.entries.capacity() - self.entries.len()) * size_of::<Entry<J>>()
+    }
+
     /// Releases excess capacity after an unusually long pipeline.
     pub fn trim(&mut self, kept: usize) {
         self.entries.shrink_to(kept);

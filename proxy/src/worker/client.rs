@@ -237,9 +237,20 @@ impl Busy {
         self.output.len() - self.sent + self.pipeline.reply_bytes() + self.gathered.1
     }
 
+    /// All memory, including unused capacity.
     #[inline]
     pub fn memory(&self) -> usize {
-        self.input.len() + self.output.len() + self.request.memory() + self.open_memory()
+        let buffers = resident(&self.input) + resident(&self.output) + self.request.memory();
+        size_of::<Self>() + buffers + self.pipeline.unused_memory() + self.open_memory()
+    }
+
+    /// Releases unused capacity, and returns by how much that reduces [`Busy::memory`].
+    pub fn shrink(&mut self) -> usize {
+        let before = self.memory();
+        self.input.shrink_to(2 * self.input.len());
+        self.output.shrink_to(2 * self.output.len());
+        self.pipeline.trim(2 * self.pipeline.len());
+        before.saturating_sub(self.memory())
     }
 
     /// Memory used by in-flight requests and out-of-order replies.
@@ -256,6 +267,13 @@ impl Busy {
         self.pipeline.trim(KEPT_ENTRIES);
         (self.awaits_empty, self.is_muted, self.is_mid_reply) = (false, false, false);
     }
+}
+
+/// The memory that a buffer occupies. [`consume`] frees large unused parts, and the kernel allocates no pages for
+/// capacity that has never been used.
+#[inline]
+fn resident(buffer: &Vec<u8>) -> usize {
+    buffer.capacity().min(buffer.len() + 8 * KEPT_BYTES)
 }
 
 /// Drops the first `count` bytes of a buffer, and releases excess capacity.

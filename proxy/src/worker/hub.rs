@@ -7,10 +7,12 @@ use kv_types::slot::SlotSet;
 use mio::Registry;
 use slab::Slab;
 
-use super::client::{Busy, Client, ClientRef};
+use super::client::{Client, ClientRef};
+use super::container::Queues;
 use super::crew::Crew;
 use super::links::Links;
 use super::login::Profiles;
+use super::memory::Spare;
 use super::publishing::Publishing;
 use super::sharing::Leases;
 use crate::freshness::Micros;
@@ -53,9 +55,7 @@ pub(super) struct Hub {
     pub queue: Vec<ClientRef>,
     /// The clients waiting for a node. They are retried every few milliseconds.
     pub parked: Vec<ClientRef>,
-    /// Buffers released by idle clients, kept for reuse.
-    #[expect(clippy::vec_box, reason = "the boxes move to clients and back")]
-    pub spare: Vec<Box<Busy>>,
+    pub spare: Spare,
     pub scratch: Box<[u8]>,
     /// Memory used by this worker's clients, in bytes.
     pub memory: usize,
@@ -65,6 +65,7 @@ pub(super) struct Hub {
     pub reported_memory: usize,
     /// The budget divided by the number of workers. It sizes pipelines, and a worker may exceed it.
     pub fair_share: usize,
+    pub queues: Queues,
     /// Until this time, the nodes are assumed to require a password.
     pub closed_until: Micros,
     /// Until this time, cross-slot commands are split even with a single shard, because that shard recently
@@ -104,12 +105,13 @@ impl Hub {
             random: fastrand::Rng::new(),
             queue: Vec::new(),
             parked: Vec::new(),
-            spare: Vec::new(),
+            spare: Spare::default(),
             scratch: vec![0; PIECE].into(),
             memory: 0,
             open_memory: 0,
             reported_memory: 0,
             fair_share: shared.budget.limit() / config.threads,
+            queues: Queues::default(),
             closed_until: 0,
             splits_until: 0,
             ending: None,
@@ -152,6 +154,15 @@ impl Hub {
                 self.enqueue(client);
             }
         }
+    }
+
+    /// Lets the waiting clients use a link that has drained, before the clients that filled it. They take turns
+    /// at going first, because one long pipeline can fill the link again.
+    pub fn serve_parked_first(&mut self, clients: &mut Slab<Client>) {
+        let (queued, turn) = (self.queue.len(), self.parked.len().min(1));
+        self.parked.rotate_left(turn);
+        self.wake_parked(clients);
+        self.queue.rotate_left(queued);
     }
 
     pub fn requires_tls(&self) -> bool {

@@ -22,6 +22,9 @@ use crate::wire::{self, Scanner, Value};
 const MAX_UNSENT: usize = 4 << 20;
 const MAX_OPEN: usize = 1 << 17;
 
+/// The capacity that a dedicated link keeps in each empty buffer.
+const KEPT_BYTES: usize = 1024;
+
 /// What a link is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Lane {
@@ -154,6 +157,10 @@ pub(super) struct Link {
     pub is_dirty: bool,
     /// Number of requests, and of key reads, queued since the last write to the socket.
     pub counts: (u64, u64),
+    /// See [`Shared::links`](crate::shared::Shared::links).
+    pub counted: Arc<()>,
+    /// Whether clients are waiting because the link was full.
+    has_refused: bool,
     /// The in-flight requests, each with its end offset in the output stream.
     open: VecDeque<(Expect, u64)>,
     output: Vec<u8>,
@@ -196,6 +203,8 @@ impl Link {
             heard: 0,
             kept_open: 0,
             is_dirty: false,
+            counted: Arc::default(),
+            has_refused: false,
             counts: (0, 0),
             open: VecDeque::new(),
             output: Vec::new(),
@@ -205,9 +214,33 @@ impl Link {
         }
     }
 
+    /// Whether the link accepts another request, if its queues may take `max_bytes`.
     #[inline]
-    pub fn has_room(&self) -> bool {
-        self.output.len() - self.sent < MAX_UNSENT && self.open.len() < MAX_OPEN
+    pub fn admits(&mut self, max_bytes: usize) -> bool {
+        let has_room = self.has_room(max_bytes);
+        self.has_refused |= !has_room;
+        has_room
+    }
+
+    /// Whether the link has refused a request and is now half empty. Returns true only once for each refusal.
+    #[inline]
+    pub fn has_drained(&mut self, max_bytes: usize) -> bool {
+        self.has_refused && self.has_room(max_bytes / 2) && std::mem::take(&mut self.has_refused)
+    }
+
+    #[inline]
+    fn has_room(&self, max_bytes: usize) -> bool {
+        let (unsent, open) = (self.output.len() - self.sent, self.open.len());
+        unsent < MAX_UNSENT && open < MAX_OPEN && unsent + open * size_of::<(Expect, u64)>() < max_bytes
+    }
+
+    /// Frees the empty buffers of a dedicated link, because thousands of clients may each have one.
+    pub fn release_buffers(&mut self) {
+        for buffer in [&mut self.input, &mut self.output] {
+            if self.client.is_some() && buffer.is_empty() {
+                buffer.shrink_to(KEPT_BYTES);
+            }
+        }
     }
 
     pub fn is_idle(&self) -> bool {

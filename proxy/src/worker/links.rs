@@ -210,8 +210,8 @@ impl Hub {
         let sharing = if lane.is_pooled() { client.isolation.sharing } else { Sharing::All };
         let key = LinkKey { owner, node: node.id, lane, sharing };
         let Some(index) = self.links.find(&key) else { return Err(self.open(client, profile, node, key)) };
-        let is_usable = self.links.all.get(index).is_some_and(|link| link.is_ready && link.has_room());
-        if is_usable {
+        let share = self.link_share();
+        if self.links.all.get_mut(index).is_some_and(|link| link.is_ready && link.admits(share)) {
             Ok(index)
         } else {
             Err(self.links.failures.get(&key).map_or(Unready::Soon, |last| last.0.clone()))
@@ -234,6 +234,11 @@ impl Hub {
         if key.lane == Lane::Listener && !node.answers.load(Relaxed) {
             node.hurry.notify_one();
             return Unready::Failed(format!("{} is not responding", node.address));
+        }
+        if matches!(key.lane, Lane::Own | Lane::Listener) && !self.shared.update_limits().admits_link {
+            return Unready::Denied(wire::error(
+                "OOM the proxy's memory limit allows no further connection to a node",
+            ));
         }
         let tracking = match key.lane {
             Lane::Own => self.tracking_setup(client, node),
@@ -261,12 +266,16 @@ impl Hub {
         if key.sharing != Sharing::All {
             socket.limit_receive_queue();
         }
+        if self.queues.are_charged() {
+            socket.limit_send_queue();
+        }
         let owner = matches!(key.lane, Lane::Own | Lane::Listener).then_some(client.me);
         if owner.is_some() && !client.extras().links.contains(&key) {
             client.extras().links.push(key);
         }
         self.links.last_serial += 1;
         let mut link = Link::new(key, self.links.last_serial, Arc::clone(node), owner, socket);
+        link.counted = Arc::clone(&self.shared.links);
         link.db = profile.unwrap_or(&client.profile).identity.db;
         for (request, expect) in
             self.setup(profile.unwrap_or(&client.profile), key.lane).into_iter().chain(tracking)

@@ -4,10 +4,10 @@
 //! many short ones is disconnected.
 
 use super::Worker;
-use super::client::{Client, ClientRef};
+use super::client::{Busy, Client, ClientRef};
 use super::hub::Hub;
 use super::long_replies::REVIEW_BYTES;
-use crate::budget::{self, Shortfall};
+use crate::budget::Shortfall;
 use crate::freshness::Micros;
 
 /// Requests up to this size are never rejected, and smaller changes in a worker's memory use are not reported.
@@ -19,7 +19,50 @@ pub(super) const PART_OVERHEAD: usize = 320;
 /// A client that has read nothing for this long must not keep other clients from getting their replies.
 const STALLED: Micros = 3_000_000;
 
+/// Number of spare buffers kept by the once-per-second sweep.
+const SPARE: usize = 64;
+
+/// Buffers released by idle clients, kept for reuse.
+#[derive(Default)]
+pub(super) struct Spare {
+    /// Each client's buffers, with their size.
+    all: Vec<(Box<Busy>, usize)>,
+    bytes: usize,
+}
+
+impl Spare {
+    #[inline]
+    pub fn take(&mut self) -> Box<Busy> {
+        let (busy, bytes) = self.all.pop().unwrap_or_default();
+        self.bytes -= bytes;
+        busy
+    }
+
+    /// Keeps idle buffers, unless the spare ones would exceed an eighth of `fair_share`.
+    #[inline]
+    pub fn keep(&mut self, mut busy: Box<Busy>, fair_share: usize) {
+        busy.clear();
+        let bytes = busy.memory();
+        if self.bytes + bytes <= fair_share / 8 {
+            self.bytes += bytes;
+            self.all.push((busy, bytes));
+        }
+    }
+
+    pub fn trim(&mut self) {
+        self.all.truncate(SPARE);
+        self.bytes = self.all.iter().map(|(_, bytes)| bytes).sum();
+    }
+}
+
 impl Hub {
+    /// The memory that the queue of one link may take. It is outside the budget, because disconnecting a client
+    /// does not free it.
+    #[inline]
+    pub fn link_share(&self) -> usize {
+        self.fair_share / 32
+    }
+
     /// Makes this worker's memory use visible to the other workers.
     pub fn report_memory(&mut self) {
         self.shared.budget.report(std::mem::replace(&mut self.reported_memory, self.memory), self.memory);
@@ -51,24 +94,37 @@ impl Hub {
 }
 
 impl Worker {
-    /// Picks up changes to the container's memory limit, such as an in-place pod resize.
-    pub(super) fn refresh_budget(&mut self) {
-        let shared = &self.hub.shared;
-        if self.hub.index == 0 {
-            shared.budget.set_limit(budget::current(shared.config.max_memory));
-        }
-        self.hub.fair_share = shared.budget.limit() / shared.config.threads;
-    }
-
     /// Disconnects the clients that hold the most memory, until the process is within its budget or this worker is within
     /// its fair share.
     #[inline]
     pub(super) fn limit_memory(&mut self) {
+        if self.hub.queues.is_due() {
+            self.measure_container();
+        }
         if self.hub.memory.abs_diff(self.hub.reported_memory) > UNCHECKED {
             self.hub.report_memory();
         }
-        while self.hub.memory > self.hub.fair_share
-            && self.hub.shared.budget.buffered() > self.hub.shared.budget.limit()
+        if self.is_over_budget() {
+            self.free_memory();
+        }
+    }
+
+    #[inline]
+    fn is_over_budget(&self) -> bool {
+        let budget = &self.hub.shared.budget;
+        self.hub.memory > self.hub.fair_share && budget.buffered() > budget.limit()
+    }
+
+    #[cold]
+    fn free_memory(&mut self) {
+        // A client may have inherited a large spare buffer, which must not count against it.
+        for (_, client) in &mut self.clients {
+            let freed = client.busy.as_mut().map_or(0, |busy| busy.shrink()).min(client.charged);
+            client.charged -= freed;
+            self.hub.memory -= freed;
+        }
+        self.hub.report_memory();
+        while self.is_over_budget()
             && let Some((client, bytes)) = self.largest_client(|_| true)
         {
             self.evict(client, bytes);
@@ -91,11 +147,14 @@ impl Worker {
 
     fn largest_client(&self, filter: impl Fn(&Client) -> bool) -> Option<(ClientRef, usize)> {
         let clients = self.clients.iter().filter(|(_, client)| filter(client));
-        clients.map(|(_, client)| (client.me, client.charged)).max_by_key(|(_, bytes)| *bytes)
+        clients
+            .map(|(_, client)| (client.me, client.charged))
+            .max_by_key(|(client, bytes)| (*bytes, client.id))
     }
 
     pub(super) fn evict(&mut self, client: ClientRef, bytes: usize) {
-        let peer = self.clients.get(client.key).and_then(|client| client.socket.tcp.peer_addr().ok());
+        let socket = self.clients.get(client.key).map(|client| &client.socket);
+        let peer = socket.inspect(|socket| socket.abandon()).and_then(|socket| socket.tcp.peer_addr().ok());
         tracing::warn!(
             "Closing client {}: it is using {bytes} bytes, and the memory budget (maxMemory or the \
              container's limit) is exhausted",

@@ -8,6 +8,7 @@
 mod admin;
 mod blocking;
 mod client;
+mod container;
 mod copies;
 mod counting;
 mod crew;
@@ -97,9 +98,10 @@ impl Worker {
             for index in std::mem::take(&mut self.hub.links.unread) {
                 self.resume_link(index);
             }
+            let mut has_mail = false;
             for event in &events {
                 match Source::of(event.token()) {
-                    _ if event.token() == WAKER => mail.try_iter().for_each(|errand| errand(self)),
+                    _ if event.token() == WAKER => has_mail = true,
                     Source::Client(key) => {
                         if let Some(client) = self.clients.get_mut(key) {
                             client.socket.note(event);
@@ -109,8 +111,13 @@ impl Worker {
                     Source::Link(index) => {
                         self.hub.links.note(index, event);
                         self.read_link(index);
+                        self.limit_memory();
                     }
                 }
+            }
+            // A new client may reuse the key of a closed one, so it must not receive the events above.
+            if has_mail {
+                mail.try_iter().for_each(|errand| errand(self));
             }
             self.keep_up();
             self.serve_queue();
@@ -125,6 +132,7 @@ impl Worker {
             if self.with_client(client, |serve| serve.turn()) == Some(false) {
                 self.close(client);
             }
+            self.limit_memory();
         }
         if self.hub.queue.is_empty() {
             self.hub.queue = queue;
@@ -135,13 +143,12 @@ impl Worker {
     #[inline]
     fn with_client<T>(&mut self, which: ClientRef, work: impl FnOnce(&mut Serve<'_>) -> T) -> Option<T> {
         let client = self.clients.get_mut(which.key).filter(|client| client.me == which)?;
-        let mut busy = client.busy.take().or_else(|| self.hub.spare.pop()).unwrap_or_default();
+        let mut busy = client.busy.take().unwrap_or_else(|| self.hub.spare.take());
         let result = work(&mut Serve { client, busy: &mut busy, hub: &mut self.hub });
         if client.is_queued || !busy.is_idle() {
             client.busy = Some(busy);
         } else {
-            busy.clear();
-            self.hub.spare.push(busy);
+            self.hub.spare.keep(busy, self.hub.fair_share);
         }
         Some(result)
     }
@@ -162,6 +169,10 @@ impl Worker {
     /// Takes over a new connection.
     pub fn adopt(&mut self, tcp: std::net::TcpStream) {
         let mut socket = Socket::accepted(mio::net::TcpStream::from_std(tcp), &lock(&self.hub.shared.tls));
+        if self.hub.queues.are_charged() {
+            socket.limit_send_queue();
+        }
+        self.hub.fair_share = self.hub.shared.budget.limit() / self.hub.shared.config.threads;
         let me = ClientRef { key: self.clients.vacant_key(), id: self.hub.next_client_id() };
         let token = Source::Client(me.key).token();
         match self.hub.links.registry.register(

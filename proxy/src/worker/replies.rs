@@ -73,7 +73,7 @@ impl Worker {
         let Some(link) = self.hub.links.all.get_mut(index) else { return };
         let (mut input, mut taken) = (std::mem::take(&mut link.input), 0);
         let (key, serial, owner, node) = (link.key, link.serial, link.client, Arc::clone(&link.node));
-        let marks_scripts = link.marks_scripts;
+        let (marks_scripts, share) = (link.marks_scripts, self.hub.link_share());
         let is_doubted = key.lane == Lane::Replica && self.hub.view.kind.hides_moves;
         // A reply can make its client close the link.
         while let Some(link) = self.hub.links.all.get_mut(index).filter(|link| link.serial == serial) {
@@ -83,7 +83,12 @@ impl Worker {
                 Ok(None) => {
                     consume(&mut input, taken);
                     link.input = input;
-                    if link.unreviewed >= REVIEW_BYTES {
+                    link.release_buffers();
+                    let needs_review = link.unreviewed >= REVIEW_BYTES;
+                    if link.has_drained(share) {
+                        self.hub.serve_parked_first(&mut self.clients);
+                    }
+                    if needs_review {
                         self.review_link(index);
                     }
                     return;

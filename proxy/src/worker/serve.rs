@@ -78,6 +78,7 @@ impl Serve<'_> {
         if !self.busy.paused_links.is_empty() {
             self.hub.links.unread.append(&mut self.busy.paused_links);
         }
+        self.hub.queues.unmeasured += self.client.socket.take_traffic(self.client.is_queued);
         self.charge();
         self.client.phase != Phase::Broken
     }
@@ -85,8 +86,9 @@ impl Serve<'_> {
     /// Updates the worker's memory totals with what this client holds now.
     #[inline]
     pub fn charge(&mut self) {
-        let memory = self.busy.memory() + self.client.extras.as_ref().map_or(0, |extras| extras.memory());
-        let memory = if self.busy.is_idle() && self.client.extras.is_none() { 0 } else { memory };
+        let buffers = if self.busy.is_idle() { 0 } else { self.busy.memory() };
+        let encrypted = if self.client.socket.has_unsent() { kv_tls::Session::PIECE } else { 0 };
+        let memory = buffers + encrypted + self.client.extras.as_ref().map_or(0, |extras| extras.memory());
         self.hub.memory = self.hub.memory + memory - std::mem::replace(&mut self.client.charged, memory);
         let open = self.busy.open_memory();
         self.hub.open_memory =
@@ -379,6 +381,7 @@ impl Serve<'_> {
             return self.append(bytes.to_vec());
         }
         self.busy.output.extend_from_slice(bytes);
+        self.charge();
     }
 
     fn append(&mut self, bytes: Vec<u8>) {

@@ -39,9 +39,6 @@ const LEAVING: Micros = 2 * SECOND;
 /// Hot key counts decay by 1/N every second, so a count converges to N times the request rate.
 pub(super) const KEYS_REMEMBERED_SECONDS: u64 = 10;
 
-/// Number of spare buffers kept by the once-per-second sweep.
-const SPARE: usize = 64;
-
 /// When each periodic task is next due.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
@@ -95,10 +92,10 @@ impl Worker {
         if is_due(&mut self.timers.sweep, now, SECOND) {
             self.sweep_clients();
             self.sweep_links();
-            self.refresh_budget();
+            self.measure_container();
             self.evict_stalled_client();
             self.recount_subscribers();
-            self.hub.spare.truncate(SPARE);
+            self.hub.spare.trim();
             self.hub.found.clear();
             self.hub.history.record(now, self.hub.traffic());
             self.hub.stats.reduce_keys(|count| count - count.div_ceil(KEYS_REMEMBERED_SECONDS));

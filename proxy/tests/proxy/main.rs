@@ -7,6 +7,7 @@ mod commands;
 mod databases;
 mod keys;
 mod logins;
+mod long;
 mod messages;
 mod pops;
 mod process;

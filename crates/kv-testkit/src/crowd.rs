@@ -1,0 +1,85 @@
+//! Thousands of clients that one thread drives, for tests of memory limits.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+const CLIENTS: usize = 10_000;
+const DURATION: Duration = Duration::from_secs(6);
+
+/// The size of the value that the clients read and write.
+pub const VALUE: usize = 30_000;
+
+/// What each client of a crowd does.
+#[derive(Clone, Copy, Debug)]
+pub enum Behavior {
+    Idle,
+    /// Writes and reads a value, in pieces of 16 kB.
+    Active,
+    /// Sends long requests in small pieces.
+    Slow,
+    /// Requests a value, and never reads.
+    Stalled,
+    /// Sends long pipelines of short writes.
+    Pipelining,
+    /// Subscribes to a pattern, and to keyspace notifications.
+    Subscribing,
+}
+
+impl Behavior {
+    /// The request that a client repeats, and the most bytes that it sends and reads in each round.
+    fn traffic(self, key: &str) -> (String, usize, usize) {
+        let set = |bytes: usize| {
+            format!("*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n${bytes}\r\n{}\r\n", key.len(), "x".repeat(bytes))
+        };
+        match self {
+            Self::Idle => ("PING\r\n".to_owned(), 0, 0),
+            Self::Active => (format!("{}GET {key}\r\n", set(VALUE)), 16_000, 1 << 16),
+            Self::Slow => (set(VALUE), 3000, 100),
+            Self::Stalled => (format!("GET {key}\r\n").repeat(4), 100, 0),
+            Self::Subscribing => ("PSUBSCRIBE news* __keyspace@0__:*\r\n".to_owned(), 100, 1 << 16),
+            Self::Pipelining => (set(20).repeat(1000), 1 << 16, 1 << 16),
+        }
+    }
+
+    /// Connects 10,000 clients to a port, and lets them use `key` for a few seconds. Calls `check` regularly.
+    /// Returns how many clients were still connected at the end.
+    pub fn run(self, port: u16, key: &str, mut check: impl FnMut()) -> usize {
+        let files = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+        let connect = |_| {
+            let socket = match TcpStream::connect(("127.0.0.1", port)) {
+                Err(error) if error.kind() == ErrorKind::ConnectionReset => return None, // refused
+                other => other.expect("the server is running"),
+            };
+            socket.set_nonblocking(true).unwrap();
+            Some((socket, 0))
+        };
+        let mut clients: Vec<_> = (0..CLIENTS).filter_map(connect).collect();
+        let ((request, sends, reads), mut scratch) = (self.traffic(key), vec![0; 1 << 16]);
+        let started = Instant::now();
+        while started.elapsed() < DURATION {
+            clients.retain_mut(|(socket, sent)| {
+                let rest = &request.as_bytes()[*sent..];
+                match socket.write(&rest[..rest.len().min(sends)]) {
+                    Ok(count) => *sent = (*sent + count) % request.len(),
+                    Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                    Err(_) => return false,
+                }
+                _ = socket.read(&mut scratch[..reads]);
+                true
+            });
+            check();
+        }
+        let is_open = |socket: &TcpStream| {
+            let mut start = [0; 4];
+            socket.peek(&mut start).map_or_else(
+                |error| error.kind() == ErrorKind::WouldBlock,
+                |count| count > 0 && start != *b"-ERR",
+            )
+        };
+        clients.iter().filter(|(socket, _)| is_open(socket)).count()
+    }
+}

@@ -1,0 +1,3 @@
+//! Tests with thousands of clients.
+
+mod crowds;
