@@ -18,7 +18,7 @@ impl Server {
             || self.is_moving()
             || self.shard.has_group_work(&self.keyspace)
             || self.tracking.is_over_limit(&self.tunables)
-            || self.connections.accepting()
+            || (self.connections.accepting() && !self.tls.is_backlogged())
             || self.clients.has_queued()
     }
 
@@ -26,6 +26,7 @@ impl Server {
     /// writer threads can accept more data.
     pub(super) fn has_work_soon(&self) -> bool {
         self.storage.throttles_streams()
+            || self.connections.accepting()
             || self.keyspace.observer_memory().retained > 0
             || self.storage.persistence.walking()
             || self.log.file().is_walking()
@@ -93,7 +94,9 @@ impl Server {
         self.tick_health();
         self.tick_lease();
         self.tick_usage();
+        crate::memory::budget::set_connections(self.clients.len() as u64);
         self.tick_memory();
+        self.limit_socket_queues();
         let memory = (self.footprint().counted(), self.storage.is_tiered());
         hit_rates::tick(&mut self.keyspace, &self.tunables, memory, self.clock.unix_ms);
         self.tick_herald();

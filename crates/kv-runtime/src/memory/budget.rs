@@ -172,6 +172,28 @@ pub fn host_free(resident: u64) -> Option<u64> {
     Gauge::periodic(resident).host_free()
 }
 
+/// Reads the container's usage again, for a caller that knows of growth outside the heap.
+pub fn measure_container() {
+    Gauge::read();
+}
+
+/// The bytes in socket queues at the last measurement, or `None` unless they count toward the container's limit.
+pub fn socket_queues() -> Option<u64> {
+    Gauge::last().socket_queues
+}
+
+/// Records the number of open connections. Call this for each new one, and periodically.
+pub fn set_connections(connections: u64) {
+    Gauge::last().set_connections(connections);
+}
+
+/// The number of connections that the memory reserve allows for, so that even a full node accepts them.
+pub fn min_connections() -> usize {
+    const PER_CONNECTION: u64 = 512 << 10;
+    let container = Gauge::recent(Instant::now()).container();
+    container.map_or(usize::MAX, |memory| (memory.limit / PER_CONNECTION).max(64) as usize)
+}
+
 /// Whether a node without a limit has [exhausted](Reading::is_exhausted) its host. Works on any thread.
 pub fn is_host_exhausted() -> bool {
     if DERIVED_LIMIT.load(Relaxed) > 0 {

@@ -2,9 +2,12 @@
 
 use std::cell::Cell;
 use std::path::Path;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use kv_cgroup::Memory;
+use kv_cgroup::sockets::CONNECTION;
 use kv_heap::HEAP;
 
 /// How long a reading of the cgroup files is used. In between, it is adjusted by the change in resident memory.
@@ -19,6 +22,9 @@ const PERIODIC_GROWTH: u64 = 8 << 20;
 /// Resident memory is measured again after this many bytes were requested or allocated.
 const MEASURE_EVERY: u64 = 256 << 10;
 
+/// The number of open connections.
+static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
+
 /// A cached measurement.
 #[derive(Clone, Copy)]
 pub(super) struct Gauge {
@@ -26,6 +32,10 @@ pub(super) struct Gauge {
     pub(super) resident: u64,
     /// The container's limit, and the resident size at which the process reaches that limit.
     bounds: Option<(u64, u64)>,
+    /// See [`kv_cgroup::Usage::socket_queues`].
+    pub(super) socket_queues: Option<u64>,
+    /// The number of connections that `bounds` allows for.
+    connections: u64,
     /// Without a container limit, the resident size at which the host runs out of memory and swap.
     host_capacity: Option<u64>,
     read_at: Instant,
@@ -44,13 +54,26 @@ thread_local! {
 impl Gauge {
     /// Reads the cgroup files.
     pub(super) fn read() -> Self {
-        let container = kv_cgroup::memory(Path::new("/"));
+        let connections = CONNECTIONS.load(Relaxed);
+        let usage = kv_cgroup::usage(Path::new("/"), connections);
+        let (container, socket_queues) = (usage.map(|it| it.memory), usage.and_then(|it| it.socket_queues));
         let resident = super::resident().anonymous;
         let bounds = container.map(|memory| (memory.limit, memory.free + resident));
         let host = container.is_none().then(super::host::read).flatten();
         let host_capacity = host.map(|host| host.available + host.free_swap + resident);
         let (read_at, grown) = (Instant::now(), HEAP.grown());
-        Self { resident, bounds, host_capacity, read_at, grown, due: 0, is_purged: false }.store()
+        Self {
+            resident,
+            bounds,
+            socket_queues,
+            connections,
+            host_capacity,
+            read_at,
+            grown,
+            due: 0,
+            is_purged: false,
+        }
+        .store()
     }
 
     fn store(self) -> Self {
@@ -80,6 +103,21 @@ impl Gauge {
         }
         self.due = self.due.saturating_sub(bytes);
         self.store()
+    }
+
+    /// Deducts the kernel memory of the connections that this reading does not include.
+    pub(super) fn set_connections(mut self, connections: u64) {
+        CONNECTIONS.store(connections, Relaxed);
+        let added = connections.saturating_sub(self.connections);
+        self.bounds =
+            self.bounds.map(|(limit, capacity)| (limit, capacity.saturating_sub(added * CONNECTION)));
+        self.connections += added;
+        self.store();
+    }
+
+    /// The last reading, however old.
+    pub(super) fn last() -> Self {
+        GAUGE.get().unwrap_or_else(Self::read)
     }
 
     /// Returns freed pages to the kernel unless that has just been done, and measures again.

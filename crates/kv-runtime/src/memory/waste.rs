@@ -113,6 +113,11 @@ impl Reading {
         let max_margin = if self.free.is_some() { 8 * MB } else { u64::MAX };
         self.free_and_reserve().is_some_and(|(free, reserve)| free < (reserve / 4).min(max_margin))
     }
+
+    /// Whether the container keeps filling although it is [exhausted](Self::is_exhausted), so data is not the cause.
+    pub fn is_about_to_be_killed(&self) -> bool {
+        self.free.is_some_and(|free| free < (self.reserve(free) / 6).min(4 * MB))
+    }
 }
 
 /// The baseline of waste that survived purging and defragmentation. Only waste above this baseline triggers

@@ -5,8 +5,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
 use tokio::runtime::Builder;
@@ -18,6 +20,7 @@ use tokio_rustls::rustls::server::Acceptor;
 
 use super::context::Context;
 use super::socket::Socket;
+use crate::memory::budget;
 use crate::verbose;
 
 /// Handshake timeout.
@@ -42,7 +45,18 @@ pub struct Guest {
 
 /// Handle to the handshake thread, which exits when the handle is dropped.
 #[derive(Debug)]
-pub struct Greeter(UnboundedSender<Guest>);
+pub struct Greeter {
+    guests: UnboundedSender<Guest>,
+    /// The number of connections that the thread has not taken yet.
+    waiting: Arc<AtomicUsize>,
+}
+
+/// The number of unfinished handshakes that the free memory allows.
+fn max_for_memory() -> usize {
+    const PER_HANDSHAKE: u64 = 32 << 10;
+    let free = budget::container_limit().and_then(|_| budget::free_for_buffers(Instant::now()));
+    free.map_or(usize::MAX, |free| 64 + (free / PER_HANDSHAKE) as usize)
+}
 
 impl Greeter {
     /// Spawns the thread. Once `max` handshakes are in progress, a new handshake aborts the oldest.
@@ -52,10 +66,13 @@ impl Greeter {
     pub fn start(max: usize) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let (sender, mut guests) = unbounded_channel::<Guest>();
+        let waiting = Arc::new(AtomicUsize::new(0));
+        let untaken = Arc::clone(&waiting);
         let serve = async move {
             let mut greeted = VecDeque::new();
             while let Some(guest) = guests.recv().await {
-                make_room(&mut greeted, max);
+                untaken.fetch_sub(1, Relaxed);
+                make_room(&mut greeted, max.min(max_for_memory()));
                 let peer = guest.peer;
                 let greeting = async move {
                     greet(guest).await.map_err(|error| verbose!("TLS handshake with {peer} failed: {error}"))
@@ -67,12 +84,20 @@ impl Greeter {
             }
         };
         thread::Builder::new().name("kv-tls-greeter".into()).spawn(move || runtime.block_on(serve))?;
-        Ok(Self(sender))
+        Ok(Self { guests: sender, waiting })
     }
 
     /// Hands a new connection to the thread.
     pub fn greet(&self, guest: Guest) {
-        let _ = self.0.send(guest);
+        self.waiting.fetch_add(1, Relaxed);
+        let _ = self.guests.send(guest);
+    }
+
+    /// Whether further connections should stay in the listen backlog, where they use none of the container's memory.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_backlogged(&self) -> bool {
+        self.waiting.load(Relaxed) >= max_for_memory()
     }
 }
 

@@ -45,6 +45,13 @@ impl Socket {
     pub fn is_secured(&self) -> bool {
         self.session.is_some()
     }
+
+    /// An upper bound on the bytes that are encrypted but not sent yet.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unsent(&self) -> usize {
+        if self.session.as_ref().is_some_and(|session| session.owes) { kv_tls::Session::PIECE } else { 0 }
+    }
 }
 
 impl Read for Socket {

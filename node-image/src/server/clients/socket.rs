@@ -37,10 +37,13 @@ impl Stream {
         }
     }
 
-    /// How many bytes an I/O thread has received, and may not have written yet.
+    /// How many bytes an I/O thread or the TLS session has received, and may not have written yet.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        self.lent().map_or(0, Lent::in_flight)
+        match self {
+            Self::Own(socket) => socket.unsent(),
+            Self::Lent(lent) => lent.in_flight(),
+        }
     }
 }
 

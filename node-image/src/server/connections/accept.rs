@@ -18,6 +18,7 @@ use socket2::{Domain, Protocol, SockRef, Type};
 
 use self::socket::UnixSocket;
 use super::Connections;
+use super::container::Admission;
 use super::io_threads::IoThreads;
 use crate::acl::Users;
 use crate::config::{Config, Tunables};
@@ -33,7 +34,7 @@ pub(super) const LISTENER: Token = Token(usize::MAX - 2);
 
 /// Connections reserved above `maxclients` on a managed node, for the operator and replicas. Without them, a
 /// connection flood could make the node look dead.
-const RESERVED: usize = 32;
+pub(super) const RESERVED: usize = 32;
 
 /// Maximum number of connections to accept per batch.
 const ACCEPTS: usize = 64;
@@ -344,7 +345,7 @@ impl Server {
         }
         for index in 0..self.connections.listeners.len() {
             while let Some(listener) = self.connections.listeners.get(index) {
-                if taken == ACCEPTS {
+                if taken == ACCEPTS || self.tls.is_backlogged() {
                     self.connections.accepting = true;
                     return;
                 }
@@ -356,6 +357,7 @@ impl Server {
                         let (peer, socket) =
                             (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), Some(Arc::clone(&local.name)));
                         local.accept().map(Socket::plain).map(|stream| {
+                            self.charge_connection(stream.tcp.as_raw_fd());
                             self.welcome(Newcomer {
                                 stream,
                                 peer,
@@ -415,6 +417,7 @@ impl Server {
     }
 
     fn receive(&mut self, stream: TcpStream, peer: SocketAddr, port: Port) {
+        self.charge_connection(stream.as_raw_fd());
         // Do not forward external clients: they addressed this specific node, and the master would give them
         // internal addresses.
         let passes = port.entrance == Entrance::MAIN && !port.is_tls;
@@ -449,15 +452,14 @@ impl Server {
         Newcomer { mut stream, peer, entrance, socket, users }: Newcomer,
     ) {
         self.stats.connections += 1;
-        let reserved = self.clients.len() >= self.tunables.maxclients;
-        let full = self.clients.len() >= self.tunables.maxclients.saturating_add(RESERVED);
+        let admission = self.admission();
         let is_plaintext = !stream.is_secured() && socket.is_none();
         let refusal = if is_plaintext && self.tls.mode() == Some(Mode::Require) {
             // Closing with unread input would make the kernel reset the connection and discard the error
             // reply.
             let _ = io::Read::read(&mut stream, &mut [0; 4096]);
             Some("-ERR this cluster accepts only TLS: connect with rediss:// or --tls\r\n")
-        } else if full || (reserved && !self.routing.is_managed()) {
+        } else if admission == Admission::Full {
             Some("-ERR max number of clients reached\r\n")
         } else {
             protected_from(&self.config, &self.users, peer).then_some(PROTECTED)
@@ -465,7 +467,8 @@ impl Server {
         if let Some(refusal) = refusal {
             self.stats.rejected_connections += 1;
             let _ = io::Write::write(&mut stream, refusal.as_bytes());
-            return;
+            self.charge_close(stream.tcp.as_raw_fd());
+            return self.watch_socket_queues();
         }
         let user = if self.users.are_open() { User::Default } else { User::Nobody };
         let key = match self.io_threads.choose(stream.tcp.as_raw_fd()) {
@@ -485,7 +488,7 @@ impl Server {
         let Some(key) = key else { return };
         if let Some(client) = self.clients.get_mut(key) {
             client.account = Some(Arc::clone(self.users.default_user()));
-            client.reserved = reserved;
+            client.reserved = admission == Admission::Reserved;
             client.sentinel = entrance.sentinel;
             client.side = entrance.side;
             (client.socket, client.is_plaintext) = (socket, is_plaintext);

@@ -1,6 +1,7 @@
 //! Handles socket readiness events and writes output.
 
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::time::Instant;
 
 use mio::event::Event as Readiness;
@@ -105,6 +106,7 @@ impl Server {
                 client.queued = false;
             }
             self.write_client(key);
+            self.watch_socket_queues();
         }
         self.clients.restore_queue(list);
     }
@@ -172,6 +174,7 @@ impl Server {
     pub(in crate::server) fn close(&mut self, key: ClientKey) {
         self.end_session(key);
         let Some(mut client) = self.clients.remove(key) else { return };
+        self.charge_close(client.stream.as_raw_fd());
         match &mut client.stream {
             Stream::Own(stream) => drop(self.poll.registry().deregister(&mut stream.tcp)),
             Stream::Lent(lent) => self.io_threads.close(lent, key),

@@ -3,6 +3,7 @@
 
 pub(super) mod accept;
 mod batch;
+mod container;
 mod heartbeats;
 mod input;
 mod io;
@@ -16,7 +17,7 @@ pub(super) mod secure;
 pub(super) mod streaming;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::server::clients::client::ClientKey;
 
@@ -26,6 +27,11 @@ pub(crate) struct Connections {
     listeners: Vec<accept::Listener>,
     /// More connections are pending after the last accept batch.
     accepting: bool,
+    /// When the last warning about refusing clients for lack of memory was logged.
+    last_refusal_warning: Option<Instant>,
+    /// When connections were last closed for lack of memory.
+    last_shed: Option<Instant>,
+    queues: container::Queues,
     /// The port that clients connect to.
     port: u16,
     read_buffer: Vec<u8>,

@@ -79,6 +79,11 @@ impl Tls {
         }
     }
 
+    /// See [`Greeter::is_backlogged`].
+    pub(in crate::server) fn is_backlogged(&self) -> bool {
+        self.greeter.as_ref().is_some_and(|greeter| greeter.is_backlogged())
+    }
+
     pub(in crate::server) fn report(&self) -> Option<TlsReport> {
         let cluster = self.context.cluster.as_ref()?;
         let refuses_plaintext = cluster.mode == Mode::Require;

@@ -87,6 +87,8 @@ pub(crate) struct Compaction {
     pub(crate) room_for_clients: Option<u64>,
     /// See [`Reading::is_past_refusals`]. Cleared when memory is reclaimed.
     pub(crate) needs_reclaim: bool,
+    /// See [`Reading::is_about_to_be_killed`]. Cleared when connections are closed.
+    pub(crate) must_shed: bool,
     /// Total blocks moved and time spent.
     pub(crate) moved: u64,
     pub(crate) time: Duration,
@@ -241,7 +243,7 @@ impl Compaction {
         self.waste.note(&now);
         (self.is_crowded, self.is_exhausted) = (now.is_crowded(), now.is_exhausted());
         self.room_for_clients = now.room_for_clients();
-        self.needs_reclaim = now.is_past_refusals();
+        (self.needs_reclaim, self.must_shed) = (now.is_past_refusals(), now.is_about_to_be_killed());
         now
     }
 
