@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use crate::Group;
-use crate::sockets::CONNECTION;
+use crate::sockets::{CONNECTION, PACKET};
 
 /// cgroup v1 reports "no limit" as a number near 2⁶³.
 const UNLIMITED: u64 = 1 << 60;
@@ -42,16 +42,20 @@ pub fn memory(root: &Path) -> Option<Memory> {
 }
 
 /// Like [`memory`], for a process with this many `connections`. Their kernel memory would otherwise seem reclaimable.
+/// If socket queues count toward the limit, one packet for each connection is not free either.
 #[must_use]
 pub fn usage(root: &Path, connections: u64) -> Option<Usage> {
     let groups = crate::around(root, "memory").into_iter();
     let of_group =
         |group: Group| if group.is_v2 { of_v2(&group, connections) } else { of_v1(&group, connections) };
-    groups.filter_map(of_group).reduce(|inner, outer| {
+    let mut usage = groups.filter_map(of_group).reduce(|inner, outer| {
         let (limit, free) =
             (inner.memory.limit.min(outer.memory.limit), inner.memory.free.min(outer.memory.free));
         Usage { memory: Memory { limit, free }, ..inner }
-    })
+    })?;
+    let packets = usage.socket_queues.map_or(0, |queued| (connections * PACKET).saturating_sub(queued));
+    usage.memory.free = usage.memory.free.saturating_sub(packets);
+    Some(usage)
 }
 
 impl Group {
@@ -160,7 +164,7 @@ mod tests {
             ("cgroup/memory.kmem.tcp.usage_in_bytes", "0"),
         ]);
         let read = |root: &Path| usage(root, 2048).map(|usage| (usage.memory.free / MB, usage.socket_queues));
-        assert_eq!(read(v2.path()), Some((26, Some(3 * MB))));
+        assert_eq!(read(v2.path()), Some((21, Some(3 * MB))));
         assert_eq!(read(v1.path()), Some((26, None)));
     }
 }

@@ -6,6 +6,10 @@ use std::os::fd::RawFd;
 /// The bytes that the kernel allocates for an idle connection: the socket, its file and its epoll entry.
 pub const CONNECTION: u64 = 4096;
 
+/// The least that the kernel charges for a packet. Every connection can receive one at the same instant, for example
+/// when an application exits.
+pub const PACKET: u64 = 4096;
+
 /// The bytes that the kernel has allocated for a socket's unread and unacknowledged data, or 0 if it does not say.
 #[must_use]
 #[cfg(target_os = "linux")]

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use kv_cgroup::Memory;
-use kv_cgroup::sockets::CONNECTION;
+use kv_cgroup::sockets::{CONNECTION, PACKET};
 use kv_heap::HEAP;
 
 /// How long a reading of the cgroup files is used. In between, it is adjusted by the change in resident memory.
@@ -109,8 +109,8 @@ impl Gauge {
     pub(super) fn set_connections(mut self, connections: u64) {
         CONNECTIONS.store(connections, Relaxed);
         let added = connections.saturating_sub(self.connections);
-        self.bounds =
-            self.bounds.map(|(limit, capacity)| (limit, capacity.saturating_sub(added * CONNECTION)));
+        let each = CONNECTION + if self.socket_queues.is_some() { PACKET } else { 0 };
+        self.bounds = self.bounds.map(|(limit, capacity)| (limit, capacity.saturating_sub(added * each)));
         self.connections += added;
         self.store();
     }

@@ -52,7 +52,7 @@ mod long {
     fn idle_clients_are_admitted_as_far_as_they_fit() {
         let connected = [64, 256].map(|megabytes| survives(megabytes, "", Behavior::Idle, "PING"));
         let [Some(small), Some(large)] = connected else { return };
-        assert!((1000..5000).contains(&small) && large > 9900, "{small} and {large} clients");
+        assert!((1000..5000).contains(&small) && large > 6000, "{small} and {large} clients");
     }
 
     #[test]
