@@ -45,7 +45,7 @@ fn full_shard(section: &Section) -> Option<Shard> {
     let mut client = shard.client().unwrap();
     for builder in section.builders.iter().filter(|builder| builder.contains(" k ")) {
         let builder = builder.replace("000000 ", " ").replace("000000", "");
-        (0..REPETITIONS).for_each(|n| _ = client.require(&expand(&with_keys(&builder, n), 0..3, 0)).unwrap());
+        (0..REPETITIONS).for_each(|n| _ = client.require(&expand(&with_keys(&builder, n), 0..3, 1)).unwrap());
     }
     shard.fill_to(FULL + 4 * MB).unwrap();
     Some(shard)
