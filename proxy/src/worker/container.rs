@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 
 use kv_cgroup::Usage;
+use kv_cgroup::sockets::PACKET;
 
 use super::Worker;
 
@@ -61,10 +62,8 @@ impl Worker {
 
     /// Disconnects the clients with the longest queues, and the newest among equals, until `bytes` are freed.
     fn free_queues(&mut self, mut bytes: usize) {
-        /// The kernel memory of a short packet is at most this large.
-        const ONE_PACKET: usize = 4096;
         let queues = self.clients.iter().map(|(_, client)| (client.socket.queued_bytes(), client.me));
-        let mut longest: Vec<_> = queues.filter(|(queued, _)| *queued > ONE_PACKET).collect();
+        let mut longest: Vec<_> = queues.filter(|(queued, _)| *queued as u64 > PACKET).collect();
         longest.sort_unstable_by_key(|(queued, client)| (*queued, client.id));
         while let Some((queued, client)) = longest.pop().filter(|_| bytes > 0) {
             self.evict(client, queued);

@@ -99,8 +99,7 @@ impl Server {
     /// Accounts for a socket that is about to be closed. The kernel keeps its last packets until the client acknowledges
     /// them, so the connection is reset instead if memory is short.
     pub(super) fn charge_close(&mut self, socket: RawFd) {
-        const TWO_PACKETS: u64 = 8192;
-        self.connections.queues.assumed += TWO_PACKETS;
+        self.connections.queues.assumed += 2 * sockets::PACKET;
         if self.storage.compaction.needs_reclaim && budget::socket_queues().is_some() {
             sockets::discard_on_close(socket);
         }

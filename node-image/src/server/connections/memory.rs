@@ -3,6 +3,8 @@
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
+use kv_cgroup::sockets;
+
 use crate::config::Tunables;
 use crate::keyspace::Urgency;
 use crate::memory::budget;
@@ -15,9 +17,6 @@ const SMALL: usize = 64 * 1024;
 
 /// The most bytes of a short request or reply.
 const SHORT: usize = 1024;
-
-/// The kernel memory of a short packet is at most this large.
-const ONE_PACKET: usize = 4096;
 
 impl Storage {
     /// `maxmemory-clients`, or less while the container is nearly full.
@@ -101,7 +100,8 @@ impl Server {
         let unprotected = sized.filter(|(_, client, queued)| {
             // A new client may be the operator or a node that has not authenticated yet.
             let is_new = managed && now.saturating_duration_since(client.since) < HANDSHAKE;
-            let is_short = client.input.len() + client.pending() <= SHORT && *queued <= ONE_PACKET;
+            let is_short =
+                client.input.len() + client.pending() <= SHORT && *queued as u64 <= sockets::PACKET;
             !(is_new && is_short && client.counted.1 <= SMALL)
         });
         // A client with a short reply may have borrowed a large buffer, which must not count against it.
@@ -143,7 +143,7 @@ impl Server {
     /// Closes a client, and frees its socket queues if the container pays for them.
     pub(super) fn evict_client(&mut self, key: ClientKey) {
         if let Some(client) = self.clients.get(key).filter(|_| budget::socket_queues().is_some()) {
-            kv_cgroup::sockets::discard_on_close(client.stream.as_raw_fd());
+            sockets::discard_on_close(client.stream.as_raw_fd());
         }
         self.stats.evicted_clients += 1;
         self.close(key);
