@@ -154,5 +154,6 @@ fn a_request_waits_no_longer_than_the_bound() {
     assert!(replies.starts_with("-CLUSTERDOWN ") && replies.ends_with(", closed"), "{replies}");
     server.process.signal(Signal::CONT);
     client.expect("SET a 5\nPING", "OK, PONG");
-    client.expect_part("PROXY SLOWLOG", " incr a ");
+    // Only one of the requests that end at the same time is certain to be logged.
+    client.expect_part("PROXY SLOWLOG", " select ");
 }
