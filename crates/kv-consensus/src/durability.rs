@@ -161,6 +161,10 @@ impl Durability {
             self.electorates.clear();
             self.led_until = 0;
         }
+        if standing.config.is_some_and(|config| !config.holds_replies()) {
+            // Replies that the previous mode has held now depend on the lease alone, so it must be checked again.
+            self.led_until = self.led_until.min(self.durable);
+        }
         let electorates: Vec<_> = standing.config.into_iter().flat_map(ShardConfig::electorates).collect();
         if self.electorates != electorates {
             self.electorates = electorates;

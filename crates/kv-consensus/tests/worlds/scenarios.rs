@@ -118,6 +118,23 @@ fn a_deposed_master_with_a_longer_stream_is_not_elected() {
     });
 }
 
+/// A master hangs just after it has changed to Async, while it still holds replies from before. It must not send them
+/// once it has a successor.
+#[test]
+fn a_change_to_async_releases_no_replies_without_a_lease() {
+    run(3, QUORUM, |world| {
+        (0..20).for_each(|_| world.write());
+        let mut config = world.nodes[0].config.clone().expect("a master has a config");
+        (config.epoch, config.acknowledge) = (config.epoch.next(), Acknowledge::Async);
+        world.spec.acknowledge = Acknowledge::Async;
+        assert!(world.accept(0, &config) && !world.nodes[0].waiting.is_empty());
+        world.split_off(&[0]);
+        world.nodes[0].frozen_until = world.now + 10_000;
+        world.until_failover(0);
+        world.advance_by(200);
+    });
+}
+
 /// Two nodes miss a scale-out from three to five nodes, and are still a quorum of the config that they know.
 #[test]
 fn the_old_quorum_has_every_write_during_a_scale_out() {
