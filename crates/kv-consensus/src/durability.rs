@@ -161,7 +161,8 @@ impl Durability {
             self.electorates.clear();
             self.led_until = 0;
         }
-        if standing.config.is_some_and(|config| !config.holds_replies()) {
+        let held_replies = self.electorates.first().is_some_and(|own| own.copies > 0);
+        if held_replies && standing.config.is_some_and(|config| !config.holds_replies()) {
             // Replies that the previous mode has held now depend on the lease alone, so it must be checked again.
             self.led_until = self.led_until.min(self.durable);
         }
