@@ -467,7 +467,7 @@ impl Server {
         if let Some(refusal) = refusal {
             self.stats.rejected_connections += 1;
             let _ = io::Write::write(&mut stream, refusal.as_bytes());
-            self.charge_close(stream.tcp.as_raw_fd());
+            self.charge_close(stream.tcp.as_raw_fd(), true);
             return self.watch_socket_queues();
         }
         let user = if self.users.are_open() { User::Default } else { User::Nobody };

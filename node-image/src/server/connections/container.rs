@@ -85,11 +85,15 @@ impl Server {
                 self.clients.len()
             );
         }
-        let reserved = self.clients.iter().filter(|(_, client)| client.reserved && !client.user.is_peer());
+        let reserved = self
+            .clients
+            .iter()
+            .filter(|(_, client)| client.reserved && !client.user.is_peer() && !client.closing);
         let reserved: Vec<_> = reserved.map(|(key, client)| (client.id, key)).collect();
         match reserved.iter().min().filter(|_| reserved.len() >= RESERVED) {
             Some((_, oldest)) => {
-                self.close(*oldest);
+                // A probe that gets this error reports load, whereas a closed connection would count as a fault.
+                self.clients.protocol_error(*oldest, "ERR max number of clients reached");
                 reserved.len() - 1
             }
             None => reserved.len(),
@@ -97,10 +101,10 @@ impl Server {
     }
 
     /// Accounts for a socket that is about to be closed. The kernel keeps its last packets until the client acknowledges
-    /// them, so the connection is reset instead if memory is short.
-    pub(super) fn charge_close(&mut self, socket: RawFd) {
+    /// them, so the connection is reset instead if memory is short and `may_reset` is true.
+    pub(super) fn charge_close(&mut self, socket: RawFd, may_reset: bool) {
         self.connections.queues.assumed += 2 * sockets::PACKET;
-        if self.storage.compaction.needs_reclaim && budget::socket_queues().is_some() {
+        if may_reset && self.storage.compaction.needs_reclaim && budget::socket_queues().is_some() {
             sockets::discard_on_close(socket);
         }
     }

@@ -174,7 +174,8 @@ impl Server {
     pub(in crate::server) fn close(&mut self, key: ClientKey) {
         self.end_session(key);
         let Some(mut client) = self.clients.remove(key) else { return };
-        self.charge_close(client.stream.as_raw_fd());
+        // A reset could discard the replies that precede a `QUIT`.
+        self.charge_close(client.stream.as_raw_fd(), !client.closing || client.reserved);
         match &mut client.stream {
             Stream::Own(stream) => drop(self.poll.registry().deregister(&mut stream.tcp)),
             Stream::Lent(lent) => self.io_threads.close(lent, key),
