@@ -236,9 +236,9 @@ impl Hub {
             return Unready::Failed(format!("{} is not responding", node.address));
         }
         if matches!(key.lane, Lane::Own | Lane::Listener) && !self.shared.update_limits().admits_link {
-            return Unready::Denied(wire::error(
-                "OOM the proxy's memory limit allows no further connection to a node",
-            ));
+            return Unready::Failed(
+                "the proxy's memory limit allows no further connection to a node".to_owned(),
+            );
         }
         let tracking = match key.lane {
             Lane::Own => self.tracking_setup(client, node),
