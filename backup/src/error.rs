@@ -27,6 +27,11 @@ pub(crate) enum Error {
     IgnoresConditions(String),
     #[error("{0} was written by another kv-backup process for this cluster")]
     Taken(String),
+    #[error(
+        "kv-backup does not use the store until the operator confirms that this pod belongs to the KvCluster; check \
+         that the operator is running, and delete the backup Deployment if it was copied from another namespace"
+    )]
+    Unassigned,
     #[error("{0} is missing")]
     Missing(String),
     #[error("{object} is damaged: {why}")]
@@ -156,6 +161,7 @@ impl Error {
         let reason = match self {
             Self::Described(problem) => &problem.reason,
             Self::ScratchTooSmall { .. } => "ScratchTooSmall",
+            Self::Unassigned => "BackupNotRunning",
             Self::Settings(_) => "InvalidStore",
             Self::Credentials(_) => "NoCredentials",
             Self::Denied { .. } => "StoreRefuses",

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_archive::{BackupSettings, Identity};
+use kv_archive::{BackupSettings, Identity, Owner, before_adoption};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -26,6 +26,9 @@ const POLL: Duration = Duration::from_millis(200);
 
 /// For how long after its first backup a cluster reports an archive that it did not start from.
 const WARNING_MS: u64 = 24 * 3_600_000;
+
+/// How often an adopted cluster checks whether its earlier archives have expired or were deleted.
+const EXPIRY_CHECK: Duration = Duration::from_secs(3600);
 
 /// The contents of the object.
 #[derive(Serialize, Deserialize)]
@@ -79,7 +82,7 @@ pub(crate) async fn create(archive: &Archive, identity: Identity) -> Result<()> 
 }
 
 /// Records the identity that the operator sends. Then reports if the cluster has started without the data of an
-/// earlier archive. Never returns.
+/// earlier archive, or has left one behind. Never returns.
 pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
     let mut orders = state.orders.subscribe();
     let identity = orders
@@ -89,14 +92,43 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
         .and_then(|orders| orders.identity.clone());
     let Some(identity) = identity else { return };
     let archive = insist(&state, &settings, &identity).await;
-    tokio::join!(warn_of_earlier_archive(&state, &archive), recreate(&state, &settings, &identity));
+    let warn = async {
+        match adopted_root(&state, &archive) {
+            Some(root) => warn_of_expired_archives(&state, &settings, &archive, &identity.owner, &root).await,
+            None => warn_of_earlier_archive(&state, &archive).await,
+        }
+    };
+    tokio::join!(warn, recreate(&state, &settings, &identity));
+}
+
+/// The name of the archive of the KvCluster that created the nodes, if they were adopted.
+fn adopted_root(state: &State, archive: &Archive) -> Option<String> {
+    Some(format!("{}/{}", state.settings.cluster, state.settings.uid.0))
+        .filter(|root| *root != archive.cluster)
+}
+
+/// The archive that adopted nodes had before `archive`.
+async fn adopted_from(state: &State, archive: &Archive, owner: &Owner) -> Result<Option<String>> {
+    let Some(root) = adopted_root(state, archive) else { return Ok(None) };
+    match Catalog::read(&archive.store, &state.settings.cluster).await {
+        Ok(catalog) => Ok(before_adoption(&catalog.summaries, &archive.cluster, owner, &root)
+            .pop()
+            .map(|one| one.name.clone())),
+        // The credentials may be restricted to this cluster's own archive.
+        Err(Error::Denied { .. }) => Ok(Some(root)),
+        Err(error) => Err(error),
+    }
 }
 
 async fn insist(state: &State, settings: &BackupSettings, identity: &Identity) -> Archive {
     loop {
         let recorded = async {
-            let archive = own_archive(&state.settings, settings)?;
-            create(&archive, identity.clone()).await.map(|()| archive)
+            let archive = own_archive(state, settings).await?;
+            let mut identity = identity.clone();
+            if identity.predecessor.is_none() && read(&archive).await?.is_none() {
+                identity.predecessor = adopted_from(state, &archive, &identity.owner).await?;
+            }
+            create(&archive, identity).await.map(|()| archive)
         };
         match state.note("identity", recorded.await) {
             Some(archive) => return archive,
@@ -148,5 +180,33 @@ async fn warn_of_earlier_archive(state: &State, archive: &Archive) {
                 sleep(30 * RETRY).await;
             }
         }
+    }
+}
+
+/// Reports the archives from before an adoption once they are older than the retention period. They are never deleted
+/// automatically, because this cluster may be a copy of the one that owns them. Never returns.
+async fn warn_of_expired_archives(
+    state: &State,
+    settings: &BackupSettings,
+    archive: &Archive,
+    owner: &Owner,
+    root: &str,
+) {
+    loop {
+        match Catalog::read(&archive.store, &state.settings.cluster).await {
+            Ok(catalog) => {
+                let mut expired = before_adoption(&catalog.summaries, &archive.cluster, owner, root);
+                expired.retain(|one| one.ended_ms.saturating_add(settings.retention_ms) < now_ms());
+                let names = Vec::from_iter(expired.iter().map(|one| one.name.as_str())).join(", ");
+                state.facts().report.earlier_archive = (!expired.is_empty()).then(|| {
+                    format!(
+                        "archives from before this cluster adopted its nodes are past the retention period, and are \
+                         not deleted automatically; delete them from the store unless they are still needed: {names}"
+                    )
+                });
+            }
+            Err(error) => tracing::warn!("cannot look for earlier archives of this cluster: {error}"),
+        }
+        sleep(EXPIRY_CHECK).await;
     }
 }

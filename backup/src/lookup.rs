@@ -46,7 +46,7 @@ pub(crate) async fn keep(state: Arc<State>, settings: BackupSettings) {
 }
 
 async fn look_up(state: &State, settings: &BackupSettings, owner: &Owner) -> Result<ArchiveLookup> {
-    let own = own_archive(&state.settings, settings)?;
+    let own = own_archive(state, settings).await?;
     match Catalog::read(&own.store, &state.settings.cluster).await {
         Ok(catalog) => {
             Ok(catalog.restorable(&own.cluster, owner).map_or(ArchiveLookup::NotFound, ArchiveLookup::Found))

@@ -16,8 +16,9 @@ use crate::error::{Error, Result};
 use crate::state::State;
 use crate::{drill, identity, lookup, port, record, restore};
 
-/// Runs until SIGTERM or SIGINT. The next process resumes from the contents of the store. No recovery points are
-/// recorded between the two processes, so after SIGTERM this one continues to archive until the next one takes over.
+/// Runs until SIGTERM, SIGINT or an adoption. The next process resumes from the contents of the store. No recovery
+/// points are recorded between the two processes, so after SIGTERM this one continues to archive until the next one
+/// takes over.
 pub(crate) async fn run(config: &Path) -> Result<()> {
     let settings = read_settings(config)?;
     let no_signals = |error| Error::Settings(format!("cannot install signal handlers: {error}"));
@@ -61,13 +62,18 @@ pub(crate) async fn run(config: &Path) -> Result<()> {
     archiver.spawn(async move {
         nodes.follow_map(|outcome| _ = reported.note("nodes", outcome.map_err(Error::from))).await
     });
-    tokio::select! {
-        _ = terminate.recv() => {}
+    let hands_over = tokio::select! {
+        _ = terminate.recv() => state.has_archive(),
+        () = state.reassigned() => {
+            tracing::info!("exiting, because another KvCluster has adopted this pod; the next process writes its archive");
+            false
+        }
         _ = interrupt.recv() => return Ok(()),
         Some(ended) = tasks.join_next() => return Ok(ended?),
         Some(ended) = archiver.join_next() => return Ok(ended?),
         Some(ended) = drills.join_next() => return Ok(ended?),
-    }
+    };
+    let handover = if hands_over { handover } else { Duration::ZERO };
     state.stop();
     tasks.abort_all();
     let _ = tokio::join!(timeout(handover, archiver.join_next()), drills.join_next());

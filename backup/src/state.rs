@@ -1,12 +1,13 @@
 //! State shared by the components of `kv-backup run`: the operator's requests and the data for the status report.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use kv_archive::{
     ArchiveLookup, Orders, Problem, Progress, Report, Request, Settings, blocks_archiving, is_name,
 };
+use kv_types::id::ClusterUid;
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
@@ -30,6 +31,8 @@ pub(crate) struct State {
     pub source: watch::Sender<Option<Arc<Source>>>,
     pub sites: kv_sites::Reports,
     pub migrator: Arc<kv_migrate::Migrator>,
+    /// See [`Settings::archive_uid`]. A process writes only one archive.
+    archive_uid: OnceLock<ClusterUid>,
     /// Set when the process is asked to exit.
     stopping: watch::Sender<bool>,
     facts: Mutex<Facts>,
@@ -61,6 +64,7 @@ pub(crate) struct Facts {
 impl State {
     pub(crate) fn new(settings: Settings) -> Self {
         Self {
+            archive_uid: settings.archive_uid(None).cloned().map_or_else(OnceLock::new, OnceLock::from),
             settings,
             orders: watch::Sender::default(),
             source: watch::Sender::default(),
@@ -91,7 +95,36 @@ impl State {
     /// Replaces the operator's orders.
     pub(crate) fn order(&self, mut orders: Orders) {
         orders.migration.take().into_iter().for_each(|order| self.migrator.order(order));
-        self.orders.send_replace(orders);
+        self.orders.send_modify(|known| {
+            if let Some(uid) = self.settings.archive_uid(Some(&orders)) {
+                self.archive_uid.get_or_init(|| uid.clone());
+            }
+            *known = orders;
+        });
+    }
+
+    pub(crate) fn has_archive(&self) -> bool {
+        self.archive_uid.get().is_some()
+    }
+
+    /// Waits until this process is assigned an archive, and returns the UID in its name.
+    pub(crate) async fn archive_uid(&self) -> &ClusterUid {
+        let mut orders = self.orders.subscribe();
+        loop {
+            match self.archive_uid.get() {
+                Some(uid) => return uid,
+                None => _ = orders.changed().await,
+            }
+        }
+    }
+
+    /// Returns when another KvCluster has adopted this process, which must then stop writing its archive.
+    pub(crate) async fn reassigned(&self) {
+        let own = self.archive_uid().await;
+        let is_over = |orders: &Orders| {
+            self.settings.backup.is_some() && self.settings.archive_uid(Some(orders)) != Some(own)
+        };
+        let _ = self.orders.subscribe().wait_for(is_over).await;
     }
 
     /// Queues a user's request. Returns false if it is invalid, or too many are pending.
@@ -146,6 +179,10 @@ impl State {
         report.lookup.get_or_insert(ArchiveLookup::Pending);
         let due = facts.problems.iter().filter(|(_, (_, from))| *from <= now);
         report.problems = due.map(|(part, (problem, _))| (part.clone(), problem.clone())).collect();
+        report.archive_uid = self.archive_uid.get().cloned();
+        if self.settings.backup.is_some() && report.archive_uid.is_none() {
+            report.problems.insert("store".to_owned(), Error::Unassigned.problem());
+        }
         report.lag_ms = facts.safe_ms.map(|safe| now_ms().saturating_sub(safe));
         if let Some((_, progress)) = &mut report.running {
             *progress = sum(&facts.snapshots);

@@ -8,7 +8,7 @@ mod verify;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kv_archive::{BackupSettings, DRILL_INTERRUPTED, DRILL_INTERRUPTED_TWICE, Drill, Problem};
+use kv_archive::{BackupSettings, DRILL_INTERRUPTED, DRILL_INTERRUPTED_TWICE, Drill, Problem, Settings};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
@@ -59,8 +59,7 @@ impl Drills {
     async fn follow_schedule(&mut self) {
         self.last = loop {
             // Store errors are already reported by the archiver.
-            if let Ok(last) = async { own_archive(&self.state.settings, &self.settings)?.drill().await }.await
-            {
+            if let Ok(last) = async { own_archive(&self.state, &self.settings).await?.drill().await }.await {
                 break last;
             }
             sleep(RETRY).await;
@@ -113,8 +112,9 @@ impl Drills {
         self.record(Some(&Drill { time_ms, problem, passed_ms, keys })).await;
 
         let state = Arc::clone(&self.state);
-        let outcome =
-            spawn_blocking(move || process::supervise(&state.settings, || state.is_stopping())).await;
+        // The drill never connects to the nodes, and needs the UID only to find the archive.
+        let settings = Settings { uid: state.archive_uid().await.clone(), ..state.settings.clone() };
+        let outcome = spawn_blocking(move || process::supervise(&settings, || state.is_stopping())).await;
         let drill = match outcome.map_err(Error::from).flatten().unwrap_or_else(|error| Err(error.problem()))
         {
             _ if self.state.is_stopping() => return std::future::pending().await,
@@ -139,7 +139,7 @@ impl Drills {
 
     async fn record(&self, drill: Option<&Drill>) {
         if let Err(error) =
-            async { own_archive(&self.state.settings, &self.settings)?.put_drill(drill).await }.await
+            async { own_archive(&self.state, &self.settings).await?.put_drill(drill).await }.await
         {
             tracing::warn!("cannot record the result of the drill: {error}");
         }

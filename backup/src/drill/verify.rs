@@ -17,9 +17,9 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 
 use super::node::{self, Tally};
+use crate::archive::Archive;
 use crate::budget::Budget;
 use crate::error::{Error, Result};
-use crate::record::own_archive;
 use crate::restore::Shards;
 use crate::restore::commands::{self, Write};
 use crate::restore::dataset::Dataset;
@@ -27,6 +27,7 @@ use crate::restore::files::{Files, Layout};
 use crate::restore::find::Found;
 use crate::restore::libraries::Libraries;
 use crate::restore::scratch::Scratch;
+use crate::store::Store;
 use crate::time::shown;
 
 /// The commands that can continue a value in a new batch, because they create the key if it is missing.
@@ -36,7 +37,8 @@ const CONTINUATIONS: [&str; 6] = ["append", "hset", "rpush", "sadd", "zadd", "xa
 pub(super) async fn run(settings: &Settings) -> Result<u64> {
     let backup =
         settings.backup.as_ref().ok_or_else(|| Error::Settings("backups are not configured".to_owned()))?;
-    let archive = own_archive(settings, backup)?;
+    let cluster = format!("{}/{}", settings.cluster, settings.uid.0);
+    let archive = Archive { store: Store::open(&backup.store)?, cluster };
     // Unlike a restore, a drill does not work around damage, so that a new backup repairs the damage.
     let last =
         archive.last_segment().await?.ok_or_else(|| Error::Missing(format!("{}/stream", archive.url())))?;

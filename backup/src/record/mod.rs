@@ -13,9 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use kv_archive::{
-    BackupSettings, Contents, Damage, Problem, Progress, Settings, is_name, log_outgrows_snapshots,
-};
+use kv_archive::{BackupSettings, Contents, Damage, Problem, Progress, is_name, log_outgrows_snapshots};
 use kv_client::Nodes;
 use kv_protocol::backup::catalog::{Index, Latest, Manifest};
 use kv_protocol::backup::recorder::Recorder;
@@ -107,9 +105,9 @@ struct Running {
     first_segment: u64,
 }
 
-/// Opens this cluster's own archive.
-pub(crate) fn own_archive(own: &Settings, settings: &BackupSettings) -> Result<Archive> {
-    let cluster = format!("{}/{}", own.cluster, own.uid.0);
+/// Opens this cluster's own archive, as soon as the operator has assigned it.
+pub(crate) async fn own_archive(state: &State, settings: &BackupSettings) -> Result<Archive> {
+    let cluster = format!("{}/{}", state.settings.cluster, state.archive_uid().await.0);
     Ok(Archive { store: Store::open(&settings.store)?, cluster })
 }
 
@@ -120,7 +118,7 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: BackupS
     let limit = || Backoff::new(UNSCHEDULED.0, UNSCHEDULED.1);
     let limits = Arc::new(Mutex::new(Limits { repair: limit(), long_log: limit() }));
     while !state.is_stopping() {
-        let archive = match own_archive(&state.settings, &settings) {
+        let archive = match own_archive(&state, &settings).await {
             Ok(archive) => archive,
             Err(error) => {
                 state.note::<()>("store", Err(error));

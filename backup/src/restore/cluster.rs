@@ -78,7 +78,7 @@ pub(crate) async fn keep(state: Arc<State>, nodes: Arc<Nodes>, settings: Restore
 /// Runs `archiver` once a restore can no longer change the cluster's data. Archiving must not start earlier: it could record
 /// the wrong data, or create a missing bucket and so make it look empty.
 pub(crate) async fn when_decided(state: Arc<State>, nodes: Arc<Nodes>, archiver: impl Future<Output = ()>) {
-    // Archiving also resumes while no operator is running.
+    // A local cluster also resumes archiving while no operator is running.
     let serves = || nodes.map().is_some_and(|map| map.shards.iter().any(|config| config.source.is_none()));
     while state.settings.restore.is_some() && state.orders.borrow().identity.is_none() && !serves() {
         if state.is_stopping() {

@@ -237,6 +237,7 @@ impl BackupWork {
             backup,
             restore,
             sites,
+            is_local: false,
         }
     }
 }

@@ -1,7 +1,9 @@
 //! The protocol between the operator and `kv-backup`, and decisions about archives. This crate performs no I/O.
 //!
-//! `kv-backup` reads its [`Settings`] from a file and archives the cluster whether or not an operator is
-//! running. The control user sends `KV BACKUP orders` ([`Orders`]) to its port, or just `KV BACKUP` to poll.
+//! `kv-backup` reads its [`Settings`] from a file. Once it has been assigned an archive, it archives the cluster
+//! whether or not an operator is running.
+//!
+//! The control user sends `KV BACKUP orders` ([`Orders`]) to the port of `kv-backup`, or just `KV BACKUP` to poll.
 //! The reply is a [`Report`]. Orders describe the desired state, so they are idempotent. All three types are
 //! encoded as JSON. The operator and `kv-backup` can be of different releases, so every new field needs a default.
 //!

@@ -1,7 +1,7 @@
 //! Chooses among the archives of clusters that had the same name.
 //!
-//! Each KvCluster writes its own archive, `NAME/UID`. A cluster that was restored records the archive that it came
-//! from as its predecessor, so repeated losses form a chain whose newest member has the current data.
+//! Each KvCluster writes its own archive, `NAME/UID`. A cluster that was restored or adopted records the archive that
+//! it came from as its predecessor, so repeated losses form a chain whose newest member has the current data.
 
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub struct Owner {
 pub struct Identity {
     #[serde(flatten)]
     pub owner: Owner,
-    /// The archive that the cluster was restored from, as `NAME/UID`.
+    /// The archive that the cluster was restored from, or that its adopted nodes had, as `NAME/UID`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub predecessor: Option<String>,
 }
@@ -268,6 +268,19 @@ pub fn overlooked<'a>(
         .into_iter()
         .filter(|one| one.keys.map_or(keys == 0, |_| one.is_much_larger_than(keys)))
         .max_by_key(|one| (!is_foreign(one), one.began_ms))
+}
+
+/// The archives that the nodes of an adopted cluster may have had before the archive `own`, ordered by when they ended.
+/// `root` is named after the nodes' UID. Each adoption since then has added an archive.
+#[must_use]
+pub fn before_adoption<'a>(all: &'a [Summary], own: &str, owner: &Owner, root: &str) -> Vec<&'a Summary> {
+    let is_related = |one: &&'a Summary| {
+        one.name == root || lineage(all, one).any(|link| link.predecessor() == Some(root))
+    };
+    let others = complete(all).filter(|one| one.name != own && one.ownership(owner) != Ownership::Foreign);
+    let mut earlier: Vec<_> = others.filter(is_related).collect();
+    earlier.sort_by_key(|one| one.ended_ms);
+    earlier
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use kv_protocol::backup::orders::{Problem, Progress};
 use kv_protocol::sites::{PeerObservations, SiteReport};
+use kv_types::id::ClusterUid;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -15,6 +16,8 @@ use crate::{
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Orders {
+    /// The archive to write. `None` if an earlier release sent the orders.
+    pub archive: Option<ArchiveOrder>,
     /// Backups to create if they do not exist. A failed backup is retried for as long as it is listed.
     pub backups: Vec<String>,
     /// When the next backup is due. Ignored if a backup from this time or later exists.
@@ -33,6 +36,16 @@ pub struct Orders {
     pub lookup: Option<Owner>,
 }
 
+/// Assigns a KvCluster's archive to the `kv-backup` that reads its nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ArchiveOrder {
+    /// The UID of the KvCluster, which names the archive. No copy of a KvCluster has the same UID.
+    pub uid: ClusterUid,
+    /// The UID that the nodes are configured with. It differs from `uid` if the nodes were adopted.
+    pub nodes_uid: ClusterUid,
+}
+
 /// The result of looking for an earlier archive of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ArchiveLookup {
@@ -48,6 +61,9 @@ pub enum ArchiveLookup {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Report {
+    /// The UID in the archive's name. `None` until an archive is assigned, and in earlier releases, which use the
+    /// nodes' UID.
+    pub archive_uid: Option<ClusterUid>,
     /// The archive's contents, or `None` until the store has been read.
     pub archive: Option<Contents>,
     /// How many milliseconds of writes would be lost if the cluster were lost now. `None` if nothing can be
@@ -63,7 +79,8 @@ pub struct Report {
     pub drill: Option<Drill>,
     /// The restore that is under way.
     pub restore: Option<RestoreReport>,
-    /// A warning that the cluster has recently started without the data of an earlier archive with its name.
+    /// A warning about an earlier archive with the cluster's name: the cluster has recently started without its
+    /// data, or the archive predates an adoption and has expired.
     pub earlier_archive: Option<String>,
     /// The answer to [`Orders::lookup`]. `None` if this release cannot look for an archive.
     pub lookup: Option<ArchiveLookup>,

@@ -6,7 +6,7 @@ use kv_protocol::sites::LinkSettings;
 use kv_types::id::ClusterUid;
 use serde::{Deserialize, Serialize};
 
-use crate::{RestoreSettings, StoreSettings};
+use crate::{Orders, RestoreSettings, StoreSettings};
 
 /// The configuration of `kv-backup run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,6 +35,25 @@ pub struct Settings {
     /// `spec.sites`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sites: Option<LinkSettings>,
+    /// Whether the cluster consists of local processes, which no other KvCluster can adopt.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_local: bool,
+}
+
+impl Settings {
+    /// The UID of the archive that this process may write after the operator's latest `orders`, if any.
+    ///
+    /// The settings alone are not enough, because a tool such as Velero copies them together with the pod.
+    #[must_use]
+    pub fn archive_uid<'a>(&'a self, orders: Option<&'a Orders>) -> Option<&'a ClusterUid> {
+        let Some(orders) = orders else { return self.is_local.then_some(&self.uid) };
+        match &orders.archive {
+            // Earlier operators name every archive after the nodes.
+            None => Some(&self.uid),
+            // A pod that was copied into another namespace still reads the original's nodes.
+            Some(order) => (order.nodes_uid == self.uid).then_some(&order.uid),
+        }
+    }
 }
 
 /// How a cluster is archived.

@@ -150,8 +150,10 @@ impl KubernetesProvider {
         let is_awake = !lock(&self.orders).stops_nodes;
         let backups = lock(&self.backups);
         let spec = backups.work.as_ref().filter(|_| is_awake)?.backup.clone()?;
+        let reported = backups.report.as_ref().and_then(|(report, _)| report.archive_uid.clone());
+        let uid = reported.map_or_else(|| self.inheritance.of_nodes(&cluster).uid.clone(), |uid| uid.0);
         Some(BackupState {
-            cluster: format!("{}/{}", cluster.name, self.inheritance.of_nodes(&cluster).uid),
+            cluster: format!("{}/{uid}", cluster.name),
             spec,
             report: backups.report.clone(),
             silence: backups.silence.clone(),

@@ -103,7 +103,7 @@ pub(super) struct BackupProgram {
 impl BackupProgram {
     fn settings(&self, work: &BackupWork, launch: &LaunchConfig, nodes: Vec<String>) -> Settings {
         let (ip, port) = address(self.base_port);
-        work.settings(BackupPlace {
+        let settings = work.settings(BackupPlace {
             uid: ClusterUid(launch.uid.clone()),
             listen: format!("{ip}:{port}"),
             nodes,
@@ -113,7 +113,8 @@ impl BackupProgram {
             node_program: launch.program.clone(),
             secret_dir: &|name| self.layout.secret(name, ""),
             claim_dir: &|_| None,
-        })
+        });
+        Settings { is_local: true, ..settings }
     }
 }
 

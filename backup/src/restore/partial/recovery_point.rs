@@ -10,7 +10,7 @@ use crate::record::own_archive;
 use crate::restore::find::{Found, Target, in_archive, inspected_contents};
 
 pub(super) async fn find(task: &Task<'_>) -> Result<Found> {
-    let archive = own_archive(&task.state.settings, task.settings)?;
+    let archive = own_archive(task.state, task.settings).await?;
     if let Some(origin) = &task.order.origin {
         return Found::at(archive, origin.segment, origin.time_ms).await;
     }

@@ -71,7 +71,10 @@ pub(super) const SECTIONS: &[Section] = &[
         reasons: &[
             ("Degraded", "The cluster became degraded."),
             ("RestoreWarning", "The restored data may not be what you expect, or no keys were restored."),
-            ("EarlierArchiveExists", "The cluster started without the data of an archive that has its name."),
+            (
+                "EarlierArchiveExists",
+                "The cluster started without the data of an archive that has its name, or an archive from before an adoption has expired or is still being written.",
+            ),
             ("FailedOver", "A failover has completed."),
             ("DataLost", "A shard lost data in a restart."),
             ("DataPossiblyLost", "A shard restarted from disk, and its last writes may be missing."),

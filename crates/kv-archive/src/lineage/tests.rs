@@ -183,3 +183,23 @@ fn a_name_does_not_resolve_to_another_namespaces_copy_of_an_idle_cluster() {
     assert_eq!(resolve(&all, |_| true), Err(Ambiguous(vec![&all[0], &all[1]])));
     assert_eq!(resolve(&all, |one| one.began_ms == 5 * HOUR), Ok(Some(&all[1])));
 }
+
+#[test]
+fn an_adoption_follows_the_archive_that_its_nodes_had_last() {
+    let earlier = |all: &[Summary]| {
+        let found = before_adoption(all, "shop/9", &owner("prod", None), "shop/1");
+        Vec::from_iter(found.into_iter().map(|one| one.name.clone()))
+    };
+    let staging = owned_by(archive(4, Some(1)), "staging", None);
+    let all = [
+        unidentified(1),
+        archive(3, Some(2)),
+        archive(2, Some(1)),
+        staging,
+        archive(5, None),
+        archive(9, Some(3)),
+    ];
+    assert_eq!(earlier(&all), ["shop/1", "shop/2", "shop/3"]);
+    assert_eq!(earlier(&all[1..]), ["shop/2", "shop/3"], "the first archive was deleted");
+    assert!(earlier(&all[3..]).is_empty());
+}

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use kv_api::{Backup, Stream};
 use kv_archive::{
-    Contents, Goal, Identity, MigrationOrder, Orders, Owner, PartialOrder, Problem, Progress, Report,
-    RestoreOrder, RestoreReport,
+    ArchiveOrder, Contents, Goal, Identity, MigrationOrder, Orders, Owner, PartialOrder, Problem, Progress,
+    Report, RestoreOrder, RestoreReport,
 };
 use kv_protocol::shard::NodeAddress;
 use kv_protocol::sites::SiteReport;
@@ -42,6 +42,7 @@ type Place = ((String, u16), String);
 pub(super) struct DesiredWork {
     /// Whether the work is for the cross-site replicator's separate process, which only reports.
     pub is_for_replicator: bool,
+    pub archive: Option<ArchiveOrder>,
     pub backup: Option<Backup>,
     /// The ID of the restore in progress, and the restore request for `kv-backup`.
     pub restore: Option<(String, RestoreOrder)>,
@@ -225,6 +226,7 @@ async fn attend<P: Platform + 'static>(
 pub(super) fn orders(desired: &DesiredWork, last: &Report, requested: Vec<String>) -> Orders {
     let mut orders = Orders { restore: desired.restore.clone().map(|(_, order)| order), ..Orders::default() };
     orders.migration = desired.migration.as_deref().cloned();
+    orders.archive.clone_from(&desired.archive);
     orders.identity.clone_from(&desired.identity);
     if let Some(backup) = &desired.backup {
         let times = || last.archive.iter().flat_map(|contents| &contents.backups).map(|made| made.time_ms);
@@ -242,6 +244,7 @@ pub(super) fn orders(desired: &DesiredWork, last: &Report, requested: Vec<String
 /// repeated regardless of the schedule.
 /// Attaches the provider's `problem` to a restore that has not read its data yet, to explain why an earlier
 /// process exited.
+/// Warns if an earlier release archives adopted nodes.
 pub(super) fn in_context(mut report: Report, desired: &DesiredWork, problem: Option<String>) -> Report {
     if let Some((restore, (_, order))) = report.restore.as_mut().zip(desired.restore.as_ref())
         && let Some(feature) = order.unsupported_feature(restore)
@@ -250,6 +253,12 @@ pub(super) fn in_context(mut report: Report, desired: &DesiredWork, problem: Opt
         let message = format!("this release of kv-backup does not support {feature}; update spec.image");
         let problem = Problem { reason: "BackupTooOld".to_owned(), message };
         *restore = RestoreReport { problem: Some(problem), ..RestoreReport::default() };
+    }
+    let is_adopted = desired.archive.as_ref().is_some_and(|order| order.uid != order.nodes_uid);
+    if is_adopted && report.archive.is_some() && report.archive_uid.is_none() {
+        let warning = "this release of kv-backup writes into the archive of the KvCluster that created the nodes; if \
+                       that cluster is still running, update spec.image or change spec.backup.store";
+        report.earlier_archive = Some(warning.to_owned());
     }
     let is_scheduled = desired.backup.as_ref().is_some_and(|backup| backup.drill.is_some());
     report.drill.take_if(|drill| !is_scheduled && drill.problem.is_some() && !drill.found_damage());
@@ -270,6 +279,7 @@ pub(super) fn gist(report: &Report) -> Report {
         ..Contents::default()
     };
     let mut gist = Report {
+        archive_uid: report.archive_uid.clone(),
         archive: report.archive.as_ref().map(newest),
         lag_ms: report.lag_ms.map(|lag| if lag < MAX_LAG_MS { 0 } else { MAX_LAG_MS }),
         has_gap: report.has_gap,

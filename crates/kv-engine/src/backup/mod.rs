@@ -31,10 +31,11 @@ use kv_api::annotations::consent::{self, ARCHIVE_HAS_DATA};
 use kv_api::annotations::restore::{ANNOTATION, Record, Stage};
 use kv_api::archiving::{Archiving, PROGRAM};
 use kv_api::{KvClusterStatus, WantedState};
-use kv_archive::{Identity, Progress};
+use kv_archive::{ArchiveOrder, Identity, Progress};
 use kv_plan::condition::Condition;
 use kv_plan::{Observed, Plan, Problem};
 use kv_protocol::sites::Mode;
+use kv_types::id::ClusterUid;
 use tokio::time::Instant;
 
 use self::archive_check::ArchiveCheck;
@@ -378,6 +379,10 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         }
         let desired = DesiredWork {
             is_for_replicator: false,
+            archive: Some(ArchiveOrder {
+                uid: ClusterUid(self.backups.archiving.uid.clone()),
+                nodes_uid: self.identity.uid.clone(),
+            }),
             backup,
             restore,
             identity: self.backups.identity(),

@@ -434,3 +434,15 @@ fn counts_and_warnings_reach_the_condition_and_are_told_once() {
     assert_eq!(reported(Some(&chosen), &finished), ["RestoreFinished", "RestoreWarning"]);
     assert!(reported(Some(&finished), &finished).is_empty());
 }
+
+#[test]
+fn an_earlier_release_that_archives_adopted_nodes_is_reported() {
+    let uid = |text: &str| ClusterUid(text.to_owned());
+    for (nodes, reported, warns) in [("old", None, true), ("old", Some("new"), false), ("new", None, false)] {
+        let archive = Some(ArchiveOrder { uid: uid("new"), nodes_uid: uid(nodes) });
+        let desired = DesiredWork { archive, ..DesiredWork::default() };
+        let report = Report { archive_uid: reported.map(uid), ..with_backups(&[HOUR]) };
+        assert_eq!(orders(&desired, &report, Vec::new()).archive, desired.archive);
+        assert_eq!(in_context(gist(&report), &desired, None).earlier_archive.is_some(), warns);
+    }
+}

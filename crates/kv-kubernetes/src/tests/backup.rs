@@ -97,3 +97,13 @@ async fn an_eviction_in_a_restore_is_told_until_the_template_changes() {
         assert_eq!(reported, is_reported.then_some(true));
     }
 }
+
+#[tokio::test]
+async fn backups_are_attributed_to_the_archive_that_the_pod_reports() {
+    let provider = provider(&Server::start(|_, _| None).await, &[], &[]);
+    with_spec(&provider, BACKUP);
+    for (report, uid) in [(json!({}), UID), (json!({ "archiveUid": "successor" }), "successor")] {
+        lock(&provider.backups).note(Ok(&serde_json::from_value(report).unwrap()));
+        assert_eq!(provider.backup_state().unwrap().cluster, format!("shop/{uid}"));
+    }
+}

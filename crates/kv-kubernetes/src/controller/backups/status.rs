@@ -80,13 +80,14 @@ fn unfinished(backup: &KvBackup, target: &Target, status: &mut KvBackupStatus) -
         }
         Target::Archived(state) => state,
     };
-    if status.cluster.as_ref().is_some_and(|begun| *begun != state.cluster) {
-        return deleted();
-    }
     let report = match state.present() {
         Ok(report) => report,
         Err(why) => return waits("NoReport", why.to_owned()),
     };
+    // Only a report tells which archive an adopted cluster writes.
+    if status.cluster.as_ref().is_some_and(|begun| *begun != state.cluster) {
+        return deleted();
+    }
     if let Some(unreadable) = report.problems.get(&format!("backup {name}")) {
         return fails("NameInUse", unreadable.message.clone());
     }
