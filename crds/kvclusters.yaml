@@ -316,7 +316,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
@@ -1395,7 +1395,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
@@ -2049,7 +2049,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
@@ -2197,7 +2197,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object

@@ -11,6 +11,7 @@ use kv_types::id::ClusterUid;
 use tokio::sync::watch;
 
 use crate::error::{Error, Result};
+use crate::restore::scratch;
 use crate::restore::source::Source;
 use crate::time::now_ms;
 
@@ -95,6 +96,7 @@ impl State {
     /// Replaces the operator's orders.
     pub(crate) fn order(&self, mut orders: Orders) {
         orders.migration.take().into_iter().for_each(|order| self.migrator.order(order));
+        scratch::set_observed_limit(orders.scratch_limit);
         self.orders.send_modify(|known| {
             if let Some(uid) = self.settings.archive_uid(Some(&orders)) {
                 self.archive_uid.get_or_init(|| uid.clone());

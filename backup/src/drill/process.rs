@@ -12,7 +12,7 @@ use kv_archive::{Problem, Settings};
 use kv_cgroup::Memory;
 
 use crate::error::{Error, Result};
-use crate::restore::scratch::Quota;
+use crate::restore::scratch::{self, Quota};
 
 /// The drill is stopped when less than 1/`RESERVE_DIVISOR` of the container's memory, or [`MAX_RESERVE`] bytes if that
 /// is less, remains free.
@@ -34,6 +34,7 @@ pub(super) fn supervise(settings: &Settings, is_cancelled: impl Fn() -> bool) ->
         std::fs::write(&config, serde_json::to_vec(&settings)?)?;
         let mut command = Command::new("/proc/self/exe");
         command.args(["child", "/proc/self/exe", "drill"]).arg(&config);
+        command.env(scratch::LIMIT_VARIABLE, scratch::limit().to_string());
         command.stdin(Stdio::null()).stdout(File::create(&result)?).spawn()
     };
     let quota = Quota::new(dir.path());

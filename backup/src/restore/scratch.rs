@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, Write};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -11,7 +12,10 @@ use crate::envelope::LEVEL;
 use crate::error::{Error, Result};
 
 /// The variable with the container's `ephemeral-storage` limit in bytes, which the file system does not reveal.
-const LIMIT_VARIABLE: &str = "KV_SCRATCH_LIMIT";
+pub(crate) const LIMIT_VARIABLE: &str = "KV_SCRATCH_LIMIT";
+
+/// The limit that the operator observes on the pod. The variable is missing if admission has injected the limit.
+static OBSERVED_LIMIT: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// Buffers and compression windows are small, because dozens of files are written at a time.
 const BUFFER: usize = 32 * 1024;
@@ -27,8 +31,13 @@ pub(crate) struct Scratch {
     owner: Option<Weak<()>>,
 }
 
-fn limit() -> u64 {
-    std::env::var(LIMIT_VARIABLE).ok().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX)
+pub(crate) fn set_observed_limit(bytes: Option<u64>) {
+    OBSERVED_LIMIT.store(bytes.unwrap_or(u64::MAX), Ordering::Relaxed);
+}
+
+pub(crate) fn limit() -> u64 {
+    let given = std::env::var(LIMIT_VARIABLE).ok().and_then(|text| text.parse().ok());
+    given.unwrap_or(u64::MAX).min(OBSERVED_LIMIT.load(Ordering::Relaxed))
 }
 
 /// How many bytes can be added to `dir`.

@@ -332,7 +332,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
@@ -1444,7 +1444,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
@@ -2125,7 +2125,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object
@@ -2277,7 +2277,7 @@ spec:
                       requests:
                         additionalProperties:
                           x-kubernetes-int-or-string: true
-                        description: "Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."
+                        description: "Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."
                         maxProperties: 32
                         type: object
                     type: object

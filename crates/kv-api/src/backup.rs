@@ -72,7 +72,7 @@ impl BackupResources {
             "type": "object",
             "properties": {
                 "limits": quantities("Resource limits, such as `memory: 1Gi`."),
-                "requests": quantities("Resource requests, such as `ephemeral-storage: 20Gi` for restores and drills."),
+                "requests": quantities("Resource requests, such as `ephemeral-storage: 5Gi` for restores and drills."),
             },
         })
     }

@@ -34,6 +34,8 @@ pub struct Orders {
     pub migration: Option<MigrationOrder>,
     /// Set while a new cluster waits to learn whether the store has an earlier archive of this owner.
     pub lookup: Option<Owner>,
+    /// How many bytes of scratch space the pod can use before it is evicted, if it has such a limit.
+    pub scratch_limit: Option<u64>,
 }
 
 /// Assigns a KvCluster's archive to the `kv-backup` that reads its nodes.

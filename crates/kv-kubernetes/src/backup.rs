@@ -17,7 +17,7 @@ use kv_plan::Presence;
 use kv_protocol::sites::SiteReport;
 
 use super::deployed::{self, Program};
-use super::stores::Objects;
+use super::stores::{Objects, containers};
 use super::trouble::inquiry::{About, Answer, Question};
 use super::{KubernetesProvider, names, view};
 
@@ -215,6 +215,8 @@ impl KubernetesProvider {
         if seen.address.is_some() {
             seen.restore_id = pod.annotations().get(names::RESTORE_ID).cloned();
             seen.problem = eviction(&self.backup_pods());
+            let has_empty_dir = self.backup_work().is_some_and(|work| work.scratch().is_none());
+            seen.scratch_limit = ephemeral_storage_limit(&pod).filter(|_| has_empty_dir);
         }
         let replicator = (names::REPLICATOR, names::REPLICATOR_PORT);
         let is_separate = pod.annotations().contains_key(names::REPLICATOR_CONFIG);
@@ -246,6 +248,13 @@ impl KubernetesProvider {
         let problem = why.map(|why| format!("pod {}: {why}", pod.name_any()));
         SightedBackup { problem, ..SightedBackup::default() }
     }
+}
+
+/// The sum of the containers' limits, including those that admission has injected. The kubelet evicts a pod whose
+/// `emptyDir` volumes exceed it.
+fn ephemeral_storage_limit(pod: &Pod) -> Option<u64> {
+    let limits = containers(pod).into_iter().filter_map(|container| container.resources?.limits);
+    limits.filter_map(|limits| kv_api::bytes(&limits.get("ephemeral-storage")?.0)).reduce(u64::saturating_add)
 }
 
 /// Reports the eviction of a restore pod that had the same template as the newest pod. Each replacement

@@ -162,7 +162,8 @@ async fn attend<P: Platform + 'static>(
                 line.take_if(|(known, _)| *known != place);
                 let (_, client) =
                     line.get_or_insert_with(|| (place.clone(), client(place.0, place.1, dialer.clone())));
-                let orders = orders(&desired, &last, provider.requested_backups());
+                let mut orders = orders(&desired, &last, provider.requested_backups());
+                orders.scratch_limit = seen.scratch_limit;
                 client.order_backups(Some(&orders)).await.map_err(|error| error.to_string())
             }
             None => Err(format!("{} is not running", super::PROGRAM)),

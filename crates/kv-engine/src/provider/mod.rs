@@ -237,6 +237,9 @@ pub struct SightedBackup {
     /// If `kv-backup` is failing to run, a message that names the object and says what to do.
     #[doc(hidden)]
     pub problem: Option<String>,
+    /// How many bytes of scratch space the process at `address` can use before its pod is evicted.
+    #[doc(hidden)]
+    pub scratch_limit: Option<u64>,
     /// The cross-site replicator, if it runs in a separate process.
     #[doc(hidden)]
     pub replicator: Option<Box<Self>>,

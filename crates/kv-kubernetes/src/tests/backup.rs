@@ -107,3 +107,26 @@ async fn backups_are_attributed_to_the_archive_that_the_pod_reports() {
         assert_eq!(provider.backup_state().unwrap().cluster, format!("shop/{uid}"));
     }
 }
+
+#[tokio::test]
+async fn an_injected_disk_limit_is_observed_unless_the_scratch_space_is_a_pvc() {
+    let server = Server::start(|_, _| None).await;
+    let with_pvc = "backup: {store: {url: 'file:///b', claimName: b}, scratch: {size: 5Gi}}";
+    let limited = json!({ "ephemeral-storage": "1Gi" });
+    for (fields, limits, expected) in
+        [(BACKUP, &limited, Some(2 << 30)), (BACKUP, &json!({}), None), (with_pvc, &limited, None)]
+    {
+        let containers =
+            ["backup", "sidecar"].map(|name| json!({ "name": name, "resources": { "limits": limits } }));
+        let pod = json!({
+            "metadata": { "name": "a", "namespace": "market", "labels": names::backup_labels("shop") },
+            "spec": { "containers": containers },
+            "status": { "phase": "Running", "podIP": "10.0.0.9", "containerStatuses": [
+                { "name": "backup", "image": "", "imageID": "", "ready": true, "restartCount": 0, "state": { "running": {} } },
+            ] },
+        });
+        let provider = provider(&server, &[], &[]).watching_backups(Some(store_by(names::BACKUP_OF, &[pod])));
+        with_spec(&provider, fields);
+        assert_eq!(provider.observe_backup().scratch_limit, expected, "{fields} {limits}");
+    }
+}
