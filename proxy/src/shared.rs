@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use foldhash::HashMap;
 use foldhash::fast::RandomState;
@@ -35,6 +35,14 @@ const WRITTEN_PLACES: usize = 1 << 18;
 /// Converts a duration to microseconds.
 pub fn micros(duration: Duration) -> Micros {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
+/// Reads the clock that `Instant` uses. Workers do so for every batch of events and replies, and `Instant::elapsed` takes
+/// three times as many instructions.
+#[inline]
+fn monotonic_time() -> Micros {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+    time.tv_sec.cast_unsigned() * 1_000_000 + time.tv_nsec.cast_unsigned() / 1000
 }
 
 /// Locks a mutex, ignoring poisoning. No holder leaves the data inconsistent.
@@ -133,7 +141,7 @@ pub struct Shared {
     pub reads_replicas: AtomicBool,
     /// Every node referenced by a view, a connection or a request.
     nodes: Mutex<HashMap<SocketAddr, Weak<Node>>>,
-    started: Instant,
+    started: Micros,
     hasher: RandomState,
 }
 
@@ -170,7 +178,7 @@ impl Shared {
             rejected_connections: AtomicU64::new(0),
             maps_pushed: AtomicU64::new(0),
             nodes: Mutex::default(),
-            started: Instant::now(),
+            started: monotonic_time(),
             hasher: RandomState::default(),
         }
     }
@@ -192,7 +200,7 @@ impl Shared {
 
     /// The current time, which is never 0.
     pub fn now(&self) -> Micros {
-        micros(self.started.elapsed()) + 1
+        monotonic_time() - self.started + 1
     }
 
     /// Gets or creates the node at `address`. A new node is assumed to be up until the watcher finds

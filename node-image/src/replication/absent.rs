@@ -30,6 +30,11 @@ impl Absent {
         }
     }
 
+    /// Whether no node's position is recorded.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Forgets nodes that had enough time to restart with `data` bytes of data, and nodes for which `is_wanted` returns
     /// false. Returns the lowest position that the others need.
     pub fn needed(

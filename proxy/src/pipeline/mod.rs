@@ -141,8 +141,11 @@ impl<J> Pipeline<J> {
     }
 
     /// Releases excess capacity after an unusually long pipeline.
+    #[inline]
     pub fn trim(&mut self, kept: usize) {
-        self.entries.shrink_to(kept);
+        if self.entries.capacity() > kept {
+            self.entries.shrink_to(kept);
+        }
     }
 
     /// Adds a request.

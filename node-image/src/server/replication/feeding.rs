@@ -424,6 +424,9 @@ impl Server {
     /// included, since they may just be restarting and should not need a full resync. A node that lags by
     /// more than the replica output limit is ignored, as are all disconnected nodes when memory is low.
     fn needed_by_nodes(&mut self, replicas: &[ClientKey]) -> u64 {
+        if replicas.is_empty() && self.log.absent().is_empty() {
+            return u64::MAX;
+        }
         let now = self.clock.instant;
         let limit = self.tunables.replica_output;
         let max = [limit.hard, limit.soft].into_iter().filter(|max| *max > 0).min().unwrap_or(MAX_KEPT);
