@@ -127,6 +127,7 @@ async fn insist(state: &State, settings: &BackupSettings, identity: &Identity) -
             let mut identity = identity.clone();
             if identity.predecessor.is_none() && read(&archive).await?.is_none() {
                 identity.predecessor = adopted_from(state, &archive, &identity.owner).await?;
+                identity.is_adopted = identity.predecessor.is_some();
             }
             create(&archive, identity).await.map(|()| archive)
         };

@@ -147,7 +147,7 @@ fn unless_damaged<T>(outcome: Result<T>) -> Result<Option<T>> {
 }
 
 /// Formats an identity, such as `namespace prod, site eu, restored from shop/1`.
-pub(crate) fn describe_identity(Identity { owner, predecessor }: &Identity) -> String {
+pub(crate) fn describe_identity(Identity { owner, predecessor, .. }: &Identity) -> String {
     let site = owner.site.as_ref().map(|site| format!(", site {site}"));
     let origin = predecessor.as_ref().map(|name| format!(", restored from {name}"));
     format!("namespace {}{}{}", owner.namespace, site.unwrap_or_default(), origin.unwrap_or_default())

@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 /// How far the clocks of two archivers may differ, in milliseconds.
 const CLOCK_SKEW_MS: u64 = 10_000;
 
+/// How long the old backup pod of adopted nodes may continue to write their previous archive while it terminates.
+const ADOPTION_OVERLAP_MS: u64 = 180_000;
+
 /// What distinguishes clusters with the same name in one store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -28,6 +31,9 @@ pub struct Identity {
     /// The archive that the cluster was restored from, or that its adopted nodes had, as `NAME/UID`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub predecessor: Option<String>,
+    /// Whether the cluster has adopted the nodes of its predecessor.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_adopted: bool,
 }
 
 /// The facts about an archive that a choice depends on.
@@ -109,7 +115,9 @@ impl Summary {
 
     /// Whether this cluster was still running after `other` had started.
     fn outlived_start_of(&self, other: &Self) -> bool {
-        self.ended_ms > other.began_ms.saturating_add(CLOCK_SKEW_MS)
+        let is_adopted = other.identity.as_ref().is_some_and(|identity| identity.is_adopted);
+        self.ended_ms
+            > other.began_ms.saturating_add(if is_adopted { ADOPTION_OVERLAP_MS } else { CLOCK_SKEW_MS })
     }
 
     /// Whether this cluster replaced `other`. A copy of a cluster that kept running does not replace it.

@@ -11,7 +11,7 @@ fn archive(hour: u64, predecessor: Option<u64>) -> Summary {
     let predecessor = predecessor.map(|hour| format!("shop/{hour}"));
     Summary {
         name: format!("shop/{hour}"),
-        identity: Some(Identity { owner: owner("prod", None), predecessor }),
+        identity: Some(Identity { owner: owner("prod", None), predecessor, is_adopted: false }),
         began_ms: hour * HOUR,
         ended_ms: (hour + 1) * HOUR,
         keys: Some(100),
@@ -202,4 +202,16 @@ fn an_adoption_follows_the_archive_that_its_nodes_had_last() {
     assert_eq!(earlier(&all), ["shop/1", "shop/2", "shop/3"]);
     assert_eq!(earlier(&all[1..]), ["shop/2", "shop/3"], "the first archive was deleted");
     assert!(earlier(&all[3..]).is_empty());
+}
+
+#[test]
+fn an_adopted_archive_continues_one_that_a_terminating_pod_was_still_writing() {
+    for (overlap_ms, is_adopted, is_continued) in
+        [(125_000, true, true), (125_000, false, false), (HOUR, true, false)]
+    {
+        let mut all = [archive(1, None), archive(2, Some(1))];
+        all[0].ended_ms += overlap_ms;
+        all[1].identity.as_mut().unwrap().is_adopted = is_adopted;
+        assert_eq!(resolve(&all, |_| true).is_ok(), is_continued, "{overlap_ms} {is_adopted}");
+    }
 }

@@ -150,6 +150,7 @@ impl Backups {
         }
         let origin = self.restoring.as_ref().and_then(|restoring| restoring.record.as_ref()?.origin.as_ref());
         Some(Identity {
+            is_adopted: false,
             owner: self.archiving.owner(),
             predecessor: origin.map(|origin| origin.cluster.clone()),
         })
