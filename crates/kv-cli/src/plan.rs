@@ -274,6 +274,7 @@ pub(crate) async fn preview<C: NodeConnection>(
         before: prospect.applied().and_then(|applied| applied.validate().ok()),
     };
     let (applicable, _) = prospect.applicable(edit.demand(&survey, &present));
+    let (applicable, refusals, unchecked) = prospect.admitted(client, applicable).await;
     let Updates { inventory, resizes, mut proxy, backup, mut warnings } =
         prospect.updates(client, &applicable).await.map_err(|error| explain(&error))?;
     if known_image.is_none() && live.is_some() && object.spec.image.is_none() {
@@ -294,7 +295,8 @@ pub(crate) async fn preview<C: NodeConnection>(
     };
     let preview::Preview { observed, plan, groups, waits, mut forecast } =
         preview::Preview::of(&edit, survey, &provided).await;
-    forecast.warnings.extend(warnings);
+    forecast.refusals.extend(refusals.into_iter().map(Into::into));
+    forecast.warnings.extend(warnings.into_iter().chain(unchecked));
     forecast.warnings.extend(live.iter().flat_map(|live| uncertainties(live, &requested, &stores)));
     let cannot_move_clients = forecast.keeps_old_nodes() && !forecast.addresses.routes_to_proxies;
     if object.spec.proxy.is_none() && (forecast.returns_to_one_shard() || cannot_move_clients) {

@@ -10,7 +10,7 @@ use kv_plan::spec::PlannerSpec;
 use kv_plan::{NodeObserved, Observed, Problem, ShardObserved, Template};
 use tokio::time::Instant;
 
-use crate::provider::{CRASH_LOOP, IMAGE_NOT_PULLED, OOM_KILLED, SECRET_MISSING};
+use crate::provider::{CRASH_LOOP, IMAGE_NOT_PULLED, OOM_KILLED, SECRET_MISSING, TEMPORARY_NODE_REFUSED};
 
 /// Long enough for a cluster autoscaler to add a host, and shorter than the drain timeouts of managed node upgrades.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -36,12 +36,13 @@ impl TemporaryNodes {
         now: Instant,
     ) -> Vec<(u16, String)> {
         let is_spec_failing = problems.iter().any(|problem| SPEC_FAILURES.contains(&problem.reason.as_str()));
+        let is_refused = problems.iter().any(|problem| problem.reason == TEMPORARY_NODE_REFUSED);
         let (before, mut events) = (std::mem::take(self), Vec::new());
         for shard in observed.shards.iter().filter(|shard| may_be_updating(spec, shard)) {
             let index = shard.index;
             if before.skipped.contains(&index) {
                 self.skipped.insert(index);
-            } else if awaits_node(spec, shard) && !is_spec_failing {
+            } else if awaits_node(spec, shard, is_refused) && !is_spec_failing {
                 let since = before.missing_since.get(&index).copied().unwrap_or(now);
                 if now < since + TIMEOUT {
                     self.missing_since.insert(index, since);
@@ -75,13 +76,13 @@ fn may_be_updating(spec: &PlannerSpec, shard: &ShardObserved) -> bool {
 }
 
 /// Whether an update waits for an unresponsive temporary node. A volume replacement never continues without that node.
-fn awaits_node(spec: &PlannerSpec, shard: &ShardObserved) -> bool {
+fn awaits_node(spec: &PlannerSpec, shard: &ShardObserved, is_refused: bool) -> bool {
     let ordinal = spec.nodes_per_shard();
     let responds =
         |node: &NodeObserved| node.report.is_some() && node.silent_ms < spec.failover.down_after_ms;
     let replaces_volumes = spec.volumes.in_progress.contains(&shard.index)
         || shard.nodes.iter().any(|node| spec.volumes.outdated.contains(&node.name));
-    shard.workload_nodes.is_some_and(|nodes| nodes > ordinal)
+    (is_refused || shard.workload_nodes.is_some_and(|nodes| nodes > ordinal))
         && !shard.nodes.iter().any(|node| node.ordinal == ordinal && responds(node))
         && !replaces_volumes
 }
@@ -164,6 +165,17 @@ mod tests {
         assert_eq!(update.pass(1000), (0, 3, false), "the next update gets a temporary node again");
         update.set(3, Template::Outdated, false);
         assert_eq!(update.pass(1400), (0, 3, false), "the timeout starts when the workload has grown");
+    }
+
+    #[test]
+    fn an_update_continues_without_a_temporary_node_that_a_quota_refuses() {
+        let mut update = Update::new();
+        update.set(2, Template::Outdated, false);
+        update.problems.push(Problem { reason: TEMPORARY_NODE_REFUSED.into(), message: String::new() });
+        assert_eq!(
+            [0, 299, 300].map(|second| update.pass(second)),
+            [(0, 3, false), (0, 3, false), (1, 2, true)]
+        );
     }
 
     #[test]

@@ -10,9 +10,8 @@
 //! - `volumes` compares volume sizes with the spec, and `claims` finds deleted and unused PVCs.
 //! - `storage` replaces volumes, `resize` changes the resources of running pods, and `update` combines both.
 //! - `memory` compares pod memory limits with the spec and the data size.
-//! - `fit` compares the spec's CPU and memory with the sizes of the Kubernetes nodes, and `quota` with the limits of
-//!   the namespace.
-//! - `spread` keeps temporary nodes out of the topology spread constraints.
+//! - `fit` compares the spec's CPU and memory with the sizes of the Kubernetes nodes.
+//! - `spread` keeps temporary nodes out of the topology spread constraints, and `placement` finds better hosts.
 //!
 //! Modules that talk to the API server:
 //! - `cluster` derives the desired state, `sight` observes the actual state, and `reconcile` resolves the
@@ -29,7 +28,8 @@
 //! - `lifecycle` pauses and hibernates a cluster, and restricts proxy rollouts to the update windows.
 //! - `retired` tracks the nodes of removed shards until Kubernetes stops them.
 //! - `revisions` relabels running pods, and `preview` predicts how an edit would update them.
-//! - `namespace` reads quotas and LimitRanges, and `stranded` finds pods whose volumes are tied to lost hosts.
+//! - `admission` withholds the changes that quotas or admission control would refuse.
+//! - `stranded` finds pods whose volumes are tied to lost hosts.
 //! - `trouble` diagnoses why nodes do not start, and `refused` triggers retries of rejected pods.
 //!
 //! This crate must not know the command line or local processes, and leaves decisions about shards to the engine.
@@ -66,6 +66,7 @@ use kv_types::source::Source;
 use tokio::sync::Semaphore;
 
 mod addresses;
+mod admission;
 pub mod apply;
 pub(crate) mod backup;
 pub mod build;
@@ -92,13 +93,12 @@ pub mod lifecycle;
 pub mod machines;
 mod memory;
 pub mod names;
-mod namespace;
 mod object;
 pub mod orphans;
 mod own_secrets;
+mod placement;
 pub mod preview;
 mod proxies;
-mod quota;
 mod reconcile;
 mod recovery;
 mod refused;
@@ -168,7 +168,9 @@ pub struct KubernetesProvider {
     inheritance: Inheritance,
     hidden: Hidden,
     inquiry: Inquiry,
-    namespace: namespace::Namespace,
+    admission: admission::Admission,
+    restarts: admission::Restarts,
+    free_hosts: placement::FreeHosts,
     affinities: stranded::Affinities,
     witness: Witness,
     evictions: Evictions,
@@ -235,7 +237,9 @@ impl KubernetesProvider {
             inheritance: Inheritance::default(),
             hidden: Hidden::default(),
             inquiry: Inquiry::default(),
-            namespace: namespace::Namespace::default(),
+            admission: admission::Admission::default(),
+            restarts: admission::Restarts::default(),
+            free_hosts: placement::FreeHosts::default(),
             affinities: stranded::Affinities::default(),
             witness: Witness::new(None),
             admitted: Admitted::default(),
@@ -429,7 +433,7 @@ impl Capacity for KubernetesProvider {
     }
 
     fn check_size(&self, size: &Size) -> Result<(), String> {
-        self.namespace.check_size(&self.desired(), &self.stores, size)
+        self.admission.check_size(&self.desired(), size)
     }
 
     fn volume_sizes(&self) -> BTreeMap<String, u64> {

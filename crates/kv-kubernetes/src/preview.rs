@@ -16,7 +16,7 @@ use kv_api::lifecycle::Restarts;
 use kv_engine::certificates::state_secret;
 use kv_engine::preview::{Companion, Demand, Refusals};
 use kv_engine::provider::{Inventory, SightedNode};
-use kv_plan::{Template, Workload};
+use kv_plan::{Problem, Template, Workload};
 use serde_json::{Value, json};
 
 use super::build::{Built, DesiredCluster, Kind};
@@ -28,7 +28,7 @@ use super::revisions::{self, difference};
 use super::storage::Storage;
 use super::stores::{Key, Stores, unfolded};
 use super::view::{self, REVISION};
-use super::{fit, hidden, memory, names, resize, secrets, update};
+use super::{admission, fit, hidden, memory, names, resize, secrets, update};
 
 /// An edit of a cluster, and the objects that it starts from.
 pub struct Prospect<'a> {
@@ -86,6 +86,21 @@ impl Prospect<'_> {
             refused.problem
         });
         (cluster, Refusals { resources, storage })
+    }
+
+    /// Withholds the changes that the namespace would refuse. Returns the remaining cluster, the refusals, and a warning if
+    /// the changes could not be checked.
+    pub async fn admitted(
+        &self,
+        client: &Client,
+        cluster: DesiredCluster,
+    ) -> (DesiredCluster, Vec<Problem>, Option<String>) {
+        let admitted = admission::preview(client, cluster.clone(), self.stores).await;
+        if let Some(error) = admitted.error {
+            return (cluster, Vec::new(), Some(format!("admission control could not be checked: {error}")));
+        }
+        let refusals = admitted.refusals.into_iter().chain(admitted.refused_growth);
+        (Arc::unwrap_or_clone(admitted.cluster), refusals.map(|refusal| refusal.problem).collect(), None)
     }
 
     /// Compares every pod with the templates for `cluster`, which is the result of [`Self::applicable`].

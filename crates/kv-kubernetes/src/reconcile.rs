@@ -19,7 +19,9 @@ use super::resize::{self, Resize};
 use super::retries::Object;
 use super::storage::{Operation, Storage};
 use super::stores::Key;
-use super::{Error, KubernetesProvider, WRITERS, endpoints, fit, hidden, memory, names, revisions, witness};
+use super::{
+    Error, KubernetesProvider, WRITERS, endpoints, fit, hidden, memory, names, revisions, stranded, witness,
+};
 
 /// Everything that the desired objects depend on. While it stays the same, they are not compared again.
 #[derive(Clone, Debug, PartialEq)]
@@ -36,8 +38,8 @@ pub(super) struct Fingerprint {
 impl KubernetesProvider {
     /// Reconciles the objects with the spec and the `wanted` workloads.
     pub(super) async fn reconcile(&self, wanted: &[Workload]) -> Applied<Error> {
-        self.namespace.refresh(&self.client, &self.desired(), &self.stores).await;
-        let cluster = self.applicable();
+        let admitted = self.admission.admit(&self.client, self.fitting(), wanted, &self.stores).await;
+        let (cluster, wanted) = (admitted.cluster, admitted.workloads.as_slice());
         let secrets: Object = ("Secret", String::new());
         self.keep_secrets(&cluster, secrets.clone()).await;
         if self.leaves_objects(&cluster) {
@@ -48,7 +50,8 @@ impl KubernetesProvider {
         let backup = self.backup_work();
         let fingerprint = (self.fingerprint(Arc::clone(&cluster), wanted, &hidden), backup.clone());
         let mut applied = Applied::default();
-        let operations = Storage::of(&cluster, &self.stores).operations(wanted);
+        let mut operations = Storage::of(&cluster, &self.stores).operations(wanted);
+        operations.extend(stranded::zone_records(&cluster, &self.stores));
         let mut resizes = resize::find(&cluster, &self.stores, Timestamp::now());
         resizes.retain(|resize| resize.is_due(&lock(&self.memory).may_shrink));
         let has_other_work = !operations.is_empty() || !resizes.is_empty();
@@ -121,13 +124,12 @@ impl KubernetesProvider {
             }
         }
         self.inquiry.ask(&self.client, &cluster.namespace, Instant::now()).await;
+        self.restarts.refresh(&self.client, &cluster, &self.stores).await;
         self.affinities.refresh(&self.client, &cluster, &self.stores).await;
         let refused = lock(&self.memory).refused.clone();
         self.attempts.renew(&self.client, &cluster.namespace, &refused, Instant::now()).await;
-        if self.namespace.unchecked(&self.desired(), &self.stores).is_some() {
-            applied.pending = true;
-            applied.failures.extend(self.namespace.error().map(Error::from));
-        }
+        applied.pending |= admitted.error.is_some();
+        applied.failures.extend(admitted.error.map(Error::from));
         let memory = lock(&self.memory);
         applied.failures.extend(memory.retries.errors(Instant::now()));
         applied.retry = memory.retries.next();
@@ -212,35 +214,35 @@ impl KubernetesProvider {
         }
     }
 
-    /// Returns the desired cluster, with its present storage while a new volume size is rejected.
-    pub(super) fn with_applicable_storage(&self) -> Arc<DesiredCluster> {
+    /// Returns the desired cluster, with its present storage while the data does not fit in the new one.
+    fn with_fitting_storage(&self) -> Arc<DesiredCluster> {
         let cluster = self.desired();
         let data = *lock(&self.data);
         let refused = Storage::of(&cluster, &self.stores).refused(data);
         refused.map_or(cluster, |(kept, _)| Arc::new(kept))
     }
 
-    /// Returns the cluster to build objects from. While new resources are rejected, it keeps the pods'
-    /// previous resources.
-    pub(super) fn applicable(&self) -> Arc<DesiredCluster> {
-        let mut cluster = self.with_applicable_storage();
+    /// Returns the desired cluster, with its present storage while the new one is refused for any reason.
+    pub(super) fn with_applicable_storage(&self) -> Arc<DesiredCluster> {
+        self.admission.with_admitted_storage(self.with_fitting_storage(), &self.stores)
+    }
+
+    /// Returns the desired cluster without the sizes that are too small for the data or too large for the hosts.
+    fn fitting(&self) -> Arc<DesiredCluster> {
+        let mut cluster = self.with_fitting_storage();
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let (sets, pods) = (self.stores.sets_of(&key), self.stores.pods_of(&key));
         let too_small = memory::refused(&cluster, &sets, &pods, self.used.load(Ordering::Relaxed));
-        let refused = too_small.or_else(|| self.unavailable_resources(&cluster));
-        if let Some(kept) =
-            refused.map(|refused| refused.kept).or_else(|| self.namespace.unchecked(&cluster, &self.stores))
-        {
-            Arc::make_mut(&mut cluster).spec.resources = kept;
+        if let Some(refused) = too_small.or_else(|| self.exceeds_hosts(&cluster)) {
+            Arc::make_mut(&mut cluster).spec.resources = refused.kept;
         }
         cluster
     }
 
-    /// Rejects resources that no Kubernetes node can provide, or that the namespace does not admit.
-    pub(super) fn unavailable_resources(&self, cluster: &DesiredCluster) -> Option<memory::Refused> {
+    /// Rejects resources that no Kubernetes node can provide.
+    pub(super) fn exceeds_hosts(&self, cluster: &DesiredCluster) -> Option<memory::Refused> {
         let annotations = lock(&self.annotations).clone();
         fit::exceeds_hosts(cluster, &self.stores, &annotations)
-            .or_else(|| self.namespace.refused(cluster, &self.stores))
     }
 
     fn fingerprint(

@@ -61,7 +61,9 @@ impl KubernetesProvider {
     ) -> Result<bool, Error> {
         let node = seen.name.as_str();
         if seen.template == Template::Outdated {
-            if self.revisions.holds_back(node) {
+            if self.revisions.holds_back(node)
+                || !self.restarts.check(&self.client, cluster, &self.stores, seen).await?
+            {
                 return Ok(false);
             }
             let budget = self.stores.budget(&cluster.namespace, &names::shard(&cluster.name, seen.shard));

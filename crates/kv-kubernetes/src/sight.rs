@@ -35,14 +35,18 @@ impl KubernetesProvider {
         inventory.problems.extend(self.evictions.problems());
         let claims = self.stores.claims_of(&key);
         inventory.problems.extend(volumes::problems(&cluster, &claims, Timestamp::now()));
+        inventory.has_expanded_disk = claims.iter().any(|claim| volumes::awaits_file_system(claim));
         if let Some(exposure) = ExternalAccess::of(&cluster, &self.stores) {
             exposure.add_to(&mut inventory, &hidden);
         }
         proxies::add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
+        inventory.conditions.extend(self.free_hosts.remedy(&cluster, &self.stores, &inventory.nodes));
+        inventory.stuck = trouble::stuck_nodes(&cluster, &self.stores, Timestamp::now());
         inventory.addresses = Some(cluster.sighted_addresses(&self.stores));
         self.affinities.add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
         self.see_updates(&cluster, &mut inventory);
         self.see_lifecycle(&cluster, &mut inventory);
+        self.restarts.defer(&mut inventory);
         let advice = cluster.spec.proxy_advice();
         inventory
             .advice

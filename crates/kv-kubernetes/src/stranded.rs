@@ -19,9 +19,13 @@ use kv_plan::Problem;
 use tokio::time::timeout;
 
 use super::build::DesiredCluster;
-use super::machines::Machine;
+use super::placement::{self, Placement};
+use super::storage::Operation;
 use super::stores::Stores;
 use super::{claims, explain, names};
+
+/// Annotation on a PVC: the zone of its node's host.
+const ZONE: &str = "kvcluster.io/zone";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,6 +41,8 @@ struct Unschedulable {
     shard: u16,
     /// The name of the PersistentVolume.
     volume: String,
+    /// The zone in which the pod last ran.
+    zone: Option<String>,
     /// Whether `rebuildAfter` has passed.
     is_overdue: bool,
 }
@@ -56,7 +62,8 @@ fn unschedulable(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> V
         let is_deleted =
             claim.metadata.deletion_timestamp.is_some() || pod.metadata.deletion_timestamp.is_some();
         let is_overdue = waited.is_ok_and(|waited| waited >= delay);
-        (!is_deleted).then(|| Unschedulable { pod: pod.name_any(), shard, volume, is_overdue })
+        let zone = claim.annotations().get(ZONE).cloned();
+        (!is_deleted).then(|| Unschedulable { pod: pod.name_any(), shard, volume, zone, is_overdue })
     };
     stores.pods_of(&(cluster.namespace.clone(), cluster.name.clone())).iter().filter_map(describe).collect()
 }
@@ -142,8 +149,12 @@ impl Affinities {
                 "no eligible Kubernetes node would keep the shard's spread over hosts and zones; add one"
             }
         };
+        let eligible = std::cell::LazyCell::new(|| placement::eligible_hosts(cluster, stores));
         let (due, postponed): (Vec<_>, Vec<_>) = stranded.into_iter().partition(|(pod, hosts)| {
-            !is_majority && has_place(cluster, stores, inventory, pod.shard, hosts)
+            let placement = Placement::of(cluster, &inventory.nodes, pod.shard);
+            let zones = hosts.iter().map(|host| host.zone.as_deref()).chain(pod.zone.as_deref().map(Some));
+            let most = zones.map(|zone| placement.in_zone(zone)).max().unwrap_or(usize::MAX);
+            !is_majority && placement.has_free_host(&eligible, most)
         });
         inventory.stranded = due.into_iter().map(|(pod, _)| pod.pod).collect();
         if !postponed.is_empty() {
@@ -170,22 +181,21 @@ fn not_detected(error: &str) -> Problem {
     Problem { reason: "HostLossNotDetected".into(), message }
 }
 
-/// Whether a host is available that runs no node of the shard, in a zone with no more of them than that of the `old` hosts.
-fn has_place(
-    cluster: &DesiredCluster,
-    stores: &Stores,
-    inventory: &Inventory,
-    shard: u16,
-    old: &[Machine],
-) -> bool {
-    let Some(pod) = cluster.pod_spec() else { return false };
-    let nodes = || inventory.nodes.iter().filter(|node| node.shard == shard && node.machine.is_some());
-    // A temporary node stays until the stranded one is back.
-    let nodes = || nodes().filter(|node| node.ordinal <= cluster.spec.replicas_per_shard);
-    let in_zone = |host: &Machine| nodes().filter(|node| node.zone == host.zone).count();
-    let most = old.iter().map(in_zone).max().unwrap_or(usize::MAX);
-    let eligible =
-        stores.machines.schedulable(|name, host| host.is_eligible(name, &pod).then(|| name.to_owned()));
-    let free = eligible.iter().filter(|name| !nodes().any(|node| node.machine.as_ref() == Some(name)));
-    free.filter_map(|name| stores.machines.get(name)).any(|host| in_zone(&host) <= most)
+/// Records the zone of each node's volume, which cannot be looked up once its Kubernetes node has been deleted.
+pub(super) fn zone_records(cluster: &DesiredCluster, stores: &Stores) -> Vec<Operation> {
+    if cluster.volume().and_then(kv_api::Volume::rebuild_delay).is_none() {
+        return Vec::new();
+    }
+    let record = |pod: &Arc<Pod>| {
+        let claim = stores.claims.get(&cluster.namespace, &claims::name(&pod.name_any()))?;
+        let zone = stores.machines.of_pod(pod)?.zone?;
+        let is_alive =
+            pod.metadata.deletion_timestamp.is_none() && claim.metadata.deletion_timestamp.is_none();
+        (is_alive && claim.annotations().get(ZONE) != Some(&zone)).then(|| Operation::AnnotateClaim {
+            name: claim.name_any(),
+            uid: claim.uid(),
+            annotation: (ZONE, zone),
+        })
+    };
+    stores.pods_of(&(cluster.namespace.clone(), cluster.name.clone())).iter().filter_map(record).collect()
 }

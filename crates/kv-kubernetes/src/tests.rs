@@ -36,6 +36,7 @@ mod outside;
 mod preview;
 mod proxies;
 mod quotas;
+mod refusals;
 mod relabelling;
 mod services;
 mod settling;

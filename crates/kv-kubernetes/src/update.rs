@@ -2,14 +2,15 @@
 
 use k8s_openapi::jiff::Timestamp;
 use kv_api::memory;
-use kv_engine::provider::{Inventory, RESIZE_NEEDS_RESTART, SightedNode, list_nodes};
+use kv_engine::provider::{Inventory, RESIZE_NEEDS_RESTART, Refusal, SightedNode, list_nodes};
 use kv_plan::{Problem, Template};
+use kv_sizing::Dimension;
 
 use super::KubernetesProvider;
 use super::build::DesiredCluster;
 use super::resize::{self, Resize, State};
 use super::storage::Storage;
-use super::trouble;
+use super::{trouble, volumes};
 
 impl KubernetesProvider {
     /// Marks the nodes that need new storage or cannot be resized in place, and describes the update. `cluster`
@@ -25,11 +26,14 @@ impl KubernetesProvider {
             State::Failed(why) => Some(why.clone()),
             _ => None,
         });
-        let over_quota = self.namespace.refused(cluster, &self.stores);
-        inventory.kept_memory = over_quota.and_then(|refused| memory::limit(refused.kept.as_ref()));
-        if let Some(refused) = self.unavailable_resources(cluster) {
-            inventory.problems.push(refused.problem.clone());
-            inventory.update = Some(refused.problem);
+        let too_large = self.exceeds_hosts(cluster).map(|refused| {
+            let kept = memory::limit(refused.kept.as_ref()).map(|bytes| (Dimension::Memory, bytes));
+            Refusal { problem: refused.problem, kept: kept.into_iter().collect() }
+        });
+        inventory.refusals = too_large.into_iter().chain(self.admission.refusals()).collect();
+        inventory.problems.extend(inventory.refusals.iter().map(|refusal| refusal.problem.clone()));
+        if let Some(refusal) = inventory.refusals.first() {
+            inventory.update = Some(refusal.problem.clone());
         } else if let Some(why) = failure.or_else(|| self.revisions.resize_obstacle().map(str::to_owned)) {
             let message = format!(
                 "the new resources need a rolling update, because pods cannot be resized in place: {why}"
@@ -41,6 +45,9 @@ impl KubernetesProvider {
             let message =
                 format!("resizing pods without a restart{}{pods}", if pods.is_empty() { "" } else { ": " });
             inventory.update = Some(Problem { reason: "Resizing".to_owned(), message });
+        } else {
+            let claims = self.stores.claims_of(&(cluster.namespace.clone(), cluster.name.clone()));
+            inventory.update = volumes::expansion(cluster, &inventory.workloads, &claims);
         }
     }
 

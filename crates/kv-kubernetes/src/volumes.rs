@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCon
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::{Metadata, Volume, bytes, quantity};
+use kv_engine::provider::{EXPANDING_VOLUMES, VOLUME_TOO_SMALL, list_nodes};
 use kv_plan::{Problem, Workload};
 use kv_types::digest::digest;
 use serde_json::json;
@@ -133,6 +134,26 @@ fn is_refused(claim: &PersistentVolumeClaim) -> bool {
     failure(claim).is_some() || statuses.into_iter().any(|(_, status)| status.ends_with("Infeasible"))
 }
 
+/// Describes the expansions that have not finished.
+pub(super) fn expansion(
+    cluster: &DesiredCluster,
+    workloads: &[Workload],
+    claims: &[Arc<PersistentVolumeClaim>],
+) -> Option<Problem> {
+    let size = &cluster.volume()?.size;
+    let is_short = |claim: &&Arc<PersistentVolumeClaim>| {
+        let is_used =
+            |(shard, ordinal)| workloads.iter().any(|one| one.shard == shard && ordinal < one.nodes);
+        capacity(claim).and_then(quantity).zip(quantity(size)).is_some_and(|(has, wanted)| has < wanted)
+            && names::node_of_claim(&cluster.name, &claim.name_any()).is_some_and(is_used)
+    };
+    let names: Vec<_> = claims.iter().filter(is_short).map(|claim| claim.name_any()).collect();
+    (!names.is_empty()).then(|| Problem {
+        reason: EXPANDING_VOLUMES.to_owned(),
+        message: format!("expanding {} to {size}", list_nodes(names.iter().map(String::as_str))),
+    })
+}
+
 /// Reports volumes that do not reach the size in the spec.
 pub(super) fn problems(
     cluster: &DesiredCluster,
@@ -148,7 +169,12 @@ pub(super) fn problems(
     if more > 0 {
         messages.push(format!("{more} more volumes have not been expanded"));
     }
-    messages.into_iter().map(|message| Problem { reason: "VolumeTooSmall".into(), message }).collect()
+    messages.into_iter().map(|message| Problem { reason: VOLUME_TOO_SMALL.into(), message }).collect()
+}
+
+/// Whether a volume has grown, and only its file system has yet to follow.
+pub(super) fn awaits_file_system(claim: &PersistentVolumeClaim) -> bool {
+    condition(claim, &["FileSystemResizePending"]).is_some()
 }
 
 fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<String> {
@@ -183,7 +209,8 @@ fn trouble(claim: &PersistentVolumeClaim, size: &str, now: Timestamp) -> Option<
     (age(since) >= EXPANSION_SECONDS).then(|| {
         format!(
             "PersistentVolumeClaim {name} has not been expanded from {has} to {size} within {} minutes: check \
-             its events with `kubectl describe pvc {name}`, and that the storage driver's resizer is running",
+             its events with `kubectl describe pvc {name}`, and that the storage driver's resizer is running, or lower \
+             spec.storage.volume.size again",
             EXPANSION_SECONDS / 60
         )
     })
@@ -330,6 +357,8 @@ mod tests {
             assert!(!is_reported(&claim, "20Gi", 299) && is_reported(&claim, "20Gi", 300));
             assert!(!is_reported(&claim, "30Gi", 300), "that size has not been requested yet");
             assert!(!is_reported(&claim, "10Gi", 300), "the size was lowered again");
+            let is_pending = |size| expansion(&cluster(size), &WORKLOADS, &[Arc::clone(&claim)]).is_some();
+            assert!(is_pending("20Gi") && !is_pending("10Gi"));
         }
     }
 

@@ -108,7 +108,7 @@ pub(super) fn condition(views: &[View<'_>]) -> Option<Condition> {
     if let Some(shared) = describe_crowded(views, machine, "on the Kubernetes node") {
         // A pod with a local volume would return to the same host, or stay unschedulable.
         let step = match views.iter().any(|view| view.spec.durable) {
-            true => "move one of these pods to a new volume with `kubectl kv rebuild`",
+            true => "rebuild one of these pods on a new volume",
             false => "delete one of these pods",
         };
         let advice = format!(

@@ -10,21 +10,21 @@ use super::{Bounds, Dimension, MI, Policy, Size};
 const ORDER: [Dimension; 4] =
     [Dimension::Memory, Dimension::Volume, Dimension::Shards, Dimension::ReplicasPerShard];
 
-/// Returns a description of the limit that a size exceeds.
-pub type Check<'a> = &'a dyn Fn(&Size) -> Result<(), String>;
+/// Returns the limit that a size exceeds.
+pub type Check<'a, L> = &'a dyn Fn(&Size) -> Result<(), L>;
 
 /// The bounds within which a cluster can grow from its present size.
 #[derive(Debug)]
-pub struct Ceiling {
+pub struct Ceiling<L> {
     pub policy: Policy,
     /// The limit that has lowered each dimension's maximum.
-    limits: BTreeMap<Dimension, String>,
+    limits: BTreeMap<Dimension, L>,
 }
 
-impl Ceiling {
+impl<L> Ceiling<L> {
     /// No maximum is lowered below `size`.
     #[must_use]
-    pub fn new(policy: &Policy, size: &Size, check: Check<'_>) -> Self {
+    pub fn new(policy: &Policy, size: &Size, check: Check<'_, L>) -> Self {
         let mut limits = BTreeMap::new();
         let mut lower = |dimension, max| {
             let (max, limit) = highest(size, dimension, max, check);
@@ -48,7 +48,7 @@ impl Ceiling {
 
     /// The limit that restricts a dimension which would help with `cause`.
     #[must_use]
-    pub fn limit_for(&self, cause: Cause) -> Option<&str> {
+    pub fn limit_for(&self, cause: Cause) -> Option<&L> {
         let dimensions: &[_] = match cause {
             Cause::Volume { .. } => &[Dimension::Volume],
             Cause::MasterCpu { .. } => &[Dimension::Shards],
@@ -57,14 +57,14 @@ impl Ceiling {
             Cause::TieredData { .. } => &[Dimension::Volume, Dimension::Shards],
             _ => &[Dimension::Memory, Dimension::Shards],
         };
-        dimensions.iter().find_map(|dimension| self.limits.get(dimension)).map(String::as_str)
+        dimensions.iter().find_map(|dimension| self.limits.get(dimension))
     }
 }
 
 /// Reduces a step whose increases are admitted one by one, but not together. Returns `None` if no part of the step is
 /// admitted, as with a decrease below a minimum.
 #[must_use]
-pub fn shorten(step: Step, check: Check<'_>) -> Option<Step> {
+pub fn shorten<L>(step: Step, check: Check<'_, L>) -> Option<Step> {
     if check(&step.to).is_ok() {
         return Some(step);
     }
@@ -77,7 +77,7 @@ pub fn shorten(step: Step, check: Check<'_>) -> Option<Step> {
 }
 
 /// The highest admitted value of a dimension up to `max`, and the limit if that value is below `max`.
-fn highest(size: &Size, dimension: Dimension, max: u64, check: Check<'_>) -> (u64, Option<String>) {
+fn highest<L>(size: &Size, dimension: Dimension, max: u64, check: Check<'_, L>) -> (u64, Option<L>) {
     let present = size.get(dimension);
     let refusal = |value| check(&size.with(dimension, value)).err();
     let Some(mut limit) = (max > present).then(|| refusal(max)).flatten() else { return (max, None) };
@@ -89,7 +89,7 @@ fn highest(size: &Size, dimension: Dimension, max: u64, check: Check<'_>) -> (u6
 }
 
 /// The lowest admitted memory limit from `min` to the present one.
-fn least_memory(size: &Size, min: u64, check: Check<'_>) -> u64 {
+fn least_memory<L>(size: &Size, min: u64, check: Check<'_, L>) -> u64 {
     let is_admitted = |memory| check(&Size { memory, ..*size }).is_ok();
     if min >= size.memory || is_admitted(min) {
         return min;
@@ -138,7 +138,11 @@ mod tests {
         ] {
             let ceiling = Ceiling::new(&policy, &SIZE, &namespace(each, total));
             let (memory, shards) = (ceiling.policy.memory.unwrap().max, ceiling.policy.shards.unwrap().max);
-            assert_eq!((memory / MI, shards, ceiling.limit_for(DATA)), expected, "{each} {total}");
+            assert_eq!(
+                (memory / MI, shards, ceiling.limit_for(DATA).map(String::as_str)),
+                expected,
+                "{each} {total}"
+            );
         }
     }
 

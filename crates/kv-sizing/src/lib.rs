@@ -2,7 +2,7 @@
 //!
 //! - [`load`] turns the nodes' counters into the figures that decisions are based on.
 //! - [`autoscaler`] decides on scaling steps, and [`volume`] on volume growth and replacement.
-//! - [`ceiling`] keeps the steps within limits such as quotas.
+//! - [`ceiling`] keeps the steps within limits such as quotas, and [`withdrawal`] takes back those that fail.
 //! - [`record`] holds the decisions. The operator stores it with the KvCluster, and applies it on top of the spec.
 //!
 //! This crate must not know the planner or Kubernetes: it decides on a size, not on how to reach it. It does no
@@ -19,6 +19,7 @@ mod scale_out;
 pub mod step;
 pub mod volume;
 mod window;
+pub mod withdrawal;
 
 use serde::{Deserialize, Serialize};
 

@@ -6,6 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{Dimension, Policy, Size};
 
+/// Time within which the effects of a step become visible.
+const START_MS: u64 = 60_000;
+
 /// The chosen size of each dimension that does not simply follow the spec.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -22,6 +25,9 @@ struct Entry {
     grew_at: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     shrank_at: Option<u64>,
+    /// The value before the steps up that the cluster has not completed yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    from: Option<u64>,
 }
 
 impl Record {
@@ -87,9 +93,26 @@ impl Record {
             let time =
                 if to.get(dimension) > entry.value { &mut entry.grew_at } else { &mut entry.shrank_at };
             *time = Some(now_ms);
+            entry.from = entry.from.or(Some(entry.value)).filter(|_| to.get(dimension) > entry.value);
             entry.value = to.get(dimension);
         }
         next
+    }
+
+    /// Records that the cluster has its size. A recent step may not have begun yet, and stays unfinished.
+    #[must_use]
+    pub fn after_completion(&self, now_ms: u64) -> Self {
+        let mut next = self.clone();
+        for entry in next.0.values_mut() {
+            entry.from.take_if(|_| entry.grew_at.is_none_or(|at| now_ms.abs_diff(at) >= START_MS));
+        }
+        next
+    }
+
+    /// The value that a dimension had before its unfinished steps up, if there are any.
+    #[must_use]
+    pub fn unfinished_since(&self, dimension: Dimension) -> Option<u64> {
+        self.0.get(&dimension)?.from
     }
 
     /// The dimensions that are larger than in the spec although the operator no longer manages them.
@@ -104,7 +127,9 @@ impl Record {
         self.shrank_at(dimension) > self.grew_at(dimension)
     }
 
-    pub(super) fn grew_at(&self, dimension: Dimension) -> Option<u64> {
+    /// Unix time in milliseconds of the last step up in this dimension.
+    #[must_use]
+    pub fn grew_at(&self, dimension: Dimension) -> Option<u64> {
         self.0.get(&dimension)?.grew_at
     }
 
@@ -115,7 +140,7 @@ impl Record {
 
 impl Entry {
     const fn new(spec: u64, value: u64) -> Self {
-        Self { spec, value, grew_at: None, shrank_at: None }
+        Self { spec, value, grew_at: None, shrank_at: None, from: None }
     }
 }
 

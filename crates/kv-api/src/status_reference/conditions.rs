@@ -84,6 +84,7 @@ pub(super) const SECTIONS: &[Section] = &[
             ("OutdatedNodes", "A spec change requires a restart of the listed nodes."),
             ("Restarting", "A user has requested a restart."),
             ("ReplacingVolumes", "The listed nodes need new storage, and are replaced one at a time."),
+            ("ExpandingVolumes", "Volumes have not reached the specified size yet."),
             ("Resizing", "The CPU or memory of pods is changing without a restart."),
             (
                 "ResizeNeedsRestart",
@@ -140,6 +141,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("SizeKept", "The bounds were removed, and the cluster keeps a size above that of its spec."),
             ("AtMaximum", "No step within the bounds would help."),
             ("VolumeAtMaximum", "A volume is filling up, and has reached `maxSize`."),
+            (
+                "StepWithdrawn",
+                "The step that would help was refused or did not finish, and is tried again later.",
+            ),
             ("NamespaceLimit", "A ResourceQuota or LimitRange does not admit the step that would help."),
             ("HotSlot", "One key or hash tag causes most of a shard's load, so more shards would not help."),
             ("LargeSlot", "One key or hash tag has most of a shard's data, so more shards would not help."),

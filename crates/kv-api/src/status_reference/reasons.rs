@@ -172,7 +172,19 @@ pub(super) const SECTIONS: &[Section] = &[
             ),
             (
                 "ResourcesExceedQuota",
-                "A ResourceQuota or LimitRange does not admit the new resources, so the pods keep their current ones.",
+                "A ResourceQuota or LimitRange does not admit the new resources, storage or pods, so the change is withheld.",
+            ),
+            (
+                "RestartRefused",
+                "A rolling update waits, because Kubernetes would not create the restarted pod.",
+            ),
+            (
+                "PodTemplateRefused",
+                "Kubernetes would reject pods with the new settings, so the pods keep their current ones.",
+            ),
+            (
+                "TemporaryNodeRefused",
+                "A ResourceQuota or LimitRange does not admit the temporary node that a shard needs.",
             ),
             ("TieringNotApplied", "A node's image is too old for tiering."),
             ("TieringStillNeeded", "Tiering stays enabled because the data does not fit in memory."),

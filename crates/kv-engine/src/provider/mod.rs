@@ -8,6 +8,7 @@ use kv_plan::condition::Condition;
 use kv_plan::spec::Replacements;
 use kv_plan::{Presence, Problem, Template, Vote, Workload};
 use kv_protocol::shard::NodeAddress;
+use kv_sizing::Dimension;
 
 mod addresses;
 pub mod proxy;
@@ -36,6 +37,19 @@ pub struct MemoryLimits {
     #[doc(hidden)]
     pub shrinking: BTreeSet<String>,
 }
+
+/// The reasons for a [`Refusal`].
+pub const QUOTA_EXCEEDED: &str = "ResourcesExceedQuota";
+pub const TEMPLATE_REFUSED: &str = "PodTemplateRefused";
+pub const TEMPORARY_NODE_REFUSED: &str = "TemporaryNodeRefused";
+
+/// The reasons reported when the platform does not provide a pod or a volume.
+pub const UNSCHEDULABLE: &str = "Unschedulable";
+pub const VOLUME_NOT_BOUND: &str = "VolumeNotBound";
+pub const VOLUME_TOO_SMALL: &str = "VolumeTooSmall";
+
+/// The reason for an update that only waits for volumes to grow.
+pub const EXPANDING_VOLUMES: &str = "ExpandingVolumes";
 
 /// The reason reported when the data does not fit in a new volume size.
 pub const VOLUME_SIZE_REFUSED: &str = "VolumeSizeRefused";
@@ -173,10 +187,33 @@ pub struct Inventory {
     pub is_out_of_memory: bool,
     /// Describes a change of the nodes' resources that is in progress.
     pub update: Option<Problem>,
-    /// The memory limit in bytes that the nodes keep, because the namespace does not admit their new resources.
-    pub kept_memory: Option<u64>,
+    /// The changes that are withheld because the platform would refuse them. They are among the `problems` too.
+    pub refusals: Vec<Refusal>,
+    /// The nodes that have been waiting for a host or a volume for a long time.
+    pub stuck: Vec<StuckNode>,
+    /// Whether a volume has grown, although its file system has not.
+    pub has_expanded_disk: bool,
     /// The nodes that are due for a rebuild, because their volumes are tied to lost hosts.
     pub stranded: BTreeSet<String>,
+}
+
+/// A change that the platform would refuse.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    pub problem: Problem,
+    /// The sizes that stay in effect instead of those in the spec.
+    pub kept: Vec<(Dimension, u64)>,
+}
+
+/// A node that the platform has not placed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StuckNode {
+    pub shard: u16,
+    pub ordinal: u16,
+    /// Unix time in milliseconds.
+    pub created_ms: u64,
+    /// Whether a host would take the node if it had more free memory.
+    pub lacks_memory: bool,
 }
 
 impl Inventory {

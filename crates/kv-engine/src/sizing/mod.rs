@@ -3,6 +3,7 @@
 
 mod report;
 mod samples;
+mod shortfalls;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,21 +12,21 @@ use jiff::Timestamp;
 use kv_api::WantedState;
 use kv_api::sizing::{ANNOTATION, Sizing, serialize};
 use kv_plan::spec::PlannerSpec;
-use kv_plan::{Observed, Plan, Step as PlanStep};
+use kv_plan::{Observed, Plan, Step as PlanStep, Template};
 use kv_sizing::autoscaler::{Autoscaler, Situation, Verdict};
 use kv_sizing::ceiling::{Ceiling, shorten};
 use kv_sizing::load::{Contents, Load};
-use kv_sizing::record::Record;
 use kv_sizing::volume::VolumeGrowth;
+use kv_sizing::withdrawal::Withdrawals;
 use kv_sizing::{Dimension, Size};
 
-use self::report::Report;
+use self::report::{Limit, Report, WITHDRAWN};
 use self::samples::Sampler;
 pub(super) use self::samples::Samples;
 
 use super::jobs::{Done, Job};
 use super::{ClusterEngine, DesiredState, INVALID_SPEC};
-use crate::provider::{Inventory, Platform};
+use crate::provider::{EXPANDING_VOLUMES, Inventory, Platform};
 
 /// Interval between evaluations, which grows with the cost of a reconciliation pass.
 const LEAST_INTERVAL: Duration = Duration::from_millis(500);
@@ -42,6 +43,7 @@ const NO_ROOM: &str = "NoRoomForData";
 pub(super) struct Sizer {
     autoscaler: Autoscaler,
     volumes: VolumeGrowth,
+    withdrawals: Withdrawals,
     sampler: Sampler,
     report: Report,
     /// Whether a cache must evict keys to fit its memory, because the autoscaler has lowered it or cannot raise it.
@@ -80,13 +82,17 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         if annotations.get(ANNOTATION) != sizing.stored.as_ref() {
             return; // the desired state is about to be updated
         }
-        if let Some(record) = withdrawn(sizing, inventory) {
+        if let Some(size) = self.withdraw(sizing, inventory, observed, plan) {
+            let record = sizing.record.after_step(&sizing.requested, &size, now_ms());
             self.start_swap(Job::Size, &annotations, ANNOTATION.to_owned(), serialize(&record));
             return;
         }
         let is_settled = is_settled(sizing, &wanted.spec, inventory, plan);
-        let provider = Arc::clone(&self.provider);
-        let check = |size: &Size| provider.check_size(size);
+        let (provider, withdrawals) = (Arc::clone(&self.provider), self.sizer.withdrawals.clone());
+        let check = |size: &Size| {
+            provider.check_size(size).map_err(Limit::Namespace)?;
+            withdrawals.check(size, &sizing.size(), now_ms()).map_err(Limit::Withdrawn)
+        };
         let ceiling = Ceiling::new(&sizing.policy, &sizing.size(), &check);
         let bounded = Sizing { policy: ceiling.policy, ..sizing.clone() };
         let verdict = match self.decide(&bounded, wanted, inventory, (observed, plan), is_settled) {
@@ -100,17 +106,45 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             }
             _ => None,
         };
-        if let Some(event) = self.sizer.report.update(sizing, &ceiling, verdict, step.is_some(), is_settled) {
+        let is_reached = is_settled && inventory.update.is_none();
+        if let Some(event) = self.sizer.report.update(sizing, &ceiling, verdict, step.is_some(), is_reached) {
             self.reporter.event(None, event.warning, &event.reason, event.message);
         }
         self.reporter.autoscaling = self.sizer.report.condition();
-        let record = step.map(|step| sizing.record.after_step(&sizing.requested, &step.to, now_ms()));
-        let text = serialize(record.as_ref().unwrap_or(&sizing.record));
+        let record = match step {
+            Some(step) => sizing.record.after_step(&sizing.requested, &step.to, now_ms()),
+            None if is_reached && inventory.nodes.iter().all(|node| node.template == Template::Current) => {
+                sizing.record.after_completion(now_ms())
+            }
+            None => sizing.record.clone(),
+        };
+        let text = serialize(&record);
         if text == sizing.stored {
             self.reporter.failures.remove(&Job::Size);
         } else {
             self.start_swap(Job::Size, &annotations, ANNOTATION.to_owned(), text);
         }
+    }
+
+    /// Returns the size without the steps that the platform has refused or has not carried out in time.
+    fn withdraw(
+        &mut self,
+        sizing: &Sizing,
+        inventory: &Inventory,
+        observed: &Observed,
+        plan: &Plan,
+    ) -> Option<Size> {
+        let volumes = || self.provider.volume_sizes();
+        let shortfalls = shortfalls::find(sizing, inventory, (observed, plan), volumes);
+        let (size, messages) = self.sizer.withdrawals.withdraw(
+            &sizing.policy,
+            &sizing.requested,
+            sizing.size(),
+            shortfalls,
+            now_ms(),
+        );
+        messages.into_iter().for_each(|message| self.reporter.event(None, true, WITHDRAWN, message));
+        Some(size).filter(|size| *size != sizing.size())
     }
 
     fn decide(
@@ -173,15 +207,6 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     }
 }
 
-/// The record without a memory step that was refused after all, because a limit had just changed. A size that the user has
-/// asked for stays.
-fn withdrawn(sizing: &Sizing, inventory: &Inventory) -> Option<Record> {
-    let size = Some(sizing.size()).filter(|size| size.memory != sizing.requested.memory)?;
-    let admitted = sizing.policy.memory?.min..size.memory;
-    let memory = inventory.kept_memory.filter(|kept| admitted.contains(kept))?;
-    Some(sizing.record.after_step(&sizing.requested, &Size { memory, ..size }, now_ms()))
-}
-
 fn now_ms() -> u64 {
     Timestamp::now().as_millisecond().try_into().unwrap_or(0)
 }
@@ -190,7 +215,7 @@ fn protects_clients(spec: &PlannerSpec) -> bool {
     spec.rebalance.single_server_clients == kv_types::rebalance::SingleServerClients::Protect
 }
 
-/// Whether the cluster has reached its size, and all of its nodes are ready.
+/// Whether the cluster has reached its size, and all of its nodes are ready. A volume expansion does not affect the load.
 fn is_settled(sizing: &Sizing, spec: &PlannerSpec, inventory: &Inventory, plan: &Plan) -> bool {
     let is_done = |shard: &kv_plan::ShardPlan| {
         shard.step == PlanStep::Nothing && shard.ready_nodes == spec.nodes_per_shard()
@@ -198,7 +223,7 @@ fn is_settled(sizing: &Sizing, spec: &PlannerSpec, inventory: &Inventory, plan: 
     plan.moves.is_empty()
         && plan.shards.len() as u64 == sizing.size().shards
         && plan.shards.iter().all(is_done)
-        && inventory.update.is_none()
+        && inventory.update.as_ref().is_none_or(|update| update.reason == EXPANDING_VOLUMES)
 }
 
 /// The expected speed of all concurrent slot migrations. Each shard takes part in only one at a time.

@@ -20,6 +20,15 @@ const SUFFICIENT: &str = "SizeSufficient";
 const PLANNED: &str = "ScaleInPlanned";
 const SCALING: [&str; 2] = ["ScalingOut", "ScalingIn"];
 
+pub(super) const WITHDRAWN: &str = "StepWithdrawn";
+
+/// Describes what keeps a cluster below the user's bounds.
+#[derive(Debug)]
+pub(super) enum Limit {
+    Namespace(String),
+    Withdrawn(String),
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Report(Option<Shown>);
 
@@ -40,7 +49,7 @@ impl Report {
     pub fn update(
         &mut self,
         sizing: &Sizing,
-        ceiling: &Ceiling,
+        ceiling: &Ceiling<Limit>,
         verdict: Verdict,
         is_taken: bool,
         is_settled: bool,
@@ -74,7 +83,7 @@ impl Report {
 /// Returns the condition and the size that it leads to, or `None` if the cluster simply follows its spec.
 fn describe(
     sizing: &Sizing,
-    ceiling: &Ceiling,
+    ceiling: &Ceiling<Limit>,
     verdict: Verdict,
     is_taken: bool,
 ) -> Option<(Condition, Size)> {
@@ -92,11 +101,14 @@ fn describe(
         }
         Verdict::Blocked(obstacle) => {
             let limited = match obstacle {
-                Obstacle::AtMaximum(cause) => ceiling.limit_for(cause).map(|limit| {
-                    let text = format!(
-                        "{cause}, and the cluster cannot grow further, because {limit}; raise that limit"
-                    );
-                    ("NamespaceLimit", text)
+                Obstacle::AtMaximum(cause) => ceiling.limit_for(cause).map(|limit| match limit {
+                    Limit::Namespace(limit) => (
+                        "NamespaceLimit",
+                        format!(
+                            "{cause}, and the cluster cannot grow further, because {limit}; raise that limit"
+                        ),
+                    ),
+                    Limit::Withdrawn(why) => (WITHDRAWN, format!("{cause}, but {why}")),
                 }),
                 _ => None,
             };

@@ -304,7 +304,7 @@ impl DesiredCluster {
         self.finish(Kind::PodDisruptionBudget, name, Some(shard), json!({ "spec": spec }))
     }
 
-    pub(super) fn stateful_set(&self, workload: Workload, claims: Option<ClaimTemplate>) -> Built {
+    pub(crate) fn stateful_set(&self, workload: Workload, claims: Option<ClaimTemplate>) -> Built {
         let Workload { shard, nodes } = workload;
         let mut spec = json!({
             "replicas": nodes,

@@ -130,7 +130,7 @@ impl DesiredCluster {
 
     /// Returns a container's resources: those from the spec, or minimal requests if neither the spec nor a
     /// LimitRange sets any.
-    pub(super) fn resources(&self, given: Option<Value>) -> Option<Value> {
+    pub(crate) fn resources(&self, given: Option<Value>) -> Option<Value> {
         let says_nothing = given.as_ref().is_none_or(|given| *given == json!({})) && !self.is_limited;
         let least = || json!({ "requests": LEAST.into_iter().collect::<BTreeMap<_, _>>() });
         if says_nothing { Some(least()) } else { given }

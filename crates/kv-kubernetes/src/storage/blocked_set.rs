@@ -31,7 +31,7 @@ pub(super) fn operations(storage: &Storage<'_>, set: &StatefulSet) -> Vec<Operat
             (Some(pod), _) if is_in_memory(&pod) => None,
             (_, None) if is_wanted => Some(Operation::CreateClaim(Box::new(new_claim(set, &name)?))),
             (None, Some(claim)) if is_wanted && claim.metadata.deletion_timestamp.is_none() => {
-                Some(Operation::CreatePod(Box::new(new_pod(set, &name, ordinal)?)))
+                Some(Operation::CreatePod(Box::new(new_pod(set, ordinal)?)))
             }
             _ => None,
         }
@@ -51,7 +51,9 @@ fn new_claim(set: &StatefulSet, node: &str) -> Option<PersistentVolumeClaim> {
     Some(claim)
 }
 
-fn new_pod(set: &StatefulSet, node: &str, ordinal: u16) -> Option<Pod> {
+/// The pod that the StatefulSet controller would create.
+pub(crate) fn new_pod(set: &StatefulSet, ordinal: u16) -> Option<Pod> {
+    let node = &format!("{}-{ordinal}", set.name_any());
     let (revision, spec) = (set.status.as_ref()?.update_revision.as_ref()?, unfolded(set).spec?);
     let mut pod = json!(spec.template);
     let labels = json!({
@@ -63,6 +65,8 @@ fn new_pod(set: &StatefulSet, node: &str, ordinal: u16) -> Option<Pod> {
     names::merge(pod.get_mut("spec")?, json!({ "hostname": node, "subdomain": spec.service_name }));
     let volume =
         json!({ "name": names::VOLUME, "persistentVolumeClaim": { "claimName": claims::name(node) } });
-    pod.pointer_mut("/spec/volumes").and_then(Value::as_array_mut)?.insert(0, volume);
+    if spec.volume_claim_templates.is_some_and(|templates| !templates.is_empty()) {
+        pod.pointer_mut("/spec/volumes").and_then(Value::as_array_mut)?.insert(0, volume);
+    }
     serde_json::from_value(pod).ok()
 }

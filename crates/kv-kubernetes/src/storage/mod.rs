@@ -22,6 +22,7 @@ use kv_sizing::volume::{self, DataSize, Request, Volume};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub(super) use self::blocked_set::new_pod;
 pub(super) use self::operation::Operation;
 
 use super::apply::claim_template;
@@ -220,6 +221,28 @@ impl<'a> Storage<'a> {
         Some((self.with_request(kept), Problem { reason: VOLUME_SIZE_REFUSED.to_owned(), message }))
     }
 
+    /// The cluster with its present storage, if the spec asks for other volumes, and nothing has been changed for them yet.
+    pub(super) fn before_change(&self) -> Option<DesiredCluster> {
+        let (wanted, sets) = (self.wanted.as_ref()?, self.stores.sets_of(&self.key()));
+        if sets.iter().any(|set| request_of(set).as_ref() == Some(wanted)) {
+            return None;
+        }
+        let present = request_of(sets.first()?);
+        let is_expanding = |claim: &Arc<PersistentVolumeClaim>| {
+            claim.annotations().get(names::GROWS_TO).and_then(|size| bytes(size)) == Some(wanted.size)
+        };
+        // An earlier expansion may have reached some volumes but not the template.
+        let claims: Vec<_> =
+            sets.iter().flat_map(|set| Self::nodes(set)).filter_map(|node| self.claim(&node)).collect();
+        let has_begun =
+            claims.iter().any(|claim| is_expanding(claim) || self.accepted(claim).as_ref() == Some(wanted));
+        let accepted = claims.iter().filter_map(|claim| self.accepted(claim));
+        let same_class =
+            accepted.filter(|one| present.as_ref().is_some_and(|present| present.class == one.class));
+        let kept = same_class.chain(present.clone()).max_by_key(|request| request.size);
+        (!has_begun).then(|| self.with_request(kept))
+    }
+
     /// The cluster with this storage in place of the spec's.
     fn with_request(&self, request: Option<Request>) -> DesiredCluster {
         let volume = request.map(|request| kv_api::Volume {
@@ -264,7 +287,7 @@ impl<'a> Storage<'a> {
         }
     }
 
-    fn has_outdated_nodes(&self, workload: Workload) -> bool {
+    pub(super) fn has_outdated_nodes(&self, workload: Workload) -> bool {
         let set = names::shard(&self.cluster.name, workload.shard);
         (0..workload.nodes).map(|ordinal| format!("{set}-{ordinal}")).any(|node| {
             let mount = self.pod(&node).and_then(|pod| mount(&pod));

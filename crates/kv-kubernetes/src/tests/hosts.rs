@@ -30,12 +30,13 @@ async fn observe(policy: &str, hosts: &str, seconds: i64, volume: (u16, Value)) 
     let mut provider = provider(&server, &[set()], &pods);
     provider.stores.machines = machines::Machines::made_up(&Vec::from_iter(hosts.split(' ').map(host)));
     provider.stores.claims = store(&[json!({
-        "metadata": { "name": "data-shop-0-2", "namespace": "market", "labels": labels("new") },
+        "metadata": { "name": "data-shop-0-2", "namespace": "market", "labels": labels("new"),
+            "annotations": hosts.contains(':').then(|| json!({ "kvcluster.io/zone": "3" })) },
         "spec": { "volumeName": "pv" },
     })]);
     let fields = format!("replicasPerShard: 2, storage: {{volume: {{size: 1Gi, {policy}}}}}");
     provider.set_desired(DesiredCluster { uid: UID.into(), ..shop(testing::cluster(&fields)) });
-    provider.affinities.refresh(&server.client, &provider.desired(), &provider.stores).await;
+    provider.apply(&WORKLOADS).await;
     provider.observe().await.unwrap()
 }
 
@@ -63,6 +64,9 @@ async fn a_node_is_rebuilt_only_if_its_host_is_gone_and_a_suitable_one_is_free()
         (REBUILD, "a b c!", 300, postponed),
         (REBUILD, "a b d!", 300, postponed),
         (REBUILD, "a:1 b:2 c:3! d:2", 300, postponed),
+        (REBUILD, "a:1 b:2 d:3", 300, rebuilt),
+        (REBUILD, "a:1 b:2 d:4", 300, rebuilt),
+        (REBUILD, "a:1 b:2 d:2", 300, postponed),
         (REBUILD, "a b? d", 300, postponed),
         (REBUILD, "a d", 300, postponed),
     ] {
@@ -86,6 +90,35 @@ async fn a_volume_that_is_accessible_elsewhere_or_cannot_be_read_is_kept() {
         assert_eq!(
             inventory.problems.iter().any(|problem| problem.reason == "HostLossNotDetected"),
             is_reported
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_crowded_shard_gets_a_command_only_if_a_better_host_is_free() {
+    let server = Server::start(|_, _| None).await;
+    for (hosts, places, expected) in [
+        ("a b c", ["a", "a", "b"], Some("SharedMachine")),
+        ("a b c!", ["a", "a", "b"], None),
+        ("a b c d", ["a", "b", "c"], None),
+        ("a:1 b:1 c:2 d:3", ["a", "b", "c"], Some("SharedZone")),
+        ("a:1 b:1 c:2 d:2", ["a", "b", "c"], None),
+    ] {
+        let pods = [0, 1, 2].map(|ordinal| {
+            let mut pod = pod(ordinal, &labels("new"), "True");
+            pod["metadata"]["labels"][names::ROLE] = json!(if ordinal == 0 { "master" } else { "replica" });
+            pod["spec"]["nodeName"] = json!(places[usize::from(ordinal)]);
+            pod
+        });
+        let mut provider = provider(&server, &[set()], &pods);
+        provider.stores.machines = machines::Machines::made_up(&Vec::from_iter(hosts.split(' ').map(host)));
+        let fields = "replicasPerShard: 2, storage: {volume: {size: 1Gi}}";
+        provider.set_desired(DesiredCluster { uid: UID.into(), ..shop(testing::cluster(fields)) });
+        provider.apply(&WORKLOADS).await;
+        let remedy = provider.observe().await.unwrap().conditions.pop();
+        assert_eq!(remedy.as_ref().map(|remedy| remedy.reason.as_str()), expected, "{hosts}");
+        assert!(
+            remedy.is_none_or(|remedy| remedy.message.ends_with("`kubectl kv rebuild -n market shop-0-1`"))
         );
     }
 }

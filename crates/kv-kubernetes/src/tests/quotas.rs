@@ -3,7 +3,7 @@
 use super::fit::running;
 use super::*;
 
-async fn namespace(quota: &Value, range: &Value) -> Server {
+pub(super) async fn namespace(quota: &Value, range: &Value) -> Server {
     let quota = json!({
         "metadata": { "name": "team" }, "spec": quota,
         "status": { "used": { "limits.memory": "3Gi", "memory": "3Gi", "pods": "3" } },
@@ -17,7 +17,7 @@ async fn namespace(quota: &Value, range: &Value) -> Server {
     .await
 }
 
-fn hard(name: &str, value: &str) -> Value {
+pub(super) fn hard(name: &str, value: &str) -> Value {
     json!({ "hard": { name: value } })
 }
 

@@ -4,7 +4,7 @@ use k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated, Conta
 use kube::ResourceExt;
 use kv_api::template::NODE;
 
-use super::{Kind, Trouble};
+use super::{Kind, Trouble, with_advice};
 use crate::build::DesiredCluster;
 use crate::stores::containers;
 
@@ -38,7 +38,11 @@ pub(super) fn trouble(cluster: &DesiredCluster, pod: &Pod) -> Option<Trouble> {
             }
             if reason == "CrashLoopBackOff" || keeps_ending(container, ended) {
                 let why = too_old(ended).unwrap_or_else(|| last_words(pod, container, ended));
-                return Some(Trouble::lasting(Kind::Ending, why));
+                let origin = match container.name.as_str() {
+                    NODE => String::new(),
+                    name => format!("; correct the container {name} in spec.podTemplate"),
+                };
+                return Some(Trouble::lasting(Kind::Ending, why + &origin));
             }
         }
         match reason {
@@ -60,7 +64,7 @@ pub(super) fn trouble(cluster: &DesiredCluster, pod: &Pod) -> Option<Trouble> {
             _ => {
                 let message = waiting.and_then(|waiting| waiting.message.as_deref());
                 let why = format!("{reason}: {}", message.unwrap_or("see `kubectl describe pod`"));
-                Some(Trouble::lasting(Kind::NotStarting, why))
+                Some(Trouble::lasting(Kind::NotStarting, with_advice(&why)))
             }
         }
     })

@@ -11,8 +11,11 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use kv_engine::provider::{CRASH_LOOP, IMAGE_NOT_PULLED, OOM_KILLED, SECRET_MISSING};
+use kv_engine::provider::{
+    CRASH_LOOP, IMAGE_NOT_PULLED, OOM_KILLED, SECRET_MISSING, StuckNode, UNSCHEDULABLE, VOLUME_NOT_BOUND,
+};
 use kv_plan::Problem;
+use kv_sizing::withdrawal::TIMEOUT_MS;
 
 use super::build::DesiredCluster;
 use super::names;
@@ -82,6 +85,23 @@ pub fn diagnose(
     Scene { cluster, pods, sets, claims, answers, now }.findings()
 }
 
+/// Returns the nodes whose pods have been waiting for a host or a volume for longer than an autoscaling step may take.
+pub(super) fn stuck_nodes(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> Vec<StuckNode> {
+    let describe = |pod: &Arc<Pod>| {
+        let created_ms: u64 = pod.metadata.creation_timestamp.as_ref()?.0.as_millisecond().try_into().ok()?;
+        let has_host = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
+        if has_host || now.as_millisecond() < (created_ms + TIMEOUT_MS).cast_signed() {
+            return None;
+        }
+        let (shard, ordinal) = names::node_of(&cluster.name, &pod.name_any())?;
+        let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
+        let lacks_memory =
+            conditions.any(|one| one.message.as_ref().is_some_and(|why| why.contains("Insufficient memory")));
+        Some(StuckNode { shard, ordinal, created_ms, lacks_memory })
+    };
+    stores.pods_of(&(cluster.namespace.clone(), cluster.name.clone())).iter().filter_map(describe).collect()
+}
+
 /// Kinds of pod problems. Each has a machine-readable reason and a phrase that goes between the pod name and
 /// the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,9 +124,9 @@ impl Kind {
         let start = ("cannot start", "cannot start");
         let (reason, (one, many)) = match self {
             Self::Refused => ("PodRefused", ("cannot be created", "cannot be created")),
-            Self::NoMachine => ("Unschedulable", ("cannot be scheduled", "cannot be scheduled")),
+            Self::NoMachine => (UNSCHEDULABLE, ("cannot be scheduled", "cannot be scheduled")),
             Self::NoVolume => {
-                ("VolumeNotBound", ("is waiting for its volume", "are waiting for their volumes"))
+                (VOLUME_NOT_BOUND, ("is waiting for its volume", "are waiting for their volumes"))
             }
             Self::NoSecret => (SECRET_MISSING, start),
             Self::NotMounted => ("MountFailed", start),
@@ -261,7 +281,7 @@ impl Scene<'_> {
             Some(Answer::Wrong(why)) => Trouble { kind: Kind::NoVolume, why: with_advice(why), passing },
             _ => {
                 let why =
-                    refused.to_owned() + &self.scheduling_advice(refused) + &self.volume_advice(refused);
+                    refused.to_owned() + &self.scheduling_advice(refused) + &self.volume_advice(pod, refused);
                 Trouble { kind: Kind::NoMachine, why, passing }
             }
         };
@@ -283,7 +303,7 @@ impl Scene<'_> {
     }
 
     /// Explains how to free a pod that its volume ties to a Kubernetes node or zone where it cannot run.
-    fn volume_advice(&self, refused: &str) -> String {
+    fn volume_advice(&self, pod: &Pod, refused: &str) -> String {
         // A lack of capacity means that the volume is accessible from a working Kubernetes node.
         if !VOLUME_AFFINITY.iter().any(|words| refused.contains(words)) || refused.contains("Insufficient") {
             return String::new();
@@ -291,8 +311,10 @@ impl Scene<'_> {
         let alternative = if self.cluster.spec.replicas_per_shard == 0 {
             "The volume has the shard's only copy of the data".to_owned()
         } else {
-            let namespace = &self.cluster.namespace;
-            format!("Otherwise, resync the pod to a new volume with `kubectl kv rebuild -n {namespace} POD`")
+            let (namespace, pod) = (&self.cluster.namespace, pod.name_any());
+            format!(
+                "Otherwise, resync the pod to a new volume with `kubectl kv rebuild -n {namespace} {pod}`"
+            )
         };
         format!(" Make the Kubernetes node or zone of the pod's volume available again. {alternative}")
     }
@@ -365,9 +387,13 @@ fn problems_of(groups: &[(Trouble, Vec<String>)], unknown: usize) -> Vec<Problem
 }
 
 /// Suggested fixes, keyed by substrings of messages from Kubernetes 1.30 to 1.36.
-const ADVICE: [(&str, &str); 10] = [
-    ("requested: pods=", "raise the ResourceQuota, or request fewer nodes"),
-    ("exceeded quota", "lower the requests in spec.resources, or raise the ResourceQuota"),
+const ADVICE: [(&str, &str); 15] = [
+    ("pods=", "raise the ResourceQuota, or lower spec.shards or spec.replicasPerShard"),
+    ("persistentvolumeclaims=", "raise the ResourceQuota, or lower spec.shards or spec.replicasPerShard"),
+    ("requests.storage=", "raise the ResourceQuota, or lower spec.storage.volume.size"),
+    ("per PersistentVolumeClaim is", "correct spec.storage.volume.size, or change the LimitRange"),
+    (" per Container is", "correct spec.resources, or change the LimitRange"),
+    ("exceeded quota", "lower these values in spec.resources, or raise the ResourceQuota"),
     ("failed quota: ", "the ResourceQuota requires these values: set them in spec.resources"),
     ("no PriorityClass with name", "correct spec.scheduling.priorityClassName, or create the class"),
     (
@@ -386,9 +412,10 @@ const ADVICE: [(&str, &str); 10] = [
         "Multi-Attach error",
         "the volume will be detached a few minutes after its previous Kubernetes node is known to be down",
     ),
+    ("configmap \"", "create that ConfigMap, or correct spec.podTemplate"),
 ];
 
-fn with_advice(why: &str) -> String {
+pub(super) fn with_advice(why: &str) -> String {
     match ADVICE.iter().find(|(words, _)| why.contains(words)) {
         Some((_, advice)) => format!("{why}; {advice}"),
         None => why.to_owned(),

@@ -171,8 +171,8 @@ fn a_volume_affinity_conflict_suggests_a_rebuild() {
             let scene = Scene { cluster: &cluster, pods, sets: Vec::new(), claims: Vec::new(), answers, now };
             scene.findings().problems.remove(0).message
         };
-        assert!(message(1, "").starts_with("pods shop-0-1, shop-1-1 "), "{}", message(1, ""));
-        assert!(message(1, "").ends_with("`kubectl kv rebuild -n market POD`"), "{}", message(1, ""));
+        assert!(message(1, "").starts_with("pod shop-0-1 "), "{}", message(1, ""));
+        assert!(message(1, "").ends_with("`kubectl kv rebuild -n market shop-0-1`"), "{}", message(1, ""));
         assert!(message(0, "").ends_with("only copy of the data"), "{}", message(0, ""));
         assert!(!message(1, "1 Insufficient cpu, ").contains("rebuild"));
     }
@@ -273,7 +273,11 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
         event("s", "Warning", "FailedCreate", &note, 9)
     };
     let refusals = [
-        ("create", "exceeded quota: q, requested: pods=1, used: pods=1, limited: pods=1", "fewer nodes"),
+        (
+            "create",
+            "exceeded quota: q, requested: pods=1, used: pods=1, limited: pods=1",
+            "lower spec.shards",
+        ),
         ("Create", "exceeded quota: q, requested: requests.cpu=1, used: requests.cpu=2", "spec.resources"),
         ("Create", "no PriorityClass with name importnat was found", "spec.scheduling.priorityClassName"),
         (

@@ -1,0 +1,99 @@
+//! Stops a rolling update before it removes a pod that could not be created again, for example because a quota has been
+//! lowered or a PriorityClass has been deleted.
+
+use std::sync::Mutex;
+use std::time::Instant;
+
+use kube::Client;
+use kv_engine::lock;
+use kv_engine::provider::{Inventory, SightedNode};
+use kv_plan::{Problem, Template};
+
+use super::RECHECK;
+use super::dry_run::{self, Outcome};
+use super::quota::NamespaceLimits;
+use crate::apply::ApplyError;
+use crate::build::DesiredCluster;
+use crate::storage::new_pod;
+use crate::stores::Stores;
+use crate::{names, trouble};
+
+/// The obstacle that the last check of a cluster has found.
+#[derive(Debug, Default)]
+pub(crate) struct Restarts(Mutex<Option<Obstacle>>);
+
+#[derive(Debug)]
+struct Obstacle {
+    node: SightedNode,
+    why: String,
+    checked_at: Instant,
+}
+
+impl Restarts {
+    /// Returns whether a node's pod may be removed. Fails if the API server has not decided.
+    pub async fn check(
+        &self,
+        client: &Client,
+        cluster: &DesiredCluster,
+        stores: &Stores,
+        node: &SightedNode,
+    ) -> Result<bool, ApplyError> {
+        let why = obstacle(client, cluster, stores, node).await?;
+        let is_clear = why.is_none();
+        *lock(&self.0) = why.map(|why| Obstacle { node: node.clone(), why, checked_at: Instant::now() });
+        Ok(is_clear)
+    }
+
+    /// Finds out whether the obstacle is gone. It stays if that cannot be checked.
+    pub async fn refresh(&self, client: &Client, cluster: &DesiredCluster, stores: &Stores) {
+        let due = lock(&self.0).as_mut().filter(|obstacle| obstacle.checked_at.elapsed() >= RECHECK).map(
+            |obstacle| {
+                obstacle.checked_at = Instant::now();
+                obstacle.node.clone()
+            },
+        );
+        if let Some(node) = due {
+            let _stays = self.check(client, cluster, stores, &node).await;
+        }
+    }
+
+    /// Reports the obstacle, and hides the outdated nodes from the planner, which would pause writes for each attempt.
+    pub fn defer(&self, inventory: &mut Inventory) {
+        let mut obstacle = lock(&self.0);
+        // Outdated nodes seem to be current while their StatefulSet is changing.
+        let has_outdated = inventory.nodes.iter().any(|node| node.template == Template::Outdated);
+        obstacle.take_if(|_| !has_outdated && inventory.settling.is_empty());
+        let Some(Obstacle { node, why, .. }) = &*obstacle else { return };
+        let message = format!(
+            "the rolling update waits, because the pod {} could not be created again: {why}",
+            node.name
+        );
+        drop(obstacle);
+        for node in inventory.nodes.iter_mut().filter(|node| node.template == Template::Outdated) {
+            node.template = Template::Current;
+        }
+        let problem = Problem { reason: "RestartRefused".to_owned(), message };
+        inventory.problems.push(problem.clone());
+        inventory.update = Some(problem);
+    }
+}
+
+async fn obstacle(
+    client: &Client,
+    cluster: &DesiredCluster,
+    stores: &Stores,
+    node: &SightedNode,
+) -> Result<Option<String>, ApplyError> {
+    let set = stores.set(&cluster.namespace, &names::shard(&cluster.name, node.shard));
+    let Some(pod) = set.and_then(|set| new_pod(&set, node.ordinal)) else { return Ok(None) };
+    Ok(match dry_run::create(client, cluster, &pod).await? {
+        Outcome::Admitted => None,
+        Outcome::Rejected(why) => Some(trouble::with_advice(&why)),
+        // The dry run asks for an additional pod, whereas the new pod takes the place of the old one.
+        Outcome::QuotaFull => {
+            let limits = NamespaceLimits::read(client, cluster, stores).await?;
+            let exceeded = limits.check_replacement(&pod, (node.shard, node.ordinal)).err();
+            exceeded.map(|exceeded| format!("{exceeded}; raise that limit"))
+        }
+    })
+}
