@@ -73,6 +73,9 @@ enum Command {
     /// Read and write with non-cluster-aware clients. Each line on standard input gets a reply once all
     /// clients have made progress. At EOF, print a JSON report.
     Plain {
+        /// Seconds after which a client without a reply reconnects.
+        #[arg(long, default_value_t = 300)]
+        timeout: u64,
         /// HOST:PORT
         #[arg(long)]
         address: String,
@@ -287,8 +290,10 @@ async fn main() -> ExitCode {
             }
         }
         Command::Stock { seed, password_file, fill } => print_stock(seed, password_file, fill).await,
-        Command::Plain { address, password_file } => match password(password_file) {
-            Ok(password) => alone(move || plain::serve(&address, password.as_deref())).await,
+        Command::Plain { timeout, address, password_file } => match password(password_file) {
+            Ok(password) => {
+                alone(move || plain::serve(&address, password.as_deref(), Duration::from_secs(timeout))).await
+            }
             Err(error) => Err(error),
         },
         Command::LargeData { address, password_file, action, rows } => {

@@ -43,6 +43,8 @@ pub struct Report {
     pub failed: u64,
     /// Number of the failures that were wrong replies, rather than errors.
     pub wrong: u64,
+    /// Number of the wrong replies that showed a value from before an acknowledged write.
+    pub lost: u64,
     /// The messages of the first few failures counted in `failed`.
     pub failures: Vec<String>,
 }
@@ -64,13 +66,22 @@ impl Load {
     /// Starts the clients.
     #[must_use]
     pub fn start(address: &str, password: Option<&str>) -> Self {
+        Self::with_timeout(address, password, SETTLE_WITHIN)
+    }
+
+    /// Starts clients that reconnect if they get no reply within `timeout`.
+    #[must_use]
+    pub fn with_timeout(address: &str, password: Option<&str>, timeout: Duration) -> Self {
+        // Later clients on the same cluster need their own counters.
+        let run = fastrand::u16(..);
         let start = |number: usize| {
             let progress = Arc::new(Progress::default());
             let client = Client {
                 address: address.to_owned(),
                 password: password.map(str::to_owned),
+                timeout,
                 counters: (0..KEYS)
-                    .map(|key| Counter { key: format!("plain:{number}:{key}"), min: 0, max: 0 })
+                    .map(|key| Counter { key: format!("plain:{number}:{key}:{run}"), min: 0, max: 0 })
                     .collect(),
                 progress: Arc::clone(&progress),
                 report: Report::default(),
@@ -113,6 +124,7 @@ impl Load {
             all.closed += one.closed;
             all.failed += one.failed;
             all.wrong += one.wrong;
+            all.lost += one.lost;
             all.uncertain.extend(one.uncertain);
             all.failures.extend(one.failures);
         }
@@ -135,8 +147,8 @@ impl Drop for Load {
 ///
 /// # Errors
 /// If the input cannot be read, or a client stalls.
-pub fn serve(address: &str, password: Option<&str>) -> io::Result<()> {
-    let load = Load::start(address, password);
+pub fn serve(address: &str, password: Option<&str>, timeout: Duration) -> io::Result<()> {
+    let load = Load::with_timeout(address, password, timeout);
     for line in io::stdin().lines() {
         line?;
         println!("{}", load.more()?.as_millis());
@@ -171,6 +183,7 @@ enum Request {
 struct Client {
     address: String,
     password: Option<String>,
+    timeout: Duration,
     counters: Vec<Counter>,
     progress: Arc<Progress>,
     report: Report,
@@ -214,8 +227,8 @@ impl Client {
     fn connect(&mut self) -> Option<Connection> {
         let connect = || -> RedisResult<Connection> {
             let client = redis::Client::open(format!("redis://{}", self.address))?;
-            let mut connection = client.get_connection_with_timeout(SETTLE_WITHIN)?;
-            connection.set_read_timeout(Some(SETTLE_WITHIN))?;
+            let mut connection = client.get_connection_with_timeout(self.timeout)?;
+            connection.set_read_timeout(Some(self.timeout))?;
             if let Some(password) = &self.password {
                 cmd("AUTH").arg(password).exec(&mut connection)?;
             }
@@ -295,6 +308,12 @@ impl Client {
             self.report.answered += 1;
         } else {
             let text = format!("{request:?} of {}, which was {min} to {max}: {reply:?}", counter.key);
+            let value = redis::from_redis_value_ref::<Option<i64>>(reply).map(Option::unwrap_or_default);
+            self.report.lost += u64::from(match request {
+                Request::Increment(_) => value.is_ok_and(|value| value <= min),
+                Request::Get(_) => value.is_ok_and(|value| value < min),
+                Request::Set(_) | Request::GetMany(_) => false,
+            });
             self.report.wrong += u64::from(!matches!(reply, Value::ServerError(_)));
             self.fail(text);
         }

@@ -1,10 +1,12 @@
 //! Runs non-cluster-aware clients in a pod.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use kv_e2e::cluster::Result;
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::plain::Report;
+use kv_e2e::scenario::SETTLE_WITHIN;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout};
 
@@ -16,8 +18,22 @@ pub struct Clients {
 
 impl Clients {
     pub async fn start(kind: &Kind, service: &str) -> Result<Self> {
-        let address = format!("{service}:6379");
-        let line = ["/kv-e2e", "plain", "--address", &address, "--password-file", "/auth/password"];
+        Self::with_timeout(kind, service, SETTLE_WITHIN).await
+    }
+
+    /// Starts clients that reconnect if they get no reply within `timeout`.
+    pub async fn with_timeout(kind: &Kind, service: &str, timeout: Duration) -> Result<Self> {
+        let (address, timeout) = (format!("{service}:6379"), timeout.as_secs().to_string());
+        let line = [
+            "/kv-e2e",
+            "plain",
+            "--address",
+            &address,
+            "--timeout",
+            &timeout,
+            "--password-file",
+            "/auth/password",
+        ];
         let mut command = kind.client_command(&line).await?;
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
         let output = BufReader::new(process.stdout.take().unwrap()).lines();

@@ -132,11 +132,10 @@ async fn kubectl_warns_of_risky_specs() -> Result<()> {
 }
 
 mod long {
-    use k8s_openapi::api::core::v1::ResourceQuota;
-    use kube::api::{Patch, PatchParams};
     use kv_e2e::cluster::view::View;
 
     use super::*;
+    use crate::long::quotas::set_quota;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_new_qos_class_needs_a_rolling_update_during_which_plain_clients_get_no_error() -> Result<()> {
@@ -229,15 +228,6 @@ mod long {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_quota_bounds_the_autoscaler_and_edits_so_that_deleted_pods_return() -> Result<()> {
-        let set_quota = async |kind: &Kind, memory: &str| {
-            let quota = json!({
-                "apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "team"},
-                "spec": {"hard": {"limits.memory": memory}},
-            });
-            kind.api::<ResourceQuota>()
-                .patch("team", &PatchParams::apply("kv-e2e"), &Patch::Apply(quota))
-                .await
-        };
         let replace_pod = async |kind: &Kind| {
             kind.delete_pod("shop-0-1", None).await?;
             kind.wait("the restart", SETTLE_WITHIN, |view| !view.ready()).await?;
@@ -250,7 +240,7 @@ mod long {
         let view = scenario::settled(&kind, SIZE).await?;
         // The client pod has no memory limit, so it must exist before the quota.
         kind.query(view.master(0).unwrap(), &["PING"]).await?;
-        set_quota(&kind, "160Mi").await?;
+        set_quota(&kind, json!({"limits.memory": "160Mi"})).await?;
         tiering::fill(&kind, view.master(0).unwrap(), 2500).await?;
         has_memory(&kind, 80).await?;
         tiering::fill(&kind, view.master(0).unwrap(), 3200).await?;
@@ -264,7 +254,7 @@ mod long {
         kind.apply(&with_memory(128)).await?;
         println!("{}", told(&kind, "Degraded", "ResourcesExceedQuota").await?);
         replace_pod(&kind).await?;
-        set_quota(&kind, "256Mi").await?;
+        set_quota(&kind, json!({"limits.memory": "256Mi"})).await?;
         has_memory(&kind, 128).await
     }
 

@@ -63,9 +63,17 @@ pub async fn stock(kind: &Kind, cluster: &str, fill: bool) -> Result<String> {
 
 /// Creates the pod if needed. It runs on the active operator's Kubernetes node, which tests never partition.
 async fn ensure(kind: &Kind, cluster: &str) -> Result<Container> {
+    ensure_on(kind, cluster, None).await
+}
+
+/// Like [`ensure`], on the Kubernetes node `host` if one is given.
+pub async fn ensure_on(kind: &Kind, cluster: &str, host: Option<&str>) -> Result<Container> {
     let pods = kind.api::<Pod>();
     if pods.get_opt(NAME).await?.is_none() {
-        let (_, node) = kind.active_operator().await?;
+        let node = match host {
+            Some(host) => host.to_owned(),
+            None => kind.active_operator().await?.1,
+        };
         let pod: Pod = decode(json!({
             "metadata": {"name": NAME},
             "spec": {

@@ -261,6 +261,15 @@ impl Fault {
         Ok(Self { end: ["unpause", node].map(str::to_owned).into() })
     }
 
+    /// Powers a Kubernetes node off. It boots again with its volumes.
+    ///
+    /// # Errors
+    /// If docker fails.
+    pub async fn powered_off(node: &str) -> Result<Self> {
+        docker(&["kill", node]).await?;
+        Ok(Self { end: ["start", node].map(str::to_owned).into() })
+    }
+
     /// Stops a Kubernetes node's kubelet. Its pods keep running.
     ///
     /// # Errors

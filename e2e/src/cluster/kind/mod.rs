@@ -233,6 +233,14 @@ impl Kind {
         client::command(self, &self.name, line).await
     }
 
+    /// Starts the client pod on this Kubernetes node, which must have its image.
+    ///
+    /// # Errors
+    /// If the pod does not start.
+    pub async fn start_client_on(&self, host: &str) -> Result<()> {
+        client::ensure_on(self, &self.name, Some(host)).await.map(drop)
+    }
+
     /// Returns a command prefix that runs a binary of the host in the client pod's network.
     ///
     /// # Errors

@@ -2,11 +2,13 @@
 
 mod addresses;
 mod adoption;
+mod advice;
 pub mod backup;
 pub mod chart;
 mod chores;
 mod exclusive;
 mod outages;
+pub mod quotas;
 mod repairs;
 mod reshard;
 mod secrets;

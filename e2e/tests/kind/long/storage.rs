@@ -19,13 +19,15 @@ use crate::plain::Clients;
 
 const NAME: &str = "shop";
 const DEFAULT_CLASS: &str = "standard";
+/// The class that allows expansion, which kind's provisioner never performs.
+pub const EXPANDABLE: &str = "expandable";
 const REPLACED_WITHIN: Duration = Duration::from_secs(420);
 
 /// Creates a StorageClass, which tests share and leave in place.
-async fn create_class(kind: &Kind, name: &str, provisioner: &str) -> Result<()> {
+pub async fn create_class(kind: &Kind, name: &str, provisioner: &str) -> Result<()> {
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": name},
-        "provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer",
+        "provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": name == EXPANDABLE,
     });
     let classes = Api::<StorageClass>::all(kind.client());
     classes.patch(name, &PatchParams::apply("kv-e2e"), &Patch::Apply(class)).await?;

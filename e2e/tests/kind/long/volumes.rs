@@ -18,17 +18,21 @@ pub async fn told(kind: &Kind, condition: &str, reason: &str) -> Result<String> 
     Ok(kind.wait(reason, SETTLE_WITHIN, holds).await?.condition(condition).unwrap().message.clone())
 }
 
-/// Runs the command quoted in backticks in a message.
-async fn obey(message: &str) -> Result<()> {
-    let words: Vec<_> = message.split('`').nth(1).unwrap().split(' ').collect();
-    let output = match &words[..] {
+/// Runs a command that must succeed, and returns its output.
+pub async fn run(words: &[&str]) -> Result<String> {
+    let output = match words {
         ["kubectl", "kv", rest @ ..] => {
             Command::new(Programs::find()?.path("kubectl-kv")).args(rest).output().await?
         }
         words => Command::new(words[0]).args(&words[1..]).output().await?,
     };
-    assert!(output.status.success(), "{message}: {output:?}");
-    Ok(())
+    assert!(output.status.success(), "{words:?}: {output:?}");
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Runs the command quoted in backticks in a message.
+pub async fn obey(message: &str) -> Result<()> {
+    run(&Vec::from_iter(message.split('`').nth(1).expect(message).split(' '))).await.map(drop)
 }
 
 async fn delete_claims(kind: &Kind) -> Result<()> {

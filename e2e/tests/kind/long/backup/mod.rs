@@ -120,6 +120,7 @@ async fn backups_are_made_tried_and_deleted_and_bring_a_deleted_namespace_back_i
     // Deleting a KvBackup leaves the backup, so its name is taken.
     let made: Value = serde_json::from_str(&plugin(&kind, "backup", &["--output=json"])?).unwrap();
     let name = made["name"].as_str().unwrap();
+    reaches(&kind, name, "Completed", "Completed").await?;
     kvbackups(&kind).delete(name, &DeleteParams::default()).await?;
     request(&kind, name).await?;
     reaches(&kind, name, "Failed", "NameInUse").await?;
@@ -132,6 +133,14 @@ async fn backups_are_made_tried_and_deleted_and_bring_a_deleted_namespace_back_i
     reaches(&kind, "early", "Expired", "Expired").await?;
     let objects = s3.objects()?;
     assert!(objects.contains("shop") && !objects.contains("early"), "{objects}");
+
+    // A KvCluster that adopts the pods may be a copy, so it starts an archive of its own.
+    let orphaning = ["kubectl", "delete", "kvcluster", "shop", "--cascade=orphan", "-n", kind.namespace()];
+    super::volumes::run(&orphaning).await?;
+    kind.apply(&patient_manifest("shop", 2, 1, &rest)).await?;
+    let uid = kind.kvclusters().get("shop").await?.metadata.uid.unwrap();
+    request(&kind, "adopted").await?;
+    assert_eq!(reaches(&kind, "adopted", "Completed", "Completed").await?["cluster"], format!("shop/{uid}"));
     assert_eq!(pod_uids(&kind).await?, before, "no node has restarted");
 
     query(&kind, "SET last write")?;

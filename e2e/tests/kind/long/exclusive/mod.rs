@@ -9,5 +9,6 @@ mod operator;
 mod outside;
 mod placement;
 mod production;
+mod replacement;
 mod sites;
 mod stalls;
