@@ -150,12 +150,16 @@ impl KubernetesProvider {
         let is_awake = !lock(&self.orders).stops_nodes;
         let backups = lock(&self.backups);
         let spec = backups.work.as_ref().filter(|_| is_awake)?.backup.clone()?;
-        let reported = backups.report.as_ref().and_then(|(report, _)| report.archive_uid.clone());
+        // Until it has restarted, an adopted `kv-backup` reports the archive of the previous KvCluster.
+        let report = backups.report.clone();
+        let report =
+            report.filter(|(report, _)| report.archive_uid.as_ref().is_none_or(|uid| uid.0 == cluster.uid));
+        let reported = report.as_ref().and_then(|(report, _)| report.archive_uid.clone());
         let uid = reported.map_or_else(|| self.inheritance.of_nodes(&cluster).uid.clone(), |uid| uid.0);
         Some(BackupState {
             cluster: format!("{}/{uid}", cluster.name),
             spec,
-            report: backups.report.clone(),
+            report,
             silence: backups.silence.clone(),
         })
     }
