@@ -302,6 +302,11 @@ impl KubernetesProvider {
         Arc::clone(&lock(&self.cluster))
     }
 
+    /// Returns the desired cluster with the external access that is in effect.
+    pub(crate) fn exposed(&self) -> Arc<DesiredCluster> {
+        admission::with_applied_host_ports(self.desired(), &self.stores)
+    }
+
     /// Replaces the desired cluster, but keeps `has_tls` and `route`, which the engine controls.
     pub(crate) fn set_desired(&self, cluster: DesiredCluster) {
         let mut current = lock(&self.cluster);
@@ -337,7 +342,7 @@ impl KubernetesProvider {
     /// Returns all DNS names and IP addresses that external clients may connect to.
     #[must_use]
     pub fn external_hosts(&self) -> BTreeSet<String> {
-        ExternalAccess::of(&self.desired(), &self.stores).map(|exposure| exposure.hosts()).unwrap_or_default()
+        ExternalAccess::of(&self.exposed(), &self.stores).map(|exposure| exposure.hosts()).unwrap_or_default()
     }
 }
 
@@ -394,7 +399,7 @@ impl Workloads for KubernetesProvider {
 
     fn settling_nodes(&self) -> BTreeSet<String> {
         let hidden = lock(&self.memory).hidden.clone();
-        let cluster = self.desired();
+        let cluster = self.exposed();
         ExternalAccess::of(&cluster, &self.stores)
             .map(|exposure| exposure.settling(&hidden))
             .unwrap_or_default()

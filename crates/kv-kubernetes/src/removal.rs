@@ -62,7 +62,7 @@ impl KubernetesProvider {
         let node = seen.name.as_str();
         if seen.template == Template::Outdated {
             if self.revisions.holds_back(node)
-                || !self.restarts.check(&self.client, cluster, &self.stores, seen).await?
+                || !self.restarts.check(&self.client, cluster, &self.stores, seen).await
             {
                 return Ok(false);
             }

@@ -36,7 +36,7 @@ impl KubernetesProvider {
         let claims = self.stores.claims_of(&key);
         inventory.problems.extend(volumes::problems(&cluster, &claims, Timestamp::now()));
         inventory.has_expanded_disk = claims.iter().any(|claim| volumes::awaits_file_system(claim));
-        if let Some(exposure) = ExternalAccess::of(&cluster, &self.stores) {
+        if let Some(exposure) = ExternalAccess::of(&self.exposed(), &self.stores) {
             exposure.add_to(&mut inventory, &hidden);
         }
         proxies::add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
@@ -46,7 +46,7 @@ impl KubernetesProvider {
         self.affinities.add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
         self.see_updates(&cluster, &mut inventory);
         self.see_lifecycle(&cluster, &mut inventory);
-        self.restarts.defer(&mut inventory);
+        self.restarts.defer(&cluster, &mut inventory);
         let advice = cluster.spec.proxy_advice();
         inventory
             .advice

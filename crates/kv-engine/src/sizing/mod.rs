@@ -12,7 +12,7 @@ use jiff::Timestamp;
 use kv_api::WantedState;
 use kv_api::sizing::{ANNOTATION, Sizing, serialize};
 use kv_plan::spec::PlannerSpec;
-use kv_plan::{Observed, Plan, Step as PlanStep, Template};
+use kv_plan::{Observed, Plan, Step as PlanStep};
 use kv_sizing::autoscaler::{Autoscaler, Situation, Verdict};
 use kv_sizing::ceiling::{Ceiling, shorten};
 use kv_sizing::load::{Contents, Load};
@@ -113,7 +113,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         self.reporter.autoscaling = self.sizer.report.condition();
         let record = match step {
             Some(step) => sizing.record.after_step(&sizing.requested, &step.to, now_ms()),
-            None if is_reached && inventory.nodes.iter().all(|node| node.template == Template::Current) => {
+            None if is_reached && inventory.replacements.outdated.is_empty() => {
                 sizing.record.after_completion(now_ms())
             }
             None => sizing.record.clone(),

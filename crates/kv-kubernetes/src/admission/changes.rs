@@ -94,6 +94,17 @@ pub(super) fn with_pods_of(cluster: &DesiredCluster, other: &DesiredCluster) -> 
     result
 }
 
+/// Returns the cluster with the applied external access while a change of its host ports has not been admitted.
+pub(crate) fn with_applied_host_ports(cluster: Arc<DesiredCluster>, stores: &Stores) -> Arc<DesiredCluster> {
+    let applied = cluster.spec.external().and_then(|_| lifecycle::applied_spec(&cluster, stores));
+    let Some(applied) = applied.filter(|applied| host_ports(applied) != host_ports(&cluster.spec)) else {
+        return cluster;
+    };
+    let mut kept = Arc::unwrap_or_clone(cluster);
+    kept.spec.service = applied.service;
+    Arc::new(kept)
+}
+
 fn host_ports(spec: &KvClusterSpec) -> Option<&External> {
     spec.external().filter(|external| external.kind == ExternalType::HostPort)
 }

@@ -25,6 +25,7 @@ use kv_plan::Workload;
 use kv_sizing::Size;
 
 use self::changes::Changes;
+pub(crate) use self::changes::with_applied_host_ports;
 use self::quota::{Footprint, NamespaceLimits};
 pub(crate) use self::restart::Restarts;
 pub(crate) use self::review::Permitted;

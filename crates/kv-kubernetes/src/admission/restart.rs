@@ -1,6 +1,7 @@
 //! Stops a rolling update before it removes a pod that could not be created again, for example because a quota has been
 //! lowered or a PriorityClass has been deleted.
 
+use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Instant;
 
@@ -25,52 +26,59 @@ pub(crate) struct Restarts(Mutex<Option<Obstacle>>);
 #[derive(Debug)]
 struct Obstacle {
     node: SightedNode,
-    why: String,
+    /// The cause, or the error if the API server has not decided.
+    why: Result<String, ApplyError>,
     checked_at: Instant,
 }
 
 impl Restarts {
-    /// Returns whether a node's pod may be removed. Fails if the API server has not decided.
+    /// Returns whether a node's pod may be removed.
     pub async fn check(
         &self,
         client: &Client,
         cluster: &DesiredCluster,
         stores: &Stores,
         node: &SightedNode,
-    ) -> Result<bool, ApplyError> {
-        let why = obstacle(client, cluster, stores, node).await?;
+    ) -> bool {
+        if lock(&self.0).as_ref().is_some_and(|obstacle| obstacle.checked_at.elapsed() < RECHECK) {
+            return false;
+        }
+        let why = obstacle(client, cluster, stores, node).await.transpose();
         let is_clear = why.is_none();
         *lock(&self.0) = why.map(|why| Obstacle { node: node.clone(), why, checked_at: Instant::now() });
-        Ok(is_clear)
+        is_clear
     }
 
-    /// Finds out whether the obstacle is gone. It stays if that cannot be checked.
+    /// Finds out whether the obstacle is gone.
     pub async fn refresh(&self, client: &Client, cluster: &DesiredCluster, stores: &Stores) {
-        let due = lock(&self.0).as_mut().filter(|obstacle| obstacle.checked_at.elapsed() >= RECHECK).map(
-            |obstacle| {
-                obstacle.checked_at = Instant::now();
-                obstacle.node.clone()
-            },
-        );
-        if let Some(node) = due {
-            let _stays = self.check(client, cluster, stores, &node).await;
+        let node = lock(&self.0).as_ref().map(|obstacle| obstacle.node.clone());
+        if let Some(node) = node {
+            self.check(client, cluster, stores, &node).await;
         }
     }
 
-    /// Reports the obstacle, and hides the outdated nodes from the planner, which would pause writes for each attempt.
-    pub fn defer(&self, inventory: &mut Inventory) {
+    /// Reports the obstacle, and hides the outdated nodes from the planner, which may pause writes for each attempt.
+    pub fn defer(&self, cluster: &DesiredCluster, inventory: &mut Inventory) {
         let mut obstacle = lock(&self.0);
         // Outdated nodes seem to be current while their StatefulSet is changing.
         let has_outdated = inventory.nodes.iter().any(|node| node.template == Template::Outdated);
         obstacle.take_if(|_| !has_outdated && inventory.settling.is_empty());
         let Some(Obstacle { node, why, .. }) = &*obstacle else { return };
-        let message = format!(
-            "the rolling update waits, because the pod {} could not be created again: {why}",
-            node.name
-        );
+        let message = match why {
+            Ok(why) => format!(
+                "the rolling update waits, because the pod {} could not be created again: {why}",
+                node.name
+            ),
+            Err(error) => format!("the rolling update waits: {error}"),
+        };
+        // The planner would discard a shard's temporary node, which is too costly for an error that may be brief.
+        let temporary = inventory.nodes.iter().filter(|node| node.ordinal > cluster.spec.replicas_per_shard);
+        let exempt: BTreeSet<_> = temporary.filter(|_| why.is_err()).map(|node| node.shard).collect();
         drop(obstacle);
-        for node in inventory.nodes.iter_mut().filter(|node| node.template == Template::Outdated) {
-            node.template = Template::Current;
+        for node in inventory.nodes.iter_mut().filter(|node| !exempt.contains(&node.shard)) {
+            if node.template == Template::Outdated {
+                node.template = Template::Current;
+            }
         }
         let problem = Problem { reason: "RestartRefused".to_owned(), message };
         inventory.problems.push(problem.clone());

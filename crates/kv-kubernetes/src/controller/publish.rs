@@ -157,8 +157,8 @@ impl StatusSink for KubernetesPublisher {
         let claims = self.provider.stores.claims_of(&(cluster.namespace.clone(), cluster.name.clone()));
         status.volume_size = volumes::smallest_size(&cluster, &claims);
         let unused = claims::note_unused(&mut status, before, &cluster, &self.provider.stores);
-        status.external =
-            ExternalAccess::of(&cluster, &self.provider.stores).and_then(|exposure| exposure.status());
+        status.external = ExternalAccess::of(&self.provider.exposed(), &self.provider.stores)
+            .and_then(|exposure| exposure.status());
         // Services select pods by these labels, which is how non-cluster-aware clients find the new master.
         // The labels are written even if the status is not.
         let labelled = self.label_roles(&status).await;

@@ -167,14 +167,29 @@ async fn shards_take_turns_with_a_temporary_node_and_reuse_retained_volumes() {
 
 #[tokio::test]
 async fn a_pod_that_could_not_be_created_again_is_not_evicted() {
-    let server = rejecting("shop", 403, "no PriorityClass with name gold").await;
-    let provider = edited(&server, 1, "");
-    assert!(!provider.replace("shop-0-1", Template::Outdated).await.unwrap());
+    for (code, message, expected) in [
+        (403, "no PriorityClass with name gold", "spec.scheduling.priorityClassName"),
+        (500, "failed calling webhook", "failed calling webhook"),
+    ] {
+        let server = rejecting("shop", code, message).await;
+        let provider = edited(&server, 1, "");
+        assert!(!provider.replace("shop-0-1", Template::Outdated).await.unwrap());
+        let inventory = provider.observe().await.unwrap();
+        assert!(
+            inventory.nodes.iter().all(|node| node.template == Template::Current),
+            "the planner would try again"
+        );
+        assert!(inventory.update.unwrap().message.contains(expected));
+        assert_eq!(server.count(&Method::POST, "pods/shop-0-1/eviction"), 0);
+    }
+}
+
+#[tokio::test]
+async fn refused_host_ports_are_not_awaited() {
+    let server = rejecting("hostPort", 403, "violates PodSecurity").await;
+    let provider = edited(&server, 1, "service: {external: {type: HostPort, firstPort: 7000}}");
+    provider.apply(&WORKLOADS).await;
     let inventory = provider.observe().await.unwrap();
-    assert!(
-        inventory.nodes.iter().all(|node| node.template == Template::Current),
-        "the planner would try again"
-    );
-    assert!(inventory.update.unwrap().message.contains("spec.scheduling.priorityClassName"));
-    assert_eq!(server.count(&Method::POST, "pods/shop-0-1/eviction"), 0);
+    assert!(inventory.refusals[0].problem.message.contains("spec.service.external"), "{inventory:?}");
+    assert_eq!(inventory.conditions, []);
 }
