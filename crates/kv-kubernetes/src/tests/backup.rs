@@ -99,12 +99,13 @@ async fn an_eviction_in_a_restore_is_told_until_the_template_changes() {
 }
 
 #[tokio::test]
-async fn backups_are_attributed_to_the_archive_that_the_pod_reports() {
+async fn a_report_on_the_archive_of_a_previous_kvcluster_is_ignored() {
     let provider = provider(&Server::start(|_, _| None).await, &[], &[]);
     with_spec(&provider, BACKUP);
-    for (report, uid) in [(json!({}), UID), (json!({ "archiveUid": "successor" }), "successor")] {
-        lock(&provider.backups).note(Ok(&serde_json::from_value(report).unwrap()));
-        assert_eq!(provider.backup_state().unwrap().cluster, format!("shop/{uid}"));
+    for (uid, is_used) in [(None, true), (Some(UID), true), (Some("previous"), false)] {
+        lock(&provider.backups).note(Ok(&serde_json::from_value(json!({ "archiveUid": uid })).unwrap()));
+        let state = provider.backup_state().unwrap();
+        assert_eq!((state.cluster, state.report.is_some()), (format!("shop/{UID}"), is_used));
     }
 }
 
