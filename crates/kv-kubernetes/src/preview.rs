@@ -99,7 +99,7 @@ impl Prospect<'_> {
         if let Some(error) = admitted.error {
             return (cluster, Vec::new(), Some(format!("admission control could not be checked: {error}")));
         }
-        let refusals = admitted.refusals.into_iter().chain(admitted.refused_growth);
+        let refusals = admitted.refusals.into_iter().chain(admitted.provisional);
         (Arc::unwrap_or_clone(admitted.cluster), refusals.map(|refusal| refusal.problem).collect(), None)
     }
 

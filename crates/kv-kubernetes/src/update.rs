@@ -34,6 +34,9 @@ impl KubernetesProvider {
         inventory.problems.extend(inventory.refusals.iter().map(|refusal| refusal.problem.clone()));
         if let Some(refusal) = inventory.refusals.first() {
             inventory.update = Some(refusal.problem.clone());
+        } else if self.admission.withholds_pod_settings() {
+            let message = "the new pod settings are being checked against the namespace's limits".to_owned();
+            inventory.update = Some(Problem { reason: "OutdatedNodes".to_owned(), message });
         } else if let Some(why) = failure.or_else(|| self.revisions.resize_obstacle().map(str::to_owned)) {
             let message = format!(
                 "the new resources need a rolling update, because pods cannot be resized in place: {why}"

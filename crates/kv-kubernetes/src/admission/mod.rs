@@ -26,7 +26,7 @@ use kv_sizing::Size;
 
 use self::changes::Changes;
 pub(crate) use self::changes::with_applied_host_ports;
-use self::quota::{Footprint, NamespaceLimits};
+use self::quota::{Footprint, NamespaceLimits, QUOTA_LAG};
 pub(crate) use self::restart::Restarts;
 pub(crate) use self::review::Permitted;
 use crate::apply::ApplyError;
@@ -40,9 +40,6 @@ const LIMITS_CACHED: Duration = Duration::from_secs(30);
 /// Delay before a withheld change is checked again.
 const RECHECK: Duration = Duration::from_secs(4);
 
-/// A quota counts a removed pod or PVC for a few more seconds, so a refusal of more nodes is not reported sooner.
-const GROWTH_GRACE: Duration = Duration::from_secs(10);
-
 /// The state of one cluster's checks.
 #[derive(Debug, Default)]
 pub(crate) struct Admission(Mutex<Cached>);
@@ -53,7 +50,31 @@ struct Cached {
     limits_read_at: Option<Instant>,
     /// `None` while nothing changes.
     decision: Option<Decision>,
-    growth_refused_since: Option<Instant>,
+    /// When the decision's provisional refusals are reported.
+    report_at: Option<Instant>,
+}
+
+impl Cached {
+    fn store(&mut self, decision: Option<Decision>, now: Instant) {
+        let reported = self.refusals(now);
+        let is_reported = |new: &Decision| {
+            self.decision.as_ref().is_some_and(|old| old.changes == new.changes)
+                && new.admitted.provisional.iter().all(|refusal| reported.contains(refusal))
+        };
+        let refused = decision.as_ref().filter(|new| !new.admitted.provisional.is_empty());
+        self.report_at = refused.map(|new| match self.report_at {
+            _ if is_reported(new) => now,
+            Some(at) if !self.limits.may_count_removed_pods() => at,
+            _ => now + QUOTA_LAG,
+        });
+        self.decision = decision;
+    }
+
+    fn refusals(&self, now: Instant) -> Vec<Refusal> {
+        let Some(Decision { admitted, .. }) = &self.decision else { return Vec::new() };
+        let is_due = self.report_at.is_some_and(|at| now >= at);
+        admitted.refusals.iter().chain(admitted.provisional.iter().filter(|_| is_due)).cloned().collect()
+    }
 }
 
 #[derive(Debug)]
@@ -90,7 +111,7 @@ impl Admission {
                 let _kept = self.read_limits(client, &changes.cluster, stores).await;
             }
             return cached.unwrap_or_else(|| {
-                self.store(None);
+                lock(&self.0).store(None, Instant::now());
                 Permitted::all(&changes)
             });
         }
@@ -99,17 +120,9 @@ impl Admission {
             Err(error) => Err(error),
         };
         let admitted = reviewed.unwrap_or_else(|error| Permitted::nothing(&changes, error));
-        self.store(Some(Decision { changes, admitted: admitted.clone(), at: Instant::now() }));
+        let now = Instant::now();
+        lock(&self.0).store(Some(Decision { changes, admitted: admitted.clone(), at: now }), now);
         admitted
-    }
-
-    fn store(&self, decision: Option<Decision>) {
-        let mut cached = lock(&self.0);
-        let is_refused =
-            decision.as_ref().is_some_and(|decision| !decision.admitted.refused_growth.is_empty());
-        cached.growth_refused_since =
-            is_refused.then(|| cached.growth_refused_since.unwrap_or_else(Instant::now));
-        cached.decision = decision;
     }
 
     async fn read_limits(
@@ -126,15 +139,15 @@ impl Admission {
 
     /// The reasons for the withheld changes.
     pub fn refusals(&self) -> Vec<Refusal> {
-        let cached = lock(&self.0);
-        let Some(Decision { admitted, .. }) = &cached.decision else { return Vec::new() };
-        let is_lasting = cached.growth_refused_since.is_some_and(|since| since.elapsed() >= GROWTH_GRACE);
-        admitted
-            .refusals
-            .iter()
-            .chain(admitted.refused_growth.iter().filter(|_| is_lasting))
-            .cloned()
-            .collect()
+        lock(&self.0).refusals(Instant::now())
+    }
+
+    /// Whether new pod settings are withheld, even if no refusal is reported yet.
+    pub fn withholds_pod_settings(&self) -> bool {
+        let is_withheld = |Decision { changes, admitted, .. }: &Decision| {
+            !changes::pod_fields(&changes.cluster, &admitted.cluster).is_empty()
+        };
+        lock(&self.0).decision.as_ref().is_some_and(is_withheld)
     }
 
     /// Returns the cluster with its present storage if new storage has not been admitted.
@@ -167,4 +180,16 @@ impl Admission {
 pub(crate) async fn preview(client: &Client, cluster: DesiredCluster, stores: &Stores) -> Permitted {
     let workloads = changes::specified_workloads(&cluster);
     Admission::default().admit(client, Arc::new(cluster), &workloads, stores).await
+}
+
+#[cfg(test)]
+impl Admission {
+    /// Behaves as if `time` had passed since the last decision.
+    pub fn advance(&self, time: Duration) {
+        let cached = &mut *lock(&self.0);
+        let decided_at = cached.decision.as_mut().map(|decision| &mut decision.at);
+        for at in decided_at.into_iter().chain(&mut cached.report_at) {
+            *at = at.checked_sub(time).unwrap();
+        }
+    }
 }

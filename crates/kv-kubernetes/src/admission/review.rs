@@ -23,10 +23,10 @@ use crate::stores::Stores;
 pub(crate) struct Permitted {
     pub cluster: Arc<DesiredCluster>,
     pub workloads: Vec<Workload>,
-    /// Why new pod settings or storage are withheld.
+    /// Refusals that are reported immediately.
     pub refusals: Vec<Refusal>,
-    /// Why more pods are withheld.
-    pub refused_growth: Vec<Refusal>,
+    /// Refusals that are reported only if they last, because a quota may still count pods or PVCs that were removed.
+    pub provisional: Vec<Refusal>,
     /// Why the changes could not be checked. All of them are withheld then.
     pub error: Option<ApplyError>,
     /// Whether a shard waits for another one to release its temporary node.
@@ -39,7 +39,7 @@ impl Permitted {
             cluster: Arc::clone(&changes.cluster),
             workloads: changes.workloads.clone(),
             refusals: Vec::new(),
-            refused_growth: Vec::new(),
+            provisional: Vec::new(),
             error: None,
             is_queued: false,
         }
@@ -57,7 +57,7 @@ impl Permitted {
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.refusals.is_empty() && self.refused_growth.is_empty() && self.error.is_none() && !self.is_queued
+        self.refusals.is_empty() && self.provisional.is_empty() && self.error.is_none() && !self.is_queued
     }
 }
 
@@ -119,7 +119,11 @@ impl Review<'_> {
             "the pods keep their current settings, because {why}; correct {}, or {remedy}",
             fields.join(" or ")
         );
-        self.admitted.refusals.push(refusal(reason, message, memory.map(|bytes| (Dimension::Memory, bytes))));
+        let refusal = refusal(reason, message, memory.map(|bytes| (Dimension::Memory, bytes)));
+        match reason == QUOTA_EXCEEDED && self.limits.may_count_removed_pods() {
+            true => self.admitted.provisional.push(refusal),
+            false => self.admitted.refusals.push(refusal),
+        }
         self.admitted.cluster = Arc::new(kept);
         Ok(())
     }
@@ -171,7 +175,7 @@ impl Review<'_> {
         self.admitted.workloads = regular.collect();
         let grown = Footprint::of(&cluster, &self.admitted.workloads);
         if let Err(exceeded) = self.limits.check(&grown, &self.footprint(&cluster)) {
-            self.admitted.refused_growth.push(self.refusal_of_growth(&exceeded));
+            self.admitted.provisional.push(self.refusal_of_growth(&exceeded));
             self.admitted.workloads.clone_from(present);
             self.admitted.cluster = Arc::new(self.with_present_proxies(&cluster));
         }
@@ -231,7 +235,7 @@ impl Review<'_> {
         let refused = waiting.first().filter(|_| !is_queued);
         let refusal = refused.and_then(|one| Some(self.refusal_of_temporary_node(*one, &check(one).err()?)));
         (self.admitted.workloads, self.admitted.is_queued) = (workloads, is_queued);
-        self.admitted.refused_growth.extend(refusal);
+        self.admitted.provisional.extend(refusal);
     }
 
     fn refusal_of_temporary_node(&self, workload: Workload, exceeded: &Exceeded) -> Refusal {

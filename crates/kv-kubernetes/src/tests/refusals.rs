@@ -102,7 +102,7 @@ async fn a_refusal_of_other_settings_does_not_bound_the_memory() {
 async fn proxies_that_exceed_a_limit_range_are_not_added() {
     let server = namespace(&json!({}), &json!({ "type": "Container", "max": { "memory": "1Gi" } })).await;
     let admitted = admit(&edited(&server, 1, "proxy: {resources: {limits: {memory: 2Gi}}}"), &[2]).await;
-    assert!(admitted.refused_growth[0].problem.message.ends_with("spec.proxy"), "{admitted:?}");
+    assert!(admitted.provisional[0].problem.message.ends_with("spec.proxy"), "{admitted:?}");
 }
 
 /// The quota counts three pods and 3Gi of memory, whatever the cluster has.
@@ -132,7 +132,7 @@ async fn pods_are_added_only_if_the_quota_admits_all_of_them() {
         assert_eq!(Vec::from_iter(admitted.workloads.iter().map(|one| one.nodes)), granted, "{fields}");
         assert_eq!(admitted.cluster.proxy(), None);
         assert_eq!(admitted.cluster.volume().unwrap().size, "1Gi");
-        let refusal = admitted.refusals.first().or(admitted.refused_growth.first());
+        let refusal = admitted.refusals.first().or(admitted.provisional.first());
         assert_eq!(refusal.is_some(), expected.is_some(), "{fields}: {refusal:?}");
         assert!(
             refusal.zip(expected).is_none_or(|(one, text)| one.problem.message.contains(text)),
@@ -154,11 +154,38 @@ async fn the_quota_that_a_terminating_pod_has_released_is_kept_for_its_successor
 }
 
 #[tokio::test]
+async fn a_quota_that_may_count_a_removed_pod_is_not_blamed_until_the_pods_have_settled() {
+    let server = namespace(&hard("limits.memory", "4Gi"), &json!({ "type": "Container" })).await;
+    let mut provider = edited(&server, 1, "resources: {limits: {memory: 2Gi}}");
+    let ago = |seconds| Timestamp::from_second(Timestamp::now().as_second() - seconds).unwrap().to_string();
+    let terminating =
+        |seconds| json!({ "deletionTimestamp": ago(seconds), "deletionGracePeriodSeconds": 30 });
+    for (metadata, is_reported) in [
+        (terminating(-30), false),
+        (terminating(20), false),
+        (json!({ "creationTimestamp": ago(1) }), false),
+        // The pod's host is unresponsive.
+        (terminating(60), true),
+        // A refusal that has been reported stays in the status.
+        (terminating(-30), true),
+    ] {
+        let mut pods = [0, 1].map(|ordinal| pod(ordinal, &labels("old"), "True"));
+        names::merge(&mut pods[1]["metadata"], metadata.clone());
+        provider.stores.pods = store(&pods);
+        provider.admission.advance(Duration::from_secs(9));
+        admit(&provider, &[2]).await;
+        let inventory = provider.observe().await.unwrap();
+        assert_eq!(inventory.refusals.len(), usize::from(is_reported), "{metadata}");
+        assert!(inventory.update.is_some(), "the cluster is not up to date");
+    }
+}
+
+#[tokio::test]
 async fn shards_take_turns_with_a_temporary_node_and_reuse_retained_volumes() {
     let server = namespace(&hard("persistentvolumeclaims", "7"), &json!({ "type": "Container" })).await;
     let admitted = admit(&edited(&server, 3, "shards: 3"), &[3, 3, 3]).await;
     assert_eq!(Vec::from_iter(admitted.workloads.iter().map(|one| one.nodes)), [3, 2, 2]);
-    assert_eq!(admitted.refused_growth, []);
+    assert_eq!(admitted.provisional, []);
 
     let mut provider = edited(&server, 2, "shards: 3");
     provider.stores.claims = edited(&server, 3, "").stores.claims;
