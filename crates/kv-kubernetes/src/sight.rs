@@ -25,8 +25,10 @@ impl KubernetesProvider {
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let (sets, budgets) = (self.stores.sets_of(&key), || self.stores.budgets_of(&key));
         inventory.votes = self.witness.load_votes(&self.client, &cluster, &sets, budgets).await?;
+        let without_access = self.affinities.without_volume_access(&cluster, &self.stores);
+        let answers = self.inquiry.answers();
         let mut found =
-            trouble::diagnose(&cluster, &self.stores, &hidden, &self.inquiry.answers(), Timestamp::now());
+            trouble::diagnose(&cluster, &self.stores, &hidden, &without_access, &answers, Timestamp::now());
         found.questions.extend(self.backup_question(Timestamp::now()));
         self.inquiry.want(found.questions, Instant::now());
         (inventory.problems, inventory.waits) = (found.problems, found.waits);
@@ -41,7 +43,7 @@ impl KubernetesProvider {
         }
         proxies::add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
         inventory.conditions.extend(self.free_hosts.remedy(&cluster, &self.stores, &inventory.nodes));
-        inventory.stuck = trouble::stuck_nodes(&cluster, &self.stores, Timestamp::now());
+        inventory.stuck = trouble::stuck_nodes(&cluster, &self.stores, &without_access, Timestamp::now());
         inventory.addresses = Some(cluster.sighted_addresses(&self.stores));
         self.affinities.add_to(&mut inventory, &cluster, &self.stores, Timestamp::now());
         self.see_updates(&cluster, &mut inventory);

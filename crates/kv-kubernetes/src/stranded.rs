@@ -3,6 +3,8 @@
 //!
 //! A host that is merely `NotReady` strands nothing, because it may return with its volumes. The engine decides whether a
 //! shard can spare a stranded node.
+//!
+//! The volumes' node affinity also tells `trouble` which pods a manual rebuild would help.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -43,14 +45,16 @@ struct Unschedulable {
     volume: String,
     /// The zone in which the pod last ran.
     zone: Option<String>,
-    /// Whether `rebuildAfter` has passed.
+    /// Whether the spec asks for rebuilds, and `rebuildAfter` has passed.
     is_overdue: bool,
 }
 
-/// Returns no pods unless the spec asks for rebuilds.
+fn rebuild_delay(cluster: &DesiredCluster) -> Option<Duration> {
+    cluster.volume().and_then(kv_api::Volume::rebuild_delay)
+}
+
 fn unschedulable(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> Vec<Unschedulable> {
-    let delay = cluster.volume().and_then(kv_api::Volume::rebuild_delay);
-    let Some(delay) = delay.filter(|_| cluster.spec.state == WantedState::Running) else { return Vec::new() };
+    let delay = rebuild_delay(cluster);
     let describe = |pod: &Arc<Pod>| {
         let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
         let condition = conditions
@@ -61,7 +65,7 @@ fn unschedulable(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> V
         let (shard, _) = names::node_of(&cluster.name, &pod.name_any())?;
         let is_deleted =
             claim.metadata.deletion_timestamp.is_some() || pod.metadata.deletion_timestamp.is_some();
-        let is_overdue = waited.is_ok_and(|waited| waited >= delay);
+        let is_overdue = waited.ok().zip(delay).is_some_and(|(waited, delay)| waited >= delay);
         let zone = claim.annotations().get(ZONE).cloned();
         (!is_deleted).then(|| Unschedulable { pod: pod.name_any(), shard, volume, zone, is_overdue })
     };
@@ -85,7 +89,9 @@ pub(super) struct Affinities(Mutex<BTreeMap<String, Affinity>>);
 impl Affinities {
     /// Reads the PersistentVolumes that are not known yet.
     pub async fn refresh(&self, client: &Client, cluster: &DesiredCluster, stores: &Stores) {
-        let pods = unschedulable(cluster, stores, Timestamp::now());
+        let mut pods = unschedulable(cluster, stores, Timestamp::now());
+        // An affinity is useless without the Kubernetes nodes, and one chart value permits reading both.
+        pods.retain(|_| !stores.machines.is_forbidden());
         let needed: BTreeSet<_> = pods.into_iter().map(|pod| pod.volume).collect();
         let due: Vec<_> = {
             let mut known = lock(&self.0);
@@ -109,6 +115,22 @@ impl Affinities {
         lock(&self.0).extend(affinities);
     }
 
+    /// Returns the unschedulable pods for which there are eligible hosts, none of which has access to the pod's volume.
+    pub fn without_volume_access(&self, cluster: &DesiredCluster, stores: &Stores) -> BTreeSet<String> {
+        let known = lock(&self.0);
+        let spec = (!known.is_empty()).then(|| cluster.pod_spec()).flatten();
+        let Some(spec) = spec else { return BTreeSet::new() };
+        let lacks_access = |pod: &Unschedulable| {
+            let Some(Affinity::Known(Some(affinity))) = known.get(&pod.volume) else { return false };
+            let access = stores.machines.schedulable(|name, host| {
+                host.is_eligible(name, &spec).then(|| host.matches(name, affinity))
+            });
+            !access.is_empty() && !access.contains(&true)
+        };
+        let pods = unschedulable(cluster, stores, Timestamp::now());
+        pods.into_iter().filter(lacks_access).map(|pod| pod.pod).collect()
+    }
+
     /// Adds the stranded nodes that are due for a rebuild, and the reasons why others have to wait.
     pub fn add_to(
         &self,
@@ -117,10 +139,11 @@ impl Affinities {
         stores: &Stores,
         now: Timestamp,
     ) {
-        if cluster.volume().and_then(kv_api::Volume::rebuild_delay).is_none() {
+        if rebuild_delay(cluster).is_none() {
             return;
         }
-        let pods = unschedulable(cluster, stores, now);
+        let mut pods = unschedulable(cluster, stores, now);
+        pods.retain(|_| cluster.spec.state == WantedState::Running);
         if let Some(error) = stores.machines.error() {
             // Other errors are transient, so they matter only while a pod is waiting.
             let is_lasting = stores.machines.is_forbidden();
@@ -183,7 +206,7 @@ fn not_detected(error: &str) -> Problem {
 
 /// Records the zone of each node's volume, which cannot be looked up once its Kubernetes node has been deleted.
 pub(super) fn zone_records(cluster: &DesiredCluster, stores: &Stores) -> Vec<Operation> {
-    if cluster.volume().and_then(kv_api::Volume::rebuild_delay).is_none() {
+    if rebuild_delay(cluster).is_none() {
         return Vec::new();
     }
     let record = |pod: &Arc<Pod>| {

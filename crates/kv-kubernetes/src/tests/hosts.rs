@@ -25,8 +25,10 @@ async fn observe(policy: &str, hosts: &str, seconds: i64, volume: (u16, Value)) 
     (pods[0]["spec"]["nodeName"], pods[1]["spec"]["nodeName"]) = (json!("a"), json!("b"));
     let since = Timestamp::from_second(Timestamp::now().as_second() - seconds).unwrap().to_string();
     pods[2]["status"] = json!({ "phase": "Pending", "conditions": [
-        { "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "lastTransitionTime": since },
+        { "type": "PodScheduled", "status": "False", "reason": "Unschedulable", "lastTransitionTime": since,
+          "message": "0/3 nodes are available: 2 Insufficient memory." },
     ] });
+    pods[2]["metadata"]["creationTimestamp"] = json!(since);
     let mut provider = provider(&server, &[set()], &pods);
     provider.stores.machines = machines::Machines::made_up(&Vec::from_iter(hosts.split(' ').map(host)));
     provider.stores.claims = store(&[json!({
@@ -73,6 +75,16 @@ async fn a_node_is_rebuilt_only_if_its_host_is_gone_and_a_suitable_one_is_free()
         let inventory = observe(policy, hosts, seconds, volume_on(&["c"])).await;
         let is_postponed = inventory.advice.iter().any(|advice| advice.reason == "RebuildPostponed");
         assert_eq!((inventory.stranded.contains("shop-0-2"), is_postponed), expected, "{policy}: {hosts}");
+    }
+}
+
+#[tokio::test]
+async fn full_hosts_are_blamed_only_if_one_of_them_has_access_to_the_volume() {
+    for (hosts, has_access) in [("a b c", true), ("a b", false), ("a b c!", false), ("a b c?", false)] {
+        let inventory = observe("", hosts, 600, volume_on(&["c"])).await;
+        let message = &inventory.problems[0].message;
+        assert_eq!(message.ends_with("`kubectl kv rebuild -n market shop-0-2`"), !has_access, "{message}");
+        assert_eq!(inventory.stuck[0].lacks_memory, has_access, "{hosts}");
     }
 }
 

@@ -42,8 +42,12 @@ const PROMPT_SECONDS: i64 = 5;
 /// Limit on pods listed per message, on the number of messages, and on pods queried at a time.
 const SHOWN: usize = 3;
 
-/// Scheduler messages for a volume node affinity conflict, in older and newer releases of Kubernetes.
-const VOLUME_AFFINITY: [&str; 2] = ["volume node affinity conflict", "PersistentVolume's node affinity"];
+/// Whether the scheduler's message has a volume node affinity conflict, as older or newer releases of Kubernetes word it.
+fn blames_volume(message: &str) -> bool {
+    ["volume node affinity conflict", "PersistentVolume's node affinity"]
+        .iter()
+        .any(|text| message.contains(text))
+}
 
 /// The diagnosis of a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -65,16 +69,19 @@ struct Scene<'a> {
     pods: Vec<Arc<Pod>>,
     sets: Vec<Arc<StatefulSet>>,
     claims: Vec<Arc<PersistentVolumeClaim>>,
+    without_volume_access: &'a BTreeSet<String>,
     answers: &'a Answers,
     now: Timestamp,
 }
 
-/// Diagnoses a cluster. `hidden` lists its pods that are missing from the watches.
+/// Diagnoses a cluster. `hidden` lists its pods that are missing from the watches, and `without_volume_access` those
+/// whose volumes are known to be inaccessible from all eligible hosts.
 #[must_use]
 pub fn diagnose(
     cluster: &DesiredCluster,
     stores: &Stores,
     hidden: &[Arc<Pod>],
+    without_volume_access: &BTreeSet<String>,
     answers: &Answers,
     now: Timestamp,
 ) -> Findings {
@@ -82,11 +89,16 @@ pub fn diagnose(
     let mut pods = stores.pods_of(&key);
     pods.extend(hidden.iter().cloned());
     let (sets, claims) = (stores.sets_of(&key), stores.claims_of(&key));
-    Scene { cluster, pods, sets, claims, answers, now }.findings()
+    Scene { cluster, pods, sets, claims, without_volume_access, answers, now }.findings()
 }
 
 /// Returns the nodes whose pods have been waiting for a host or a volume for longer than an autoscaling step may take.
-pub(super) fn stuck_nodes(cluster: &DesiredCluster, stores: &Stores, now: Timestamp) -> Vec<StuckNode> {
+pub(super) fn stuck_nodes(
+    cluster: &DesiredCluster,
+    stores: &Stores,
+    without_volume_access: &BTreeSet<String>,
+    now: Timestamp,
+) -> Vec<StuckNode> {
     let describe = |pod: &Arc<Pod>| {
         let created_ms: u64 = pod.metadata.creation_timestamp.as_ref()?.0.as_millisecond().try_into().ok()?;
         let has_host = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
@@ -95,8 +107,9 @@ pub(super) fn stuck_nodes(cluster: &DesiredCluster, stores: &Stores, now: Timest
         }
         let (shard, ordinal) = names::node_of(&cluster.name, &pod.name_any())?;
         let mut conditions = pod.status.iter().flat_map(|status| &status.conditions).flatten();
-        let lacks_memory =
-            conditions.any(|one| one.message.as_ref().is_some_and(|why| why.contains("Insufficient memory")));
+        let lacks_memory = !without_volume_access.contains(&pod.name_any())
+            && conditions
+                .any(|one| one.message.as_ref().is_some_and(|why| why.contains("Insufficient memory")));
         Some(StuckNode { shard, ordinal, created_ms, lacks_memory })
     };
     stores.pods_of(&(cluster.namespace.clone(), cluster.name.clone())).iter().filter_map(describe).collect()
@@ -280,9 +293,15 @@ impl Scene<'_> {
         let trouble = match question.as_ref().and_then(|question| self.answers.get(question)) {
             Some(Answer::Wrong(why)) => Trouble { kind: Kind::NoVolume, why: with_advice(why), passing },
             _ => {
-                let why =
-                    refused.to_owned() + &self.scheduling_advice(refused) + &self.volume_advice(pod, refused);
-                Trouble { kind: Kind::NoMachine, why, passing }
+                let advice = match self.without_volume_access.contains(&pod.name_any()) {
+                    true => self.volume_advice(pod),
+                    // The affinity may be unknown. A host that lacks capacity may be the one that has the volume.
+                    false if blames_volume(refused) && !refused.contains("Insufficient") => {
+                        self.scheduling_advice(refused) + &self.volume_advice(pod)
+                    }
+                    false => self.scheduling_advice(refused),
+                };
+                Trouble { kind: Kind::NoMachine, why: refused.to_owned() + &advice, passing }
             }
         };
         Known { trouble: Some(trouble), questions: question.into_iter().collect() }
@@ -303,11 +322,7 @@ impl Scene<'_> {
     }
 
     /// Explains how to free a pod that its volume ties to a Kubernetes node or zone where it cannot run.
-    fn volume_advice(&self, pod: &Pod, refused: &str) -> String {
-        // A lack of capacity means that the volume is accessible from a working Kubernetes node.
-        if !VOLUME_AFFINITY.iter().any(|words| refused.contains(words)) || refused.contains("Insufficient") {
-            return String::new();
-        }
+    fn volume_advice(&self, pod: &Pod) -> String {
         let alternative = if self.cluster.spec.replicas_per_shard == 0 {
             "The volume has the shard's only copy of the data".to_owned()
         } else {

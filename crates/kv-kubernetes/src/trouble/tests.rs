@@ -37,6 +37,7 @@ fn findings_of(spec: &str, pods: &[Value], claims: &[Value], answers: &Answers) 
         pods: objects(pods),
         sets: Vec::new(),
         claims: objects(claims),
+        without_volume_access: &BTreeSet::new(),
         answers,
         now,
     };
@@ -168,7 +169,15 @@ fn a_volume_affinity_conflict_suggests_a_rebuild() {
             let cluster =
                 crate::tests::shop(kv_api::testing::cluster(&format!("replicasPerShard: {replicas}")));
             let (pods, answers, now) = (objects(&pods), &Answers::new(), NOW.parse().unwrap());
-            let scene = Scene { cluster: &cluster, pods, sets: Vec::new(), claims: Vec::new(), answers, now };
+            let scene = Scene {
+                cluster: &cluster,
+                pods,
+                sets: Vec::new(),
+                claims: Vec::new(),
+                without_volume_access: &BTreeSet::new(),
+                answers,
+                now,
+            };
             scene.findings().problems.remove(0).message
         };
         assert!(message(1, "").starts_with("pod shop-0-1 "), "{}", message(1, ""));
@@ -260,7 +269,16 @@ fn a_pod_that_was_never_made_is_told_with_the_reason_of_its_stateful_set() {
     let diagnose = |answers: &Answers| {
         let (cluster, now) = (cluster(""), NOW.parse().unwrap());
         let (pods, sets) = (objects(&[pod("shop-0-0", 3, creating())]), objects(std::slice::from_ref(&set)));
-        Scene { cluster: &cluster, pods, sets, claims: Vec::new(), answers, now }.findings()
+        Scene {
+            cluster: &cluster,
+            pods,
+            sets,
+            claims: Vec::new(),
+            without_volume_access: &BTreeSet::new(),
+            answers,
+            now,
+        }
+        .findings()
     };
     let found = diagnose(&Answers::new());
     assert_eq!((found.problems.len(), found.questions.len()), (0, 1), "it may be about to be made");

@@ -1,5 +1,6 @@
 //! Functions of `provider::kubernetes::trouble` that are kept for backward compatibility.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -18,5 +19,5 @@ pub fn look(
     answers: &Answers,
     now: Timestamp,
 ) -> Findings {
-    diagnose(&cluster.clone().into(), stores, hidden, answers, now)
+    diagnose(&cluster.clone().into(), stores, hidden, &BTreeSet::new(), answers, now)
 }
