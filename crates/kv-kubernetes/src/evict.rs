@@ -140,7 +140,8 @@ impl Evictions {
         long.map(|(pod, refused)| Problem {
             reason: "EvictionRefused".into(),
             message: format!(
-                "pod {pod} needs a restart, but cannot be evicted: {}; see kubectl get pdb",
+                "pod {pod} needs a restart, but cannot be evicted: {}; if other pods of its shard are not ready, correct \
+                 the cause, such as a sidecar's readiness probe in spec.podTemplate",
                 refused.why
             ),
         })

@@ -1,7 +1,7 @@
 //! Provokes each problem with pods and volumes, and follows the advice in the status until the cluster has healed.
 //!
 //! `volumes` does the same for deleted, lost and unused PVCs, `storage` for `VolumeSizeRefused`, `resize` for
-//! `ResourcesExceedHosts`, and `quotas` for the changes that are withheld.
+//! `ResourcesExceedHosts`, `quotas` for the changes that are withheld, and `exclusive::advice` for hosts and zones.
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
@@ -14,11 +14,12 @@ use serde_json::{Value, json};
 
 use super::quotas::{degraded, manifest, set_quota, set_range};
 use super::storage::{EXPANDABLE, create_class};
+use super::tiering;
 use super::volumes::{obey, run};
 
 const SIZE: Size = Size { shards: 1, nodes: 2 };
 
-async fn healed(kind: &Kind) -> Result<()> {
+pub async fn healed(kind: &Kind) -> Result<()> {
     let is_healed = |view: &View| view.settled(SIZE.shards, SIZE.nodes) && view.holds("UpToDate");
     kind.wait("the cluster heals", SETTLE_WITHIN, is_healed).await.map(drop)
 }
@@ -156,6 +157,42 @@ async fn an_expansion_that_hangs_is_reported_and_can_be_reverted() -> Result<()>
     run(&["kubectl", "annotate", "pvc", "--all", "--overwrite", "-n", kind.namespace(), since]).await?;
     degraded(&kind, "VolumeTooSmall", "lower spec.storage.volume.size").await?;
     kind.apply(&size("1Gi")).await?;
+    healed(&kind).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_volume_grows_when_its_maximum_is_raised() -> Result<()> {
+    let mut kind = Kind::new("advice").await?;
+    let up_to = |max: &str| {
+        let volume = json!({"size": "64Mi", "maxSize": max});
+        manifest(1, &json!({"storage": {"volume": volume}, "resources": {"limits": {"memory": "256Mi"}}}))
+    };
+    kind.apply(&up_to("64Mi")).await?;
+    tiering::fill(&kind, scenario::settled(&kind, SIZE).await?.master(0).unwrap(), 2000).await?;
+    let is_full = |view: &View| {
+        view.condition("Autoscaling").is_some_and(|one| {
+            one.reason == "VolumeAtMaximum" && one.message.ends_with("raise spec.storage.volume.maxSize")
+        })
+    };
+    kind.wait("VolumeAtMaximum", SETTLE_WITHIN, is_full).await?;
+    kind.apply(&up_to("1Gi")).await?;
+    let is_replacing =
+        |view: &View| view.condition("UpToDate").is_some_and(|one| one.reason == "ReplacingVolumes");
+    kind.wait("larger volumes", SETTLE_WITHIN, is_replacing).await?;
+    healed(&kind).await?;
+    assert!(!is_full(&kind.view().await?));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rolling_update_that_a_readiness_probe_blocks_continues_when_it_is_corrected() -> Result<()> {
+    let mut kind = Kind::new("advice").await?;
+    kind.apply(&manifest(1, &json!({}))).await?;
+    healed(&kind).await?;
+    kind.apply(&manifest(1, &sidecar(json!({"readinessProbe": {"tcpSocket": {"port": 1}}})))).await?;
+    degraded(&kind, "EvictionRefused", "readiness probe in spec.podTemplate").await?;
+    kind.query_master_service(&["SET", "key", "value"]).await?;
+    kind.apply(&manifest(1, &sidecar(json!({})))).await?;
     healed(&kind).await
 }
 

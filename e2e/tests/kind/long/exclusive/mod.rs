@@ -1,6 +1,7 @@
 //! Tests that run alone, because they need an idle host or disrupt shared components.
 
 mod addresses;
+mod advice;
 mod drain;
 mod elections;
 mod gameday;
@@ -12,3 +13,4 @@ mod production;
 mod replacement;
 mod sites;
 mod stalls;
+mod zones;

@@ -3,9 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Node;
-use kube::api::ListParams;
-use kube::{Api, ResourceExt};
+use kube::ResourceExt;
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::faults::Fault;
 use kv_e2e::cluster::view::View;
@@ -13,31 +11,15 @@ use kv_e2e::cluster::{Cluster, Result, eventually, manifest};
 use kv_e2e::scenario::{SETTLE_WITHIN, Size};
 use serde_json::json;
 
+use super::zones::{self, ZONE, Zones};
 use crate::long::storage::claim_uids;
 use crate::long::volumes::run;
 use crate::plain::Clients;
 
 const SIZE: Size = Size { shards: 2, nodes: 3 };
-const ZONE: &str = "topology.kubernetes.io/zone";
 const ZONES: [&str; 3] = ["a", "b", "c"];
 const REBUILD_AFTER: Duration = Duration::from_secs(10);
 const CLUSTER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/kind/cluster");
-
-/// Removes the zone labels, which other tests do not expect.
-struct Zones;
-
-impl Drop for Zones {
-    fn drop(&mut self) {
-        let _tried = std::process::Command::new("kubectl")
-            .args(["label", "nodes", "--all", &format!("{ZONE}-")])
-            .output();
-    }
-}
-
-async fn hosts(kind: &Kind, selector: &str) -> Result<Vec<String>> {
-    let nodes = Api::<Node>::all(kind.client()).list(&ListParams::default().labels(selector)).await?;
-    Ok(nodes.iter().map(ResourceExt::name_any).collect())
-}
 
 /// Waits until every shard has a ready node on each of the `workers`, and both proxies are ready.
 async fn is_spread_over(kind: &Kind, workers: &[String]) -> Result<()> {
@@ -74,13 +56,10 @@ async fn add_worker(worker: &mut String, zone: &str) -> Result<String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_worker_is_replaced_by_drain_and_by_power_off_and_a_zone_is_lost() -> Result<()> {
-    let (mut kind, _zones) = (Kind::new("replacement").await?, Zones);
-    let control_plane = hosts(&kind, "node-role.kubernetes.io/control-plane").await?.remove(0);
-    let mut workers = hosts(&kind, "!node-role.kubernetes.io/control-plane").await?;
-    assert_eq!(workers.len(), ZONES.len(), "{workers:?}");
-    for (worker, zone) in workers.iter().zip(ZONES) {
-        run(&["kubectl", "label", "node", "--overwrite", worker, &format!("{ZONE}={zone}")]).await?;
-    }
+    let mut kind = Kind::new("replacement").await?;
+    let control_plane = zones::hosts(&kind, "node-role.kubernetes.io/control-plane").await?.remove(0);
+    let mut workers = zones::workers(&kind).await?;
+    let _zones = Zones::assign(&workers, &ZONES).await?;
     let constraints = ["kubernetes.io/hostname", ZONE]
         .map(|key| json!({"topologyKey": key, "maxSkew": 1, "minDomains": 3, "whenUnsatisfiable": "DoNotSchedule"}));
     let fields = json!({
