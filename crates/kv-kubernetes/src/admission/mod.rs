@@ -26,7 +26,7 @@ use kv_sizing::Size;
 
 use self::changes::Changes;
 pub(crate) use self::changes::with_applied_host_ports;
-use self::quota::{Footprint, NamespaceLimits, QUOTA_LAG};
+use self::quota::{Footprint, NamespaceLimits};
 pub(crate) use self::restart::Restarts;
 pub(crate) use self::review::Permitted;
 use crate::apply::ApplyError;
@@ -39,6 +39,9 @@ const LIMITS_CACHED: Duration = Duration::from_secs(30);
 
 /// Delay before a withheld change is checked again.
 const RECHECK: Duration = Duration::from_secs(4);
+
+/// How long a quota may count a pod or PVC after its removal.
+const QUOTA_LAG: Duration = Duration::from_secs(10);
 
 /// The state of one cluster's checks.
 #[derive(Debug, Default)]

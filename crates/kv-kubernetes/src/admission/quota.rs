@@ -28,9 +28,6 @@ use crate::{deployed, explain, memory, names, volumes};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a quota may count a pod or PVC after its removal.
-pub(super) const QUOTA_LAG: Duration = Duration::from_secs(10);
-
 /// A node's shard and ordinal.
 type Node = (u16, u16);
 
@@ -240,18 +237,15 @@ struct Own {
     storage_class: Option<String>,
     priority_class: Option<String>,
     /// Whether a quota may count a pod that is missing from `nodes` and `proxies`.
-    has_removed_pods: bool,
+    has_terminating_pods: bool,
 }
 
-/// Whether a pod is terminating and may still be counted by a quota, or may just have replaced such a pod.
-fn is_being_replaced(pod: &Pod, now: Timestamp) -> bool {
-    let metadata = &pod.metadata;
-    // A quota releases a pod that never terminates one grace period after its deletion timestamp.
-    let since = match &metadata.deletion_timestamp {
-        Some(deadline) => Some(deadline.0.as_second() + metadata.deletion_grace_period_seconds.unwrap_or(0)),
-        None => metadata.creation_timestamp.as_ref().map(|created| created.0.as_second()),
-    };
-    since.is_some_and(|since| now.as_second() - since < QUOTA_LAG.as_secs().cast_signed())
+/// Whether a pod is terminating and still counted by quotas. They release a pod on an unresponsive host one grace period
+/// after its deletion timestamp.
+fn is_terminating(pod: &Pod) -> bool {
+    let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
+    let deadline = pod.metadata.deletion_timestamp.as_ref();
+    deadline.is_some_and(|deadline| Timestamp::now().as_second() - deadline.0.as_second() < grace)
 }
 
 impl Own {
@@ -259,8 +253,7 @@ impl Own {
         let key: Key = (cluster.namespace.clone(), cluster.name.clone());
         let (mut pods, claims, mut proxies) =
             (stores.pods_of(&key), stores.claims_of(&key), stores.proxies.of(&key));
-        let has_removed_pods =
-            pods.iter().chain(&proxies).any(|pod| is_being_replaced(pod, Timestamp::now()));
+        let has_terminating_pods = pods.iter().chain(&proxies).any(|pod| is_terminating(pod));
         // A quota releases a terminating pod at some point before the pod is gone, so that share cannot be relied on.
         for pods in [&mut pods, &mut proxies] {
             pods.retain(|pod| pod.metadata.deletion_timestamp.is_none() && !deployed::has_ended(pod));
@@ -286,7 +279,7 @@ impl Own {
             proxy_containers: proxies.first().map(|pod| by_name(pod)).unwrap_or_default(),
             storage_class: claims.iter().find_map(|claim| claim.spec.as_ref()?.storage_class_name.clone()),
             priority_class: pods.first().and_then(|pod| pod.spec.as_ref()?.priority_class_name.clone()),
-            has_removed_pods,
+            has_terminating_pods,
         }
     }
 
@@ -348,7 +341,7 @@ impl NamespaceLimits {
 
     /// Whether the checks may count one of the cluster's pods twice, and thus refuse a change that fits.
     pub fn may_count_removed_pods(&self) -> bool {
-        self.own.has_removed_pods && !self.quotas.is_empty()
+        self.own.has_terminating_pods && !self.quotas.is_empty()
     }
 
     /// Checks the change from `before` to `after`. A limit that the change does not affect is ignored even if it is exceeded,

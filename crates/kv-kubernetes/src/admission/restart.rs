@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kube::Client;
 use kv_engine::lock;
@@ -19,6 +19,9 @@ use crate::storage::new_pod;
 use crate::stores::Stores;
 use crate::{names, trouble};
 
+/// How long checks must keep failing before the cluster is `Degraded`.
+const ERROR_GRACE: Duration = Duration::from_secs(10);
+
 /// The obstacle that the last check of a cluster has found.
 #[derive(Debug, Default)]
 pub(crate) struct Restarts(Mutex<Option<Obstacle>>);
@@ -28,6 +31,7 @@ struct Obstacle {
     node: SightedNode,
     /// The cause, or the error if the API server has not decided.
     why: Result<String, ApplyError>,
+    since: Instant,
     checked_at: Instant,
 }
 
@@ -45,7 +49,9 @@ impl Restarts {
         }
         let why = obstacle(client, cluster, stores, node).await.transpose();
         let is_clear = why.is_none();
-        *lock(&self.0) = why.map(|why| Obstacle { node: node.clone(), why, checked_at: Instant::now() });
+        let (mut obstacle, checked_at) = (lock(&self.0), Instant::now());
+        let since = obstacle.as_ref().map_or(checked_at, |obstacle| obstacle.since);
+        *obstacle = why.map(|why| Obstacle { node: node.clone(), why, since, checked_at });
         is_clear
     }
 
@@ -63,7 +69,8 @@ impl Restarts {
         // Outdated nodes seem to be current while their StatefulSet is changing.
         let has_outdated = inventory.nodes.iter().any(|node| node.template == Template::Outdated);
         obstacle.take_if(|_| !has_outdated && inventory.settling.is_empty());
-        let Some(Obstacle { node, why, .. }) = &*obstacle else { return };
+        let Some(Obstacle { node, why, since, .. }) = &*obstacle else { return };
+        let is_lasting = why.is_ok() || since.elapsed() >= ERROR_GRACE;
         let message = match why {
             Ok(why) => format!(
                 "the rolling update waits, because the pod {} could not be created again: {why}",
@@ -81,7 +88,7 @@ impl Restarts {
             }
         }
         let problem = Problem { reason: "RestartRefused".to_owned(), message };
-        inventory.problems.push(problem.clone());
+        inventory.problems.extend(is_lasting.then(|| problem.clone()));
         inventory.update = Some(problem);
     }
 }

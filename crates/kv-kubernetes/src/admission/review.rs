@@ -83,6 +83,13 @@ struct Review<'a> {
     admitted: Permitted,
 }
 
+/// Why pods with new settings are not admitted.
+enum Obstacle {
+    Limit(Exceeded),
+    /// The API server's response to a dry run.
+    Rejection(String),
+}
+
 fn refusal(reason: &str, message: String, kept: impl IntoIterator<Item = (Dimension, u64)>) -> Refusal {
     Refusal { problem: Problem { reason: reason.to_owned(), message }, kept: kept.into_iter().collect() }
 }
@@ -103,7 +110,7 @@ impl Review<'_> {
 
     async fn pods(&mut self, client: &Client) -> Result<(), ApplyError> {
         let (new, Some(old)) = (&*self.changes.cluster, &self.changes.old_pods) else { return Ok(()) };
-        let Some((reason, why)) = self.obstacle(client, new, old).await? else { return Ok(()) };
+        let Some(obstacle) = self.obstacle(client, new, old).await? else { return Ok(()) };
         // A refusal of other settings must not keep a full cluster from getting more memory.
         let mut resized = old.clone();
         resized.spec.resources.clone_from(&new.spec.resources);
@@ -114,36 +121,43 @@ impl Review<'_> {
         let [memory, wanted] = [&kept, new].map(|cluster| memory::limit(cluster.spec.resources.as_ref()));
         let memory = memory.filter(|_| memory != wanted);
         fields.extend(memory.and(new.spec.autoscaling.as_ref()).map(|_| "spec.autoscaling"));
-        let remedy = if reason == QUOTA_EXCEEDED { "change that limit" } else { "allow such pods" };
+        let (reason, why, remedy) = match &obstacle {
+            Obstacle::Limit(exceeded) => (QUOTA_EXCEEDED, exceeded.to_string(), "change that limit"),
+            Obstacle::Rejection(why) => (
+                TEMPLATE_REFUSED,
+                format!("Kubernetes would reject new pods: {}", short(why)),
+                "allow such pods",
+            ),
+        };
         let message = format!(
             "the pods keep their current settings, because {why}; correct {}, or {remedy}",
             fields.join(" or ")
         );
         let refusal = refusal(reason, message, memory.map(|bytes| (Dimension::Memory, bytes)));
-        match reason == QUOTA_EXCEEDED && self.limits.may_count_removed_pods() {
-            true => self.admitted.provisional.push(refusal),
-            false => self.admitted.refusals.push(refusal),
+        match obstacle {
+            Obstacle::Limit(Exceeded::Quota { .. }) => self.admitted.provisional.push(refusal),
+            _ => self.admitted.refusals.push(refusal),
         }
         self.admitted.cluster = Arc::new(kept);
         Ok(())
     }
 
-    /// The reason and the cause if the pods of `old` are admitted, but those of `new` are not.
+    /// Returns the cause if the pods of `old` are admitted, but those of `new` are not.
     async fn obstacle(
         &self,
         client: &Client,
         new: &DesiredCluster,
         old: &DesiredCluster,
-    ) -> Result<Option<(&'static str, String)>, ApplyError> {
+    ) -> Result<Option<Obstacle>, ApplyError> {
         if let Err(exceeded) = self.check(new, old) {
-            return Ok(Some((QUOTA_EXCEEDED, exceeded.to_string())));
+            return Ok(Some(Obstacle::Limit(exceeded)));
         }
         let Outcome::Rejected(why) = dry_run::of_spec(client, new, self.stores).await? else {
             return Ok(None);
         };
         // If the old template is rejected too, keeping it protects nothing.
         let is_worse = !matches!(dry_run::of_spec(client, old, self.stores).await?, Outcome::Rejected(_));
-        Ok(is_worse.then(|| (TEMPLATE_REFUSED, format!("Kubernetes would reject new pods: {}", short(&why)))))
+        Ok(is_worse.then_some(Obstacle::Rejection(why)))
     }
 
     fn storage(&mut self) {

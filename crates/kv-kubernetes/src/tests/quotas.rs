@@ -60,6 +60,7 @@ async fn resources_that_the_namespace_would_reject_never_reach_a_template() {
         let set = server.body(&Method::PATCH, "statefulsets/shop-0");
         let limit = &set["spec"]["template"]["spec"]["containers"][0]["resources"]["limits"]["memory"];
         assert_eq!(limit, if expected.is_some() { "1Gi" } else { memory }, "{quota} {range}");
+        provider.admission.advance(Duration::from_secs(10));
         let problems = provider.observe().await.unwrap().problems;
         let problem = problems.iter().find(|problem| problem.reason == "ResourcesExceedQuota");
         assert_eq!(problem.is_some(), expected.is_some());

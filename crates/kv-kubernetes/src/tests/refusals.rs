@@ -163,8 +163,8 @@ async fn a_quota_that_may_count_a_removed_pod_is_not_blamed_until_the_pods_have_
     for (metadata, is_reported) in [
         (terminating(-30), false),
         (terminating(20), false),
-        (json!({ "creationTimestamp": ago(1) }), false),
         // The pod's host is unresponsive.
+        (terminating(60), false),
         (terminating(60), true),
         // A refusal that has been reported stays in the status.
         (terminating(-30), true),
@@ -207,6 +207,7 @@ async fn a_pod_that_could_not_be_created_again_is_not_evicted() {
             "the planner would try again"
         );
         assert!(inventory.update.unwrap().message.contains(expected));
+        assert_eq!(inventory.problems.is_empty(), code == 500, "an error may be brief");
         assert_eq!(server.count(&Method::POST, "pods/shop-0-1/eviction"), 0);
     }
 }
