@@ -3,10 +3,11 @@
 //! to watch them.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::{StreamExt, future};
+use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, NodeSelector, Pod};
 use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
@@ -36,6 +37,9 @@ const LEAVING: [&str; 5] = [
 
 /// How long the operator waits at startup for the list of Kubernetes nodes.
 const LISTING: Duration = Duration::from_secs(10);
+
+/// Delay before the Kubernetes nodes are listed again after the watch was forbidden.
+const RELIST_AFTER: Duration = Duration::from_secs(30);
 
 /// A Kubernetes node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -124,13 +128,23 @@ impl Machines {
         let machines = Self::default();
         lock(&machines.0).listing.send_replace(true);
         let (seen, wakers) = (machines.clone(), wakers.clone());
-        let events = watcher::watcher(Api::<Node>::all(client.clone()), super::stores::watch_config());
-        tasks.spawn(events.default_backoff().for_each(move |event| {
-            if seen.take(event) {
-                wakers.wake_all();
+        let api = Api::<Node>::all(client.clone());
+        tasks.spawn(async move {
+            // A resumed watch has no event that would end the error, so start again with a listing if it is forbidden.
+            loop {
+                let mut events = pin!(watcher::watcher(api.clone(), super::stores::watch_config()).default_backoff());
+                while let Some(event) = events.next().await {
+                    let is_revoked = matches!(&event, Err(error) if is_forbidden(error) && !matches!(error, watcher::Error::InitialListFailed(_)));
+                    if seen.take(event) {
+                        wakers.wake_all();
+                    }
+                    if is_revoked {
+                        break;
+                    }
+                }
+                tokio::time::sleep(RELIST_AFTER).await;
             }
-            future::ready(())
-        }));
+        });
         machines
     }
 
@@ -189,7 +203,7 @@ impl Machines {
         lock(&self.0).error.clone()
     }
 
-    /// Whether the operator lacks the permission to list Kubernetes nodes.
+    /// Whether the operator lacks the permission to list or watch Kubernetes nodes.
     pub(super) fn is_forbidden(&self) -> bool {
         lock(&self.0).is_forbidden
     }
@@ -198,7 +212,7 @@ impl Machines {
     /// mostly in irrelevant ways.
     fn take(&self, event: Result<Event<Node>, watcher::Error>) -> bool {
         let mut known = lock(&self.0);
-        let is_forbidden = matches!(&event, Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 403);
+        let is_forbidden = event.as_ref().is_err_and(is_forbidden);
         // Every retry of a failed listing starts with `Init`, so that event does not end an error.
         let is_retry = matches!(event, Ok(Event::Init));
         known.is_forbidden = is_forbidden || (is_retry && known.is_forbidden);
@@ -239,6 +253,15 @@ impl Machines {
                 news
             }
         }
+    }
+}
+
+fn is_forbidden(error: &watcher::Error) -> bool {
+    match error {
+        watcher::Error::InitialListFailed(kube::Error::Api(status))
+        | watcher::Error::WatchStartFailed(kube::Error::Api(status))
+        | watcher::Error::WatchError(status) => status.code == 403,
+        _ => false,
     }
 }
 
