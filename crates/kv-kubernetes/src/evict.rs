@@ -141,7 +141,7 @@ impl Evictions {
             reason: "EvictionRefused".into(),
             message: format!(
                 "pod {pod} needs a restart, but cannot be evicted: {}; if other pods of its shard are not ready, correct \
-                 the cause, such as a sidecar's readiness probe in spec.podTemplate",
+                 the cause, such as a readiness gate in spec.podTemplate",
                 refused.why
             ),
         })

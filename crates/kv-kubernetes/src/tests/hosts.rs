@@ -84,6 +84,7 @@ async fn full_hosts_are_blamed_only_if_one_of_them_has_access_to_the_volume() {
         let inventory = observe("", hosts, 600, volume_on(&["c"])).await;
         let message = &inventory.problems[0].message;
         assert_eq!(message.ends_with("`kubectl kv rebuild -n market shop-0-2`"), !has_access, "{message}");
+        assert_eq!(message.contains("another Kubernetes node has capacity"), !has_access, "{message}");
         assert_eq!(inventory.stuck[0].lacks_memory, has_access, "{hosts}");
     }
 }

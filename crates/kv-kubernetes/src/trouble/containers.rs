@@ -1,15 +1,20 @@
 //! Diagnoses a pod from its container states.
 
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated, ContainerStatus, Pod};
+use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::template::NODE;
 
 use super::{Kind, Trouble, with_advice};
 use crate::build::DesiredCluster;
 use crate::stores::containers;
+use crate::view::ready_condition;
 
 /// A container that ran for longer than this is not in a crash loop. The kubelet resets its back-off after the same time.
 const LONG_SECONDS: i64 = 600;
+
+/// How long a running sidecar may keep its pod unready.
+const SIDECAR_SECONDS: i64 = 60;
 
 /// Maximum number of characters quoted from a container's last line of output.
 const LAST_WORDS: usize = 600;
@@ -68,6 +73,22 @@ pub(super) fn trouble(cluster: &DesiredCluster, pod: &Pod) -> Option<Trouble> {
             }
         }
     })
+}
+
+/// Finds a running sidecar that keeps the pod of a ready node unready, which stops a rolling update.
+pub(super) fn unready_sidecar(pod: &Pod, now: Timestamp) -> Option<Trouble> {
+    all(pod).find(|container| container.name == NODE && container.ready)?;
+    let unready_since = ready_condition(pod.status.as_ref()?)?.last_transition_time.as_ref()?.0;
+    let is_overdue = |container: &&ContainerStatus| {
+        let started = container.state.as_ref().and_then(|state| state.running.as_ref()?.started_at.as_ref());
+        started.is_some_and(|started| {
+            now.as_second() - unready_since.max(started.0).as_second() >= SIDECAR_SECONDS
+        })
+    };
+    let name = &all(pod).filter(|container| !container.ready).find(is_overdue)?.name;
+    let why =
+        format!("the container {name} is not ready; correct it or its readiness probe in spec.podTemplate");
+    Some(Trouble::lasting(Kind::NotStarting, why))
 }
 
 /// Whether any container of a pod has ever run.

@@ -260,7 +260,8 @@ impl Scene<'_> {
         if is_ready || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
-        if let Some(trouble) = containers::trouble(self.cluster, pod) {
+        let trouble = containers::trouble(self.cluster, pod);
+        if let Some(trouble) = trouble.or_else(|| containers::unready_sidecar(pod, self.now)) {
             return Some(trouble.into());
         }
         let since = pod.metadata.creation_timestamp.as_ref();
@@ -293,25 +294,23 @@ impl Scene<'_> {
         let trouble = match question.as_ref().and_then(|question| self.answers.get(question)) {
             Some(Answer::Wrong(why)) => Trouble { kind: Kind::NoVolume, why: with_advice(why), passing },
             _ => {
-                let advice = match self.without_volume_access.contains(&pod.name_any()) {
-                    true => self.volume_advice(pod),
-                    // The affinity may be unknown. A host that lacks capacity may be the one that has the volume.
-                    false if blames_volume(refused) && !refused.contains("Insufficient") => {
-                        self.scheduling_advice(refused) + &self.volume_advice(pod)
-                    }
-                    false => self.scheduling_advice(refused),
-                };
-                Trouble { kind: Kind::NoMachine, why: refused.to_owned() + &advice, passing }
+                let has_full_hosts = refused.contains("Insufficient");
+                // If the affinity is unknown, a full host may be the one that has the volume.
+                let is_tied = self.without_volume_access.contains(&pod.name_any())
+                    || (blames_volume(refused) && !has_full_hosts);
+                let mut why = refused.to_owned() + &self.scheduling_advice(refused, is_tied);
+                why.extend(is_tied.then(|| self.volume_advice(pod, has_full_hosts)));
+                Trouble { kind: Kind::NoMachine, why, passing }
             }
         };
         Known { trouble: Some(trouble), questions: question.into_iter().collect() }
     }
 
     /// Names the spec field that makes the pod unschedulable, if any.
-    fn scheduling_advice(&self, refused: &str) -> String {
+    fn scheduling_advice(&self, refused: &str, is_tied_by_volume: bool) -> String {
         let spec = &self.cluster.spec;
         let scheduling = spec.scheduling.as_ref();
-        let has_requests = spec.resources.is_some();
+        let has_requests = spec.resources.is_some() && !is_tied_by_volume;
         let selects = scheduling.is_some_and(|scheduling| !scheduling.node_selector.is_empty());
         let fields = [
             ("node affinity/selector", selects, "spec.scheduling.nodeSelector"),
@@ -322,13 +321,15 @@ impl Scene<'_> {
     }
 
     /// Explains how to free a pod that its volume ties to a Kubernetes node or zone where it cannot run.
-    fn volume_advice(&self, pod: &Pod) -> String {
+    fn volume_advice(&self, pod: &Pod, has_full_hosts: bool) -> String {
         let alternative = if self.cluster.spec.replicas_per_shard == 0 {
             "The volume has the shard's only copy of the data".to_owned()
         } else {
             let (namespace, pod) = (&self.cluster.namespace, pod.name_any());
+            let first =
+                if has_full_hosts { "make sure that another Kubernetes node has capacity, and " } else { "" };
             format!(
-                "Otherwise, resync the pod to a new volume with `kubectl kv rebuild -n {namespace} {pod}`"
+                "Otherwise, {first}resync the pod to a new volume with `kubectl kv rebuild -n {namespace} {pod}`"
             )
         };
         format!(" Make the Kubernetes node or zone of the pod's volume available again. {alternative}")

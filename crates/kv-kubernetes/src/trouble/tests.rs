@@ -161,6 +161,25 @@ fn a_pod_without_a_machine_waits_first_and_is_a_problem_then() {
 }
 
 #[test]
+fn a_sidecar_that_keeps_a_ready_node_unready_is_named_after_a_minute() {
+    for (is_node_ready, running, unready, is_reported) in
+        [(true, 60, 60, true), (true, 50, 600, false), (true, 600, 50, false), (false, 600, 600, false)]
+    {
+        let container = |name: &str, ready: bool| {
+            let state = json!({ "running": { "startedAt": ago(running) } });
+            json!({ "name": name, "ready": ready, "state": state, "image": "", "imageID": "", "restartCount": 0 })
+        };
+        let status = json!({
+            "conditions": [{ "type": "Ready", "status": "False", "lastTransitionTime": ago(unready) }],
+            "containerStatuses": [container("node", is_node_ready), container("exporter", false)],
+        });
+        let found = findings_of("", &[pod("shop-0-0", 600, status)], &[], &Answers::new());
+        let is_named = messages(&found.problems).iter().any(|message| message.contains("container exporter"));
+        assert_eq!(is_named, is_reported, "{is_node_ready} {running} {unready}");
+    }
+}
+
+#[test]
 fn a_volume_affinity_conflict_suggests_a_rebuild() {
     for cause in ["had volume node affinity conflict", "didn't match PersistentVolume's node affinity"] {
         let message = |replicas, others| {

@@ -161,6 +161,20 @@ async fn an_expansion_that_hangs_is_reported_and_can_be_reverted() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_advised_memory_limit_is_enough_for_the_data() -> Result<()> {
+    let mut kind = Kind::new("advice").await?;
+    let limit = |memory: &str| manifest(1, &json!({"resources": {"limits": {"memory": memory}}}));
+    kind.apply(&limit("256Mi")).await?;
+    tiering::fill(&kind, scenario::settled(&kind, SIZE).await?.master(0).unwrap(), 4000).await?;
+    kind.apply(&limit("64Mi")).await?;
+    let message = degraded(&kind, "MemoryLimitRefused", "set a limit of at least").await?;
+    kind.apply(&limit(message.rsplit(' ').next().unwrap())).await?;
+    healed(&kind).await?;
+    assert_eq!(kind.query("shop-0-0", &["DBSIZE"]).await?.trim(), "4000");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_volume_grows_when_its_maximum_is_raised() -> Result<()> {
     let mut kind = Kind::new("advice").await?;
     let up_to = |max: &str| {
@@ -171,7 +185,7 @@ async fn a_full_volume_grows_when_its_maximum_is_raised() -> Result<()> {
     tiering::fill(&kind, scenario::settled(&kind, SIZE).await?.master(0).unwrap(), 2000).await?;
     let is_full = |view: &View| {
         view.condition("Autoscaling").is_some_and(|one| {
-            one.reason == "VolumeAtMaximum" && one.message.ends_with("raise spec.storage.volume.maxSize")
+            one.reason == "VolumeAtMaximum" && one.message.contains("raise spec.storage.volume.maxSize")
         })
     };
     kind.wait("VolumeAtMaximum", SETTLE_WITHIN, is_full).await?;
@@ -185,15 +199,29 @@ async fn a_full_volume_grows_when_its_maximum_is_raised() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_rolling_update_that_a_readiness_probe_blocks_continues_when_it_is_corrected() -> Result<()> {
-    let mut kind = Kind::new("advice").await?;
-    kind.apply(&manifest(1, &json!({}))).await?;
-    healed(&kind).await?;
-    kind.apply(&manifest(1, &sidecar(json!({"readinessProbe": {"tcpSocket": {"port": 1}}})))).await?;
-    degraded(&kind, "EvictionRefused", "readiness probe in spec.podTemplate").await?;
-    kind.query_master_service(&["SET", "key", "value"]).await?;
-    kind.apply(&manifest(1, &sidecar(json!({})))).await?;
-    healed(&kind).await
+async fn a_rolling_update_that_an_unready_pod_blocks_continues_when_the_template_is_corrected() -> Result<()>
+{
+    let gate =
+        json!({"podTemplate": {"spec": {"readinessGates": [{"conditionType": "example.com/absent"}]}}});
+    let cases = [
+        (
+            sidecar(json!({"readinessProbe": {"tcpSocket": {"port": 1}}})),
+            "PodNotStarting",
+            "readiness probe in spec.podTemplate",
+        ),
+        (gate, "EvictionRefused", "readiness gate in spec.podTemplate"),
+    ];
+    let all = cases.map(async |(wrong, reason, text)| {
+        let mut kind = Kind::new("advice").await?;
+        kind.apply(&manifest(1, &json!({}))).await?;
+        healed(&kind).await?;
+        kind.apply(&manifest(1, &wrong)).await?;
+        degraded(&kind, reason, text).await?;
+        kind.query_master_service(&["SET", "key", "value"]).await?;
+        kind.apply(&manifest(1, &json!({}))).await?;
+        healed(&kind).await
+    });
+    futures::future::try_join_all(all).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
