@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{Node, NodeSelector, Pod};
@@ -38,8 +38,8 @@ const LEAVING: [&str; 5] = [
 /// How long the operator waits at startup for the list of Kubernetes nodes.
 const LISTING: Duration = Duration::from_secs(10);
 
-/// Delay before the Kubernetes nodes are listed again after the watch was forbidden.
-const RELIST_AFTER: Duration = Duration::from_secs(30);
+/// Minimum time between two listings if the watch keeps failing.
+const RELIST_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A Kubernetes node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -130,19 +130,25 @@ impl Machines {
         let (seen, wakers) = (machines.clone(), wakers.clone());
         let api = Api::<Node>::all(client.clone());
         tasks.spawn(async move {
-            // A resumed watch has no event that would end the error, so start again with a listing if it is forbidden.
+            // A resumed watch has no event that would end an error, so every error leads to a new listing.
             loop {
-                let mut events = pin!(watcher::watcher(api.clone(), super::stores::watch_config()).default_backoff());
+                let began = Instant::now();
+                let mut events =
+                    pin!(watcher::watcher(api.clone(), super::stores::watch_config()).default_backoff());
                 while let Some(event) = events.next().await {
-                    let is_revoked = matches!(&event, Err(error) if is_forbidden(error) && !matches!(error, watcher::Error::InitialListFailed(_)));
+                    let is_listing_needed =
+                        !matches!(event, Ok(_) | Err(watcher::Error::InitialListFailed(_)));
                     if seen.take(event) {
                         wakers.wake_all();
                     }
-                    if is_revoked {
+                    if is_listing_needed {
                         break;
                     }
                 }
-                tokio::time::sleep(RELIST_AFTER).await;
+                tokio::time::sleep(
+                    RELIST_INTERVAL.saturating_sub(began.elapsed()).max(Duration::from_secs(1)),
+                )
+                .await;
             }
         });
         machines
@@ -172,9 +178,13 @@ impl Machines {
     }
 
     /// Applies `select` to the name and properties of each Kubernetes node that is ready and not being drained.
+    /// Returns nothing if the Kubernetes nodes may not be listed.
     pub(super) fn schedulable<T>(&self, select: impl Fn(&str, &Host) -> Option<T>) -> Vec<T> {
         let known = lock(&self.0);
-        let usable = known.machines.iter().filter(|(_, one)| !one.machine.draining && !one.machine.silent);
+        let usable = known
+            .machines
+            .iter()
+            .filter(|(_, one)| !known.is_forbidden && !one.machine.draining && !one.machine.silent);
         usable.filter_map(|(name, one)| select(name, &one.host)).collect()
     }
 
@@ -203,7 +213,7 @@ impl Machines {
         lock(&self.0).error.clone()
     }
 
-    /// Whether the operator lacks the permission to list or watch Kubernetes nodes.
+    /// Whether the operator lacks the permission to list Kubernetes nodes.
     pub(super) fn is_forbidden(&self) -> bool {
         lock(&self.0).is_forbidden
     }
@@ -212,10 +222,16 @@ impl Machines {
     /// mostly in irrelevant ways.
     fn take(&self, event: Result<Event<Node>, watcher::Error>) -> bool {
         let mut known = lock(&self.0);
-        let is_forbidden = event.as_ref().is_err_and(is_forbidden);
-        // Every retry of a failed listing starts with `Init`, so that event does not end an error.
-        let is_retry = matches!(event, Ok(Event::Init));
+        let is_forbidden = matches!(&event, Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 403);
+        // Every retry of a failed listing starts with `Init`, and the old entries are used until it is complete.
+        let is_retry = matches!(event, Ok(Event::Init | Event::InitApply(_)));
         known.is_forbidden = is_forbidden || (is_retry && known.is_forbidden);
+        if is_forbidden {
+            // The end of a drain or an outage would go unnoticed.
+            for entry in known.machines.values_mut() {
+                (entry.machine.draining, entry.machine.silent) = (false, false);
+            }
+        }
         if is_forbidden || matches!(event, Ok(Event::InitDone)) {
             known.listing.send_replace(false);
         }
@@ -253,15 +269,6 @@ impl Machines {
                 news
             }
         }
-    }
-}
-
-fn is_forbidden(error: &watcher::Error) -> bool {
-    match error {
-        watcher::Error::InitialListFailed(kube::Error::Api(status))
-        | watcher::Error::WatchStartFailed(kube::Error::Api(status))
-        | watcher::Error::WatchError(status) => status.code == 403,
-        _ => false,
     }
 }
 

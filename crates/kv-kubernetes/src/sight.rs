@@ -32,6 +32,11 @@ impl KubernetesProvider {
         found.questions.extend(self.backup_question(Timestamp::now()));
         self.inquiry.want(found.questions, Instant::now());
         (inventory.problems, inventory.waits) = (found.problems, found.waits);
+        inventory.problems.extend(self.sidecars.problem(
+            &cluster,
+            &self.stores.pods_of(&key),
+            Instant::now(),
+        ));
         inventory.problems.extend(claims::deleted_in_use(&cluster, &self.stores));
         inventory.problems.extend(self.zones_unknown(&cluster));
         inventory.problems.extend(self.evictions.problems());

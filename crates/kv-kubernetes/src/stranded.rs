@@ -118,8 +118,7 @@ impl Affinities {
     /// Returns the unschedulable pods for which there are eligible hosts, none of which has access to the pod's volume.
     pub fn without_volume_access(&self, cluster: &DesiredCluster, stores: &Stores) -> BTreeSet<String> {
         let known = lock(&self.0);
-        let spec =
-            (!known.is_empty() && stores.machines.error().is_none()).then(|| cluster.pod_spec()).flatten();
+        let spec = (!known.is_empty()).then(|| cluster.pod_spec()).flatten();
         let Some(spec) = spec else { return BTreeSet::new() };
         let lacks_access = |pod: &Unschedulable| {
             let Some(Affinity::Known(Some(affinity))) = known.get(&pod.volume) else { return false };

@@ -1,20 +1,15 @@
 //! Diagnoses a pod from its container states.
 
 use k8s_openapi::api::core::v1::{ContainerState, ContainerStateTerminated, ContainerStatus, Pod};
-use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kv_api::template::NODE;
 
 use super::{Kind, Trouble, with_advice};
 use crate::build::DesiredCluster;
 use crate::stores::containers;
-use crate::view::ready_condition;
 
 /// A container that ran for longer than this is not in a crash loop. The kubelet resets its back-off after the same time.
 const LONG_SECONDS: i64 = 600;
-
-/// How long a running sidecar may keep its pod unready.
-const SIDECAR_SECONDS: i64 = 60;
 
 /// Maximum number of characters quoted from a container's last line of output.
 const LAST_WORDS: usize = 600;
@@ -44,8 +39,9 @@ pub(super) fn trouble(cluster: &DesiredCluster, pod: &Pod) -> Option<Trouble> {
             if reason == "CrashLoopBackOff" || keeps_ending(container, ended) {
                 let why = too_old(ended).unwrap_or_else(|| last_words(pod, container, ended));
                 let origin = match container.name.as_str() {
+                    name if name != NODE && is_in_template(cluster, name) => format!("; correct the container {name} in spec.podTemplate"),
                     NODE => String::new(),
-                    name => format!("; correct the container {name} in spec.podTemplate"),
+                    name => format!(" (container {name})"),
                 };
                 return Some(Trouble::lasting(Kind::Ending, why + &origin));
             }
@@ -75,29 +71,23 @@ pub(super) fn trouble(cluster: &DesiredCluster, pod: &Pod) -> Option<Trouble> {
     })
 }
 
-/// Finds a running sidecar that keeps the pod of a ready node unready, which stops a rolling update.
-pub(super) fn unready_sidecar(pod: &Pod, now: Timestamp) -> Option<Trouble> {
-    all(pod).find(|container| container.name == NODE && container.ready)?;
-    let unready_since = ready_condition(pod.status.as_ref()?)?.last_transition_time.as_ref()?.0;
-    let is_overdue = |container: &&ContainerStatus| {
-        let started = container.state.as_ref().and_then(|state| state.running.as_ref()?.started_at.as_ref());
-        started.is_some_and(|started| {
-            now.as_second() - unready_since.max(started.0).as_second() >= SIDECAR_SECONDS
-        })
-    };
-    let name = &all(pod).filter(|container| !container.ready).find(is_overdue)?.name;
-    let why =
-        format!("the container {name} is not ready; correct it or its readiness probe in spec.podTemplate");
-    Some(Trouble::lasting(Kind::NotStarting, why))
-}
-
 /// Whether any container of a pod has ever run.
 pub(super) fn has_begun(pod: &Pod) -> bool {
     let began = |state: &ContainerState| state.running.is_some() || state.terminated.is_some();
     all(pod).any(|container| [&container.state, &container.last_state].into_iter().flatten().any(began))
 }
 
-fn all(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+/// Whether a sidecar comes from the spec. Otherwise, a webhook has injected it or it has been removed from the spec.
+pub(super) fn is_in_template(cluster: &DesiredCluster, container: &str) -> bool {
+    let list = |name| cluster.spec.pod_template.as_ref()?.spec.get(name)?.as_array();
+    ["containers", "initContainers"]
+        .into_iter()
+        .filter_map(list)
+        .flatten()
+        .any(|one| one["name"] == container)
+}
+
+pub(super) fn all(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     let status = pod.status.as_ref();
     let first = status.and_then(|status| status.init_container_statuses.as_ref());
     let then = status.and_then(|status| status.container_statuses.as_ref());

@@ -23,11 +23,13 @@ use super::stores::{Key, Stores};
 
 mod containers;
 pub mod inquiry;
+mod sidecars;
 #[cfg(test)]
 mod tests;
 
 pub(super) use containers::is_node_out_of_memory;
 use inquiry::{About, Answer, Answers, Question};
+pub(super) use sidecars::UnreadySidecars;
 
 /// Startup grace period. Until then, a pod may be unscheduled or lack a volume or container without being
 /// reported as a problem.
@@ -260,8 +262,7 @@ impl Scene<'_> {
         if is_ready || pod.metadata.deletion_timestamp.is_some() {
             return None;
         }
-        let trouble = containers::trouble(self.cluster, pod);
-        if let Some(trouble) = trouble.or_else(|| containers::unready_sidecar(pod, self.now)) {
+        if let Some(trouble) = containers::trouble(self.cluster, pod) {
             return Some(trouble.into());
         }
         let since = pod.metadata.creation_timestamp.as_ref();

@@ -161,21 +161,28 @@ fn a_pod_without_a_machine_waits_first_and_is_a_problem_then() {
 }
 
 #[test]
-fn a_sidecar_that_keeps_a_ready_node_unready_is_named_after_a_minute() {
-    for (is_node_ready, running, unready, is_reported) in
-        [(true, 60, 60, true), (true, 50, 600, false), (true, 600, 50, false), (false, 600, 600, false)]
-    {
-        let container = |name: &str, ready: bool| {
-            let state = json!({ "running": { "startedAt": ago(running) } });
-            json!({ "name": name, "ready": ready, "state": state, "image": "", "imageID": "", "restartCount": 0 })
-        };
-        let status = json!({
-            "conditions": [{ "type": "Ready", "status": "False", "lastTransitionTime": ago(unready) }],
-            "containerStatuses": [container("node", is_node_ready), container("exporter", false)],
-        });
-        let found = findings_of("", &[pod("shop-0-0", 600, status)], &[], &Answers::new());
-        let is_named = messages(&found.problems).iter().any(|message| message.contains("container exporter"));
-        assert_eq!(is_named, is_reported, "{is_node_ready} {running} {unready}");
+fn a_sidecar_is_named_if_it_is_still_unready_a_minute_after_the_node() {
+    let in_template = cluster(", podTemplate: {spec: {containers: [{name: exporter, image: a}]}}");
+    let (sidecars, start) = (UnreadySidecars::default(), Instant::now());
+    for (cluster, second, is_node_ready, expected) in [
+        (&in_template, 0, false, None),
+        (&in_template, 600, true, None),
+        (&in_template, 659, true, None),
+        (&in_template, 660, true, Some("its readiness probe in spec.podTemplate")),
+        (&cluster(""), 661, true, Some("`kubectl logs shop-0-0 -c exporter`")),
+        (&in_template, 662, false, None),
+        (&in_template, 663, true, None),
+    ] {
+        let container = |name: &str, ready: bool| json!({ "name": name, "ready": ready, "state": { "running": {} }, "image": "", "imageID": "", "restartCount": 0 });
+        let status =
+            json!({ "containerStatuses": [container("node", is_node_ready), container("exporter", false)] });
+        let (pods, now) = (objects(&[pod("shop-0-0", 600, status)]), start + Duration::from_secs(second));
+        let problem = sidecars.problem(cluster, &pods, now);
+        assert_eq!(problem.is_some(), expected.is_some(), "{second}: {problem:?}");
+        assert!(
+            problem.zip(expected).is_none_or(|(problem, text)| problem.message.ends_with(text)),
+            "{second}"
+        );
     }
 }
 
