@@ -25,3 +25,5 @@
   admissionPolicy: true
   allowExternalIPs: false
   leaseReaders: []
+"4": # the release after 0.3.0
+  watchNamespaces: []

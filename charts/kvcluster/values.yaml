@@ -28,7 +28,10 @@ node:
     # Pins the image: sha256:...
     digest: ""
 
-# Manage only the KvClusters in this namespace. If empty, all namespaces are watched.
+# Manage only the KvClusters in these namespaces, which must exist. The operator gets a Role in each instead of a ClusterRole. If this
+# list and watchNamespace are empty, all namespaces are watched.
+watchNamespaces: []
+# One more namespace to watch. Unlike watchNamespaces, this value does not affect watchNodes.
 watchNamespace: ""
 
 # Webhook that receives warnings, failovers and switchovers as JSON. If the URL is confidential, store it under the key `url` of a Secret in
@@ -37,17 +40,19 @@ notify:
   url: ""
   secretName: ""
 
-# Allow the operator to watch Kubernetes nodes and read PersistentVolumes, so that it can detect zones, drains and lost hosts.
-watchNodes: true
+# Allow the operator to watch Kubernetes nodes and read PersistentVolumes, so that it can detect zones, drains and lost hosts. This needs a
+# ClusterRole. `auto` means true, unless watchNamespaces is set.
+watchNodes: auto
 
-# Create a FlowSchema that prioritizes the operator's urgent API requests. Ignored with watchNamespace, because it is cluster-scoped.
+# Create a FlowSchema that prioritizes the operator's urgent API requests. It is cluster-scoped, and omitted unless all namespaces are
+# watched.
 flowSchema: true
 
 # Groups that may read the operator's Lease, in addition to all service accounts. `kubectl kv` uses the Lease to detect a stale status. On
 # GKE, system:authenticated includes anyone with a Google account.
 leaseReaders: []
 
-# Create a ValidatingAdmissionPolicy that prevents the operator from writing unrelated Secrets. Ignored with watchNamespace.
+# Create a ValidatingAdmissionPolicy that prevents the operator from writing unrelated Secrets. Omitted unless all namespaces are watched.
 admissionPolicy: true
 
 # Allow externalIPs on Services. Anyone who can create a KvCluster can then intercept other pods' traffic.
@@ -95,7 +100,7 @@ affinity: {}
 extraEnv: []
 serviceAccount:
   annotations: {}
-# Set to null on platforms that assign user and group IDs, such as OpenShift.
+# On OpenShift, the default IDs are omitted so that the platform assigns them.
 podSecurityContext:
   runAsNonRoot: true
   runAsUser: 65532
@@ -104,4 +109,4 @@ podSecurityContext:
     type: RuntimeDefault
 
 # Do not set this value. It detects outdated defaults carried over by `helm upgrade --reuse-values`.
-defaultsVersion: 3
+defaultsVersion: 4

@@ -30,3 +30,26 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- $image := last . -}}
 {{ $image.repository }}:{{ $image.tag | default (first .).Chart.AppVersion }}{{ with $image.digest }}@{{ . }}{{ end }}
 {{- end -}}
+
+{{- /* Renders the watched namespaces, separated by commas. Empty if all namespaces are watched. */ -}}
+{{- define "kvcluster.namespaces" -}}
+{{ append (.Values.watchNamespaces | default list) .Values.watchNamespace | compact | uniq | sortAlpha | join "," }}
+{{- end -}}
+
+{{- /* Renders "true" if the operator may watch Kubernetes nodes, and nothing otherwise. */ -}}
+{{- define "kvcluster.watchesNodes" -}}
+{{- if eq (toString .Values.watchNodes) "auto" -}}
+{{- if not .Values.watchNamespaces }}true{{ end -}}
+{{- else if .Values.watchNodes }}true{{ end -}}
+{{- end -}}
+
+{{- /* Renders the security context of the operator's pods. OpenShift assigns the IDs, and would reject the default ones. */ -}}
+{{- define "kvcluster.podSecurityContext" -}}
+{{- $context := deepCopy .Values.podSecurityContext -}}
+{{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" -}}
+{{- range $field := list "runAsUser" "runAsGroup" -}}
+{{- if eq (int (get $context $field)) 65532 }}{{ $_ := unset $context $field }}{{ end -}}
+{{- end -}}
+{{- end -}}
+{{ toYaml $context }}
+{{- end -}}

@@ -1,4 +1,4 @@
-{{- $wanted := and .Values.admissionPolicy (not .Values.watchNamespace) }}
+{{- $wanted := and .Values.admissionPolicy (not (include "kvcluster.namespaces" .)) }}
 {{- if and $wanted (.Capabilities.APIVersions.Has "admissionregistration.k8s.io/v1/ValidatingAdmissionPolicy") }}
 {{- $account := include "kvcluster.name" . }}
 {{- $name := printf "%s-%s-secrets" $account .Release.Namespace }}

@@ -39,9 +39,9 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ . }}
       {{- end }}
-      {{- with .Values.podSecurityContext }}
+      {{- if .Values.podSecurityContext }}
       securityContext:
-        {{- toYaml . | nindent 8 }}
+        {{- include "kvcluster.podSecurityContext" . | nindent 8 }}
       {{- end }}
       {{- with .Values.affinity }}
       affinity:
@@ -79,7 +79,9 @@ spec:
         - run
         - --leader-election
         - --lease-name={{ $name }}
-        - --namespace={{ .Values.watchNamespace | default "all" }}
+        {{- range include "kvcluster.namespaces" . | default "all" | splitList "," }}
+        - --namespace={{ . }}
+        {{- end }}
         - --node-image={{ include "kvcluster.image" (list . .Values.node.image) }}
         env:
         - name: POD_NAME

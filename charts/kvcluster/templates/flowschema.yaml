@@ -1,4 +1,4 @@
-{{- if and .Values.flowSchema (not .Values.watchNamespace) }}
+{{- if and .Values.flowSchema (not (include "kvcluster.namespaces" .)) }}
 {{- $name := include "kvcluster.name" . }}
 # Prioritizes the requests that failover depends on when the API server is overloaded: the operator's Lease, its witness votes
 # (StatefulSets), and the role labels that Services select (pods).

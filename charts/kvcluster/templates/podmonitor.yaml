@@ -9,8 +9,8 @@ metadata:
     {{- include "kvcluster.labelsWith" (list . $monitor.labels) | nindent 4 }}
 spec:
   namespaceSelector:
-    {{- with .Values.watchNamespace }}
-    matchNames: [{{ quote . }}]
+    {{- with include "kvcluster.namespaces" . }}
+    matchNames: {{ splitList "," . | toJson }}
     {{- else }}
     any: true
     {{- end }}
@@ -40,8 +40,8 @@ metadata:
     {{- include "kvcluster.labelsWith" (list . $monitor.labels) | nindent 4 }}
 spec:
   namespaceSelector:
-    {{- with .Values.watchNamespace }}
-    matchNames: [{{ quote . }}]
+    {{- with include "kvcluster.namespaces" . }}
+    matchNames: {{ splitList "," . | toJson }}
     {{- else }}
     any: true
     {{- end }}

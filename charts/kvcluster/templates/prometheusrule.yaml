@@ -9,7 +9,7 @@
 {{- fail (printf "monitoring.rules.overrides.%s.threshold: this alert has no threshold; remove the value" $name) }}
 {{- end }}
 {{- end }}
-{{- $scope := printf "namespace=~%q" (.Values.watchNamespace | default ".+") }}
+{{- $scope := printf "namespace=~%q" (include "kvcluster.namespaces" . | replace "," "|" | default ".+") }}
 {{- $release := printf "namespace=%q, release=%q" .Release.Namespace .Release.Name }}
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule

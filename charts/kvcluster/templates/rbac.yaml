@@ -1,15 +1,18 @@
 {{- $name := include "kvcluster.name" . }}
-{{- $kind := ternary "Role" "ClusterRole" (ne .Values.watchNamespace "") }}
+{{- /* Without watched namespaces, the list has one empty name, which yields a ClusterRole. */}}
+{{- range $namespace := include "kvcluster.namespaces" . | splitList "," }}
+{{- $kind := ternary "Role" "ClusterRole" (ne $namespace "") }}
+---
 # Permissions that the operator needs in the watched namespaces.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}
 metadata:
   name: {{ $name }}
-  {{- with .Values.watchNamespace }}
-  namespace: {{ . }}
+  {{- with $namespace }}
+  namespace: {{ quote . }}
   {{- end }}
   labels:
-    {{- include "kvcluster.labels" . | nindent 4 }}
+    {{- include "kvcluster.labels" $ | nindent 4 }}
 rules:
 # patch: sets annotations, and removes the finalizer that earlier releases added.
 - apiGroups: [kvcluster.io]
@@ -97,11 +100,11 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}Binding
 metadata:
   name: {{ $name }}
-  {{- with .Values.watchNamespace }}
-  namespace: {{ . }}
+  {{- with $namespace }}
+  namespace: {{ quote . }}
   {{- end }}
   labels:
-    {{- include "kvcluster.labels" . | nindent 4 }}
+    {{- include "kvcluster.labels" $ | nindent 4 }}
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: {{ $kind }}
@@ -109,7 +112,8 @@ roleRef:
 subjects:
 - kind: ServiceAccount
   name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
+  namespace: {{ $.Release.Namespace }}
+{{- end }}
 {{- if .Values.crds.install }}
 ---
 # Lets the built-in view, edit and admin roles read KvClusters and KvBackups.
@@ -125,7 +129,7 @@ rules:
   resources: [kvclusters, kvbackups]
   verbs: [get, list, watch]
 {{- end }}
-{{- if .Values.watchNodes }}
+{{- if include "kvcluster.watchesNodes" . }}
 ---
 # Reads Kubernetes nodes for their zones (spec.failover.preferred) and addresses (spec.service.external), and to detect drains so that
 # masters can switch over before eviction.

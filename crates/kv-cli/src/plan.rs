@@ -22,6 +22,7 @@ use kv_kubernetes::build::DesiredCluster;
 use kv_kubernetes::hidden::Hidden;
 use kv_kubernetes::lifecycle::{self, ProxyRollout};
 use kv_kubernetes::orphans::Inheritance;
+use kv_kubernetes::pod_ids::PodIds;
 use kv_kubernetes::preview::{Prospect, Updates, default_image};
 use kv_kubernetes::storage::Storage;
 use kv_kubernetes::stores::{Stores, Wakers};
@@ -245,6 +246,7 @@ pub(crate) async fn preview<C: NodeConnection>(
     let default_image = known_image.as_deref().unwrap_or(NODE_IMAGE);
     let cluster = DesiredCluster {
         has_tls: object.spec.tls.is_some(),
+        pod_ids: PodIds::in_use(&object, &stores).unwrap_or_default(),
         ..of(&object, default_image)?.limited(is_limited)
     };
     let cluster = cluster.with_expected_route(&stores);

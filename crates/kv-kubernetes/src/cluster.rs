@@ -7,6 +7,7 @@ use kv_api::KvCluster;
 use kv_engine::provider::ClientRoute;
 
 use super::build::DesiredCluster;
+use super::pod_ids::PodIds;
 
 impl DesiredCluster {
     /// Returns the desired cluster for a KvCluster, or `None` if the object did not come from an API server.
@@ -20,6 +21,7 @@ impl DesiredCluster {
             is_whole: is_whole(object),
             route: ClientRoute::Nodes,
             is_limited: false,
+            pod_ids: PodIds::default(),
             has_tls: false,
             spec: object.spec.clone(),
         })

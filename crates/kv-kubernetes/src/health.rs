@@ -2,7 +2,7 @@
 
 use std::future::ready;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use kv_api::{KvCluster, ReceiptKind};
@@ -31,6 +31,7 @@ pub struct Metrics {
     sites: Mutex<Vec<(Key, SiteState)>>,
     writes: Family<Kind, Counter>,
     changes: Family<Kind, Histogram>,
+    parts: Mutex<Vec<Weak<Self>>>,
 }
 
 /// Lists the cached KvClusters.
@@ -77,11 +78,24 @@ impl Default for Metrics {
             sites: Mutex::default(),
             writes: Family::default(),
             changes,
+            parts: Mutex::default(),
         }
     }
 }
 
 impl Metrics {
+    /// Returns the metrics for one of several controllers. The counters are shared, and the controller's clusters
+    /// are exported with those of the others until the result is dropped.
+    #[doc(hidden)]
+    pub fn part(&self) -> Arc<Self> {
+        let part =
+            Arc::new(Self { writes: self.writes.clone(), changes: self.changes.clone(), ..Self::default() });
+        let mut parts = lock(&self.parts);
+        parts.retain(|part| part.strong_count() > 0);
+        parts.push(Arc::downgrade(&part));
+        part
+    }
+
     /// Records that this operator has become the leader.
     pub fn lead(&self) {
         self.leads.set(1);
@@ -95,6 +109,7 @@ impl Metrics {
         *lock(&self.objects) = None;
         lock(&self.backups).clear();
         lock(&self.sites).clear();
+        lock(&self.parts).clear();
     }
 
     /// Sets the number of clusters that have an engine.
@@ -128,6 +143,15 @@ impl Metrics {
     }
 
     fn text(&self) -> String {
+        let parts: Vec<_> = lock(&self.parts).iter().filter_map(Weak::upgrade).collect();
+        let (clusters, mut objects, mut backups, mut sites) =
+            (Gauge::<i64>::default(), Vec::new(), Vec::new(), Vec::new());
+        for part in parts.iter().map(AsRef::as_ref).chain([self]) {
+            clusters.inc_by(part.clusters.get());
+            objects.extend(lock(&part.objects).iter().flat_map(|Lister(list)| list()));
+            backups.extend_from_slice(&lock(&part.backups));
+            sites.extend_from_slice(&lock(&part.sites));
+        }
         let mut registry = Registry::default();
         // The library appends the suffixes, for `kv_operator_info` and `kv_operator_api_writes_total`.
         registry.register(
@@ -136,11 +160,7 @@ impl Metrics {
             Info::new([("version", kv_types::VERSION)]),
         );
         registry.register("kv_operator_leader", "Whether this operator is the leader", self.leads.clone());
-        registry.register(
-            "kv_operator_clusters",
-            "Number of clusters that this operator manages",
-            self.clusters.clone(),
-        );
+        registry.register("kv_operator_clusters", "Number of clusters that this operator manages", clusters);
         registry.register("kv_operator_api_writes", "Writes to the API server, by kind", self.writes.clone());
         registry.register(
             "kv_operator_master_change_seconds",
@@ -148,13 +168,7 @@ impl Metrics {
              seen accepting them",
             self.changes.clone(),
         );
-        let objects = lock(&self.objects).as_ref().map(|Lister(list)| list()).unwrap_or_default();
-        gauges::register(
-            &mut registry,
-            objects.iter().map(AsRef::as_ref),
-            &lock(&self.backups),
-            &lock(&self.sites),
-        );
+        gauges::register(&mut registry, objects.iter().map(AsRef::as_ref), &backups, &sites);
         let mut text = String::new();
         // Writing to a String cannot fail.
         let _ = prometheus_text::encode(&mut text, &registry);
@@ -199,6 +213,25 @@ mod tests {
         assert!(text.contains("\nkv_operator_api_writes_total{kind=\"Service\"} 2\n"), "{text}");
         metrics.step_down();
         assert!(metrics.text().contains("\nkv_operator_leader 0\n"));
+    }
+
+    #[test]
+    fn the_parts_of_several_namespaces_add_up_while_they_exist() {
+        let metrics = Metrics::default();
+        let [first, second] = [2, 3].map(|clusters| {
+            let part = metrics.part();
+            part.clusters(clusters);
+            part.wrote("Service");
+            part
+        });
+        assert!(metrics.text().contains("\nkv_operator_clusters 5\n"));
+        drop(first);
+        let text = metrics.text();
+        assert!(text.contains("\nkv_operator_clusters 3\n"), "{text}");
+        assert!(text.contains("\nkv_operator_api_writes_total{kind=\"Service\"} 2\n"), "{text}");
+        metrics.step_down();
+        second.clusters(4);
+        assert!(metrics.text().contains("\nkv_operator_clusters 0\n"));
     }
 
     #[test]

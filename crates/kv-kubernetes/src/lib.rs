@@ -24,6 +24,7 @@
 //! - `witness` stores the operator's votes, and `lease` implements leader election.
 //! - `tls` stores certificates, and `certificate` requests them from cert-manager.
 //! - `own_secrets` maintains the generated Secrets, including `recovery` and `connection`.
+//! - `pod_ids` detects OpenShift, which assigns the pods' user and group IDs.
 //! - `orphans` adopts the objects of a previous cluster.
 //! - `lifecycle` pauses and hibernates a cluster, and restricts proxy rollouts to the update windows.
 //! - `retired` tracks the nodes of removed shards until Kubernetes stops them.
@@ -97,6 +98,7 @@ mod object;
 pub mod orphans;
 mod own_secrets;
 mod placement;
+pub mod pod_ids;
 pub mod preview;
 mod proxies;
 mod reconcile;

@@ -123,6 +123,7 @@ impl Prospect<'_> {
         let old = applied.as_ref().and_then(|applied| {
             let before = DesiredCluster {
                 is_limited: cluster.is_limited,
+                pod_ids: cluster.pod_ids,
                 has_tls: self.has_tls(),
                 route: cluster.present_route(self.stores),
                 ..DesiredCluster::of(applied, present_image.as_deref().unwrap_or(self.default_image))?

@@ -175,6 +175,19 @@ pub struct Stores {
 impl Stores {
     /// Starts the watches for one namespace or all namespaces. They run until `tasks` is dropped.
     pub fn start(client: &Client, namespace: Option<&str>, wakers: &Wakers, tasks: &mut JoinSet<()>) -> Self {
+        let machines = Machines::watch(client, wakers, tasks);
+        Self::with_machines(client, namespace, wakers, tasks, machines)
+    }
+
+    /// Like [`Self::start`], but shares an existing watch of the Kubernetes nodes.
+    #[doc(hidden)]
+    pub fn with_machines(
+        client: &Client,
+        namespace: Option<&str>,
+        wakers: &Wakers,
+        tasks: &mut JoinSet<()>,
+        machines: Machines,
+    ) -> Self {
         Self {
             pods: watch(names::CLUSTER, client, namespace, wakers, tasks, trim_pod),
             sets: watch(names::CLUSTER, client, namespace, wakers, tasks, fold),
@@ -185,7 +198,7 @@ impl Stores {
             claims: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
             proxies: watch(names::PROXY_OF, client, namespace, wakers, tasks, trim_pod),
             deployments: watch(names::CLUSTER, client, namespace, wakers, tasks, |_| ()),
-            machines: Machines::watch(client, wakers, tasks),
+            machines,
         }
     }
 

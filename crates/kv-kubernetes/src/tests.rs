@@ -146,6 +146,7 @@ pub(super) fn shop(cluster: kv_api::KvCluster) -> DesiredCluster {
         is_whole: Some(true),
         route: ClientRoute::Nodes,
         is_limited: false,
+        pod_ids: pod_ids::PodIds::Fixed,
         has_tls: false,
     }
 }

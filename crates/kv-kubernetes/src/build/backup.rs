@@ -111,7 +111,7 @@ impl DesiredCluster {
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
             "terminationGracePeriodSeconds": handover_seconds(work) + 5,
-            "securityContext": pod_security(),
+            "securityContext": pod_security(self.pod_ids),
             "containers": Vec::from_iter(Role::all(work).map(|role| self.backup_container(work, role, &mounts))),
             "volumes": volumes,
         });
@@ -223,7 +223,7 @@ impl DesiredCluster {
         sources.extend(self.tls_source());
         let mut volumes = vec![
             (
-                json!({ "name": "config", "projected": { "defaultMode": 0o440, "sources": sources } }),
+                json!({ "name": "config", "projected": { "defaultMode": self.pod_ids.file_mode(), "sources": sources } }),
                 json!({ "name": "config", "mountPath": FOLDER, "readOnly": true }),
             ),
             (scratch_volume(work), json!({ "name": SCRATCH.0, "mountPath": SCRATCH.1 })),
@@ -232,7 +232,8 @@ impl DesiredCluster {
         for (index, secret) in work.secrets().collect::<BTreeSet<_>>().into_iter().enumerate() {
             let name = format!("secret-{index}");
             // Optional, so that kv-backup still starts and reports what is missing.
-            let source = json!({ "secretName": secret, "defaultMode": 0o440, "optional": true });
+            let source =
+                json!({ "secretName": secret, "defaultMode": self.pod_ids.file_mode(), "optional": true });
             volumes.push((
                 json!({ "name": name, "secret": source }),
                 json!({ "name": name, "mountPath": format!("{SECRETS}/{secret}"), "readOnly": true }),

@@ -11,6 +11,7 @@ use kv_plan::Workload;
 use serde_json::{Value, json};
 
 use super::names;
+use super::pod_ids::PodIds;
 
 mod backup;
 mod external;
@@ -41,6 +42,8 @@ pub struct DesiredCluster {
     pub route: ClientRoute,
     /// Whether a LimitRange in the namespace sets defaults for containers without requests and limits.
     pub is_limited: bool,
+    /// Who chooses the pods' user and group IDs.
+    pub pod_ids: PodIds,
     /// Whether nodes start with TLS. Follows `spec.tls` as soon as new nodes would be able to talk to the
     /// running ones.
     pub has_tls: bool,

@@ -14,12 +14,10 @@ use serde_json::{Value, json};
 
 use super::{DesiredCluster, merge};
 use crate::names;
+use crate::pod_ids::PodIds;
 
 /// Path of the certificate bundle within the configuration volume.
 pub(super) const TLS_FILE: &str = "tls/node.json";
-
-/// User and group that all pods of a cluster run as.
-const USER: i64 = 65532;
 
 /// Default resource requests for a node. A pod without requests is the first to be killed under memory
 /// pressure and the last to get CPU time. These values are small enough to fit on any Kubernetes node.
@@ -32,6 +30,7 @@ impl DesiredCluster {
     pub(super) fn pod_template(&self, shard: u16) -> Value {
         let labels = names::selector(&self.name, Some(shard));
         let mut annotations = json!({ "kubectl.kubernetes.io/default-container": "node" });
+        names::merge(&mut annotations, self.pod_ids.annotations());
         let fixed: Vec<String> = self.fixed_directives().collect();
         if !fixed.is_empty() {
             // These directives are in the ConfigMap, so add their digest to make a change roll the pods.
@@ -45,7 +44,7 @@ impl DesiredCluster {
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
             "terminationGracePeriodSeconds": STOP_GRACE.as_secs(),
-            "securityContext": pod_security(),
+            "securityContext": pod_security(self.pod_ids),
             "affinity": { "podAntiAffinity": {
                 "preferredDuringSchedulingIgnoredDuringExecution": [{
                     "weight": 100,
@@ -186,7 +185,7 @@ impl DesiredCluster {
         let mut config = json!({
             "name": "config",
             "projected": {
-                "defaultMode": 0o440,
+                "defaultMode": self.pod_ids.file_mode(),
                 "sources": [
                     { "configMap": {
                         "name": names::config(&self.name),
@@ -212,15 +211,14 @@ impl DesiredCluster {
 }
 
 /// The security context of a pod.
-pub(super) fn pod_security() -> Value {
-    json!({
+pub(super) fn pod_security(ids: PodIds) -> Value {
+    let mut context = json!({
         "runAsNonRoot": true,
-        "runAsUser": USER,
-        "runAsGroup": USER,
-        "fsGroup": USER,
         "fsGroupChangePolicy": "OnRootMismatch",
         "seccompProfile": { "type": "RuntimeDefault" },
-    })
+    });
+    names::merge(&mut context, ids.security_context());
+    context
 }
 
 /// The security context of a container.

@@ -104,7 +104,7 @@ impl DesiredCluster {
             "automountServiceAccountToken": false,
             "enableServiceLinks": false,
             "terminationGracePeriodSeconds": (LINGER + timeout + EXIT).as_secs(),
-            "securityContext": pod_security(),
+            "securityContext": pod_security(self.pod_ids),
             "affinity": { "podAntiAffinity": { "preferredDuringSchedulingIgnoredDuringExecution": apart } },
             "containers": [self.proxy_container(proxy, timeout)],
             "volumes": [self.proxy_volume()],
@@ -184,7 +184,7 @@ impl DesiredCluster {
             json!({ "secret": { "name": names::proxy(&self.name), "items": [password] } }),
         ];
         sources.extend(self.tls_source());
-        json!({ "name": "config", "projected": { "defaultMode": 0o440, "sources": sources } })
+        json!({ "name": "config", "projected": { "defaultMode": self.pod_ids.file_mode(), "sources": sources } })
     }
 }
 

@@ -32,7 +32,7 @@ released_struct! {
         /// running ones.
         pub has_tls: bool,
     }
-    newer { route: kv_engine::provider::ClientRoute::Nodes }
+    newer { route: kv_engine::provider::ClientRoute::Nodes, pod_ids: crate::pod_ids::PodIds::Fixed }
 }
 
 impl Cluster {

@@ -43,6 +43,7 @@ use crate::build::DesiredCluster;
 use crate::health::Metrics;
 use crate::hook::Hook;
 use crate::lease::Held;
+use crate::pod_ids::PodIds;
 use crate::secrets::Passwords;
 use crate::stores::{
     Key, Objects, SecretWatch, Stores, Wakers, watch_backup_pods, watch_config, watch_secrets,
@@ -405,8 +406,8 @@ impl Operator {
             Ok(spec) => {
                 if let Some(cluster) = DesiredCluster::of(object, &self.node_image) {
                     // A new LimitRange must not restart running pods.
-                    let is_limited = running.provider.desired().is_limited;
-                    running.provider.follow(object, cluster.limited(is_limited));
+                    let DesiredCluster { is_limited, pod_ids, .. } = *running.provider.desired();
+                    running.provider.follow(object, DesiredCluster { is_limited, pod_ids, ..cluster });
                 }
                 *lock(&running.object) = Arc::clone(object);
                 let before = running.wanted.borrow().force.clone();
@@ -460,7 +461,9 @@ impl Operator {
     ) -> Result<bool, ReconcileError> {
         let cluster = DesiredCluster::of(object, &self.node_image).ok_or(ReconcileError::Nameless)?;
         let is_limited = is_limited(&self.client, &key.0).await.map_err(failed("list LimitRanges"))?;
-        let cluster = cluster.limited(is_limited);
+        let pod_ids = PodIds::of(object, &self.stores, &self.client).await;
+        let pod_ids = pod_ids.map_err(failed("find out whether this is OpenShift"))?;
+        let cluster = DesiredCluster { is_limited, pod_ids, ..cluster };
         let uid = cluster.uid.clone();
         let provider = KubernetesProvider::for_cluster(
             self.client.clone(),

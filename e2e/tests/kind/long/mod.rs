@@ -8,6 +8,7 @@ pub mod chart;
 mod chores;
 mod exclusive;
 mod outages;
+mod platform;
 pub mod quotas;
 mod repairs;
 mod reshard;

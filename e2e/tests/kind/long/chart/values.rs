@@ -29,7 +29,7 @@ priorityClassName: ''
 
 /// The values of the first release, with the defaults that have changed since. `--reuse-values` keeps the old ones.
 fn first_with_current_defaults() -> String {
-    FIRST.replace("memory: 256Mi", "memory: 2Gi")
+    FIRST.replace("memory: 256Mi", "memory: 2Gi").replace("watchNodes: true", "watchNodes: auto")
 }
 
 fn render(chart: &Path, values: &[&str]) -> String {
@@ -68,4 +68,34 @@ fn reused_values_of_the_second_release_stay_without_what_was_set_to_null() {
     let second = FIRST.replace("kvcluster/node,", "kvcluster/node, digest: '',") + "extraEnv: []\n";
     let objects = render(changed_chart("values.yaml", |_| second).unwrap().path(), &[]);
     assert!(objects.contains("kind: ValidatingAdmissionPolicy") && !objects.contains("runAsUser: 65532"));
+}
+
+#[test]
+fn watched_namespaces_need_no_cluster_scoped_object() {
+    let objects = |values: &[&str]| -> Vec<String> {
+        let all: Vec<Value> = serde_saphyr::from_multiple(&render(Path::new(CHART), values)).unwrap();
+        let describe = |object: &Value| {
+            let namespace = object["metadata"]["namespace"].as_str().unwrap_or("the cluster");
+            format!("{} in {namespace}", object["kind"].as_str().unwrap())
+        };
+        all.iter().map(describe).collect()
+    };
+    let listed = objects(&["watchNamespaces={a,b},watchNamespace=c,crds.install=false"]);
+    assert!(!listed.iter().any(|object| object.ends_with("the cluster")), "{listed:?}");
+    for expected in ["Role in a", "RoleBinding in a", "Role in b", "RoleBinding in c"] {
+        assert!(listed.contains(&expected.to_owned()), "{expected}: {listed:?}");
+    }
+    for values in ["watchNamespaces={a},watchNodes=true", "watchNamespace=a"] {
+        assert!(objects(&[values]).contains(&"ClusterRoleBinding in the cluster".to_owned()), "{values}");
+    }
+}
+
+#[test]
+fn on_openshift_the_operator_has_only_the_ids_that_the_user_chose() {
+    let render = |values: &str| {
+        let line = ["template", "kvcluster", CHART, "--kube-version=1.30.0", "--set", values];
+        run(Command::new("helm").args(line).arg("--api-versions=security.openshift.io/v1")).unwrap()
+    };
+    assert!(!render("replicas=2").contains("65532"));
+    assert!(render("podSecurityContext.runAsUser=1000650000").contains("runAsUser: 1000650000"));
 }

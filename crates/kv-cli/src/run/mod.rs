@@ -9,42 +9,37 @@ use std::time::Duration;
 
 use clap::Parser;
 use futures::FutureExt;
+use futures::future::join_all;
 use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::ListParams;
 use kube::client::ClientBuilder;
 use kube::{Api, Client, Config};
-use kv_api::KvCluster;
 use kv_kubernetes::controller::{Operator, unattended};
 use kv_kubernetes::health::{self, Metrics};
 use kv_kubernetes::lease::{Elector, Held};
+use kv_kubernetes::machines::Machines;
 use kv_kubernetes::stores::{Stores, Wakers};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tower::timeout::TimeoutLayer;
 use tracing_subscriber::EnvFilter;
 
 use super::Failure;
 use crate::hook::Hook;
 
+mod namespaces;
+
 /// Timeout for the API server to start its response.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-
-/// Retry delay if the API server does not respond at startup.
-const RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// How long the API server must keep rejecting the first request before the operator gives up. An API server
-/// that has just started has not loaded all roles and resources yet.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
 
 /// Run the operator.
 #[derive(Debug, Parser)]
 pub struct Args {
-    /// Namespace in which to manage KvClusters, or `all` for all namespaces.
-    #[arg(long, default_value = "all", env = "KV_NAMESPACE")]
-    namespace: String,
+    /// Namespace in which to manage KvClusters, or `all` for all namespaces. For several namespaces, repeat the
+    /// option or separate the names with commas.
+    #[arg(long, default_value = "all", env = "KV_NAMESPACE", value_delimiter = ',')]
+    namespace: Vec<String>,
     /// Node image for KvClusters that do not specify one.
     #[arg(long, default_value = concat!("kvcluster/node:", env!("CARGO_PKG_VERSION")), env = "KV_NODE_IMAGE")]
     node_image: String,
@@ -83,7 +78,8 @@ pub struct Args {
 pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     init_log();
     let commit = kv_types::commit::get();
-    tracing::info!(version = kv_types::VERSION, %commit, namespace = %args.namespace, "kv-operator is starting");
+    tracing::info!(version = kv_types::VERSION, %commit, namespace = %args.namespace.join(","), "kv-operator is starting");
+    let scopes = namespaces::scopes(&args.namespace)?;
     allow_files();
     let stop = stopped()?.map(drop).shared();
     let metrics = Arc::new(Metrics::default());
@@ -92,11 +88,12 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         .map_err(|error| format!("cannot listen on {}: {error}", args.health_address))?;
     let clients = connect().await.map_err(|error| format!("cannot connect to Kubernetes: {error}"))?;
     tokio::select! {
-        checked = check_definition(&clients.patient, &args) => checked?,
+        checked = namespaces::check_any(&clients.patient, &scopes) => checked?,
         () = stop.clone() => return Ok(ExitCode::SUCCESS),
     }
     let hook = args.notify_url.as_deref().filter(|url| !url.is_empty()).map(Hook::start).transpose()?;
-    let act = |lease| act(clients.clone(), &args, Arc::clone(&metrics), hook.clone(), lease, stop.clone());
+    let act =
+        |lease| act(clients.clone(), &args, &scopes, Arc::clone(&metrics), hook.clone(), lease, stop.clone());
     if args.leader_election {
         let api: Api<Lease> = Api::namespaced(clients.prompt.clone(), lease_namespace(&args));
         let elector = Elector::new(api, args.lease_name.clone(), identity(&args));
@@ -165,49 +162,6 @@ async fn connect() -> Result<Clients, kube::Error> {
     Ok(Clients { patient: client(config)?, prompt: client(prompt)? })
 }
 
-/// Checks that the KvCluster CRD, which the watches need, is installed. Keeps retrying while the API server
-/// is unreachable.
-async fn check_definition(client: &Client, args: &Args) -> Result<(), Failure> {
-    let params = ListParams::default().limit(1);
-    let api: Api<KvCluster> = match namespace(args) {
-        Some(namespace) => Api::namespaced(client.clone(), namespace),
-        None => Api::all(client.clone()),
-    };
-    let mut refused = None;
-    loop {
-        let Err(error) = api.list_metadata(&params).await else { return Ok(()) };
-        match refusal(&error) {
-            Some(why) if refused.get_or_insert_with(Instant::now).elapsed() >= REFUSED_FOR => {
-                return Err(why.into());
-            }
-            Some(why) => tracing::warn!("{why}"),
-            None => {
-                refused = None;
-                tracing::warn!(%error, "the API server is not responding; retrying");
-            }
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
-}
-
-/// Describes an error that prevents the operator from running. Returns `None` if the API server is merely
-/// unreachable or overloaded.
-fn refusal(error: &kube::Error) -> Option<String> {
-    let kube::Error::Api(status) = error else { return None };
-    match status.code {
-        404 => Some(
-            "the KvCluster resource is not installed; install it with: kv-operator crd | kubectl apply --server-side -f -"
-                .into(),
-        ),
-        408 | 429 | 500.. => None,
-        _ => Some(format!("KvClusters cannot be listed: {}", status.message)),
-    }
-}
-
-fn namespace(args: &Args) -> Option<&str> {
-    Some(args.namespace.as_str()).filter(|namespace| *namespace != "all")
-}
-
 fn lease_namespace(args: &Args) -> &str {
     args.lease_namespace.as_deref().unwrap_or("default")
 }
@@ -233,35 +187,67 @@ impl Drop for Acting {
 async fn act(
     clients: Clients,
     args: &Args,
+    scopes: &[Option<&str>],
     metrics: Arc<Metrics>,
     hook: Option<Hook>,
     lease: Option<Held>,
-    stop: impl Future<Output = ()> + Send + Sync + 'static,
+    stop: impl Future<Output = ()> + Clone + Send + Sync + 'static,
 ) {
     metrics.lead();
     let _acting = Acting(Arc::clone(&metrics));
     let wakers = Wakers::default();
-    let mut watches = JoinSet::new();
-    let stores = Stores::start(&clients.patient, namespace(args), &wakers, &mut watches);
-    let mut stop = Box::pin(stop);
-    tokio::select! {
-        ready = stores.ready() => if let Err(error) = ready {
-            tracing::error!(%error, "a Kubernetes watch ended unexpectedly");
-            return;
-        },
-        () = &mut stop => return,
+    let mut node_watch = JoinSet::new();
+    let machines = Machines::watch(&clients.patient, &wakers, &mut node_watch);
+    let leader = Leader { clients, args, metrics, hook, lease, wakers, machines };
+    let manage = |scope| leader.manage(scope, stop.clone());
+    if let [only] = scopes {
+        manage(*only).await;
+    } else {
+        let each = scopes.iter().copied().flatten().map(|namespace| {
+            let manage = move || manage(Some(namespace));
+            namespaces::while_accessible(&leader.clients.patient, namespace, stop.clone(), manage)
+        });
+        join_all(each).await;
     }
-    let image = args.node_image.clone();
-    let mut operator = Operator::new(clients.patient, stores, wakers, metrics, image, identity(args), hook)
-        .evicting(clients.prompt)
-        .allowing_external_ips(args.allow_external_ips);
-    if let Some(lease) = lease {
-        operator = operator.elected(lease_namespace(args), lease);
-    }
-    let client = operator.client.clone();
-    operator.run(namespace(args), stop).await;
-    if let Some(deployment) = args.deployment.as_ref().filter(|_| args.leader_election) {
-        let lease = format!("{}/{}", lease_namespace(args), args.lease_name);
-        unattended::mark_if_last(&client, deployment, &lease, namespace(args)).await;
+}
+
+/// What the controllers of all watched namespaces share.
+struct Leader<'a> {
+    clients: Clients,
+    args: &'a Args,
+    metrics: Arc<Metrics>,
+    hook: Option<Hook>,
+    lease: Option<Held>,
+    wakers: Wakers,
+    machines: Machines,
+}
+
+impl Leader<'_> {
+    /// Manages the KvClusters of one namespace or of all namespaces, until `stop` completes.
+    async fn manage(&self, scope: Option<&str>, stop: impl Future<Output = ()> + Send + Sync + 'static) {
+        let (args, client) = (self.args, &self.clients.patient);
+        let mut watches = JoinSet::new();
+        let stores = Stores::with_machines(client, scope, &self.wakers, &mut watches, self.machines.clone());
+        let mut stop = Box::pin(stop);
+        tokio::select! {
+            ready = stores.ready() => if let Err(error) = ready {
+                tracing::error!(%error, "a Kubernetes watch ended unexpectedly");
+                return;
+            },
+            () = &mut stop => return,
+        }
+        let (wakers, metrics, image) = (self.wakers.clone(), self.metrics.part(), args.node_image.clone());
+        let mut operator =
+            Operator::new(client.clone(), stores, wakers, metrics, image, identity(args), self.hook.clone())
+                .evicting(self.clients.prompt.clone())
+                .allowing_external_ips(args.allow_external_ips);
+        if let Some(lease) = &self.lease {
+            operator = operator.elected(lease_namespace(args), lease.clone());
+        }
+        operator.run(scope, stop).await;
+        if let Some(deployment) = args.deployment.as_ref().filter(|_| args.leader_election) {
+            let lease = format!("{}/{}", lease_namespace(args), args.lease_name);
+            unattended::mark_if_last(client, deployment, &lease, scope).await;
+        }
     }
 }

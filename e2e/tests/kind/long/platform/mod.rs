@@ -1,0 +1,3 @@
+//! Installations that platform teams need: a list of namespaces, and OpenShift.
+
+mod exclusive;
