@@ -15,6 +15,7 @@ import jsonschema
 import yaml
 
 ROOT = Path(__file__).resolve().parents[2]
+CLUSTER_VALUES = "charts/kvcluster-cluster/values.schema.json"
 YAML_BLOCK = re.compile(r"^ *```yaml\n(?P<text>.*?)^ *```", re.MULTILINE | re.DOTALL)
 HEREDOC = re.compile(r"-f - <<'?(\w+)'?\n(?P<text>.*?)^ *\1$", re.MULTILINE | re.DOTALL)
 
@@ -29,9 +30,10 @@ def reject_unknown_fields(schema: dict[str, Any]) -> None:
 
 
 def load_schemas() -> dict[str, Any]:
-    """Returns the schema of each custom resource by kind, and that of the chart as "values"."""
+    """Returns the schema of each custom resource by kind, and those of the charts as "values" and "cluster values"."""
     values = json.loads((ROOT / "charts/kvcluster/values.schema.json").read_bytes())
-    schemas = {"values": values | {"required": []}}
+    cluster_values = json.loads((ROOT / CLUSTER_VALUES).read_bytes())
+    schemas = {"values": values | {"required": []}, "cluster values": cluster_values | {"required": []}}
     for path in (ROOT / "crds").glob("*.yaml"):
         crd = yaml.safe_load(path.read_bytes())["spec"]
         [version] = crd["versions"]
@@ -72,12 +74,21 @@ def problems(document: Any, schemas: dict[str, Any], needs_volume: bool) -> list
             return []
         case dict() if document.keys() <= schemas["values"]["properties"].keys():
             return violations(document, schemas["values"])
+        case dict() if document.keys() <= schemas["cluster values"]["properties"].keys():
+            spec = {"spec": document.pop("spec", {})}
+            return violations(document, schemas["cluster values"]) + problems(spec, schemas, needs_volume)
     return ["expected a manifest, a `spec:` fragment or chart values"]
+
+
+def mismatched_spec_fields(schemas: dict[str, Any]) -> list[str]:
+    """Compares the spec fields that the cluster chart accepts with those of the CRD."""
+    chart, crd = (schemas[name]["properties"]["spec"]["properties"].keys() for name in ("cluster values", "KvCluster"))
+    return [f"{CLUSTER_VALUES}: spec.{name} must be in both this schema and the CRD" for name in sorted(chart ^ crd)]
 
 
 def main() -> None:
     schemas = load_schemas()
-    failures: list[str] = []
+    failures = mismatched_spec_fields(schemas)
     for path in map(Path, sys.argv[1:]):
         for line, text in examples(path):
             try:

@@ -20,6 +20,8 @@ mod backup;
 #[cfg(feature = "kubernetes")]
 mod caveats;
 mod client;
+#[cfg(target_os = "linux")]
+mod connection_check;
 #[cfg(feature = "kubernetes")]
 pub mod crd;
 mod dashboard;

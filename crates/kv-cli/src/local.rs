@@ -157,6 +157,9 @@ enum Command {
     /// Check, release or abandon the source of a migration, or copy it again.
     #[command(subcommand)]
     Source(SourceCommand),
+    /// Connect to a cluster with a mounted connection Secret, and read a key. Exits with 1 if that fails until the
+    /// timeout. The cluster chart's `helm test` runs this command in a pod.
+    CheckConnection(super::connection_check::ConnectionCheck),
     /// Allow a shard that has lost its volumes, or a new cluster that has an earlier archive, to start without its
     /// data. Only works while the status reports VolumesLost for that shard, or ArchiveHasData.
     StartEmpty(StartEmpty),
@@ -327,6 +330,7 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         Command::Status { output, all } => status::status(&layout, output, all).await,
         Command::Switchover(change) => switchover::switchover(&layout, &change).await,
         Command::Rebuild(rebuild) => rebuild.run(&layout).await,
+        Command::CheckConnection(check) => check.run().await,
         Command::Source(SourceCommand::Check(check)) => check.run().await,
         Command::Source(SourceCommand::Abandon(abandon)) => abandon.run(&layout).await,
         Command::Source(SourceCommand::Recopy) => super::source::decide::recopy(&layout).await,

@@ -278,6 +278,12 @@ impl Kind {
             .await
     }
 
+    /// Selects a KvCluster that was created by other means than [`Cluster::apply`], such as Helm.
+    pub fn follow(&mut self, name: &str) {
+        name.clone_into(&mut self.name);
+        self.watch();
+    }
+
     fn watch(&mut self) {
         if self.watcher.is_some() {
             return;

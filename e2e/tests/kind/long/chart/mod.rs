@@ -1,5 +1,6 @@
 //! The chart across releases, and KvClusters under Helm, Flux and Argo CD.
 
+mod cluster;
 mod exclusive;
 mod gitops;
 mod old_image;
