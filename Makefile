@@ -44,15 +44,15 @@ dist: toolchain ## Build the shipped binaries in target/dist, with profile-guide
 	scripts/release/pgo --e2e
 
 .PHONY: package
-package: toolchain ## Build tarballs, a Debian package and the Helm chart in target/package
+package: toolchain ## Build tarballs, a Debian package, the Helm charts and an OLM bundle in target/package
 	@scripts/release/package
 
 .PHONY: release
-release: toolchain ## Build a release for amd64 and arm64, and push the images and chart (REGISTRY=HOST[/PATH])
+release: toolchain ## Build a release for amd64 and arm64, and push the images and charts (REGISTRY=HOST[/PATH])
 	@scripts/release/publish "$${REGISTRY-}"
 
 .PHONY: sign
-sign: ## Sign the images, chart and checksums of `make release` with cosign
+sign: ## Sign the images, charts and checksums of `make release` with cosign
 	@scripts/release/sign
 
 .PHONY: up
@@ -123,6 +123,7 @@ test-long: toolchain ## Run every test at full size, including those on kind
 	$(MAKE) swarm SEED=1 SEEDS=100
 	$(MAKE) swarm SEED=101 SEEDS=12 UPGRADE_FROM=e1374a1e
 	scripts/test/memcheck
+	e2e/olm/validate
 	$(MAKE) deployed
 	$(KIND_ENV)
 	scripts/nextest long-kind
@@ -143,7 +144,7 @@ test-release: toolchain ## Push a trial release to a local registry, and test ev
 test-all: test-long # former name
 
 .PHONY: lint
-lint: lint-workspace lint-local lint-cli ## Check formatting, clippy, dependencies, scripts and documentation
+lint: lint-workspace lint-local lint-cli ## Check formatting, clippy, dependencies, scripts, charts and documentation
 
 .PHONY: lint-local
 lint-local: # the operator as `make up` builds it
@@ -172,6 +173,7 @@ lint-workspace: lint-docs
 	scripts/lint/deny
 	scripts/lint/shell
 	scripts/lint/workflows
+	scripts/lint/charts
 	scripts/test/prerequisites
 	scripts/lint/python
 	scripts/lint/go

@@ -4,6 +4,7 @@
 version=$(sed -n '/^\[workspace.package\]/,/^\[/s/^version = "\(.*\)"/\1/p' Cargo.toml)
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 packages=$target/package
+charts=(kvcluster kvcluster-cluster)
 own_architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
 read -ra architectures <<<"${KV_ARCHITECTURES:-amd64 arm64}" # included in a release
 
