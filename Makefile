@@ -305,12 +305,17 @@ screenshots: tools build ## Regenerate docs/dashboard.png, and save every view i
 	KV_BIN_DIR=$(BIN) node e2e/browser/screenshots.js $${CARGO_TARGET_DIR:-target}/screenshots docs/dashboard.png
 
 .PHONY: crd
-crd: ## Generate crds/, the chart's CRD and docs/reference/{spec,status}.md from the Rust types
+crd: ## Generate crds/, the chart's CRDs and docs/reference/{spec,delegation,status}.md from the Rust types
 	cargo build --locked -p kv-operator
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd >crds/kvclusters.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --template >charts/kvcluster/templates/crd.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvbackups >crds/kvbackups.yaml
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvbackups --template >charts/kvcluster/templates/crd-kvbackups.yaml
+	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvusers >crds/kvusers.yaml
+	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvusers --template >charts/kvcluster/templates/crd-kvusers.yaml
+	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvoperations >crds/kvoperations.yaml
+	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd kvoperations --template >charts/kvcluster/templates/crd-kvoperations.yaml
+	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --delegation-reference >docs/reference/delegation.md
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --reference >docs/reference/spec.md
 	$${CARGO_TARGET_DIR:-target}/debug/kv-operator crd --status-reference >docs/reference/status.md
 

@@ -59,7 +59,7 @@ admissionPolicy: true
 allowExternalIPs: false
 
 crds:
-  # Install the KvCluster and KvBackup CRDs. They are kept when the release is uninstalled.
+  # Install the CRDs and the roles for their users. The CRDs are kept when the release is uninstalled.
   install: true
   # Reject misspelled fields with a ValidatingAdmissionPolicy. The CRD itself preserves unknown fields so that they survive a rollback.
   # Without the policy, the operator reports them in the Stalled condition. A second policy warns of risky specs.

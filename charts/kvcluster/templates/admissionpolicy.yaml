@@ -27,9 +27,12 @@ spec:
         || (has(secret.metadata.labels) && 'kvcluster.io/cluster' in secret.metadata.labels
           && secret.metadata.name.startsWith(secret.metadata.labels['kvcluster.io/cluster'] + '-'))
         || (has(secret.metadata.ownerReferences) && secret.metadata.ownerReferences.exists(owner,
-          owner.kind == 'KvCluster' && secret.metadata.name.startsWith(owner.name + '-'))))
+          (owner.kind == 'KvCluster' && secret.metadata.name.startsWith(owner.name + '-'))
+          || (owner.kind == 'KvUser' && secret.metadata.name == owner.name + '-connection'))))
     reason: Forbidden
-    message: the operator writes only Secrets that have the label kvcluster.io/cluster=NAME, and whose names begin with NAME-
+    message: >-
+      the operator writes only Secrets that have the label kvcluster.io/cluster=NAME, and whose names begin with NAME-,
+      or the connection Secret of a KvUser
   # Other Secret types could be used to obtain or forge tokens.
   - expression: oldObject != null || object.type == 'Opaque'
     reason: Forbidden

@@ -2818,6 +2818,13 @@ spec:
               it.
             nullable: true
             properties:
+              binding:
+                description: The Secret with the connection details, as in the Service Binding specification.
+                properties:
+                  name:
+                    description: Name of the Secret.
+                    type: string
+                type: object
               conditions:
                 description: |-
                   The cluster's conditions. Each has a machine-readable `reason` and a human-readable `message`.

@@ -24,6 +24,16 @@ rules:
 - apiGroups: [kvcluster.io]
   resources: [kvbackups]
   verbs: [list, watch]
+- apiGroups: [kvcluster.io]
+  resources: [kvusers/status, kvoperations/status]
+  verbs: [patch]
+- apiGroups: [kvcluster.io]
+  resources: [kvusers]
+  verbs: [list, watch]
+# delete: spec.ttlAfterFinished
+- apiGroups: [kvcluster.io]
+  resources: [kvoperations]
+  verbs: [list, watch, delete]
 # update: required to set blockOwnerDeletion where owner reference permissions are enforced.
 - apiGroups: [kvcluster.io]
   resources: [kvclusters/finalizers]

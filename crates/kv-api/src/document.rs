@@ -84,6 +84,27 @@ pub fn read(text: &str) -> Result<KvCluster, ReadError> {
     if unknown.is_empty() { Ok(cluster) } else { Err(ReadError::UnknownFields(unknown)) }
 }
 
+/// Parses a manifest's objects of one kind in the API group `kvcluster.io`.
+///
+/// # Errors
+/// If the manifest is neither YAML nor JSON, or such an object has a malformed or unknown field.
+pub fn objects_of_kind<T: serde::de::DeserializeOwned>(text: &str, kind: &str) -> Result<Vec<T>, ReadError> {
+    let parse = |object: Value| {
+        let (name, mut unknown) = (format!("{kind} {}", name_of(&object)), Vec::new());
+        if word(&object, "apiVersion") != "kvcluster.io/v1alpha1" {
+            let reason = "must be kvcluster.io/v1alpha1".to_owned();
+            return Err(ReadError::Field { field: format!("{name}: apiVersion"), reason });
+        }
+        let parsed = super::fields::read(object, &mut unknown).map_err(|error| ReadError::Field {
+            field: format!("{name}: {}", error.path()),
+            reason: error.inner().to_string(),
+        })?;
+        unknown.retain(|path| !["apiVersion", "kind"].contains(&path.as_str()));
+        if unknown.is_empty() { Ok(parsed) } else { Err(ReadError::UnknownFields(unknown)) }
+    };
+    objects(text)?.into_iter().filter(|object| word(object, "kind") == kind).map(parse).collect()
+}
+
 /// Returns the values of the Secrets in a manifest, by Secret name and key.
 ///
 /// # Errors

@@ -41,6 +41,8 @@ mod host_loss;
 mod key_groups;
 #[cfg(feature = "kubernetes")]
 pub mod kv_backup;
+pub mod kv_operation;
+pub mod kv_user;
 pub mod lifecycle;
 pub mod memory;
 mod metadata;
@@ -92,7 +94,9 @@ use autoscaling::Autoscaling;
 #[cfg(feature = "kubernetes")]
 pub(crate) use backup::Scratch;
 pub use backup::{Backup, BackupResources, RESTORABLE, Stream};
-pub use document::{ReadError, is_cluster, keys_without_value, objects, read, secret_names, secrets};
+pub use document::{
+    ReadError, is_cluster, keys_without_value, objects, objects_of_kind, read, secret_names, secrets,
+};
 pub use duration::duration;
 pub use encoding::NEWER_FIELDS;
 pub(crate) use encoding::newer_fields;
@@ -116,13 +120,16 @@ pub use quantity::{bytes, quantity};
 pub use rebalance::{Rebalance, RebalanceStrategy, SingleServerClients};
 pub use receipt::{Candidate, Lost, Proposer, Receipt, ReceiptKind};
 #[cfg(feature = "kubernetes")]
-pub use reference::reference;
+pub use reference::{delegation_reference, reference};
 pub use replication::{Acknowledge, AcknowledgeMode, Replication, Topology, TopologyType};
 pub(crate) use restore::RestoreSpec;
 pub use restore::{HAS_DATA, NOT_ADDED, NOT_CHANGED, NOT_REMOVED, RESTORED, Restore};
 pub use scheduling::{Scheduling, TaintEffect, Toleration, TolerationOperator};
 #[cfg(feature = "kubernetes")]
-pub use schema::{backup_definition, definition, definition_template, definition_yaml, template_of, yaml_of};
+pub use schema::{
+    backup_definition, definition, definition_template, definition_yaml, operation_definition,
+    strict_template_of, template_of, user_definition, yaml_of,
+};
 pub use service::{IpFamily, IpFamilyPolicy, Service};
 pub use service_template::ServiceTemplate;
 pub(crate) use sites::SitePeer;

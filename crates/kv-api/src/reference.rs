@@ -38,6 +38,26 @@ pub fn reference(definition: &Value) -> String {
     text
 }
 
+/// Renders `docs/reference/delegation.md` from the CRDs.
+#[must_use]
+pub fn delegation_reference() -> String {
+    let mut text =
+        "# Fields of a KvUser and a KvOperation\n\nThis page is generated from the CRDs (`make crd`). \
+                    [Delegation](../operating/delegation.md) explains how to use these resources.\n"
+            .to_owned();
+    for definition in [crate::user_definition(), crate::operation_definition()] {
+        let kind = definition.pointer("/spec/names/kind").and_then(Value::as_str).unwrap_or_default();
+        let root = definition.pointer("/spec/versions/0/schema/openAPIV3Schema").unwrap_or(&Value::Null);
+        // Writing to a String cannot fail.
+        let _ = write!(text, "\n## {kind}\n\n{}\n\n{HEAD}", description(root));
+        add_rows(&mut text, "spec.", root.pointer("/properties/spec").unwrap_or(&Value::Null));
+        for (name, field) in fields(root.pointer("/properties/status").unwrap_or(&Value::Null)) {
+            text.push_str(&format!("| `status.{name}` | {} | | {} |\n", values(field), description(field)));
+        }
+    }
+    text
+}
+
 fn fields(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
     schema.get("properties").and_then(Value::as_object).into_iter().flat_map(Map::iter)
 }

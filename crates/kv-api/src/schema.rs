@@ -19,6 +19,9 @@ use super::{KvCluster, KvClusterStatus};
 /// Maximum length of a KvCluster name. Pod names and labels derived from it must fit in 63 characters.
 pub const MAX_NAME: usize = 40;
 
+/// Maximum length of the name of a KvUser or KvOperation.
+pub const MAX_OBJECT_NAME: usize = 128;
+
 /// Maximum length of a duration string. Every allowed duration fits.
 pub const MAX_DURATION: usize = 16;
 
@@ -107,6 +110,37 @@ pub fn backup_definition() -> Value {
     value
 }
 
+/// The CustomResourceDefinition of KvUsers as JSON.
+#[cfg(feature = "kubernetes")]
+pub fn user_definition() -> Value {
+    let mut value = with_root_rules(json!(super::kv_user::KvUser::crd()), Some(super::kv_user::root_rule()));
+    let status = "/spec/versions/0/schema/openAPIV3Schema/properties/status";
+    if let Some(Value::Object(status)) = value.pointer_mut(status) {
+        status.insert("default".into(), json!({ "observedGeneration": KvClusterStatus::UNSEEN }));
+    }
+    value
+}
+
+/// The CustomResourceDefinition of KvOperations as JSON.
+#[cfg(feature = "kubernetes")]
+pub fn operation_definition() -> Value {
+    with_root_rules(json!(super::kv_operation::KvOperation::crd()), None)
+}
+
+/// Completes the derived definition of KvUsers or KvOperations.
+#[cfg(feature = "kubernetes")]
+fn with_root_rules(mut definition: Value, rule: Option<Value>) -> Value {
+    tidy(&mut definition);
+    let name = json!({
+        "rule": format!("self.metadata.name.size() <= {MAX_OBJECT_NAME}"),
+        "message": format!("metadata.name must have at most {MAX_OBJECT_NAME} characters"),
+    });
+    if let Some(Value::Object(schema)) = definition.pointer_mut("/spec/versions/0/schema/openAPIV3Schema") {
+        schema.insert("x-kubernetes-validations".into(), std::iter::once(name).chain(rule).collect());
+    }
+    definition
+}
+
 /// The CustomResourceDefinition for `crds/`.
 ///
 /// # Errors
@@ -143,9 +177,21 @@ pub fn template_of(mut definition: Value) -> Result<String, serde_saphyr::ser::E
     if let Some(spec) = definition.pointer_mut("/spec/versions/0/schema/openAPIV3Schema/properties/spec") {
         keep_unknown_fields("spec", spec, &mut free_form);
     }
+    let annotations =
+        json!({ "helm.sh/resource-policy": "keep", "kvcluster.io/free-form": free_form.join(",") });
+    annotated_template(definition, annotations)
+}
+
+/// Like [`template_of`], but the API server rejects unknown fields. This is for resources in which an ignored field would
+/// change the meaning, such as a misspelled `passwordsFrom`.
+#[cfg(feature = "kubernetes")]
+pub fn strict_template_of(definition: Value) -> Result<String, serde_saphyr::ser::Error> {
+    annotated_template(definition, json!({ "helm.sh/resource-policy": "keep" }))
+}
+
+#[cfg(feature = "kubernetes")]
+fn annotated_template(mut definition: Value, annotations: Value) -> Result<String, serde_saphyr::ser::Error> {
     if let Some(Value::Object(metadata)) = definition.get_mut("metadata") {
-        let annotations =
-            json!({ "helm.sh/resource-policy": "keep", "kvcluster.io/free-form": free_form.join(",") });
         metadata.insert("annotations".into(), annotations);
     }
     let yaml = serde_saphyr::to_string(&definition)?;
@@ -291,6 +337,14 @@ mod tests {
             ("charts/kvcluster/templates/crd.yaml", definition_template().unwrap()),
             ("crds/kvbackups.yaml", yaml_of(&backup_definition()).unwrap()),
             ("charts/kvcluster/templates/crd-kvbackups.yaml", template_of(backup_definition()).unwrap()),
+            ("crds/kvusers.yaml", yaml_of(&user_definition()).unwrap()),
+            ("charts/kvcluster/templates/crd-kvusers.yaml", strict_template_of(user_definition()).unwrap()),
+            ("crds/kvoperations.yaml", yaml_of(&operation_definition()).unwrap()),
+            (
+                "charts/kvcluster/templates/crd-kvoperations.yaml",
+                strict_template_of(operation_definition()).unwrap(),
+            ),
+            ("docs/reference/delegation.md", crate::delegation_reference()),
             ("docs/reference/spec.md", crate::reference(&definition())),
             ("docs/reference/status.md", crate::status_reference::render()),
         ];

@@ -162,7 +162,7 @@ impl KvClusterStatus {
     }
 }
 
-/// Adds the fields that exist only for `kubectl get`, and that the operator never reads back.
+/// Adds the fields that exist only for `kubectl get` and other tools, and that the operator never reads back.
 fn derived_fields_in_schema(status: &mut schemars::Schema) {
     if let Some(serde_json::Value::Object(properties)) = status.get_mut("properties") {
         let description = "Paused or Hibernated, while that condition is true and the cluster has no problems. If set, \
@@ -173,6 +173,12 @@ fn derived_fields_in_schema(status: &mut schemars::Schema) {
              `<1m`, `<10m`, `<1h`, or whole hours or days. Omitted if nothing can be restored.";
         let age = serde_json::json!({ "type": "string", "description": description });
         properties.insert("recoveryPointAge".to_owned(), age);
+        let binding = serde_json::json!({
+            "type": "object",
+            "description": "The Secret with the connection details, as in the Service Binding specification.",
+            "properties": { "name": { "type": "string", "description": "Name of the Secret." } },
+        });
+        properties.insert("binding".to_owned(), binding);
     }
 }
 

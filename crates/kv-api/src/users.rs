@@ -19,7 +19,7 @@ const PASSWORD_KEY: &str = "password";
 const EVERYTHING: &str = "~* &* +@all";
 
 /// Prefixes of ACL rules that contain a password or its hash.
-const PASSWORD_RULES: [char; 4] = ['>', '<', '#', '!'];
+pub(super) const PASSWORD_RULES: [char; 4] = ['>', '<', '#', '!'];
 
 /// Client authentication.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -68,7 +68,7 @@ impl PasswordRef {
 }
 
 /// Whether Kubernetes allows this key in a Secret. Such a key is also safe to use as a file name.
-fn is_secret_key(key: &str) -> bool {
+pub(super) fn is_secret_key(key: &str) -> bool {
     (1..=253).contains(&key.len())
         && key != "."
         && !key.starts_with("..")

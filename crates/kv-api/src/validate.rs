@@ -17,7 +17,7 @@ use crate::object::Quantity;
 use super::duration::{FORMAT, duration};
 use super::quantity::{quantity, suggestion};
 use super::redact::without_credentials;
-use super::schema::MAX_NAME;
+use super::schema::{MAX_NAME, MAX_OBJECT_NAME};
 use super::{GameDays, KvCluster, TIERING, Volume, memory};
 
 /// A field with an invalid value.
@@ -154,6 +154,22 @@ fn wrong_directives(config: &BTreeMap<String, String>) -> Vec<InvalidField> {
 pub(super) struct Findings(Vec<InvalidField>);
 
 impl Findings {
+    /// Returns `value` if no field is invalid.
+    pub(super) fn into_result<T>(self, value: T) -> Result<T, Vec<InvalidField>> {
+        if self.0.is_empty() { Ok(value) } else { Err(self.0) }
+    }
+
+    /// Checks the name of a KvUser or KvOperation. A valid name is also safe to use as a file name.
+    pub(super) fn object_name(&mut self, name: &str) {
+        let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+        let is_valid = name.len() <= MAX_OBJECT_NAME
+            && name.starts_with(is_alphanumeric)
+            && name.chars().all(|c| is_alphanumeric(c) || "-.".contains(c));
+        self.require(is_valid, "metadata.name", || {
+            format!("must have 1 to {MAX_OBJECT_NAME} lower-case letters, digits, '-' or '.', and start with a letter or digit")
+        });
+    }
+
     fn volume(&mut self, Volume { size, metadata, rebuild_after, .. }: &Volume) {
         self.require(quantity(size).is_some_and(|size| size > 0.0), "spec.storage.volume.size", || {
             format!("must be a quantity above 0, such as 10Gi, not {size:?}{}", suggestion(size))

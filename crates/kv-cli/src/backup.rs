@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use kv_archive::{Contents, Drill, RETENTION, Report, Request, is_name};
+use kv_archive::{Contents, RETENTION, Report, Request, is_name};
+use kv_engine::delegation::operations::{drill_result, next_drill_ms};
 use kv_engine::{moment, percent};
 use kv_protocol::backup::catalog::Manifest;
 use serde_json::{Value, json};
@@ -221,24 +222,15 @@ async fn set_kept(archive: &impl Archive, name: &str, is_kept: bool) -> Result<(
 
 /// Runs a drill on the latest recovery point, and waits for the result.
 pub(super) async fn drill(archive: &impl Archive) -> Result<ExitCode, Failure> {
-    let (contents, report) = contents(archive).await?;
-    let (_, until_ms) =
-        contents.span.ok_or("there is no intact backup to test; see the Restorable condition")?;
-    // Both times are from the clock of kv-backup, which may differ from this one.
-    let since_ms = until_ms.max(report.drill.map_or(0, |last| last.time_ms.saturating_add(1)));
+    let (_, report) = contents(archive).await?;
+    let since_ms =
+        next_drill_ms(&report).ok_or("there is no intact backup to test; see the Restorable condition")?;
     note("Restoring the latest recovery point in kv-backup, and verifying the result");
     let outcome = |report: &Report| report.drill.clone().filter(|drill| drill.time_ms >= since_ms);
     let drill = carry_out(archive, &Request::Drill(since_ms), outcome, |_| None).await?;
     match drill.problem {
         None => Ok(print(&drill_result(&drill)).map(|()| ExitCode::SUCCESS)?),
         Some(problem) => Err(format!("the drill failed: {}", problem.message).into()),
-    }
-}
-
-fn drill_result(drill: &Drill) -> String {
-    match &drill.problem {
-        None => format!("The drill at {} passed with {} keys", time(drill.time_ms), drill.keys),
-        Some(problem) => format!("The drill at {} failed: {}", time(drill.time_ms), problem.message),
     }
 }
 

@@ -21,12 +21,17 @@ pub struct Args {
     /// Print a Markdown reference of all conditions and events instead.
     #[arg(long, hide = true, exclusive = true)]
     status_reference: bool,
+    /// Print a Markdown reference of the fields of KvUsers and KvOperations instead.
+    #[arg(long, hide = true, exclusive = true)]
+    delegation_reference: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Resource {
     Kvclusters,
     Kvbackups,
+    Kvusers,
+    Kvoperations,
 }
 
 /// Runs the subcommand.
@@ -37,10 +42,16 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
     let definition = match args.resource {
         Resource::Kvclusters => kv_api::definition(),
         Resource::Kvbackups => kv_api::backup_definition(),
+        Resource::Kvusers => kv_api::user_definition(),
+        Resource::Kvoperations => kv_api::operation_definition(),
     };
     let text = match args {
         Args { status_reference: true, .. } => kv_api::status_reference::render(),
         Args { reference: true, .. } => kv_api::reference(&definition),
+        Args { delegation_reference: true, .. } => kv_api::delegation_reference(),
+        Args { template: true, resource: Resource::Kvusers | Resource::Kvoperations, .. } => {
+            kv_api::strict_template_of(definition)?
+        }
         Args { template: true, .. } => kv_api::template_of(definition)?,
         Args { .. } => kv_api::yaml_of(&definition)?,
     };

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -11,6 +12,7 @@ use kube::api::{Api, ListParams, Patch, PatchParams};
 use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Client, Config};
 use kv_api::annotations::switchover_request;
+use kv_api::kv_operation::{self, KvOperationSpec};
 use kv_api::{KvCluster, KvClusterStatus};
 use kv_engine::dialer::Dialer;
 use kv_kubernetes::build::DesiredCluster;
@@ -38,10 +40,12 @@ use crate::gameday::{Blind, ClusterAccess, Stream, secured};
 
 mod archive;
 mod dashboard;
+mod operation;
 mod plan;
 mod reach;
 
 use archive::Forwarded;
+use operation::{Operations, Wait};
 use reach::InNamespace;
 
 /// Inspect and manage KvClusters.
@@ -162,8 +166,8 @@ enum Command {
         #[command(flatten)]
         restore: Restore,
     },
-    /// Run a restore test on the latest recovery point, and wait for the result. Requires the same permissions as
-    /// `backups`.
+    /// Run a restore test on the latest recovery point, and wait for the result. Requires permission to create
+    /// KvOperations, or the same permissions as `backups`.
     Drill {
         /// Name of the KvCluster.
         name: String,
@@ -288,6 +292,9 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
     if let Some(name) = args.command.reads_status() {
         super::caveats::warn(&client, &of(name.to_owned()).get().await?).await;
     }
+    if let Some(code) = run_as_operation(&client, &namespace, &args.command).await? {
+        return Ok(code);
+    }
     let reach = |name| InNamespace { client: client.clone(), namespace: namespace.clone(), name };
     match args.command {
         Command::Dashboard { name, dashboard } => {
@@ -343,6 +350,42 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
             receipts::print(&status.failovers, output)
         }
     }
+}
+
+/// Runs a command as a KvOperation. Returns `None` if that is not possible.
+async fn run_as_operation(
+    client: &Client,
+    namespace: &str,
+    command: &Command,
+) -> Result<Option<ExitCode>, Failure> {
+    let node = |node: &String| Some(kv_operation::Node { node: node.clone() });
+    let (none, mut notes) = (KvOperationSpec::default(), Vec::new());
+    let (name, verb, task, wait) = match command {
+        Command::Switchover { name, change } => {
+            let switchover = Some(kv_operation::Switchover { shard: change.shard, to: change.to.clone() });
+            let wait = Wait::OrCancel(Duration::from_secs(change.timeout));
+            (name.as_str(), "switchover", KvOperationSpec { switchover, ..none }, wait)
+        }
+        Command::Restart { name, restart: Restart { node: Some(target), timeout }, no_wait } => {
+            let clusters: Api<KvCluster> = Api::namespaced(client.clone(), namespace);
+            notes = super::restart::notes(&clusters.get(name).await.map_err(failure)?);
+            let wait = if *no_wait { Wait::Accepted } else { Wait::AtMost(Duration::from_secs(*timeout)) };
+            (name.as_str(), "restart", KvOperationSpec { restart: node(target), ..none }, wait)
+        }
+        Command::Rebuild { rebuild, .. } => {
+            let Some(name) = command.reads_status() else { return Ok(None) };
+            let wait = Wait::AtMost(Duration::from_secs(rebuild.timeout.into()));
+            (name, "rebuild", KvOperationSpec { rebuild: node(&rebuild.node), ..none }, wait)
+        }
+        Command::Drill { name } => (
+            name.as_str(),
+            "drill",
+            KvOperationSpec { drill: Some(kv_operation::Drill {}), ..none },
+            Wait::Finished,
+        ),
+        _ => return Ok(None),
+    };
+    Operations::of(client, namespace, name, notes).run(verb, task, wait).await
 }
 
 async fn connect(context: Option<String>) -> Result<Client, Failure> {

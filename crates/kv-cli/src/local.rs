@@ -34,6 +34,7 @@ use reach::Folder;
 mod annotated;
 mod backup;
 mod dashboard;
+mod delegation;
 mod desired;
 mod detach;
 mod down;
@@ -41,6 +42,7 @@ mod follow;
 mod gameday;
 mod list;
 mod manifest;
+mod objects;
 mod output;
 mod plan;
 mod processes;
@@ -78,8 +80,17 @@ enum Command {
     Up(UpArgs),
     /// Update the cluster from a manifest. Takes effect immediately if `up` is running, otherwise when it
     /// next starts.
+    ///
+    /// The manifest may also have KvUsers, KvOperations and Secrets. If it has no KvCluster, the command waits for their
+    /// results.
     Apply {
-        /// KvCluster manifest in YAML or JSON, or - for standard input.
+        /// Manifest in YAML or JSON, or - for standard input.
+        #[arg(short, long)]
+        file: PathBuf,
+    },
+    /// Delete the KvUsers and KvOperations that a manifest names.
+    Delete {
+        /// Manifest in YAML or JSON, or - for standard input.
         #[arg(short, long)]
         file: PathBuf,
     },
@@ -306,7 +317,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         }
         Command::Up(up) if up.detach => detach::detach(&layout, &up).await,
         Command::Up(up) => up::up(layout, &up).await,
-        Command::Apply { file } => change(&layout, false, || desired::admit_file(&layout, &file, None)),
+        Command::Apply { file } => objects::apply(&layout, &file).await,
+        Command::Delete { file } => objects::delete(&layout, &file),
         Command::Get { output } => manifest::get(&layout, output),
         Command::Edit => manifest::edit(&layout),
         Command::Scale { fields, wait } => scale::scale(&layout, &fields, wait).await,

@@ -22,7 +22,7 @@ pub(super) struct Rebuild {
     pub node: String,
     /// Seconds to wait for the node to be in sync. The resync continues after a timeout.
     #[arg(long, default_value_t = 600)]
-    timeout: u32,
+    pub timeout: u32,
 }
 
 /// Status polling interval.

@@ -9,6 +9,7 @@ use clap::Parser;
 use jiff::Timestamp;
 use kv_api::lifecycle::Restarts;
 use kv_api::{KvCluster, KvClusterStatus, NodeHealth, RESTARTING, WantedState};
+pub(super) use kv_engine::delegation::operations::Instance;
 use tokio::time::{Instant, sleep};
 
 use super::{Failure, note, print};
@@ -24,17 +25,10 @@ const QUIET: Duration = Duration::from_secs(20);
 #[group(skip)] // Otherwise clap would give the argument group the same name as the enclosing subcommand.
 pub struct Restart {
     /// Name of the node. Default: all nodes and proxies.
-    node: Option<String>,
+    pub(super) node: Option<String>,
     /// Seconds to wait for each node to restart. The restart continues after a timeout.
     #[arg(long, default_value_t = 600)]
-    timeout: u64,
-}
-
-/// The process or pod of a node or of a proxy.
-pub(super) struct Instance {
-    pub started: Timestamp,
-    /// Whether the provider reports the instance as ready for clients.
-    pub is_ready: bool,
+    pub(super) timeout: u64,
 }
 
 /// The environment in which the cluster runs: Kubernetes or local.
@@ -73,15 +67,7 @@ impl Restart {
                  after a switchover"
                 .to_owned(),
         })?;
-        if cluster.counts().1 == 0 && cluster.volume().is_some() {
-            note("note: a shard without replicas is unavailable while its node restarts");
-        }
-        if cluster.spec.updates.at(Timestamp::now()).is_closed() {
-            note(
-                "note: this does not wait for spec.updates.windows, and restarting also applies any \
-                 pending update",
-            );
-        }
+        notes(&cluster).into_iter().for_each(note);
         if waits {
             self.follow(place, instances.into_keys().collect(), until).await?;
         }
@@ -131,6 +117,20 @@ impl Restart {
             }
         }
     }
+}
+
+/// The effects of a restart that a user may not expect.
+pub(super) fn notes(cluster: &KvCluster) -> Vec<&'static str> {
+    let mut notes = Vec::new();
+    if cluster.counts().1 == 0 && cluster.volume().is_some() {
+        notes.push("note: a shard without replicas is unavailable while its node restarts");
+    }
+    if cluster.spec.updates.at(Timestamp::now()).is_closed() {
+        notes.push(
+            "note: this does not wait for spec.updates.windows, and restarting also applies any pending update",
+        );
+    }
+    notes
 }
 
 fn check_state(cluster: &KvCluster) -> Result<(), String> {

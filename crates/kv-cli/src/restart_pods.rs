@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use kube::{Client, ResourceExt};
 use kv_api::KvCluster;
+use kv_kubernetes::lifecycle::instance;
 use kv_kubernetes::{explain, names};
 use serde_json::json;
 
@@ -47,14 +48,4 @@ impl Place for Pods {
         let written = self.clusters.patch_metadata(&self.name, &PatchParams::default(), &patch).await;
         Ok(written.map(drop).map_err(|error| explain(&error))?)
     }
-}
-
-/// Returns `None` for a terminated pod. Evicted pods remain until they are garbage collected.
-fn instance(pod: &Pod) -> Option<Instance> {
-    let status = pod
-        .status
-        .as_ref()
-        .filter(|status| !matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")))?;
-    let is_ready = status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True");
-    Some(Instance { started: pod.metadata.creation_timestamp.as_ref()?.0, is_ready })
 }

@@ -18,13 +18,13 @@ use super::{Failure, IS_HIBERNATED};
 pub struct Switchover {
     /// Index of the shard.
     #[arg(long)]
-    shard: u16,
+    pub(super) shard: u16,
     /// Node to promote. Default: the ready replica with the lowest lag.
     #[arg(long)]
-    to: Option<String>,
+    pub(super) to: Option<String>,
     /// Seconds to wait for the switchover. The request is withdrawn after a timeout.
     #[arg(long, default_value_t = 30)]
-    timeout: u64,
+    pub(super) timeout: u64,
 }
 
 /// Interval for checking whether the node has become master.

@@ -48,6 +48,7 @@ mod compat;
 mod conditions;
 mod config;
 mod damage;
+pub mod delegation;
 pub mod dialer;
 mod execute;
 mod failing_work;
@@ -209,6 +210,8 @@ pub struct ClusterEngine<P: Platform + 'static> {
     login: Option<Box<(Source, Login)>>,
     /// The users that all nodes should have.
     users: Users,
+    /// The requests of KvUsers and KvOperations.
+    delegation: Arc<delegation::Delegation>,
     /// The key groups of the nodes.
     groups: groups::Groups,
     advisor: Option<shardable::Advisor>,
@@ -278,6 +281,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             lost: Lost::default(),
             login: None,
             users: Users::new(),
+            delegation: Arc::new(delegation::Delegation::unused()),
             groups: groups::Groups::default(),
             advisor: None,
             shared_directives: shared_directives::Known::default(),
@@ -292,6 +296,12 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             notified: generation,
             steady: ScaleInStabilizer::new(before.and_then(|before| before.target_shards), Instant::now()),
         }
+    }
+
+    /// Makes the engine serve the cluster's KvUsers and KvOperations.
+    #[must_use]
+    pub fn with_delegation(self, delegation: Arc<delegation::Delegation>) -> Self {
+        Self { delegation, ..self }
     }
 
     /// Runs until the sender of `wanted` or this future is dropped.

@@ -20,6 +20,7 @@ use super::jobs::{Done, Job};
 use super::prober::NodeHandle;
 use super::sight::SILENT_MS;
 use super::{ClusterEngine, DesiredState, old_nodes};
+use crate::delegation::ownership::{Assignment, DelegatedUser, Outcome};
 use crate::provider::{Platform, SecretStore, SecretValues};
 
 /// How often the Secrets are read. User-provided Secrets are not watched, because they have no label to
@@ -28,6 +29,9 @@ const PERIOD: Duration = Duration::from_secs(10);
 
 /// Number of concurrent Secret reads.
 const READERS: usize = 8;
+
+/// How long a new engine waits for the list of KvUsers before it synchronizes the other users.
+const LISTING: Duration = Duration::from_secs(5);
 
 /// The engine's view of the users.
 pub(super) struct Users {
@@ -41,12 +45,34 @@ pub(super) struct Users {
     /// The `default` user's password hash in the table, and whether the provider has been told that the nodes
     /// have it.
     password: (Option<String>, bool),
+    /// The KvUsers at the time the table was built.
+    delegated: Delegated,
+    started: Instant,
+}
+
+/// The KvUsers that a table is built from, and the outcomes of the latest table.
+#[derive(Clone, Debug, Default)]
+struct Delegated {
+    /// `None` until the KvUsers have been listed.
+    users: Option<Arc<[DelegatedUser]>>,
+    outcomes: Arc<[Outcome]>,
+    /// Whether a user name is between two owners, so that the table must be rebuilt immediately.
+    needs_another_round: bool,
 }
 
 impl Users {
     pub fn new() -> Self {
         let (due, password) = (Instant::now(), (None, false));
-        Self { table: Table::default(), digest: String::new(), access: None, due, password }
+        let delegated = Delegated::default();
+        Self {
+            table: Table::default(),
+            digest: String::new(),
+            access: None,
+            due,
+            password,
+            delegated,
+            started: due,
+        }
     }
 }
 
@@ -61,6 +87,7 @@ pub struct Exchanged {
     pub problems: Vec<String>,
     /// Warnings about users and rules that were removed because they are no longer in `spec.users`.
     removals: Vec<String>,
+    delegated: Delegated,
 }
 
 impl<P: Platform + 'static> ClusterEngine<P> {
@@ -79,8 +106,17 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             let digest = node.report.as_ref().and_then(|report| report.users_digest.as_ref());
             digest.is_none_or(|digest| *digest == self.users.digest)
         };
-        let is_known = self.users.access.as_ref() == Some(&wanted.access);
+        let delegated = self.delegation.requested_users();
+        if delegated.is_none() && self.users.started.elapsed() < LISTING {
+            return false;
+        }
+        let is_known = self.users.access.as_ref() == Some(&wanted.access)
+            && self.users.delegated.users == delegated
+            && !self.users.delegated.needs_another_round;
         let have_all = is_known && nodes.iter().all(has_table);
+        if have_all {
+            self.delegation.note_outcomes(Arc::clone(&self.users.delegated.outcomes));
+        }
         if have_all && let (Some(hash), is_noted @ false) = &mut self.users.password {
             self.provider.note_password(hash);
             *is_noted = true;
@@ -90,6 +126,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             let exchange = Exchange {
                 has_sites: self.site_mode().is_some(),
                 access: wanted.access.clone(),
+                delegated: Delegated { users: delegated, ..self.users.delegated.clone() },
                 table: self.users.table.clone(),
                 peers: nodes.into_iter().filter_map(|node| self.peer(node)).collect(),
                 now_ms: now_ms(),
@@ -122,17 +159,20 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     /// Applies the result of a user table synchronization. Returns whether anything changed.
     pub(super) fn take_users(&mut self, exchanged: Exchanged) -> bool {
         self.reporter.failed(Job::Users, &exchanged.problems);
-        let Exchanged { table, access, password, removals, .. } = exchanged;
+        let Exchanged { table, access, password, removals, delegated, .. } = exchanged;
         for text in removals {
             self.reporter.event(None, true, "UsersRemoved", text);
         }
         let until_end = table.next_end(access.grace_ms).map(|end| end.saturating_sub(now_ms()));
         let pause = until_end.map_or(PERIOD, |ms| PERIOD.min(Duration::from_millis(ms)));
         let (digest, access) = (table.digest(), Some(access));
-        let changed = digest != self.users.digest || access != self.users.access;
+        let changed = digest != self.users.digest
+            || access != self.users.access
+            || delegated.users != self.users.delegated.users
+            || delegated.outcomes != self.users.delegated.outcomes;
         let is_noted = self.users.password.1 && self.users.password.0 == password;
-        self.users =
-            Users { table, digest, access, due: Instant::now() + pause, password: (password, is_noted) };
+        let (due, password, started) = (Instant::now() + pause, (password, is_noted), self.users.started);
+        self.users = Users { table, digest, access, due, password, delegated, started };
         changed
     }
 }
@@ -153,6 +193,7 @@ struct Peer {
 /// One synchronization of the user table with the nodes.
 struct Exchange {
     access: Access,
+    delegated: Delegated,
     table: Table,
     peers: Vec<Peer>,
     has_sites: bool,
@@ -181,7 +222,12 @@ impl Exchange {
                 passwords,
             });
         }
-        let mut next = self.given(&wanted);
+        let Delegated { users: requested, outcomes: previous, .. } = &self.delegated;
+        let mut assignment = Assignment::new(requested.as_deref(), previous, &wanted, &self.table);
+        if let Some(old) = self.peers.iter().find(|peer| peer.digest.is_none()) {
+            assignment.refuse(|_| Some(format!("the image of {} is too old to support ACL users", old.name)));
+        }
+        let mut next = self.given(&assignment.with_spec(&wanted));
         let refused = self.refused(&next.given_since(&self.table)).await?;
         if !refused.is_empty() {
             for (user, wanted) in self.access.users.iter().zip(&mut wanted) {
@@ -190,20 +236,28 @@ impl Exchange {
                     wanted.rules = None;
                 }
             }
-            next = self.given(&wanted);
+            assignment.refuse(|name| refused.get(name).cloned());
+            next = self.given(&assignment.with_spec(&wanted));
         }
         problems.extend(self.too_old());
         problems.extend(self.send(&next).await);
         let default = wanted.into_iter().find(|user| user.name == users::DEFAULT);
         let password = default.and_then(|user| user.passwords?.pop());
         let removals = self.removals(&next);
-        Ok(Exchanged { table: next, access: self.access, password, problems, removals })
+        let delegated = Delegated {
+            users: self.delegated.users,
+            needs_another_round: assignment.needs_another_round(),
+            outcomes: assignment.into_outcomes(&next).into(),
+        };
+        Ok(Exchanged { table: next, access: self.access, password, problems, removals, delegated })
     }
 
     /// Warnings about users that were created from the spec and have since been removed from it.
     fn removals(&self, next: &Table) -> Vec<String> {
         let given = self.table.given_since(&Table::default());
-        let names = given.rules().map(|(name, _)| name);
+        let owners = self.delegated.outcomes.iter().map(|outcome| &outcome.user).filter(|user| user.is_owner);
+        let delegated: BTreeSet<_> = owners.map(|user| user.wanted.name.as_str()).collect();
+        let names = given.rules().map(|(name, _)| name).filter(|name| !delegated.contains(name));
         let gone: Vec<_> =
             names.filter(|name| *name != PROXY_USER && next.rules_of(name).is_none()).collect();
         let deleted = (!gone.is_empty())

@@ -1,5 +1,5 @@
 //! Pure functions that compute the Secret `NAME-connection`, which has everything an application needs to
-//! connect.
+//! connect, and the Secrets of KvUsers. The keys follow the Service Binding specification.
 //!
 //! Applications may read the Secret at any time, so a new password, address or scheme is only published once
 //! it works.
@@ -16,6 +16,7 @@ use super::names;
 use super::secrets::PASSWORD_KEY;
 
 const HOST_KEY: &str = "host";
+const URI_KEY: &str = "uri";
 
 /// All but the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
@@ -36,24 +37,17 @@ pub(super) struct Connection<'a> {
 impl Connection<'_> {
     /// The values of the Secret; `None` while there is no password.
     pub fn values(&self) -> Option<SecretValues> {
-        let (host, port) = (self.host(), names::CLIENT_PORT);
-        let mut values = SecretValues::new();
-        let mut login = String::new();
-        if !self.is_default_off() {
-            let password = self.password()?;
-            login = format!("{DEFAULT}:{}@", percent_encode(&password, ENCODED));
-            values.extend([("username".to_owned(), DEFAULT.into()), (PASSWORD_KEY.to_owned(), password)]);
-        }
+        let password = if self.is_default_off() { None } else { Some(self.password()?) };
         let tls = self.tls.filter(|state| state.mode.is_some());
         // In `Accept` mode, some nodes or proxies may still be running without TLS.
-        let scheme =
-            if tls.is_some_and(|state| state.mode > Some(Mode::Accept)) { "rediss" } else { "redis" };
-        let authorities = tls.map(State::authorities).filter(|text| !text.is_empty());
-        values.extend(authorities.map(|text| (CA.to_owned(), text.into_bytes())));
-        let uri = format!("{scheme}://{login}{host}:{port}");
-        let texts = [("uri", uri), (HOST_KEY, host), ("port", port.to_string())];
-        values.extend(texts.map(|(key, text)| (key.to_owned(), text.into_bytes())));
-        Some(values)
+        let uses_tls = tls.is_some_and(|state| state.mode > Some(Mode::Accept));
+        let authorities = tls.map(State::authorities).filter(|text| !text.is_empty()).map(String::into_bytes);
+        Some(entries(
+            &self.host(),
+            uses_tls,
+            authorities,
+            password.as_deref().map(|password| (DEFAULT, password)),
+        ))
     }
 
     fn is_default_off(&self) -> bool {
@@ -93,6 +87,40 @@ impl Connection<'_> {
     }
 }
 
+/// The values for a KvUser's Secret: the address and CA from the values of the `cluster`, with the user's own credentials.
+pub(super) fn for_user(cluster: &SecretValues, username: &str, password: &[u8]) -> SecretValues {
+    let host = cluster.get(HOST_KEY).map(|host| String::from_utf8_lossy(host)).unwrap_or_default();
+    let uses_tls = cluster.get(URI_KEY).is_some_and(|uri| uri.starts_with(b"rediss:"));
+    entries(&host, uses_tls, cluster.get(CA).cloned(), Some((username, password)))
+}
+
+fn entries(
+    host: &str,
+    uses_tls: bool,
+    authorities: Option<Vec<u8>>,
+    login: Option<(&str, &[u8])>,
+) -> SecretValues {
+    let mut values = SecretValues::new();
+    let mut userinfo = String::new();
+    if let Some((username, password)) = login {
+        userinfo = format!(
+            "{}:{}@",
+            percent_encode(username.as_bytes(), ENCODED),
+            percent_encode(password, ENCODED)
+        );
+        values.extend([("username".to_owned(), username.into()), (PASSWORD_KEY.to_owned(), password.into())]);
+    }
+    if let Some(authorities) = authorities {
+        values.extend([CA, "certificates"].map(|key| (key.to_owned(), authorities.clone())));
+    }
+    let (scheme, port) = (if uses_tls { "rediss" } else { "redis" }, names::CLIENT_PORT.to_string());
+    let uri = format!("{scheme}://{userinfo}{host}:{port}");
+    let texts =
+        [("type", "redis"), ("provider", "kvcluster"), (URI_KEY, &uri), (HOST_KEY, host), ("port", &port)];
+    values.extend(texts.map(|(key, text)| (key.to_owned(), text.into())));
+    values
+}
+
 #[cfg(test)]
 mod tests {
     use kv_api::testing;
@@ -123,7 +151,16 @@ mod tests {
         let client = redis::Client::open(uri).unwrap();
         assert_eq!(client.get_connection_info().redis_settings().password(), Some(password));
         let keys: Vec<_> = connection.values().unwrap().into_keys().collect();
-        assert_eq!(keys, ["host", "password", "port", "uri", "username"]);
+        assert_eq!(keys, ["host", "password", "port", "provider", "type", "uri", "username"]);
+    }
+
+    #[test]
+    fn a_user_gets_the_address_and_ca_but_not_the_password_of_the_cluster() {
+        let cluster = entries("shop.market.svc", true, Some(b"PEM".to_vec()), Some((DEFAULT, b"hunter2")));
+        let values = for_user(&cluster, "web:a", b"own");
+        assert_eq!(values["uri"], b"rediss://web%3Aa:own@shop.market.svc:6379");
+        assert_eq!([&values[CA], &values["certificates"]], [b"PEM"; 2]);
+        assert!(values.values().all(|value| !String::from_utf8_lossy(value).contains("hunter2")));
     }
 
     #[test]

@@ -16,6 +16,7 @@ use kube::api::{Api, Patch, PatchParams};
 use kube::{Resource, ResourceExt};
 use kv_api::lifecycle::{RESTARTED, Restarts};
 use kv_api::{KvClusterSpec, WantedState};
+use kv_engine::delegation::operations::Instance;
 use kv_engine::lock;
 use kv_engine::provider::{Applied, Inventory, SightedNode, SightedProxy};
 use kv_plan::{Presence, Template};
@@ -137,6 +138,16 @@ fn key(cluster: &DesiredCluster) -> Key {
 
 fn created(pod: &Pod) -> Option<Timestamp> {
     pod.metadata.creation_timestamp.as_ref().map(|time| time.0)
+}
+
+/// When a pod was created and whether it is ready. Returns `None` for a terminated pod. Evicted pods remain until they are garbage collected.
+pub fn instance(pod: &Pod) -> Option<Instance> {
+    let status = pod
+        .status
+        .as_ref()
+        .filter(|status| !matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")))?;
+    let is_ready = status.conditions.iter().flatten().any(|one| one.type_ == "Ready" && one.status == "True");
+    Some(Instance { started: created(pod)?, is_ready })
 }
 
 /// Whether all StatefulSets are hibernated.

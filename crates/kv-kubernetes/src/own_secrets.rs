@@ -50,6 +50,8 @@ pub(super) struct OwnSecrets {
     restored: Vec<Problem>,
     /// Secrets that cannot be written because their names are taken.
     taken: BTreeMap<String, Problem>,
+    /// The latest values for `NAME-connection`, even if that name is taken.
+    connection: Option<SecretValues>,
 }
 
 /// Inputs that trigger a new check of the Secrets when they change.
@@ -91,6 +93,7 @@ impl OwnSecrets {
             writes: 0,
             restored: Vec::new(),
             taken: BTreeMap::new(),
+            connection: None,
         }
     }
 
@@ -344,10 +347,21 @@ impl KubernetesProvider {
         let values =
             Connection { cluster, before: before.as_ref(), password, accepted, tls, has_ready_proxy }
                 .values();
-        match values {
-            Some(values) => self.write_own(cluster, &name, found, values, &[]).await,
-            None => Ok(()),
-        }
+        let Some(values) = values else { return Ok(()) };
+        lock(&self.secrets).connection = Some(values.clone());
+        self.write_own(cluster, &name, found, values, &[]).await
+    }
+
+    /// The values for `NAME-connection`, once they are known.
+    pub(crate) fn connection_values(&self) -> Option<SecretValues> {
+        lock(&self.secrets).connection.clone()
+    }
+
+    /// Whether `NAME-connection` is this cluster's Secret. `None` until the operator has tried to write it.
+    pub(crate) fn has_connection_secret(&self) -> Option<bool> {
+        let name = names::connection(&self.desired().name);
+        let secrets = lock(&self.secrets);
+        if secrets.taken.contains_key(&name) { Some(false) } else { secrets.copies.get(&name).map(|_| true) }
     }
 
     /// Reads a Secret that pods mount, or `NAME-ca`. Keeps a copy of it, and adopts it if it is an orphan.

@@ -82,7 +82,7 @@ pub fn parse_manifest(text: &str, place: &str) -> Result<(KvCluster, PlannerSpec
     Ok((cluster, spec))
 }
 
-/// Stores a KvCluster and any Secrets in the same manifest. Like an API server, it adds a UID, a creation
+/// Stores a KvCluster and any Secrets, KvUsers and KvOperations in the same manifest. Like an API server, it adds a UID, a creation
 /// timestamp, and a generation that increases with each spec change.
 ///
 /// Rejects the manifest if the stored KvCluster has changed since `generation`.
@@ -99,6 +99,8 @@ pub fn admit_manifest(
     let _alone = layout.edit()?;
     let old = load_cluster(layout)?.map(|(old, _)| old);
     let cluster = review(layout, old.as_ref(), cluster, place, generation)?;
+    let name = cluster.metadata.name.as_deref().unwrap_or_default();
+    let delegated = super::delegated::Reviewed::of(layout, name, text, place)?;
     for (name, keys) in secrets {
         for (key, value) in keys {
             layout.save_secret(&name, &key, &value)?;
@@ -107,6 +109,7 @@ pub fn admit_manifest(
     // Save the pre-pause spec here, because there may be no running `up` to remember it.
     super::lifecycle::in_force(layout, &cluster, &old.as_ref().unwrap_or(&cluster).spec)?;
     save(layout, &cluster)?;
+    delegated.save(layout)?;
     Ok((cluster, spec))
 }
 
@@ -218,6 +221,29 @@ pub fn annotate(
     match value {
         Some(value) => _ = annotations.insert(name.to_owned(), value),
         None => _ = annotations.remove(name),
+    }
+    cluster.metadata.annotations = Some(annotations).filter(|annotations| !annotations.is_empty());
+    save(layout, &cluster)
+}
+
+/// Sets or removes several annotations of the stored KvCluster in one write. Does nothing if its annotations differ from
+/// those in `seen`.
+///
+/// # Errors
+/// Fails if the directory cannot be read or written.
+pub fn swap_annotations(
+    layout: &Layout,
+    seen: &ObjectMeta,
+    changes: impl IntoIterator<Item = (String, Option<String>)>,
+) -> Result<(), AdmitError> {
+    let _alone = layout.edit()?;
+    let unchanged =
+        load_cluster(layout)?.filter(|(cluster, _)| cluster.metadata.annotations == seen.annotations);
+    let Some((mut cluster, _)) = unchanged else { return Ok(()) };
+    let mut annotations = cluster.metadata.annotations.take().unwrap_or_default();
+    for (name, value) in changes {
+        annotations.remove(&name);
+        annotations.extend(value.map(|value| (name, value)));
     }
     cluster.metadata.annotations = Some(annotations).filter(|annotations| !annotations.is_empty());
     save(layout, &cluster)

@@ -275,7 +275,9 @@ impl Layout {
             self.edit_lock(),
         ];
         let broken = |path: PathBuf| move |source| LayoutError::Write { path, source };
-        for (path, removed) in [self.nodes(), self.proxy(), self.backup()]
+        let users = super::delegated::directory::<kv_api::kv_user::KvUser>(self);
+        let operations = super::delegated::directory::<kv_api::kv_operation::KvOperation>(self);
+        for (path, removed) in [self.nodes(), self.proxy(), self.backup(), users, operations]
             .into_iter()
             .map(|path| (path.clone(), fs::remove_dir_all(path)))
             .chain(files.into_iter().map(|path| (path.clone(), fs::remove_file(path))))

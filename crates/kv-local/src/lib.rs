@@ -30,6 +30,7 @@ pub mod backup;
 #[cfg_attr(all(clippy, not(test)), deprecated = "kept for external programs only")]
 #[allow(deprecated)]
 pub mod compat;
+pub mod delegated;
 mod error;
 pub mod files;
 mod keeper;

@@ -9,6 +9,7 @@ pub mod consent;
 pub mod force;
 pub mod founded;
 pub mod migration;
+pub mod operation;
 pub mod partial_restore;
 pub mod rebuild;
 pub mod restarts;

@@ -1,4 +1,4 @@
-//! Event reasons, and the reasons of a KvBackup.
+//! Event reasons, and the reasons of a KvBackup, KvUser and KvOperation.
 
 use super::Section;
 
@@ -180,6 +180,49 @@ pub(super) const SECTIONS: &[Section] = &[
             ("Restoring", "The KvCluster is being restored."),
             ("NoReport", "`kv-backup` has not reported the store's contents."),
             ("NameInUse", "Another backup has the same name."),
+        ],
+    },
+    Section {
+        heading: "## KvUser",
+        text: "A KvUser has the condition `Ready`. While it is false, a user that already exists keeps its previous \
+               settings, unless the reason is `UsernameInUse`.",
+        reasons: &[
+            ("UserReady", "Every responsive node has the user, and the connection Secret is up to date."),
+            ("WaitingForNodes", "The nodes do not have the user yet."),
+            ("ClusterNotFound", "The KvCluster does not exist in this namespace."),
+            ("InvalidSpec", "The spec is not valid."),
+            ("RulesRefused", "The nodes reject `spec.rules`."),
+            (
+                "UsernameInUse",
+                "The name belongs to `spec.users`, another KvUser or a user created with `ACL SETUSER`.",
+            ),
+            ("TooManyUsers", "The cluster already has 128 KvUsers."),
+            (
+                "PasswordUnavailable",
+                "A Secret in `passwordsFrom` is missing, lacks the key or does not allow this KvUser.",
+            ),
+            ("SecretNameTaken", "The name of the connection Secret belongs to something else."),
+            ("SecretNotWritten", "The connection Secret cannot be written."),
+        ],
+    },
+    Section {
+        heading: "## KvOperation",
+        text: "A KvOperation has the condition `Complete`, and after a failure also `Failed`.",
+        reasons: &[
+            ("Queued", "An earlier operation on the same shard, or an earlier drill, has not finished."),
+            ("WaitingForCluster", "The operation cannot start yet. It fails if this lasts for a minute."),
+            ("OperationInProgress", "The operation is running."),
+            ("OperationCompleted", "The operation has succeeded."),
+            ("OperationRefused", "The shard or node does not exist, or the operation is not safe now."),
+            ("ClusterNotFound", "The KvCluster does not exist in this namespace."),
+            ("Hibernated", "The KvCluster is hibernated."),
+            ("InvalidSpec", "The spec is not valid."),
+            ("NoStore", "A drill requires `spec.backup`."),
+            ("DrillFailed", "The restore test has failed."),
+            ("Superseded", "Someone requested another master during the switchover."),
+            ("TimedOut", "The switchover did not finish, or the rebuild did not start, within 5 minutes."),
+            ("RequestLost", "The KvCluster or its annotations were replaced during the operation."),
+            ("TooManyOperations", "The cluster already has 64 unfinished operations."),
         ],
     },
 ];

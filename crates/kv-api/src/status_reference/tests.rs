@@ -43,6 +43,7 @@ const SKIPPED: &[&str] = &[
 /// Other CamelCase literals, such as Kubernetes kinds, pod states, spec values and the output of `plan --file`.
 const OTHER_WORDS: &str = "
     DoesNotExist Exists Gt In Lt Namespace NotBestEffort NotIn NotTerminating PreferNoSchedule PriorityClass
+    KvOperation KvOperationStatus KvOperations KvUser KvUserStatus KvUsers Reason
     CapacityUnknown Clients CopiesSource Incomplete LoadUnknown MigrationBlocked NoIssuer NodesUnreachable
     PrimarySiteChanges Refused Unsettled Warnings
     ActiveActive Age Always Approved Async Auto BlobArchived Bound Bytes Certificate CertificateRequest Cluster ClusterIP

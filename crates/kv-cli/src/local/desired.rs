@@ -26,9 +26,9 @@ pub struct Fields {
 }
 
 /// A KvCluster manifest and the name of its source.
-struct Overrides {
-    text: String,
-    place: String,
+pub(super) struct Overrides {
+    pub text: String,
+    pub place: String,
     /// Generation of the stored KvCluster from which the manifest was derived.
     generation: Option<i64>,
 }
@@ -80,7 +80,12 @@ pub(crate) fn admit_file(
     file: &Path,
     generation: Option<i64>,
 ) -> Result<(KvCluster, PlannerSpec), Failure> {
-    take(layout, &keep_login(layout, Overrides { generation, ..read(file)? })?)
+    admit_read(layout, Overrides { generation, ..read(file)? })
+}
+
+/// Like [`admit_file`], for a manifest that has already been read.
+pub(super) fn admit_read(layout: &Layout, manifest: Overrides) -> Result<(KvCluster, PlannerSpec), Failure> {
+    take(layout, &keep_login(layout, manifest)?)
 }
 
 /// Returns the KvCluster that [`admit_file`] would store, and its manifest. Fails in the same cases.
@@ -141,7 +146,7 @@ fn check_login(layout: &Layout, Overrides { text, place, .. }: &Overrides) -> Re
     Ok(cluster)
 }
 
-fn read(file: &Path) -> Result<Overrides, Failure> {
+pub(super) fn read(file: &Path) -> Result<Overrides, Failure> {
     let is_input = file.as_os_str() == "-";
     let place = if is_input { "standard input".into() } else { file.display().to_string() };
     let text = crate::read_manifest(file).map_err(|error| format!("cannot read {place}: {error}"))?;

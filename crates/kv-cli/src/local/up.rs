@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use kv_api::{KvCluster, KvClusterStatus};
+use kv_engine::delegation::Delegation;
 use kv_engine::{ClusterEngine, DesiredState, Event, Identity, StatusSink};
 use kv_local::launch::find_program;
 use kv_local::layout::{Layout, Settings};
@@ -111,7 +112,10 @@ impl Running {
             LocalPublisher::new(&self.layout, &self.settings, applied, &self.screen, hook)
         };
         let (provider, wake) = (Arc::clone(&self.provider), Arc::clone(&self.wake));
-        let engine = ClusterEngine::new(identity, provider, publisher(), wake, Some(before));
+        let delegation = Arc::new(Delegation::new(Arc::clone(&wake)));
+        let engine = ClusterEngine::new(identity, provider, publisher(), wake, Some(before))
+            .with_delegation(Arc::clone(&delegation));
+        let delegated = super::delegation::run(&self.layout, &delegation, applied.subscribe(), &self.screen);
         let events = publisher();
         let follower = Follower {
             layout: &self.layout,
@@ -125,7 +129,7 @@ impl Running {
                 events.event(event(incident)).await;
             }
         };
-        tokio::join!(engine.run(wanted.subscribe()), follower.run(), forward_incidents);
+        tokio::join!(engine.run(wanted.subscribe()), follower.run(), forward_incidents, delegated);
     }
 
     /// Stops all nodes. The engine has already stopped, so it will not try to replace them.

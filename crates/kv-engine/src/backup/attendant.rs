@@ -51,6 +51,8 @@ pub(super) struct DesiredWork {
     pub identity: Option<Identity>,
     /// See [`Orders::lookup`].
     pub lookup: Option<Owner>,
+    /// The earliest start time of the restore test that a KvOperation requests.
+    pub drill_since_ms: Option<u64>,
     pub control_password: String,
 }
 
@@ -236,7 +238,8 @@ pub(super) fn orders(desired: &DesiredWork, last: &Report, requested: Vec<String
         orders.partial.clone_from(&desired.partial);
         orders.lookup.clone_from(&desired.lookup);
         orders.backup_due_ms = times().next_back().and_then(|newest| backup.schedule.after(newest));
-        orders.drill_due_ms = backup.drill.as_ref().zip(drilled).and_then(|(drill, last)| drill.after(last));
+        let scheduled = backup.drill.as_ref().zip(drilled).and_then(|(drill, last)| drill.after(last));
+        orders.drill_due_ms = desired.drill_since_ms.or(scheduled);
     }
     orders
 }

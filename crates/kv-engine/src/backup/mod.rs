@@ -390,6 +390,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             lookup: self.backups.archive_check.is_needed.then(|| self.backups.archiving.owner()),
             partial: self.partial_order(),
             migration,
+            drill_since_ms: self.delegation.requested_drill(),
             control_password,
         };
         let start = || {

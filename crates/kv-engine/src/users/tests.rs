@@ -106,6 +106,7 @@ async fn exchange(nodes: &[Node], users: Vec<AccessUser>, passwords: Passwords) 
     let exchange = Exchange {
         has_sites: false,
         access,
+        delegated: Delegated { users: Some(Arc::default()), ..Delegated::default() },
         table: Table::default(),
         peers: peers.collect(),
         now_ms: now_ms(),

@@ -5,7 +5,7 @@
 //! - `publish` writes the status and events, and `size` limits the size of the status.
 //! - `charge` ensures that only one operator installation manages a cluster.
 //! - `unattended` sets Ready to Unknown when the last operator stops.
-//! - `backups` reconciles KvBackups.
+//! - `backups` reconciles KvBackups, and `delegation` reconciles KvUsers and KvOperations.
 //! - `unknown` reads KvClusters written for later releases.
 //! - `kept` restores fields pruned by the CRD of an earlier release.
 
@@ -29,6 +29,7 @@ use kv_api::archiving::Archiving;
 use kv_api::lifecycle::Lifecycle;
 use kv_api::{InvalidField, KvCluster, KvClusterSpec, KvClusterStatus, NodeHealth, State};
 use kv_engine::certificates::DesiredTls;
+use kv_engine::delegation::Delegation;
 use kv_engine::provider::AnnotationStore;
 use kv_engine::{ClusterEngine, DesiredState, INVALID_SPEC, STALLED, lock};
 use kv_plan::Problem;
@@ -52,6 +53,7 @@ use crate::{Error, KubernetesProvider, endpoints, explain, is_limited, names};
 
 mod backups;
 mod charge;
+mod delegation;
 mod kept;
 mod kstatus;
 mod pause;
@@ -136,6 +138,7 @@ struct Running {
     provider: Arc<KubernetesProvider>,
     object: Arc<Mutex<Arc<KvCluster>>>,
     wanted: watch::Sender<DesiredState>,
+    delegation: Arc<Delegation>,
     task: AbortHandle,
     /// Background API writes, which are cancelled together with the engine.
     writes: JoinSet<()>,
@@ -236,6 +239,7 @@ impl Operator {
             () = work => {}
             () = recheck => {}
             () = operator.keep_backups(namespace, &clusters) => {}
+            () = operator.keep_delegated(namespace, &clusters) => {}
         }
     }
 
@@ -494,12 +498,21 @@ impl Operator {
         tracing::info!(namespace = %key.0, cluster = %key.1, "this operator now manages the cluster");
         let before = lock(&object).status.clone();
         let span = span(&key.0, &key.1);
+        let delegation = Arc::new(Delegation::new(Arc::clone(&wake)));
         let engine = span.in_scope(|| {
             ClusterEngine::new(identity, Arc::clone(&provider), publisher, wake, before.as_ref())
+                .with_delegation(Arc::clone(&delegation))
         });
         let task = tokio::spawn(engine.run(wanted_rx).instrument(span.clone()));
-        let running =
-            Running { uid, provider, object, wanted, task: task.abort_handle(), writes: JoinSet::new() };
+        let running = Running {
+            uid,
+            provider,
+            object,
+            wanted,
+            delegation,
+            task: task.abort_handle(),
+            writes: JoinSet::new(),
+        };
         tokio::spawn(end_with(task).instrument(span));
         let mut engines = lock(&self.engines);
         engines.insert(key, running);

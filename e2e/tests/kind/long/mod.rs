@@ -6,6 +6,7 @@ mod advice;
 pub mod backup;
 pub mod chart;
 mod chores;
+mod delegation;
 mod exclusive;
 mod outages;
 mod platform;

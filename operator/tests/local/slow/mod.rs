@@ -2,6 +2,7 @@
 
 mod busy;
 mod capacity;
+mod delegation;
 mod max_lag;
 mod policy;
 mod sizing;
