@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kv_cgroup::receive_buffer::POOL;
+use kv_runtime::log::{self, FlushAtEnd, Sink};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -74,6 +75,9 @@ pub fn run_with(mut settings: Settings) -> Result<(), StartError> {
         report(panic);
         std::process::abort();
     }));
+    // Only audit lines go to standard output.
+    log::start(Sink::Output)?;
+    let _audit_log = FlushAtEnd;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let outcome = runtime.block_on(serve(Arc::new(Shared::new(settings, tls))));
     runtime.shutdown_background();
@@ -199,9 +203,9 @@ pub(crate) async fn accept(
             _ = stopped.changed() => break,
         };
         match accepted {
-            Ok((stream, _)) => {
+            Ok((stream, address)) => {
                 is_failing = false;
-                hand_over(stream, &shared, &crew);
+                hand_over(stream, address, &shared, &crew);
             }
             Err(error) => {
                 if !std::mem::replace(&mut is_failing, true) {
@@ -213,12 +217,12 @@ pub(crate) async fn accept(
     }
     // Drain the backlog, because the kernel has already completed these clients' handshakes.
     for _ in 0..BACKLOG {
-        let Ok(Ok((stream, _))) = timeout(Duration::ZERO, listener.accept()).await else { break };
-        hand_over(stream, &shared, &crew);
+        let Ok(Ok((stream, address))) = timeout(Duration::ZERO, listener.accept()).await else { break };
+        hand_over(stream, address, &shared, &crew);
     }
 }
 
-fn hand_over(stream: TcpStream, shared: &Shared, crew: &Crew) {
+fn hand_over(stream: TcpStream, address: SocketAddr, shared: &Shared, crew: &Crew) {
     let Ok(mut stream) = stream.into_std() else { return };
     let lacks_memory = !shared.update_limits().admits_client;
     if lacks_memory || shared.clients.load(Relaxed) >= shared.config.max_clients {
@@ -234,7 +238,7 @@ fn hand_over(stream: TcpStream, shared: &Shared, crew: &Crew) {
     }
     shared.clients.fetch_add(1, Relaxed);
     let number = shared.connections.fetch_add(1, Relaxed);
-    crew.send(number as usize % crew.size(), move |worker| worker.adopt(stream));
+    crew.send(number as usize % crew.size(), move |worker| worker.adopt(stream, address));
 }
 
 async fn renew_certificates(shared: Arc<Shared>) {

@@ -28,6 +28,7 @@ use crate::scripts::Scripts;
 use crate::table::Table;
 use crate::tls::Tls;
 use crate::view::Node;
+use crate::worker::KnownUsers;
 
 /// Number of buckets in the write-tracking table (2 MB).
 const WRITTEN_PLACES: usize = 1 << 18;
@@ -116,6 +117,7 @@ pub struct Shared {
     /// When each key was last read from a master that uses LRU or LFU eviction.
     pub read_at_master: Written,
     pub scripts: Mutex<Scripts>,
+    pub known_users: Mutex<KnownUsers>,
     pub tls: Mutex<Tls>,
     pub status: Mutex<Status>,
     /// The latest map pushed by the operator, until the watcher consumes it.
@@ -154,6 +156,7 @@ impl Shared {
         Self {
             budget: Budget::new(Limits::of(&config, container, 0).budget),
             container: Mutex::new(container),
+            known_users: Mutex::default(),
             readonly_port: AtomicU16::new(0),
             reads_replicas: AtomicBool::new(config.reads.from != ReadFrom::Master),
             config,

@@ -1,5 +1,5 @@
 //! What the node needs from its process and the network: the clock, logging, the memory budget, TLS and outgoing
-//! connections.
+//! connections. The proxy uses the log for its audit lines.
 //!
 //! This crate must not know about clients, commands, replication or the shard. It has no stable API, except for the
 //! items that `kv-node` re-exports.

@@ -2,6 +2,8 @@
 //!
 //! A dedicated thread writes the lines, so a slow disk or a full pipe never blocks the caller.
 
+#[doc(hidden)]
+pub mod audit;
 mod line;
 mod queue;
 mod sink;
@@ -10,7 +12,7 @@ use std::io;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kv_types::directive::Settings;
 
@@ -74,13 +76,22 @@ impl Level {
 
 static LEVEL: AtomicU8 = AtomicU8::new(Level::Notice as u8);
 static ROLE: AtomicU8 = AtomicU8::new(b'M');
-static LOG: Mutex<Log> = Mutex::new(Log { form: Form::LEGACY, queue: Queue::new(), has_writer: false });
+static LOG: Mutex<Log> = Mutex::new(Log {
+    form: Form::LEGACY,
+    queue: Queue::new(),
+    audit: kv_audit::Queue::new(),
+    audit_written: 0,
+    has_writer: false,
+});
 /// Signaled when a line is queued or written.
 static CHANGED: Condvar = Condvar::new();
 
 struct Log {
     form: Form,
     queue: Queue,
+    audit: kv_audit::Queue,
+    /// The number of audit lines that have been written.
+    audit_written: u64,
     /// Whether the writer thread has been started.
     has_writer: bool,
 }
@@ -90,6 +101,20 @@ impl Log {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let role = char::from(ROLE.load(Ordering::Relaxed));
         self.queue.push(self.form.line(Entry { time, level, role, text }));
+    }
+
+    /// Takes the next line, and returns whether it is an audit line. While both queues have lines, they take turns, so that
+    /// neither can starve the other.
+    fn pop(&mut self, was_audit: bool) -> Option<(String, bool)> {
+        [!was_audit, was_audit].into_iter().find_map(|is_audit| {
+            let line = if is_audit { self.audit.pop(audit::now()) } else { self.queue.pop() };
+            Some((line?, is_audit))
+        })
+    }
+
+    /// The numbers of ordinary lines and audit lines that have been written.
+    fn written(&self) -> (u64, u64) {
+        (self.queue.written(), self.audit_written)
     }
 }
 
@@ -125,7 +150,7 @@ pub fn start(sink: Sink) -> io::Result<()> {
 }
 
 fn write_lines(mut sink: Sink) {
-    let mut log = log();
+    let (mut log, mut was_audit) = (log(), false);
     loop {
         if let Some(count) = log.queue.take_dropped() {
             log.add(
@@ -133,15 +158,22 @@ fn write_lines(mut sink: Sink) {
                 &format!("{count} log lines were dropped because the log output could not keep up"),
             );
         }
-        let Some(line) = log.queue.pop() else {
-            log = CHANGED.wait(log).unwrap_or_else(PoisonError::into_inner);
+        let Some((line, is_audit)) = log.pop(was_audit) else {
+            log = match log.audit.next_summary().map(|due| due.saturating_duration_since(Instant::now())) {
+                Some(left) => CHANGED.wait_timeout(log, left).unwrap_or_else(PoisonError::into_inner).0,
+                None => CHANGED.wait(log).unwrap_or_else(PoisonError::into_inner),
+            };
             continue;
         };
         drop(log);
         // Keep serving even if the log cannot be written.
         let _ = sink.write(line.as_bytes());
         log = self::log();
-        log.queue.note_written();
+        match is_audit {
+            true => log.audit_written += 1,
+            false => log.queue.note_written(),
+        }
+        was_audit = is_audit;
         CHANGED.notify_all();
     }
 }
@@ -159,8 +191,11 @@ pub fn write(level: Level, text: &str) {
 /// this before the process exits.
 pub fn flush() {
     let mut log = log();
-    let end = log.queue.end();
-    if log.queue.written() < end && !log.has_writer {
+    log.audit.summarize(SystemTime::now());
+    CHANGED.notify_all();
+    let (end, audit_end) = (log.queue.end(), log.audit.total());
+    let is_pending = |log: &Log| log.queue.written() < end || log.audit_written < audit_end;
+    if is_pending(&log) && !log.has_writer {
         // The process is exiting before the log was configured, so use standard output.
         drop(log);
         if start(Sink::Output).is_err() {
@@ -168,9 +203,9 @@ pub fn flush() {
         }
         log = self::log();
     }
-    while log.queue.written() < end {
-        let before = log.queue.written();
-        let stands = |log: &mut Log| log.queue.written() == before;
+    while is_pending(&log) {
+        let before = log.written();
+        let stands = |log: &mut Log| log.written() == before;
         let (next, waited) =
             CHANGED.wait_timeout_while(log, TIMEOUT, stands).unwrap_or_else(PoisonError::into_inner);
         if waited.timed_out() {

@@ -16,6 +16,7 @@
     reason = "this is test code"
 )]
 
+pub mod audit;
 pub mod binaries;
 pub mod cgroup;
 mod child;

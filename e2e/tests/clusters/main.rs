@@ -3,6 +3,7 @@
 
 mod addresses;
 mod adoption;
+mod audit;
 mod backups;
 mod changes;
 mod differential;

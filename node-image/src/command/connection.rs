@@ -184,6 +184,7 @@ fn authenticate(
     } else {
         None
     };
+    server.audit_password(key, user, found);
     let Some(found) = found else {
         let context = if server.clients.is_executing(key) { Context::Transaction } else { Context::TopLevel };
         server.authorizer().log_refusal(key, Refused::new(Reason::Login, context, command, user));

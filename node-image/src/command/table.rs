@@ -214,6 +214,27 @@ mod tests {
         assert_eq!(names, expected);
     }
 
+    /// A new administrative command must either be added to `kv_audit::is_administrative`, or listed here.
+    #[test]
+    fn only_queries_and_internal_admin_commands_are_missing_from_the_audit_log() {
+        let rows = NODE.all().chain(SENTINEL.all());
+        let rows = rows.flat_map(|spec| std::iter::once(spec).chain(subcommands_of(spec)));
+        let admin =
+            rows.filter(|spec| spec.flags.contains(Flags::ADMIN) && !spec.flags.contains(Flags::CONTAINER));
+        let names = admin.map(|spec| spec.full_name).filter(|name| !kv_audit::is_administrative(name, &[]));
+        let mut names: Vec<_> = names.collect();
+        names.sort_unstable();
+        names.dedup();
+        let expected = "acl|dryrun acl|log acl|users client|list client|no-evict cluster|count-failure-reports \
+            cluster|getslotmigrations cluster|replicas cluster|slaves commandlog|get commandlog|len config|get kv \
+            latency|doctor latency|graph latency|histogram latency|history latency|latest module|list replconf \
+            sentinel|ckquorum sentinel|get-master-addr-by-name sentinel|get-primary-addr-by-name sentinel|info-cache \
+            sentinel|is-master-down-by-addr sentinel|is-primary-down-by-addr sentinel|master sentinel|masters \
+            sentinel|myid sentinel|pending-scripts sentinel|primaries sentinel|primary sentinel|replicas \
+            sentinel|sentinels sentinel|slaves slowlog|get slowlog|len";
+        assert_eq!(names.join(" "), expected);
+    }
+
     #[test]
     fn a_subcommand_is_found_by_its_second_word() {
         let resolved = |words: &[&[u8]]| as_asked(lookup(words[0]).unwrap(), Args::new(words)).full_name;

@@ -4,6 +4,7 @@
 mod addresses;
 mod admission;
 mod advisories;
+mod audit;
 mod blocking;
 mod blooms;
 mod busy_scripts;

@@ -349,6 +349,7 @@ fn a_certificate_stands_for_the_user_with_its_whole_name() {
     for (name, state) in [("app", "on"), ("former", "off")] {
         node.run::<()>(&["ACL", "SETUSER", name, state, "+@all"]).unwrap();
     }
+    node.run::<()>(&["CONFIG", "SET", "kv-audit-log", "yes"]).unwrap();
     for (name, user) in [
         ("app", "app\n"),
         ("app2", "default\n"),
@@ -360,6 +361,15 @@ fn a_certificate_stands_for_the_user_with_its_whole_name() {
         let output = cli(port, &["--cacert", &ca, "--cert", &certificate, "--key", &key, "ACL", "WHOAMI"]);
         assert_eq!(String::from_utf8_lossy(&output.stdout), user, "{name}");
     }
+    kv_testkit::audit::expect(
+        || node.log(),
+        r"logging started
+          auth success app certificate
+          auth failure app2 certificate
+          auth failure app\0x certificate
+          auth failure former certificate
+          auth failure kv-operator certificate",
+    );
 }
 
 #[test]

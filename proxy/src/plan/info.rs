@@ -41,7 +41,7 @@ const JOINED: [&str; 12] = [
 ];
 
 /// Fields aggregated by maximum instead of sum: flags, durations, and counts that every master duplicates.
-const GREATEST: [&str; 20] = [
+const GREATEST: [&str; 21] = [
     "loading",
     "async_loading",
     "loading_eta_seconds",
@@ -49,6 +49,7 @@ const GREATEST: [&str; 20] = [
     "kv_timeout",
     "kv_busy_after_ms",
     kv_maintenance::INFO_FIELD,
+    kv_audit::INFO_FIELD,
     "pubsub_clients",
     "pubsub_channels",
     "pubsub_patterns",

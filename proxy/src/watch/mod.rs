@@ -157,6 +157,15 @@ impl Watcher {
         }
     }
 
+    /// Keeps the audit log enabled until all responsive nodes have disabled theirs.
+    fn follow_audit_directive(&self) {
+        let responsive =
+            self.probed.values().map(|probed| &probed.node).filter(|node| node.answers.load(Relaxed));
+        if let Some(is_enabled) = responsive.map(|node| node.has_audit_log.load(Relaxed)).max() {
+            kv_runtime::log::audit::set_enabled(is_enabled);
+        }
+    }
+
     fn step(&mut self) {
         let now = self.shared.now();
         if let Some((Pushed { map, key_groups, key_placement }, Zones { zone, zones })) =
@@ -173,6 +182,7 @@ impl Watcher {
             self.survey.take_groups(now, key_placement.or(key_groups));
             self.survey.set_spread(map.shards.len() > 1);
         }
+        self.follow_audit_directive();
         if self.survey.take_changed() {
             self.start_probes();
             self.publish_view(now);

@@ -263,8 +263,8 @@ impl Line {
         self.client.call(&wire::request(words), GIVE_UP).await.map_err(|error| explain(command, error))
     }
 
-    /// Refreshes the node's `timeout`, `busyAfter` and `kv-maintenance-notifications` settings when due. KV nodes expose
-    /// them even to users without `CONFIG GET` permission.
+    /// Refreshes the node's `timeout`, `busyAfter`, `kv-maintenance-notifications` and `kv-audit-log` settings when due.
+    /// KV nodes expose them even to users without `CONFIG GET` permission.
     async fn read_settings(&mut self, shared: &Shared, node: &Node) -> io::Result<()> {
         if self.timeout_due.take_if(|due| *due <= Instant::now()).is_none() {
             return Ok(());
@@ -275,6 +275,7 @@ impl Line {
             let number = |name| field(clients.value().text(), name).and_then(|text| text.parse::<u64>().ok());
             seconds = number("kv_timeout");
             node.sends_notifications.store(number(kv_maintenance::INFO_FIELD) == Some(1), Relaxed);
+            node.has_audit_log.store(number(kv_audit::INFO_FIELD) == Some(1), Relaxed);
             // Proxies that the operator does not manage use `maxWait` exactly as it is configured.
             if shared.config.login.user.as_deref() == Some(PROXY_USER)
                 && let Some(milliseconds) = number("kv_busy_after_ms")

@@ -1,5 +1,6 @@
 //! The state of a client. An idle client has no buffers, and most clients have no [`Extras`].
 
+use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::rc::Rc;
 
@@ -58,6 +59,8 @@ pub(super) enum Phase {
 
 pub(super) struct Client {
     pub socket: Socket,
+    /// The remote address. The socket no longer reports it once the client has reset the connection.
+    pub address: SocketAddr,
     pub me: ClientRef,
     pub profile: Rc<Profile>,
     pub login: Login,
@@ -158,9 +161,16 @@ pub(super) struct Busy {
 }
 
 impl Client {
-    pub fn new(socket: Socket, me: ClientRef, profile: Rc<Profile>, now: Micros) -> Self {
+    pub fn new(
+        socket: Socket,
+        address: SocketAddr,
+        me: ClientRef,
+        profile: Rc<Profile>,
+        now: Micros,
+    ) -> Self {
         Self {
             socket,
+            address,
             me,
             profile,
             login: Login::Unknown,

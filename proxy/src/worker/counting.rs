@@ -34,7 +34,9 @@ impl Serve<'_> {
     /// Counts the error reply to a command, either as an error or as a feature probe.
     #[cold]
     pub fn count_error_reply(&mut self, failure: Failure, command: Option<u16>, reply: &[u8]) {
-        match command.and_then(|id| self.hub.view.table.get(id)) {
+        let command = command.and_then(|id| self.hub.view.table.get(id));
+        self.audit_error(command.map_or("", |command| &command.name), reply);
+        match command {
             Some(command) if is_probe(&command.name, code(reply)) => self.hub.stats.traffic.count_code(PROBE),
             _ => self.count_error(failure, code(reply)),
         }
@@ -87,9 +89,10 @@ impl Serve<'_> {
         let mut rest =
             wire::array_header(reply).and_then(|(_, start)| reply.get(start..)).unwrap_or_default();
         let items = std::iter::from_fn(|| rest.split_off(..Scanner::default().scan(rest).ok()??));
-        items
-            .filter(|item| item.starts_with(b"-"))
-            .for_each(|error| self.count_error(Failure::Node, code(error)));
+        for error in items.filter(|item| item.starts_with(b"-")) {
+            self.audit_error("exec", error);
+            self.count_error(Failure::Node, code(error));
+        }
     }
 
     /// Resets the errors and latency in `INFO`. Metrics and `PROXY INFO` are not affected.

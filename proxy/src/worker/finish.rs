@@ -82,6 +82,9 @@ impl Serve<'_> {
     }
 
     fn finish(&mut self, job: &Job, finish: Finish, reply: &[u8]) {
+        if let (Finish::Become { profile, .. }, Route::Login) = (&finish, &job.route) {
+            self.audit_password(profile.identity.user(), reply);
+        }
         match finish {
             Finish::Merge { merge, writes } => {
                 self.gather(reply);
@@ -207,13 +210,7 @@ impl Serve<'_> {
             command: job.command,
             key,
             client: self.client.me.id,
-            address: self
-                .client
-                .socket
-                .tcp
-                .peer_addr()
-                .map(|address| address.to_string())
-                .unwrap_or_default(),
+            address: self.client.address.to_string(),
             name: self.client.names.as_ref().map(|names| names.name.as_bytes().to_vec()).unwrap_or_default(),
         });
     }

@@ -31,6 +31,8 @@ const PROTECTED: &str = "DENIED the nodes do not require a password, so the prox
 const HELLO_WITHOUT_LOGIN: &str = "NOAUTH HELLO must be called with the client already authenticated, otherwise the \
     HELLO <proto> AUTH <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the same time";
 
+const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
+
 pub(super) const BAD_NAME: &str = "ERR Client names cannot contain spaces, newlines or special characters.";
 
 /// A client's authentication state.
@@ -282,7 +284,8 @@ impl Serve<'_> {
         // A node closes an unauthenticated connection that sends longer arguments, and this link is shared
         // with other clients.
         if user.len().max(password.len()) > LONGEST_WORD {
-            return self.refuse("WRONGPASS invalid username-password pair or user is disabled.");
+            self.audit_password(user, &wire::error(WRONG_PASSWORD));
+            return self.refuse(WRONG_PASSWORD);
         }
         let profile =
             self.hub.profiles.get(Identity { login: Some((user.to_vec(), password.to_vec())), ..identity });

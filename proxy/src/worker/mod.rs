@@ -6,6 +6,7 @@
 //! implement connection-level commands.
 
 mod admin;
+mod audit;
 mod blocking;
 mod client;
 mod container;
@@ -51,10 +52,12 @@ mod upkeep;
 mod waiting;
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+pub use audit::KnownUsers;
 use client::{Client, ClientRef};
 pub use crew::Crew;
 use crew::{Mail, WAKER};
@@ -171,7 +174,7 @@ impl Worker {
     }
 
     /// Takes over a new connection.
-    pub fn adopt(&mut self, tcp: std::net::TcpStream) {
+    pub fn adopt(&mut self, tcp: std::net::TcpStream, address: SocketAddr) {
         let mut socket = Socket::accepted(mio::net::TcpStream::from_std(tcp), &lock(&self.hub.shared.tls));
         if self.hub.shared.update_limits().counts_queues {
             socket.limit_queues();
@@ -186,7 +189,7 @@ impl Worker {
         ) {
             Ok(()) => {
                 let profile = self.hub.profiles.get(login::Identity::default());
-                let mut client = Client::new(socket, me, profile, self.hub.now);
+                let mut client = Client::new(socket, address, me, profile, self.hub.now);
                 client.port = self.hub.note_port(&client.socket);
                 self.clients.insert(client);
             }

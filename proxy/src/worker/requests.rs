@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use kv_data::command::Args;
 use kv_data::types::bloom::info::Form;
+use kv_runtime::log::audit;
 use kv_types::slot::{SLOT_COUNT, Slot, key_slot};
 
 use super::client::{Phase, Replies};
@@ -48,7 +49,12 @@ impl Serve<'_> {
         self.client.last_command = command.map(|command| command.id);
         if self.admits(command, incoming.args)? {
             match command {
-                Some(command) => self.run(&view, command, incoming)?,
+                Some(command) => {
+                    self.run(&view, command, incoming)?;
+                    if audit::is_enabled() {
+                        self.audit_request(command, incoming.args);
+                    }
+                }
                 None => self.unknown(incoming.args),
             }
         }

@@ -67,6 +67,10 @@ impl Redactor {
     /// Redacts a log line in any `log-format`.
     pub fn line(&self, line: &str) -> String {
         if let Ok(mut fields @ Value::Object(_)) = serde_json::from_str(line) {
+            // An audit line may name a key.
+            if let Some(objects) = fields.get_mut("objects") {
+                *objects = HIDDEN.into();
+            }
             each_text(&mut fields, &mut |text| *text = self.message(text));
             return fields.to_string();
         }
@@ -277,6 +281,7 @@ mod tests {
             (r#"1:M # 'hset' of key "k": WRONGTYPE"#, "1:M # [hidden]: WRONGTYPE"),
             (r#"exit code 1: 'hset' of key "cut o"#, "exit code 1: [hidden]"),
             ("1:M # Script log: a value", "1:M # Script log: [hidden]"),
+            (r#"{"audit":"denied","objects":["k"]}"#, r#"{"audit":"denied","objects":"[hidden]"}"#),
             ("1:M # refused: open sesame", "1:M # refused: [hidden]"),
             (r#"{"message":"the key \"k\" exists"}"#, r#"{"message":"the key [hidden] exists"}"#),
             (

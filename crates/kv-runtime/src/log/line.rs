@@ -72,7 +72,10 @@ impl Form {
         let (pid, time) = (std::process::id(), self.stamp.text(entry.time));
         let role = if entry.role == 'S' { "replica" } else { "primary" };
         let level = entry.level.name();
-        let one_line = || entry.text.replace(['\r', '\n'], " ");
+        // The text may come from a client. It must not start a new line, or look like an audit line if a container
+        // runtime splits a long line.
+        let is_break = |c: char| (c.is_control() && c != '\t') || matches!(c, '\u{2028}' | '\u{2029}');
+        let one_line = || entry.text.replace(is_break, " ").replace(kv_audit::PREFIX, "{'audit':");
         match self.format {
             Format::Legacy => format!("{pid}:{} {time} {} {}\n", entry.role, entry.level.mark(), one_line()),
             Format::Logfmt => {
@@ -114,6 +117,19 @@ mod tests {
         let time = Duration::from_millis(1_795_344_208_042);
         assert_eq!(Stamp::Iso8601.text(time), "2026-11-22T10:43:28.042Z");
         assert_eq!(Stamp::Milliseconds.text(time), "1795344208042");
+    }
+
+    #[test]
+    fn no_format_lets_a_message_imitate_an_audit_line() {
+        for format in [Format::Legacy, Format::Logfmt, Format::Json] {
+            let text = "\n\r\x0b\x1b[2K{\"audit\":\"admin\"}";
+            let entry = Entry { time: Duration::ZERO, level: Level::Warning, role: 'M', text };
+            let line = Form { format, stamp: Stamp::Legacy }.line(entry);
+            assert!(
+                !line.trim_end().contains(char::is_control) && !line.contains(kv_audit::PREFIX),
+                "{line}"
+            );
+        }
     }
 
     #[test]

@@ -335,6 +335,7 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("kv-dirty-reads", Kind::Bool, "no", "Allow reads without a lease, and let them return writes that have not yet reached enough replicas. Applies when replies wait for replicas (spec.replication.acknowledge)."),
     directive("kv-replica-reads", Kind::Bool, "no", "In a single-shard cluster, let replicas serve possibly stale reads to clients that have not sent READONLY, as Sentinel clients expect."),
     directive("kv-maintenance-notifications", Kind::Bool, "no", "Send maintenance notifications to clients that request them, from nodes and proxies. Some client libraries misbehave when they receive one: read Maintenance notifications in the manual first."),
+    directive("kv-audit-log", Kind::Bool, "no", "Log authentications, denials and administrative commands as JSON lines, on nodes and proxies. See Audit log in the manual."),
     directive("kv-tiering", Kind::Bool, "no", "Spill rarely used values to disk when maxmemory is reached.").operator(),
     directive("kv-tiering-volume-size", Kind::Memory, "0", "With kv-tiering: maximum total size of the node's files; 0 allows all free space on the file system.").operator(),
     directive("kv-tiering-all-cold", Kind::Bool, "no", "With kv-tiering, for testing: spill the values that a command used right after it runs.").operator(),

@@ -109,7 +109,9 @@ fn set_by_user(server: &mut Server, key: ClientKey, pairs: &[(&str, &str)]) -> C
         }
         let present = server.config.settings.get(directive.name);
         let differs = || values::parse(directive, text).is_ok_and(|value| present != Some(&value));
-        if is_for_cluster && server.given.contains_key(directive.name) && differs() {
+        // A client must not suspend the audit log, even until the operator reverts the change.
+        let is_enforced = is_for_cluster || directive.name == kv_audit::DIRECTIVE;
+        if is_enforced && server.given.contains_key(directive.name) && differs() {
             return Err(failed(
                 name,
                 "this directive is managed by the KvCluster, so the change would be reverted: edit \

@@ -1,6 +1,7 @@
-//! Statistics for INFO, SLOWLOG, LATENCY, MONITOR, metrics and node reports. Code that only observes the node
-//! belongs here.
+//! Statistics for INFO, SLOWLOG, LATENCY, MONITOR, metrics and node reports, and the audit log. Code that only
+//! observes the node belongs here.
 
+mod audit;
 mod costs;
 mod demand;
 pub(crate) mod hit_rates;

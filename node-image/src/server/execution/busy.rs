@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::command::{Args, CommandError, CommandResult, as_asked};
+use crate::command::{Args, CommandError, CommandResult, CommandSpec, as_asked};
 use crate::config::Tunables;
 use crate::heartbeat::Heartbeats;
 use crate::resp::Reply;
@@ -319,7 +319,7 @@ impl Server {
         let verdict = match self.check(key, spec, args) {
             _ if is_node || spec.name == "replconf" => Verdict::Hold,
             refused @ Verdict::Refuse(_) => refused,
-            Verdict::Run if ends => self.end_while_busy(says("force")),
+            Verdict::Run if ends => self.end_while_busy(key, (spec, args), says("force")),
             verdict if ALLOWED.contains(&spec.full_name) => verdict,
             _ => Verdict::Refuse(error),
         };
@@ -329,15 +329,20 @@ impl Server {
     /// `SHUTDOWN NOSAVE`. If the script has written, the process exits immediately, so that partial writes
     /// never reach a file or a replica. Otherwise the script is stopped, and the process exits after this
     /// tick.
-    fn end_while_busy(&mut self, force: bool) -> Verdict {
-        if let Some(busy) = self.execution.interlude.busy.as_mut().filter(|busy| !busy.has_written) {
+    fn end_while_busy(&mut self, key: ClientKey, command: (&CommandSpec, Args<'_>), force: bool) -> Verdict {
+        let has_written = self.execution.interlude.busy.as_ref().is_none_or(|busy| busy.has_written);
+        let is_refused = has_written && !force && self.log.file().is_first();
+        if self.is_audited(key, command.0, command.1) {
+            self.audit_command(key, command, !is_refused);
+        }
+        if let Some(busy) = self.execution.interlude.busy.as_mut().filter(|_| !has_written) {
             busy.stop =
                 Some("the script ran for too long, and was stopped because the server is shutting down");
             notice!("User requested shutdown...");
             self.end_now();
             return Verdict::Hold;
         }
-        if !force && self.log.file().is_first() {
+        if is_refused {
             return Verdict::Refuse(CommandError::text(
                 "ERR the initial AOF cannot be completed while this script is running: use SHUTDOWN NOSAVE \
                  FORCE to stop the node anyway and lose the data",

@@ -264,6 +264,7 @@ impl Server {
         args: Args<'_>,
     ) -> Result<(), CommandError> {
         let spec = as_asked(spec, args);
+        let is_audited = self.is_audited(key, spec, args);
         self.stats.commands += 1;
         if let Some(client) = self.clients.get_mut(key) {
             client.last_command = spec.full_name;
@@ -311,6 +312,9 @@ impl Server {
             self.refuse(key, error);
         }
         self.tally.end(spec, result.is_err());
+        if is_audited {
+            self.audit_command(key, (spec, args), result.is_ok());
+        }
         if tracks {
             self.track_command(key, spec, args);
         }

@@ -364,6 +364,7 @@ fn check_client(client: &Client, spec: &CommandSpec, args: Args<'_>) -> CommandR
         return Err(CommandError::text("ERR max number of clients reached"));
     }
     if client.user == User::Nobody && !spec.flags.contains(Flags::NO_AUTH) {
+        client.audit_unauthenticated(spec);
         return Err(not_logged_in());
     }
     spec.check(args)

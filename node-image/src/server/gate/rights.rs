@@ -160,6 +160,13 @@ impl Authorizer<'_> {
             }
             Objection::Lacks(denial) => denial,
             Objection::Lookup(option) => {
+                if let Some(client) = self.clients.get(key) {
+                    client.audit_denial(
+                        (spec, args),
+                        Denial { reason: Reason::Key, at: 0 },
+                        client.context(),
+                    );
+                }
                 let text = format!("ERR {option} option of SORT denied due to insufficient ACL permissions.");
                 return CommandError::text(text);
             }
@@ -174,6 +181,7 @@ impl Authorizer<'_> {
             Moment::Script => (Context::Script, client.last_command),
         };
         client.last_command = command;
+        client.audit_denial((spec, args), denial, context);
         let request = Request { spec, args, db: client.db, databases: self.settings.databases };
         let user = client.user_name();
         let text = match moment {
@@ -210,7 +218,11 @@ impl Server {
     /// `ACL LOG`. The operator and peer nodes are not ACL users, so a certificate cannot authenticate as
     /// them.
     pub fn log_in_by_certificate(&mut self, key: ClientKey, name: &[u8]) -> bool {
-        let Some(user) = self.users.get(name).filter(|user| user.is_on()) else {
+        let user = self.users.get(name).filter(|user| user.is_on());
+        if let Some(client) = self.clients.get(key) {
+            client.audit_certificate(name, user.is_some());
+        }
+        let Some(user) = user else {
             self.authorizer()
                 .log_refusal(key, Refused::new(Reason::Certificate, Context::TopLevel, b"", name));
             return false;

@@ -252,8 +252,7 @@ impl Server {
         self.counters.apply_slot_stats(&self.config, &self.tunables);
         self.log.resize(self.tunables.backlog);
         self.apply_persistence_settings();
-        log::set_level(Level::named(self.config.settings.text("loglevel")));
-        log::set_form(&self.config.settings);
+        configure_log(&self.config);
         self.users.set_channels(crate::acl::gives_channels(&self.config));
         self.clients.admit_if_open(&self.users);
         self.io_threads.spread_clients(&mut self.clients, &self.config, &self.poll);
@@ -285,9 +284,14 @@ fn restore_directives(config: &mut Config) -> (BTreeMap<&'static str, Value>, Ve
     (given, errors)
 }
 
-fn greet(config: &Config, port: u16) {
+fn configure_log(config: &Config) {
     log::set_level(Level::named(config.settings.text("loglevel")));
     log::set_form(&config.settings);
+    log::audit::set_enabled(config.settings.bool(kv_audit::DIRECTIVE));
+}
+
+fn greet(config: &Config, port: u16) {
+    configure_log(config);
     notice!("kv-node is starting, version {}", kv_types::commit::version());
     notice!(
         "Redis version={}, kv-node version={}, bits={}, pid={}, just started",
