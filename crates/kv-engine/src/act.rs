@@ -14,6 +14,7 @@ use kv_protocol::control::{Consent, NodeReport};
 use kv_protocol::heartbeat::BUSY_AFTER;
 use kv_protocol::max_lag::{MAX_LAG, MAX_LAG_TIMEOUT};
 use kv_protocol::sites::Mode;
+use kv_types::directive::AVAILABILITY_ZONE;
 use kv_types::id::NodeId;
 use kv_types::source::{Source, Sources};
 use tokio::time::Instant;
@@ -201,10 +202,10 @@ impl<P: Platform + 'static> ClusterEngine<P> {
         let restore = self.restore_login();
         let (prober, limits, tiered) = (&self.sight.prober, &self.limits, &self.tiering);
         let mut configs = BTreeMap::new();
-        let mut wanted = |report: &NodeReport| {
+        let mut wanted = |report: &NodeReport, zone: Option<String>| {
             // Older nodes reject the whole set if it contains a directive they do not know.
             let left_out: &[&str] = match report.users_digest.as_ref().map(|_| prober.node(report.id)) {
-                None => &[BUSY_AFTER, MAX_LAG, MAX_LAG_TIMEOUT],
+                None => &[AVAILABILITY_ZONE, BUSY_AFTER, MAX_LAG, MAX_LAG_TIMEOUT],
                 Some(Some(node)) if node.refuses_heartbeats() => {
                     &[PASSWORD, BUSY_AFTER, MAX_LAG, MAX_LAG_TIMEOUT]
                 }
@@ -217,32 +218,35 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             let maxmemory = maxmemory.or(volume.and(of_spec));
             // Each shard authenticates to kv-backup as a separate user.
             let shard = restore.as_ref().map(|_| report.shard);
-            Arc::clone(configs.entry((left_out, maxmemory, volume, shard)).or_insert_with(|| {
-                let restore =
-                    restore.clone().map(|login| Login { username: shard.map(restore_user), ..login });
-                let mut config = spec.config.clone();
-                config.retain(|name, _| {
-                    name != MAXMEMORY && name != TIERING && !left_out.contains(&name.as_str())
-                });
-                config.extend(maxmemory.map(|max| (MAXMEMORY.to_owned(), max.clone())));
-                config.extend(maxmemory.and(volume).into_iter().flat_map(tiering::directives));
-                Arc::new(config::live(
-                    &config,
-                    spec.rebalance.max_bytes_per_second,
-                    restore.as_ref().or(login),
-                ))
-            }))
+            Arc::clone(configs.entry((left_out, maxmemory, volume, shard, zone.clone())).or_insert_with(
+                || {
+                    let restore =
+                        restore.clone().map(|login| Login { username: shard.map(restore_user), ..login });
+                    let mut config = spec.config.clone();
+                    config.extend(zone.map(|zone| (AVAILABILITY_ZONE.to_owned(), zone)));
+                    config.retain(|name, _| {
+                        name != MAXMEMORY && name != TIERING && !left_out.contains(&name.as_str())
+                    });
+                    config.extend(maxmemory.map(|max| (MAXMEMORY.to_owned(), max.clone())));
+                    config.extend(maxmemory.and(volume).into_iter().flat_map(tiering::directives));
+                    Arc::new(config::live(
+                        &config,
+                        spec.rebalance.max_bytes_per_second,
+                        restore.as_ref().or(login),
+                    ))
+                },
+            ))
         };
         let nodes =
             observed.shards.iter().flat_map(|shard| &shard.nodes).filter(|node| node.silent_ms < SILENT_MS);
-        let reports = nodes.filter_map(|node| node.report.as_ref());
+        let reports = nodes.filter_map(|node| Some((node.report.as_ref()?, &node.site.zone)));
         let shared = &mut self.shared_directives;
-        shared.keep(&reports.clone().map(|report| report.id).collect());
+        shared.keep(&reports.clone().map(|(report, _)| report.id).collect());
         // The process at a node's address may belong to another cluster.
         let (mut outdated, mut prepared) = (BTreeSet::new(), BTreeSet::new());
         let targets: BTreeMap<NodeId, String> = reports
-            .filter(|report| report.uid == observed.uid)
-            .map(|report| (report, wanted(report)))
+            .filter(|(report, _)| report.uid == observed.uid)
+            .map(|(report, zone)| (report, wanted(report, zone.clone())))
             .inspect(|(report, wanted)| {
                 let is_prepared =
                     report.config_digest == wanted.digest && limits.shrinking.contains(&report.name);

@@ -275,7 +275,7 @@ fn hello(server: &mut Server, key: ClientKey, args: Args<'_>) -> CommandResult {
         true => &[("mode", "cluster"), ("role", role)],
         false => &[("mode", "standalone"), ("role", role)],
     };
-    let zone = server.config.settings.text("availability-zone").to_owned();
+    let zone = server.config.settings.text(kv_types::directive::AVAILABILITY_ZONE).to_owned();
     let mut reply = server.reply(key);
     reply.map(5 + fields.len() + usize::from(!zone.is_empty()));
     reply.field("server").bulk(b"redis");

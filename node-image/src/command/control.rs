@@ -8,7 +8,7 @@ use kv_protocol::shard::ClusterMap;
 use kv_protocol::users::Table;
 use kv_protocol::{handover, pulse};
 use kv_types::digest::digest;
-use kv_types::directive;
+use kv_types::directive::{self, AVAILABILITY_ZONE};
 use kv_types::id::{ClusterUid, Epoch, NodeId};
 use kv_types::key_groups::advice::Observation;
 use kv_types::slot::SlotSet;
@@ -340,7 +340,9 @@ fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     }
     let dropped = dropped.iter().map(|(name, value)| (*name, value.as_str()));
     let named = directives.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let zone = server.config.settings.text(AVAILABILITY_ZONE).to_owned();
     super::admin::set_directives(server, dropped.chain(named))?;
+    super::zone::announce_change(&mut server.clients, &zone, server.config.settings.text(AVAILABILITY_ZONE));
     server.given = before;
     shared::end_given(server);
     server.apply_site_directives();

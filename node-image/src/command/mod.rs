@@ -33,6 +33,7 @@ mod stream;
 pub mod table;
 mod tracking;
 mod transactions;
+mod zone;
 
 use kv_data::command::digest;
 pub(crate) use kv_data::command::glob;

@@ -39,3 +39,4 @@ mod tools;
 mod tracking;
 mod transactions;
 mod users;
+mod zone;

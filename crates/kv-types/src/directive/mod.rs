@@ -193,6 +193,10 @@ pub fn is_fixed(name: &str) -> bool {
 #[doc(hidden)]
 pub const SENTINEL_MASTER_NAMES: &str = "kv-sentinel-master-names";
 
+/// The directive for the zone of a node's host.
+#[doc(hidden)]
+pub const AVAILABILITY_ZONE: &str = "availability-zone";
+
 /// Directives that a KvCluster accepts for compatibility but does not pass to its nodes.
 const LEFT_OUT: [&str; 1] = ["unixsocket"];
 

@@ -116,7 +116,7 @@ pub static DIRECTIVES: &[Directive] = &[
     directive("proc-title-template", Kind::Text, "'{title} {listen-addr} {server-mode}'", "Template for the process title.").no_effect(),
     directive("locale-collate", Kind::Text, "", "Locale for string comparisons.").no_effect(),
     directive("ignore-warnings", Kind::Text, "", "System warnings that should not prevent startup.").no_effect(),
-    directive("availability-zone", Kind::Text, "", "The node's availability zone, as reported by HELLO and INFO.").operator(),
+    directive("availability-zone", Kind::Text, "", "The node's availability zone, as reported by HELLO and INFO. On Kubernetes, set from the topology.kubernetes.io/zone label of the node's host.").operator(),
     directive("extended-redis-compatibility", Kind::Bool, "no", "Identify as Redis where clients depend on it.").no_effect(),
     directive("databases", Kind::Integer { min: 1, max: 1_000_000 }, "16", "Number of databases. Also applies to a KvCluster.").restart(),
     directive("dir", Kind::Text, ".", "Directory for all of the node's files. Outside a cluster, it can be changed with CONFIG SET; see enable-protected-configs.").restart().operator(),

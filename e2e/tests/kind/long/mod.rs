@@ -20,3 +20,4 @@ mod tenants;
 pub mod tiering;
 mod tls;
 pub mod volumes;
+mod zones;

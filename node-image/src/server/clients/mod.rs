@@ -314,7 +314,7 @@ impl Clients {
     }
 
     /// Closes a client once its remaining output has been sent.
-    pub(in crate::server) fn close_when_answered(&mut self, key: ClientKey) {
+    pub(crate) fn close_when_answered(&mut self, key: ClientKey) {
         self.end_delay(key);
         if let Some(client) = self.get_mut(key) {
             client.closing = true;
