@@ -66,6 +66,12 @@ KvOperatorDown:
   expr: absent(kv_operator_leader{RELEASE} == 1)
   summary: No operator is active.
   description: "Two-node shards cannot fail over, and cluster-level alerts cannot fire. Check the operator pods."
+KvNamespaceUnmanaged:
+  severity: warning
+  for: 2m
+  expr: max(kv_operator_unmanaged_namespaces{RELEASE}) > 0
+  summary: The operator cannot access a watched namespace.
+  description: "The clusters of {{ $value }} namespace(s) are not managed, and their status is stale. The operator's log names the namespaces."
 KvNodeDown:
   severity: warning
   for: 5m

@@ -1,5 +1,12 @@
 {{- $spec := deepCopy .Values.spec }}
 
+{{- /* Helm cannot compare quantities, so this catches only the usual ways to write 600Mi or more. */}}
+{{- $request := (($spec.resources).requests).memory | default "" | toString }}
+{{- $isLarger := regexMatch "^([1-9][0-9.]*Gi?|([0-9]{4,}|[6-9][0-9]{2})Mi?)$" $request }}
+{{- if and $isLarger (eq ((($spec.resources).limits).memory | toString) "512Mi") }}
+  {{- fail "spec.resources.requests.memory exceeds the memory limit of 512Mi: also set spec.resources.limits.memory" }}
+{{- end }}
+
 {{- with include "kvcluster-cluster.secretRef" (list . "default" "auth" .Values.auth) }}
   {{- if ($spec.auth).secretRef }}
     {{- fail "spec.auth.secretRef cannot be combined with auth.password or auth.existingSecret: remove one of them" }}

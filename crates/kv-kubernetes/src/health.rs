@@ -1,5 +1,6 @@
 //! Health and metrics of the operator itself, over HTTP.
 
+use std::collections::BTreeSet;
 use std::future::ready;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
@@ -32,6 +33,7 @@ pub struct Metrics {
     writes: Family<Kind, Counter>,
     changes: Family<Kind, Histogram>,
     parts: Mutex<Vec<Weak<Self>>>,
+    unmanaged_namespaces: Mutex<BTreeSet<String>>,
 }
 
 /// Lists the cached KvClusters.
@@ -79,6 +81,7 @@ impl Default for Metrics {
             writes: Family::default(),
             changes,
             parts: Mutex::default(),
+            unmanaged_namespaces: Mutex::default(),
         }
     }
 }
@@ -110,6 +113,17 @@ impl Metrics {
         lock(&self.backups).clear();
         lock(&self.sites).clear();
         lock(&self.parts).clear();
+        lock(&self.unmanaged_namespaces).clear();
+    }
+
+    /// Records whether the operator has access to one of the namespaces in its list.
+    #[doc(hidden)]
+    pub fn set_managed(&self, namespace: &str, is_managed: bool) {
+        let mut unmanaged = lock(&self.unmanaged_namespaces);
+        match is_managed {
+            true => unmanaged.remove(namespace),
+            false => unmanaged.insert(namespace.to_owned()),
+        };
     }
 
     /// Sets the number of clusters that have an engine.
@@ -161,6 +175,13 @@ impl Metrics {
         );
         registry.register("kv_operator_leader", "Whether this operator is the leader", self.leads.clone());
         registry.register("kv_operator_clusters", "Number of clusters that this operator manages", clusters);
+        let unmanaged = Gauge::<i64>::default();
+        unmanaged.set(i64::try_from(lock(&self.unmanaged_namespaces).len()).unwrap_or(i64::MAX));
+        registry.register(
+            "kv_operator_unmanaged_namespaces",
+            "Number of listed namespaces that the operator cannot access",
+            unmanaged,
+        );
         registry.register("kv_operator_api_writes", "Writes to the API server, by kind", self.writes.clone());
         registry.register(
             "kv_operator_master_change_seconds",

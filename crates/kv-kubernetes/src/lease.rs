@@ -43,6 +43,17 @@ const AGAIN: Duration = Duration::from_millis(250);
 /// Timeout for acquiring or releasing the Lease.
 const LIMIT: Duration = Duration::from_secs(6);
 
+/// Annotation on the Lease of an operator that watches only some namespaces, as `TRANSITIONS/NAME,NAME`. The transition
+/// count ties it to one holder, because older operators leave the annotation in place.
+const NAMESPACES: &str = "kvcluster.io/namespaces";
+
+/// The namespaces that the holder of a Lease watches. `None` means all, or unknown.
+pub(crate) fn watched_namespaces(lease: &Lease) -> Option<Vec<String>> {
+    let (transitions, names) = lease.metadata.annotations.as_ref()?.get(NAMESPACES)?.split_once('/')?;
+    let is_current = transitions.parse() == Ok(lease.spec.as_ref()?.lease_transitions?);
+    is_current.then(|| names.split(',').map(str::to_owned).collect())
+}
+
 /// Why the Lease is no longer held.
 #[derive(Debug, thiserror::Error)]
 pub enum Lost {
@@ -75,6 +86,8 @@ pub struct Elector {
     api: Api<Lease>,
     name: String,
     identity: String,
+    /// Empty if the operator watches all namespaces.
+    namespaces: Vec<String>,
     /// The Lease's latest resource version, and when it was first seen on the local clock. Other hosts'
     /// clocks are not trusted.
     seen: Option<(String, Instant)>,
@@ -202,7 +215,14 @@ impl Elector {
     /// Creates an elector for the operator with this identity.
     #[must_use]
     pub fn new(api: Api<Lease>, name: String, identity: String) -> Self {
-        Self { api, name, identity, seen: None }
+        Self { api, name, identity, namespaces: Vec::new(), seen: None }
+    }
+
+    /// Tells other installations that this operator manages no cluster outside these namespaces.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn watching(self, namespaces: Vec<String>) -> Self {
+        Self { namespaces, ..self }
     }
 
     /// Runs `act` whenever this operator holds the Lease, and drops its future when the Lease is lost.
@@ -272,15 +292,17 @@ impl Elector {
             ..LeaseSpec::default()
         };
         let params = PostParams::default();
-        let written = match found {
+        let is_new = found.is_none();
+        let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
+        let mut lease = Lease { metadata: found.map_or(metadata, |found| found.metadata), spec: Some(next) };
+        if !self.namespaces.is_empty() {
+            let value = format!("{transitions}/{}", self.namespaces.join(","));
+            lease.metadata.annotations.get_or_insert_default().insert(NAMESPACES.to_owned(), value);
+        }
+        let written = match is_new {
+            true => self.api.create(&params, &lease).await?,
             // The request includes the resource version, so if two operators race, one gets a conflict.
-            Some(Lease { metadata, .. }) => {
-                self.api.replace(&self.name, &params, &Lease { metadata, spec: Some(next) }).await?
-            }
-            None => {
-                let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
-                self.api.create(&params, &Lease { metadata, spec: Some(next) }).await?
-            }
+            false => self.api.replace(&self.name, &params, &lease).await?,
         };
         Ok(Ok(Held {
             api: self.api.clone(),

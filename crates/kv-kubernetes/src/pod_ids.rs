@@ -31,7 +31,11 @@ impl PodIds {
     #[must_use]
     pub fn in_use(object: &KvCluster, stores: &Stores) -> Option<Self> {
         let key = (object.namespace().unwrap_or_default(), object.name_any());
-        let (sets, pods) = (stores.sets_of(&key), stores.pods_of(&key));
+        let mut shards = object.status.iter().flat_map(|status| &status.shards);
+        let has_served = shards.any(|shard| !shard.slots.is_empty());
+        let (sets, mut pods) = (stores.sets_of(&key), stores.pods_of(&key));
+        // A deleted cluster with the same name may still have terminating pods.
+        pods.retain(|pod| has_served || pod.metadata.deletion_timestamp.is_none());
         let templates = sets.iter().filter_map(|set| set.spec.as_ref()?.template.metadata.as_ref());
         // Pods outlive a StatefulSet that is being recreated.
         let mut metadata = templates.chain(pods.iter().map(|pod| &pod.metadata));
@@ -41,8 +45,6 @@ impl PodIds {
             return Some(Self::Platform);
         }
         // A cluster whose pods have always been rejected has nothing to restart, and counts as new.
-        let mut shards = object.status.iter().flat_map(|status| &status.shards);
-        let has_served = shards.any(|shard| !shard.slots.is_empty());
         let is_hibernated =
             sets.iter().any(|set| set.spec.as_ref().is_some_and(|spec| spec.replicas == Some(0)));
         let has_run = !pods.is_empty() || is_hibernated || (has_served && !sets.is_empty());
@@ -140,6 +142,9 @@ mod tests {
             assert_eq!(ids(&server, false, &[], &[]).await, expected, "{code}");
             assert_eq!(ids(&server, false, &[set()], &[]).await, expected, "{code}, with rejected pods");
             assert_eq!(ids(&server, true, &[], &[]).await, expected, "{code}, with deleted StatefulSets");
+            let mut old = pod(0, &labels("old"), "True");
+            old["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+            assert_eq!(ids(&server, false, &[], &[old]).await, expected, "{code}, after a deleted cluster");
         }
     }
 

@@ -96,7 +96,8 @@ pub async fn run(args: Args) -> Result<ExitCode, Failure> {
         |lease| act(clients.clone(), &args, &scopes, Arc::clone(&metrics), hook.clone(), lease, stop.clone());
     if args.leader_election {
         let api: Api<Lease> = Api::namespaced(clients.prompt.clone(), lease_namespace(&args));
-        let elector = Elector::new(api, args.lease_name.clone(), identity(&args));
+        let elector = Elector::new(api, args.lease_name.clone(), identity(&args))
+            .watching(scopes.iter().flatten().map(|name| (*name).to_owned()).collect());
         elector.run(stop.clone(), |held| act(Some(held))).await;
     } else {
         act(None).await;
@@ -205,7 +206,13 @@ async fn act(
     } else {
         let each = scopes.iter().copied().flatten().map(|namespace| {
             let manage = move || manage(Some(namespace));
-            namespaces::while_accessible(&leader.clients.patient, namespace, stop.clone(), manage)
+            namespaces::while_accessible(
+                &leader.clients.patient,
+                &leader.metrics,
+                namespace,
+                stop.clone(),
+                manage,
+            )
         });
         join_all(each).await;
     }

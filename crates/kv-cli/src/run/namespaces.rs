@@ -6,10 +6,12 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::select_ok;
 use kube::api::ListParams;
 use kube::{Api, Client};
 use kv_api::KvCluster;
+use kv_kubernetes::health::Metrics;
 use tokio::time::{Instant, sleep};
 
 /// Each namespace needs more than ten watches, and each watch has its own connection to the API server.
@@ -65,22 +67,25 @@ pub(super) async fn check_any(client: &Client, scopes: &[Option<&str>]) -> Resul
     select_ok(scopes.iter().map(|scope| Box::pin(check(client, *scope)))).await.map(drop)
 }
 
-/// Runs `manage` whenever the operator has access to the namespace, until `manage` or `stop` completes. Access
+/// Runs `manage` whenever the operator has access to the namespace, until `stop` completes. Access
 /// is lost when the namespace is deleted, because its Role is deleted too.
 pub(super) async fn while_accessible<F: Future<Output = ()>>(
     client: &Client,
+    metrics: &Metrics,
     namespace: &str,
     stop: impl Future<Output = ()> + Clone,
     manage: impl Fn() -> F,
 ) {
-    loop {
+    while stop.clone().now_or_never().is_none() {
+        metrics.set_managed(namespace, false);
         tokio::select! {
             () = until_granted(client, namespace) => {}
             () = stop.clone() => return,
         }
+        metrics.set_managed(namespace, true);
         tracing::info!(namespace, "watching the namespace");
         tokio::select! {
-            () = manage() => return,
+            () = manage() => {}
             () = until_revoked(client, namespace) => {}
         }
     }

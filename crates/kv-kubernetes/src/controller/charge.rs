@@ -1,5 +1,5 @@
 //! Decides which operator manages ("is in charge of") a KvCluster when several are installed. An annotation
-//! names the managing operator's Lease, and applies for as long as that Lease is held.
+//! names the managing operator's Lease, and applies for as long as the holder of that Lease watches the namespace.
 //!
 //! Leader election alone is not enough, because operators with different Leases would all become leaders.
 
@@ -40,6 +40,8 @@ struct Seen {
     since: Instant,
     checked_at: Instant,
     is_held: bool,
+    /// The namespaces that its holder watches, unless it watches all.
+    namespaces: Option<Vec<String>>,
 }
 
 impl Seen {
@@ -47,7 +49,12 @@ impl Seen {
     fn next(before: Option<&Self>, version: String, has_holder: bool, now: Instant) -> Self {
         let since = before.filter(|before| before.version == version).map_or(now, |before| before.since);
         let is_held = has_holder && now.saturating_duration_since(since) <= lease::DURATION;
-        Self { version, since, checked_at: now, is_held }
+        Self { version, since, checked_at: now, is_held, namespaces: None }
+    }
+
+    fn manages(&self, namespace: &str) -> bool {
+        self.is_held
+            && self.namespaces.as_ref().is_none_or(|names| names.iter().any(|name| name == namespace))
     }
 }
 
@@ -68,7 +75,7 @@ impl Charges {
             return Ok(None);
         }
         if let Some(other) = named
-            && self.is_held(other).await?
+            && self.manages(other, &object.namespace().unwrap_or_default()).await?
         {
             self.notify(object, other).await;
             return Ok(Some(other.clone()));
@@ -84,12 +91,12 @@ impl Charges {
         Ok(None)
     }
 
-    /// Whether an operator holds this Lease. Each installation lets all operators read its Lease, so a
+    /// Whether an operator holds this Lease and watches the namespace. Each installation lets all operators read its Lease, so a
     /// Forbidden response means that the owner was uninstalled.
-    async fn is_held(&self, name: &str) -> Result<bool, kube::Error> {
+    async fn manages(&self, name: &str, watched: &str) -> Result<bool, kube::Error> {
         let before = lock(&self.others).get(name).cloned();
         if let Some(seen) = before.as_ref().filter(|seen| seen.checked_at.elapsed() < FRESH) {
-            return Ok(seen.is_held);
+            return Ok(seen.manages(watched));
         }
         let Some((namespace, lease)) = name.split_once('/') else { return Ok(false) };
         let api: Api<Lease> = Api::namespaced(self.client.clone(), namespace);
@@ -102,10 +109,11 @@ impl Charges {
         let holder = found.spec.as_ref().and_then(|spec| spec.holder_identity.as_deref());
         let has_holder = holder.is_some_and(|holder| !holder.is_empty());
         let version = found.resource_version().unwrap_or_default();
-        let seen = Seen::next(before.as_ref(), version, has_holder, Instant::now());
-        let is_held = seen.is_held;
+        let namespaces = lease::watched_namespaces(&found);
+        let seen = Seen { namespaces, ..Seen::next(before.as_ref(), version, has_holder, Instant::now()) };
+        let manages = seen.manages(watched);
         lock(&self.others).insert(name.to_owned(), seen);
-        Ok(is_held)
+        Ok(manages)
     }
 
     async fn notify(&self, object: &KvCluster, other: &str) {
@@ -146,5 +154,19 @@ mod tests {
         assert!(!Seen::next(Some(&same), "1".into(), true, at(11)).is_held);
         assert!(Seen::next(Some(&same), "2".into(), true, at(11)).is_held, "it was renewed");
         assert!(!Seen::next(Some(&same), "2".into(), false, at(11)).is_held, "it was given back");
+    }
+
+    #[test]
+    fn an_operator_manages_only_the_namespaces_that_it_has_recorded_in_its_own_term() {
+        for (recorded, expected) in
+            [(None, true), (Some("7/a,b"), true), (Some("7/a"), false), (Some("6/a"), true)]
+        {
+            let annotations = recorded.map(|value| json!({ "kvcluster.io/namespaces": value }));
+            let lease =
+                json!({ "metadata": { "annotations": annotations }, "spec": { "leaseTransitions": 7 } });
+            let namespaces = lease::watched_namespaces(&serde_json::from_value(lease).unwrap());
+            let seen = Seen { namespaces, ..Seen::next(None, "1".into(), true, Instant::now()) };
+            assert_eq!(seen.manages("b"), expected, "{recorded:?}");
+        }
     }
 }
