@@ -25,7 +25,8 @@ spec:
   - expression: >-
       [object, oldObject].all(secret, secret == null
         || (has(secret.metadata.labels) && 'kvcluster.io/cluster' in secret.metadata.labels
-          && secret.metadata.name.startsWith(secret.metadata.labels['kvcluster.io/cluster'] + '-'))
+          && (secret.metadata.name.startsWith(secret.metadata.labels['kvcluster.io/cluster'] + '-')
+            || secret.metadata.name.endsWith('-connection')))
         || (has(secret.metadata.ownerReferences) && secret.metadata.ownerReferences.exists(owner,
           (owner.kind == 'KvCluster' && secret.metadata.name.startsWith(owner.name + '-'))
           || (owner.kind == 'KvUser' && secret.metadata.name == owner.name + '-connection'))))

@@ -155,9 +155,11 @@ impl KvUser {
         format!("{}-connection", self.object_name())
     }
 
-    /// Whether this user is listed in the value of a Secret's [`ALLOWED_USERS`] annotation.
-    pub fn is_listed_in(&self, allowed: &str) -> bool {
-        allowed.split(',').any(|name| name.trim() == self.object_name())
+    /// Whether a Secret's [`ALLOWED_USERS`] annotation lets this user use a key. An entry is `NAME:KEY`, or `NAME` for the key
+    /// `password`.
+    pub fn may_use(&self, key: &str, allowed: &str) -> bool {
+        let mut entries = allowed.split(',').map(str::trim);
+        entries.any(|entry| entry.split_once(':').unwrap_or((entry, "password")) == (self.object_name(), key))
     }
 
     /// Checks the spec, and returns the ACL rules that the nodes get.
@@ -267,7 +269,8 @@ mod tests {
     #[test]
     fn a_secret_allows_only_the_users_that_it_lists() {
         let app = user("app", json!({ "username": "web" }));
-        assert!(app.is_listed_in("app") && app.is_listed_in("batch, app"));
-        assert!(!app.is_listed_in("") && !app.is_listed_in("apps,web") && !app.is_listed_in("*"));
+        assert!(["app", "batch, app", "app:password"].iter().all(|list| app.may_use("password", list)));
+        assert!(!["", "apps,web", "*", "app:other"].iter().any(|list| app.may_use("password", list)));
+        assert!(app.may_use("other", "app:other") && !app.may_use("other", "app"));
     }
 }

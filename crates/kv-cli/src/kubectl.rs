@@ -352,7 +352,7 @@ pub async fn run(args: Kubectl) -> Result<ExitCode, Failure> {
     }
 }
 
-/// Runs a command as a KvOperation. Returns `None` if that is not possible.
+/// Runs a command as a KvOperation. Returns `None` if the request should be sent directly.
 async fn run_as_operation(
     client: &Client,
     namespace: &str,
@@ -385,6 +385,9 @@ async fn run_as_operation(
         ),
         _ => return Ok(None),
     };
+    if task.drill.is_none() && operation::may_edit(client, namespace, name).await {
+        return Ok(None);
+    }
     Operations::of(client, namespace, name, notes).run(verb, task, wait).await
 }
 

@@ -220,7 +220,10 @@ pub(super) const SECTIONS: &[Section] = &[
             ("NoStore", "A drill requires `spec.backup`."),
             ("DrillFailed", "The restore test has failed."),
             ("Superseded", "Someone requested another master during the switchover."),
-            ("TimedOut", "The switchover did not finish, or the rebuild did not start, within 5 minutes."),
+            (
+                "TimedOut",
+                "The switchover did not finish, or the rebuild did not start, within 5 minutes, or the operation was queued for an hour.",
+            ),
             ("RequestLost", "The KvCluster or its annotations were replaced during the operation."),
             ("TooManyOperations", "The cluster already has 64 unfinished operations."),
         ],

@@ -3,6 +3,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use k8s_openapi::api::authorization::v1::{
+    ResourceAttributes, SelfSubjectAccessReview, SelfSubjectAccessReviewSpec,
+};
 use kube::api::{Api, DeleteParams, PostParams, Preconditions};
 use kube::{Client, ResourceExt};
 use kv_api::kv_operation::{KvOperation, KvOperationSpec, Phase};
@@ -25,11 +28,28 @@ const TTL: &str = "24h";
 pub(super) enum Wait {
     /// Until the operator has accepted the operation.
     Accepted,
-    /// At most this long. The operation continues after a timeout.
+    /// At most this long. After a timeout, the operation continues if it has started, and is cancelled otherwise.
     AtMost(Duration),
     /// At most this long. The operation is cancelled after a timeout.
     OrCancel(Duration),
     Finished,
+}
+
+/// Whether the user may edit a KvCluster, or that is unknown. Such a user's requests must not wait in a queue behind others.
+pub(super) async fn may_edit(client: &Client, namespace: &str, cluster: &str) -> bool {
+    let attributes = ResourceAttributes {
+        namespace: Some(namespace.to_owned()),
+        verb: Some("patch".to_owned()),
+        group: Some("kvcluster.io".to_owned()),
+        resource: Some("kvclusters".to_owned()),
+        name: Some(cluster.to_owned()),
+        ..ResourceAttributes::default()
+    };
+    let spec =
+        SelfSubjectAccessReviewSpec { resource_attributes: Some(attributes), non_resource_attributes: None };
+    let review = SelfSubjectAccessReview { spec, ..SelfSubjectAccessReview::default() };
+    let reviewed = Api::all(client.clone()).create(&PostParams::default(), &review).await;
+    reviewed.ok().and_then(|review| review.status).is_none_or(|status| status.allowed)
 }
 
 /// The KvOperations of one cluster.
@@ -73,6 +93,10 @@ impl Operations {
             let operation = found.ok_or_else(|| format!("KvOperation {name} was deleted"))?;
             let Some(status) = &operation.status else {
                 if began.elapsed() > PICK_UP && self.cancel(&operation).await? {
+                    // An operator may have submitted the request without a status, and only a drill is safe to repeat.
+                    if operation.spec.drill.is_none() {
+                        return Err(format!("no operator responded to KvOperation {name}, so it was deleted; check the cluster's status before you try again").into());
+                    }
                     note(&format!(
                         "note: no operator picked up KvOperation {name}; sending the request directly"
                     ));
@@ -94,14 +118,16 @@ impl Operations {
                     print(&format!("KvOperation {name}: {message}"))?;
                     return Ok(Some(ExitCode::SUCCESS));
                 }
-                (_, Wait::AtMost(limit)) if began.elapsed() > limit => {
+                (Phase::Running, Wait::AtMost(limit)) if began.elapsed() > limit => {
                     let seconds = limit.as_secs();
                     return Err(format!(
                         "not finished after {seconds} s: {message}; KvOperation {name} continues"
                     )
                     .into());
                 }
-                (_, Wait::OrCancel(limit)) if began.elapsed() > limit && self.cancel(&operation).await? => {
+                (_, Wait::OrCancel(limit) | Wait::AtMost(limit))
+                    if began.elapsed() > limit && self.cancel(&operation).await? =>
+                {
                     let seconds = limit.as_secs();
                     return Err(format!(
                         "not finished after {seconds} s: {message}; the request was withdrawn"

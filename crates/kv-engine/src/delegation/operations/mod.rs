@@ -30,6 +30,9 @@ pub use steps::{drill_result, next_drill_ms};
 /// Maximum number of unfinished operations per cluster.
 const MAX_UNFINISHED: usize = 64;
 
+/// Seconds after which a queued operation fails, so that it cannot run when nobody expects it any more.
+const MAX_QUEUED_SECONDS: i64 = 3600;
+
 /// The process or pod of a node or of a proxy.
 #[derive(Clone, Copy, Debug)]
 pub struct Instance {
@@ -175,6 +178,14 @@ impl<'a> Plan<'a> {
     }
 
     fn set_queued(&mut self, operation: &'a KvOperation, now: Timestamp) {
+        let created = operation.metadata.creation_timestamp.as_ref();
+        if created.is_some_and(|created| now.as_second() - created.0.as_second() > MAX_QUEUED_SECONDS) {
+            let why = problem(
+                "TimedOut",
+                "an earlier KvOperation has not finished within an hour; delete it if it is stuck",
+            );
+            return self.set_status(operation, Phase::Failed, why, now);
+        }
         let why = problem("Queued", "waiting for an earlier KvOperation to finish");
         self.push(
             operation,

@@ -169,6 +169,11 @@ impl Context<'_> {
             None if instance.is_none() && is_settled(status) => {
                 failed(REFUSED_REASON, format!("{node} was removed"))
             }
+            _ if self.value(&record.annotation).is_none()
+                && instance.is_some_and(|instance| Some(instance.started) == before) =>
+            {
+                failed("RequestLost", format!("the request to restart {node} was removed from the KvCluster"))
+            }
             _ => running(format!(
                 "{node} will restart once its shard is in sync; a master is switched over first"
             )),
@@ -177,6 +182,9 @@ impl Context<'_> {
 
     fn begin_rebuild(&self, status: &KvClusterStatus, index: u16, node: &str) -> Step {
         let cannot = |why: &dyn std::fmt::Display| format!("cannot rebuild {node}: {why}");
+        if self.seen.cluster.spec.state != WantedState::Running {
+            return failed(REFUSED_REASON, cannot(&"spec.state is not Running"));
+        }
         let Some((shard, listed)) = find(status, node) else {
             return failed(REFUSED_REASON, cannot(&Refusal::NoNode));
         };

@@ -171,3 +171,30 @@ fn only_a_finished_operation_with_a_ttl_expires() {
     };
     assert_eq!((expired(4599), expired(4600)), (vec![false; 3], vec![true, false, false]));
 }
+
+#[test]
+fn a_stuck_restart_can_be_cancelled_and_does_not_leave_a_rebuild_queued_forever() {
+    let node = json!({ "node": "shop-0-1" });
+    let mut world = World::new(&[json!({ "restart": node }), json!({ "rebuild": node })]);
+    for operation in &mut world.operations {
+        operation.metadata.creation_timestamp =
+            serde_json::from_value(json!("1970-01-01T00:16:40Z")).unwrap();
+    }
+    world.run(true);
+    assert_eq!(world.reasons(), ["OperationInProgress", "Queued"]);
+    world.now = Timestamp::from_second(5000).unwrap();
+    world.run(true);
+    assert_eq!(world.reasons(), ["OperationInProgress", "TimedOut"]);
+    world.consume("kvcluster.io/restarted-0-1").unwrap();
+    world.run(true);
+    assert_eq!(world.reasons(), ["RequestLost", "TimedOut"]);
+}
+
+#[test]
+fn a_paused_cluster_is_not_rebuilt() {
+    let mut world = World::new(&[json!({ "rebuild": { "node": "shop-0-1" } })]);
+    world.seen.cluster.spec.state = kv_api::WantedState::Paused;
+    world.run(true);
+    assert_eq!(world.reasons(), ["OperationRefused"]);
+    assert!(world.is_clean());
+}

@@ -78,6 +78,8 @@ struct Cache<K: Kind> {
     store: Store<DeserializeGuard<K>>,
     /// Whether the objects have been listed, or the API server has said that they cannot be.
     is_known: Arc<AtomicBool>,
+    /// Whether the objects have been listed. If not, some may exist that the operator is not permitted to see.
+    is_listed: Arc<AtomicBool>,
 }
 
 impl<K: Kind> Cache<K> {
@@ -121,13 +123,17 @@ impl Operator {
             None => Api::all(self.client.clone()),
         };
         let (store, writer) = reflector::store();
-        let cache = Cache { store, is_known: Arc::default() };
+        let cache = Cache { store, is_known: Arc::default(), is_listed: Arc::default() };
+        let is_listed = Arc::clone(&cache.is_listed);
         let (is_known, mut reported) = (Arc::clone(&cache.is_known), String::new());
         let events = watcher(api, watch_config()).default_backoff();
         let events = events.modify(|object| object.meta_mut().managed_fields = None).reflect(writer);
         let watch = events.for_each(move |event| {
             match event {
-                Ok(watcher::Event::InitDone) => is_known.store(true, Ordering::Release),
+                Ok(watcher::Event::InitDone) => {
+                    is_listed.store(true, Ordering::Release);
+                    is_known.store(true, Ordering::Release);
+                }
                 Ok(_) => {}
                 Err(error) => {
                     is_known.fetch_or(is_unavailable(&error), Ordering::Release);

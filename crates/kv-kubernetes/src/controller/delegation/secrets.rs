@@ -73,9 +73,9 @@ impl Secrets<'_> {
         let (api, versions) = (self.api(user), self.versions(user));
         let found = api.get_opt(&user.binding_name()).await?;
         let namesake = ObjectRef::new(user.object_name()).within(&user.namespace().unwrap_or_default());
-        let is_taken = found
-            .as_ref()
-            .map_or_else(|| self.clusters.get(&namesake).is_some(), |secret| !is_owned_by(secret, user));
+        let is_free = found.as_ref().is_none_or(|secret| is_adoptable(secret, user))
+            && self.clusters.get(&namesake).is_none();
+        let is_taken = !is_free && !found.as_ref().is_some_and(|secret| is_owned_by(secret, user));
         let own = found.filter(|_| !is_taken);
         let passwords = if is_taken {
             Err(name_taken(user))
@@ -181,6 +181,18 @@ fn is_owned_by(secret: &Secret, user: &KvUser) -> bool {
     secret.owner_references().iter().any(|owner| Some(&owner.uid) == user.metadata.uid.as_ref())
 }
 
+/// Whether an earlier KvUser for the same user has left this Secret behind, as after a restore or an orphaning deletion. A
+/// Secret that still has its previous owner is about to be garbage-collected.
+fn is_adoptable(secret: &Secret, user: &KvUser) -> bool {
+    let has_label = |name: &str, value: &str| secret.labels().get(name).is_some_and(|found| found == value);
+    let username = secret.data.as_ref().and_then(|data| data.get("username"));
+    secret.owner_references().is_empty()
+        && has_label(names::MANAGED_BY, names::MANAGER)
+        && has_label(names::CLUSTER, &user.spec.cluster)
+        && user.object_name() != user.spec.cluster
+        && username.is_some_and(|found| found.0 == user.username().as_bytes())
+}
+
 fn name_taken(user: &KvUser) -> Problem {
     let message = format!(
         "the name of Secret {} belongs to another Secret or to a KvCluster; give the KvUser another name, and set \
@@ -199,10 +211,11 @@ fn allowed_password(
 ) -> Result<Vec<u8>, Problem> {
     let SecretKeyRef { name, key } = source;
     let allows =
-        |secret: &Secret| secret.annotations().get(ALLOWED_USERS).is_some_and(|all| user.is_listed_in(all));
+        |secret: &Secret| secret.annotations().get(ALLOWED_USERS).is_some_and(|all| user.may_use(key, all));
     let Some(secret) = secret.filter(allows) else {
+        let suffix = if key == PASSWORD_KEY { String::new() } else { format!(":{key}") };
         let message = format!(
-            "Secret {name} does not exist, or does not list {} in its annotation {ALLOWED_USERS}",
+            "Secret {name} does not exist, or does not list {}{suffix} in its annotation {ALLOWED_USERS}",
             user.object_name()
         );
         return Err(problem(PASSWORD_UNAVAILABLE, message));
@@ -215,14 +228,13 @@ fn allowed_password(
 /// Returns the connection Secret with these values. `live` keeps the labels and annotations that others have added.
 fn connection_secret(user: &KvUser, live: Option<Secret>, values: SecretValues) -> Secret {
     let mut secret = live.unwrap_or_else(|| {
-        let owner = OwnerReference { controller: Some(true), ..user.owner_ref(&()).unwrap_or_default() };
-        let metadata = ObjectMeta {
-            name: Some(user.binding_name()),
-            owner_references: Some(vec![owner]),
-            ..ObjectMeta::default()
-        };
+        let metadata = ObjectMeta { name: Some(user.binding_name()), ..ObjectMeta::default() };
         Secret { metadata, type_: Some("Opaque".into()), ..Secret::default() }
     });
+    if secret.owner_references().is_empty() {
+        let owner = OwnerReference { controller: Some(true), ..user.owner_ref(&()).unwrap_or_default() };
+        secret.owner_references_mut().push(owner);
+    }
     let labels = [(names::CLUSTER, user.spec.cluster.as_str()), (names::MANAGED_BY, names::MANAGER)];
     secret.labels_mut().extend(labels.map(|(name, value)| (name.to_owned(), value.to_owned())));
     if user.spec.passwords_from.is_empty() {
@@ -253,9 +265,26 @@ mod tests {
             allowed_password(&user, &SecretKeyRef { name: "login".into(), key: key.into() }, secret)
         };
         assert_eq!(read("password", Some("web,app")).unwrap(), b"abc");
-        let missing = read("password", None).unwrap_err();
-        for key in ["password", "other"] {
-            assert_eq!(read(key, Some("web")).unwrap_err(), missing);
+        for (key, allowed) in [("password", "web"), ("other", "web"), ("other", "app")] {
+            assert_eq!(read(key, Some(allowed)).unwrap_err(), read(key, None).unwrap_err());
         }
+    }
+
+    #[test]
+    fn a_recreated_user_adopts_only_the_secret_of_its_predecessor() {
+        let user = |uid: &str, cluster: &str, username: &str| -> KvUser {
+            let spec = json!({ "cluster": cluster, "username": username });
+            serde_json::from_value(json!({ "metadata": { "name": "app", "uid": uid }, "spec": spec }))
+                .unwrap()
+        };
+        let values = || SecretValues::from([("username".to_owned(), b"app".to_vec())]);
+        let owned = connection_secret(&user("old", "shop", "app"), None, values());
+        let mut orphaned = owned.clone();
+        orphaned.metadata.owner_references = None;
+        let new = user("new", "shop", "app");
+        assert!(is_adoptable(&orphaned, &new) && !is_adoptable(&owned, &new));
+        assert!(!is_adoptable(&orphaned, &user("new", "other", "app")));
+        assert!(!is_adoptable(&orphaned, &user("new", "shop", "other")));
+        assert!(is_owned_by(&connection_secret(&new, Some(orphaned), values()), &new));
     }
 }

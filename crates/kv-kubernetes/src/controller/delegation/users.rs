@@ -1,9 +1,11 @@
 //! The KvUser controller.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use futures::{StreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
 use kube::runtime::reflector::{ObjectRef, Store};
 use kv_api::KvCluster;
 use kv_api::kv_user::KvUser;
@@ -20,8 +22,11 @@ impl Operator {
         let (mut known, failures) = (BTreeMap::<Key, SecretsByUser>::new(), Failures::default());
         loop {
             sleep(PERIOD).await;
+            let is_listed = cache.is_listed.load(Ordering::Acquire);
             let Some(all) = cache.state() else { continue };
-            let (mut groups, managed) = (by_cluster(&all, |user| &user.spec.cluster), self.managed());
+            let (mut groups, mut managed) = (by_cluster(&all, |user| &user.spec.cluster), self.managed());
+            // A missing permission must not delete the users of KvUsers from the nodes.
+            managed.retain(|key, _| is_listed || !self.has_user_secrets(key));
             known.retain(|key, _| managed.contains_key(key));
             managed.keys().for_each(|key| _ = known.entry(key.clone()).or_default());
             let mut steps = Vec::new();
@@ -37,6 +42,12 @@ impl Operator {
                 failures.attempt(key, "the KvUsers", self.report_missing_cluster(key, users)).await;
             }
         }
+    }
+
+    /// Whether a cluster has connection Secrets that belong to KvUsers.
+    fn has_user_secrets(&self, key: &Key) -> bool {
+        let mut secrets = self.secrets.iter().flat_map(|watch| watch.of(key));
+        secrets.any(|secret| secret.owner_references().iter().any(|owner| owner.kind == "KvUser"))
     }
 
     async fn reconcile_users(
