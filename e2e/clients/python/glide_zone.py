@@ -12,6 +12,7 @@ from glide import (
     Logger,
     LogLevel,
     NodeAddress,
+    PeriodicChecksManualInterval,
     ReadFrom,
     ServerCredentials,
 )
@@ -27,6 +28,7 @@ async def main() -> None:
             credentials=ServerCredentials(password) if password else None,
             read_from=ReadFrom.AZ_AFFINITY_REPLICAS_AND_PRIMARY,
             client_az=os.environ["KV_ZONE"],
+            periodic_checks=PeriodicChecksManualInterval(5),
             request_timeout=2000,
         )
     )

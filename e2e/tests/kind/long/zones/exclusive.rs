@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kv_e2e::clients::{self, Client, Program, Settings};
 use kv_e2e::cluster::kind::Kind;
-use kv_e2e::cluster::kind::faults::Fault;
+use kv_e2e::cluster::kind::faults::CutOff;
 use kv_e2e::cluster::{Cluster, Result, eventually, manifest};
 use kv_e2e::scenario::{Size, settled};
 use serde_json::json;
@@ -110,13 +110,13 @@ async fn glide_reads_from_its_own_zone_and_continues_when_that_zone_is_lost() ->
     println!("at first: {share:.1} % local reads");
     assert!(share > 95.0);
 
-    let (before, lost) = (client.count(), Fault::frozen_machine(own).await?);
+    let (before, lost) = (client.count(), CutOff::begin(own).await?);
     client.wait_for_more(200).await?;
     let (longest, errors) = (client.longest_ms(before.saturating_sub(1)), client.errors().len());
     println!("while the zone is lost: longest wait {longest:.0} ms, {errors} errors");
     client.wait_for_more(200).await?;
     assert_eq!(client.errors().split_off(errors), [""; 0], "the errors have not stopped");
-    drop(lost);
+    lost.heal().await?;
     reads_become_local(&kind, &client, own, "the zone has returned").await?;
 
     for (node, _) in placement.iter().filter(|(_, host)| *host == own) {

@@ -1,3 +1,3 @@
-//! Zone-local reads of cluster clients. The tests run alone, because they label and freeze the workers.
+//! Zone-local reads of cluster clients. The tests run alone, because they label and partition the workers.
 
 mod exclusive;
