@@ -127,6 +127,12 @@ test-long: toolchain ## Run every test at full size, including those on kind
 	$(MAKE) deployed
 	$(KIND_ENV)
 	scripts/nextest long-kind
+	$(MAKE) test-ip-families
+
+.PHONY: test-ip-families
+test-ip-families: toolchain ## Test failover, resharding and backups on temporary IPv6-only and dual-stack kind clusters
+	scripts/test/ip-families ipv6 long::families:: long::reshard:: long::backup::backups_
+	scripts/test/ip-families dual long::families::
 
 .PHONY: test-release
 test-release: export KV_KIND_NAME = kvcluster-release
