@@ -256,7 +256,7 @@ impl Kind {
     pub async fn query(&self, node: &str, command: &[&str]) -> Result<String> {
         let status = self.pod(node).await?.status.unwrap_or_default();
         let ip = status.pod_ip.ok_or_else(|| Error::Unexpected(format!("{node} has no address yet")))?;
-        client::query(self, &self.name, &format!("{ip}:6379"), command).await
+        client::query(self, &self.name, &client_address(&ip)?, command).await
     }
 
     /// Like [`Kind::query`], at a `HOST:PORT` that the client pod resolves.
@@ -274,8 +274,7 @@ impl Kind {
     pub async fn query_master_service(&self, command: &[&str]) -> Result<String> {
         let services = self.api::<k8s_openapi::api::core::v1::Service>();
         let spec = services.get(&format!("{}-master", self.name)).await?.spec.unwrap_or_default();
-        client::query(self, &self.name, &format!("{}:6379", spec.cluster_ip.unwrap_or_default()), command)
-            .await
+        client::query(self, &self.name, &client_address(&spec.cluster_ip.unwrap_or_default())?, command).await
     }
 
     /// Selects a KvCluster that was created by other means than [`Cluster::apply`], such as Helm.
@@ -391,6 +390,12 @@ fn history(namespace: &str) -> String {
         text += &format!("kubectl {}\n{}\n", arguments.join(" "), String::from_utf8_lossy(&output));
     }
     text
+}
+
+/// The client port at an IPv4 or IPv6 address.
+fn client_address(ip: &str) -> Result<String> {
+    let ip = ip.parse().map_err(|_| Error::Unexpected(format!("{ip:?} is not an IP address")))?;
+    Ok(std::net::SocketAddr::new(ip, 6379).to_string())
 }
 
 fn resource() -> ApiResource {

@@ -8,6 +8,7 @@ pub mod chart;
 mod chores;
 mod delegation;
 mod exclusive;
+mod families;
 mod outages;
 mod platform;
 pub mod quotas;

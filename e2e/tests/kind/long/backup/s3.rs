@@ -110,7 +110,8 @@ impl S3 {
             "caSecretRef": {"name": "s3-ca"},
             "credentials": {"secretRef": {"name": "s3"}},
         });
-        let format = "--format={{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+        let format =
+            "--format={{range .NetworkSettings.Networks}}{{or .GlobalIPv6Address .IPAddress}}{{end}}";
         let alias = json!({"ip": docker(&["inspect", format, &self.container])?, "hostnames": [HOST]});
         let fields = json!({"store": store, "encryption": {"secretRef": {"name": "backup-key"}}});
         Ok((fields, json!({"spec": {"hostAliases": [alias]}})))
