@@ -172,9 +172,54 @@ async fn work(
     }
 }
 
+/// Two clients for each node: a long-lived one, and one that keeps reconnecting.
+pub struct Traffic {
+    load: Arc<Load>,
+    credentials: watch::Sender<Credentials>,
+    clients: JoinSet<()>,
+}
+
+impl Traffic {
+    /// The first target is the master, and receives writes.
+    #[must_use]
+    pub fn start(targets: &[Target], known: &Credentials) -> Self {
+        let (load, credentials, mut clients) =
+            (Arc::<Load>::default(), watch::Sender::new(known.clone()), JoinSet::new());
+        for (index, target) in targets.iter().enumerate() {
+            let command = if index == 0 { redis::Cmd::incr("writes", 1) } else { redis::cmd("DBSIZE") };
+            for each in [10, u64::MAX] {
+                clients.spawn(work(
+                    Arc::clone(&load),
+                    target.clone(),
+                    credentials.subscribe(),
+                    command.clone(),
+                    each,
+                ));
+            }
+        }
+        Self { load, credentials, clients }
+    }
+
+    /// Makes new connections use these credentials.
+    pub fn reload(&self, known: &Credentials) {
+        self.credentials.send_replace(known.clone());
+    }
+
+    /// Stops the clients, and returns the number of requests and all errors.
+    pub async fn finish(self) -> (u64, Vec<String>) {
+        self.load.stop.store(true, Ordering::Relaxed);
+        self.clients.join_all().await;
+        let failures = self.load.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        (self.load.requests.load(Ordering::Relaxed), failures)
+    }
+}
+
 /// Waits until all nodes accept these credentials and present a certificate other than `old`. Returns the new
 /// certificate's serial number.
-async fn everywhere(targets: &[Target], known: &Credentials, old: &str) -> Result<String> {
+///
+/// # Errors
+/// On timeout.
+pub async fn everywhere(targets: &[Target], known: &Credentials, old: &str) -> Result<String> {
     eventually("the change at all nodes", SETTLE_WITHIN, async || {
         let mut serial = String::new();
         for target in targets {
@@ -188,8 +233,7 @@ async fn everywhere(targets: &[Target], known: &Credentials, old: &str) -> Resul
     .await
 }
 
-/// Rotates the password, certificate and CA of a [`cluster`] `times` times each. The first target is the
-/// master, and receives writes. Each node has one long-lived client and one that keeps reconnecting. Clients
+/// Rotates the password, certificate and CA of a [`cluster`] `times` times each, under [`Traffic`]. Clients
 /// get new credentials only after a rotation completes.
 ///
 /// # Errors
@@ -204,20 +248,7 @@ pub async fn rotate(
 ) -> Result<Outcome> {
     let mut known = Credentials { ca: secrets.ca().await?, password: password.to_owned() };
     let mut serial = everywhere(targets, &known, "").await?;
-    let (load, updates, mut clients) =
-        (Arc::<Load>::default(), watch::Sender::new(known.clone()), JoinSet::new());
-    for (index, target) in targets.iter().enumerate() {
-        let command = if index == 0 { redis::Cmd::incr("writes", 1) } else { redis::cmd("DBSIZE") };
-        for each in [10, u64::MAX] {
-            clients.spawn(work(
-                Arc::clone(&load),
-                target.clone(),
-                updates.subscribe(),
-                command.clone(),
-                each,
-            ));
-        }
-    }
+    let traffic = Traffic::start(targets, &known);
     let mut outcome = Outcome::default();
     for round in 1..=times {
         let [passwords, certificates, cas] = &mut outcome.seconds;
@@ -247,11 +278,8 @@ pub async fn rotate(
         }
         known = Credentials { ca, ..next };
         everywhere(targets, &known, "").await?;
-        updates.send_replace(known.clone());
+        traffic.reload(&known);
     }
-    load.stop.store(true, Ordering::Relaxed);
-    clients.join_all().await;
-    outcome.requests = load.requests.load(Ordering::Relaxed);
-    outcome.failures = load.failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    (outcome.requests, outcome.failures) = traffic.finish().await;
     Ok(outcome)
 }

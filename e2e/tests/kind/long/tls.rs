@@ -9,7 +9,7 @@ use kv_e2e::rotation::{self, Secrets, Target, secure};
 use kv_e2e::scenario::{self, SETTLE_WITHIN, Size};
 use serde_json::{Value, json};
 
-struct Namespace(Api<Secret>);
+pub struct Namespace(pub Api<Secret>);
 
 impl Secrets for Namespace {
     async fn set_password(&self, password: &str) -> Result<()> {
@@ -42,6 +42,13 @@ async fn target(kind: &Kind, pod: &Pod) -> Result<Target> {
     })
 }
 
+/// Exposes all nodes, and returns the master first.
+pub async fn targets(kind: &Kind, view: &View) -> Result<Vec<Target>> {
+    let mut pods = kind.pods().await?;
+    pods.sort_by_key(|pod| pod.metadata.name.as_deref() != view.master(0));
+    futures::future::try_join_all(pods.iter().map(|pod| target(kind, pod))).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_while_password_certificate_and_ca_change() -> Result<()> {
     let mut kind = Kind::new("rotation").await?;
@@ -49,9 +56,7 @@ async fn no_request_fails_while_password_certificate_and_ca_change() -> Result<(
     secrets.set_password("secret").await?;
     kind.apply(&rotation::cluster(0, 0)).await?;
     let view = scenario::settled(&kind, Size { shards: 1, nodes: 3 }).await?;
-    let mut pods = kind.pods().await?;
-    pods.sort_by_key(|pod| pod.metadata.name.as_deref() != view.master(0));
-    let targets = futures::future::try_join_all(pods.iter().map(|pod| target(&kind, pod))).await?;
+    let (pods, targets) = (kind.pods().await?, targets(&kind, &view).await?);
     let outcome = rotation::rotate(
         &mut kind,
         &secrets,

@@ -6,6 +6,7 @@ mod drain;
 mod elections;
 mod gameday;
 mod hosts;
+mod integrations;
 mod operator;
 mod outside;
 mod placement;
