@@ -323,14 +323,14 @@ fn learn(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
 }
 
 /// `KV CONFIG`: applies the operator's directives atomically. A directive that the operator no longer sends
-/// reverts to its earlier value.
+/// reverts to its earlier value. The zone is kept, because an operator that has just started may not know it yet.
 fn config(server: &mut Server, args: Args<'_>) -> Result<(), CommandError> {
     let directives: BTreeMap<String, String> = json(args.at(2), "directives")?;
     let named: BTreeSet<_> =
         directives.keys().filter_map(|name| directive::lookup(name)).map(|d| d.name).collect();
     let mut before = server.given.clone();
     let dropped: Vec<_> = before
-        .extract_if(.., |name, _| !named.contains(name))
+        .extract_if(.., |name, _| !named.contains(name) && *name != AVAILABILITY_ZONE)
         .map(|(name, value)| (name, value.to_string()))
         .collect();
     for name in named {

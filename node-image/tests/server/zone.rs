@@ -18,6 +18,7 @@ fn a_new_zone_disconnects_only_glide_clients_and_survives_a_restart() {
     assert!(early.is_closed());
 
     let mut later = connect("GlidePy");
+    configure("{}");
     configure(r#"{"availability-zone":"a","timeout":"60"}"#);
     assert_eq!([later.run("PING"), other.run("PING")], ["+PONG"; 2]);
 
