@@ -139,7 +139,7 @@ async fn a_team_gets_its_own_user_and_nothing_else() -> Result<()> {
     );
     assert_eq!(secret(&kind, "shop-connection").await?["type"], "redis");
 
-    team.apply("KvUser", "app", json!({"rules": "~app:* +@all +acl|setuser +config +kv"})).unwrap();
+    team.apply("KvUser", "app", json!({"rules": "~app:* +@all +acl|setuser +config"})).unwrap();
     assert_eq!(team.reaches("kvuser/app", "UserReady").await?["binding"]["name"], "app-connection");
     let app = secret(&kind, "app-connection").await?;
     assert_eq!([&app["type"], &app["username"]], ["redis", "app"]);

@@ -119,7 +119,7 @@ async fn argo_cd_reports_each_state_and_prunes_no_volume() -> Result<()> {
     let (kind, repository, home) = (Kind::new("argocd").await?, TempDir::new()?, TempDir::new()?);
     let namespace = kind.namespace();
     let mut fields = json!({
-        "resources": {"requests": {"cpu": 0.1}, "limits": {"memory": "128Mi"}},
+        "resources": {"requests": {"cpu": "0.1"}, "limits": {"memory": "128Mi"}},
         "storage": {"volume": {"size": "1Gi", "maxSize": "2Gi"}},
         "tls": {}, "proxy": {"replicas": 1},
     });

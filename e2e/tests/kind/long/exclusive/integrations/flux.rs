@@ -33,7 +33,7 @@ async fn flux_waits_for_each_change_and_sees_no_drift() -> Result<()> {
         Ok(object["metadata"]["annotations"].take())
     };
     let mut fields = json!({
-        "resources": {"requests": {"cpu": 0.1}, "limits": {"memory": "128Mi"}},
+        "resources": {"requests": {"cpu": "0.1"}, "limits": {"memory": "128Mi"}},
         "storage": {"volume": {"size": "1Gi", "maxSize": "2Gi"}},
         "config": {"maxmemory-policy": "allkeys-lru", "maxclients": 1000},
     });
