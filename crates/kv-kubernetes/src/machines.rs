@@ -41,6 +41,9 @@ const LISTING: Duration = Duration::from_secs(10);
 /// Minimum time between two listings if the watch keeps failing.
 const RELIST_INTERVAL: Duration = Duration::from_secs(15);
 
+/// How long the watch must keep failing before the status reports it. An API server that has just started refuses requests.
+const LASTING: Duration = Duration::from_secs(10);
+
 /// A Kubernetes node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Machine {
@@ -116,10 +119,18 @@ struct Known {
     listed: BTreeMap<String, Entry>,
     /// The error from the watch, if it is failing.
     error: Option<String>,
-    /// Whether that error is a missing permission.
+    /// When the watch started to fail. It has no meaning without an error.
+    failing_since: Option<Instant>,
+    /// Whether the error is lasting, and is a missing permission.
     is_forbidden: bool,
     /// Whether the initial listing is still pending.
     listing: watch::Sender<bool>,
+}
+
+impl Known {
+    fn lasting_error(&self) -> Option<&String> {
+        self.error.as_ref().filter(|_| self.failing_since.is_some_and(|since| since.elapsed() >= LASTING))
+    }
 }
 
 impl Machines {
@@ -213,6 +224,11 @@ impl Machines {
         lock(&self.0).error.clone()
     }
 
+    /// Like [`Self::error`], but ignores brief failures.
+    pub(super) fn lasting_error(&self) -> Option<String> {
+        lock(&self.0).lasting_error().cloned()
+    }
+
     /// Whether the operator lacks the permission to list Kubernetes nodes.
     pub(super) fn is_forbidden(&self) -> bool {
         lock(&self.0).is_forbidden
@@ -225,8 +241,9 @@ impl Machines {
         let is_forbidden = matches!(&event, Err(watcher::Error::InitialListFailed(kube::Error::Api(status))) if status.code == 403);
         // Every retry of a failed listing starts with `Init`, and the old entries are used until it is complete.
         let is_retry = matches!(event, Ok(Event::Init | Event::InitApply(_)));
-        known.is_forbidden = is_forbidden || (is_retry && known.is_forbidden);
-        if is_forbidden {
+        known.is_forbidden =
+            (is_forbidden && known.lasting_error().is_some()) || (is_retry && known.is_forbidden);
+        if known.is_forbidden {
             // The end of a drain or an outage would go unnoticed.
             for entry in known.machines.values_mut() {
                 (entry.machine.draining, entry.machine.silent) = (false, false);
@@ -262,6 +279,9 @@ impl Machines {
             }
             Err(error) => {
                 let text = why(&error);
+                if known.error.is_none() {
+                    known.failing_since = Some(Instant::now());
+                }
                 let news = known.error.replace(text.clone()).as_ref() != Some(&text);
                 if news {
                     tracing::warn!(error = %text, "cannot watch Kubernetes nodes; retrying");
@@ -341,5 +361,34 @@ mod tests {
         assert!(machines.get("m").is_some(), "what was known holds until the new list is there");
         assert!(machines.take(Ok(Event::InitDone)));
         assert_eq!(machines.get("m"), None);
+    }
+
+    #[test]
+    fn only_a_lasting_refusal_counts_as_a_missing_permission() {
+        let machines = Machines::default();
+        machines.take(Ok(Event::Apply(node("m", &json!({ "unschedulable": true })))));
+        let refuse = || {
+            let status =
+                serde_json::from_value(json!({ "code": 403, "message": "no", "reason": "Forbidden" }))
+                    .unwrap();
+            machines.take(Ok(Event::Init));
+            machines.take(Err(watcher::Error::InitialListFailed(kube::Error::Api(status))));
+        };
+        let state = || {
+            (
+                machines.is_forbidden(),
+                machines.lasting_error().is_some(),
+                machines.get("m").is_some_and(|one| one.draining),
+            )
+        };
+        refuse();
+        refuse();
+        assert_eq!(state(), (false, false, true));
+        lock(&machines.0).failing_since = Instant::now().checked_sub(LASTING);
+        refuse();
+        assert_eq!(state(), (true, true, false));
+        machines.take(Ok(Event::InitDone));
+        refuse();
+        assert_eq!(state(), (false, false, false));
     }
 }

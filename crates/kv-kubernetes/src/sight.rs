@@ -78,7 +78,7 @@ impl KubernetesProvider {
     /// Reports a problem if the spec has a preferred zone but the zones of Kubernetes nodes are unknown.
     fn zones_unknown(&self, cluster: &DesiredCluster) -> Option<Problem> {
         cluster.spec.failover.preferred.as_ref()?.zone.as_ref()?;
-        let error = self.stores.machines.error()?;
+        let error = self.stores.machines.lasting_error()?;
         let message = format!(
             "spec.failover.preferred.zone has no effect because the zones of Kubernetes nodes are \
              unknown: {error}; allow the operator to list and watch nodes (chart value watchNodes)"

@@ -144,10 +144,13 @@ impl Affinities {
         }
         let mut pods = unschedulable(cluster, stores, now);
         pods.retain(|_| cluster.spec.state == WantedState::Running);
-        if let Some(error) = stores.machines.error() {
-            // Other errors are transient, so they matter only while a pod is waiting.
-            let is_lasting = stores.machines.is_forbidden();
-            inventory.problems.extend((is_lasting || !pods.is_empty()).then(|| not_detected(&error)));
+        if stores.machines.error().is_some() {
+            // Errors other than a missing permission matter only while a pod is waiting.
+            let error = stores
+                .machines
+                .lasting_error()
+                .filter(|_| stores.machines.is_forbidden() || !pods.is_empty());
+            inventory.problems.extend(error.as_deref().map(not_detected));
             return;
         }
         let known = lock(&self.0);
