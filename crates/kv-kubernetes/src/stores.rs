@@ -90,6 +90,8 @@ struct Names {
     known: BTreeMap<Key, BTreeSet<String>>,
     /// Buffer for a listing that is still in progress.
     listed: BTreeMap<Key, BTreeSet<String>>,
+    /// Whether `known` has the result of a listing.
+    is_complete: bool,
 }
 
 impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
@@ -116,8 +118,13 @@ impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
             }
             Event::Init => names.listed.clear(),
             Event::InitApply(object) => add(&mut names.listed, self.label, object),
-            Event::InitDone => names.known = std::mem::take(&mut names.listed),
+            Event::InitDone => (names.known, names.is_complete) = (std::mem::take(&mut names.listed), true),
         }
+    }
+
+    /// Whether the first listing has completed.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.names.read().unwrap_or_else(PoisonError::into_inner).is_complete
     }
 
     /// Looks up an object by name.

@@ -78,7 +78,7 @@ struct Cache<K: Kind> {
     store: Store<DeserializeGuard<K>>,
     /// Whether the objects have been listed, or the API server has said that they cannot be.
     is_known: Arc<AtomicBool>,
-    /// Whether the objects have been listed. If not, some may exist that the operator is not permitted to see.
+    /// Whether the objects have been listed or have no CRD. If not, some may exist that the operator is not permitted to see.
     is_listed: Arc<AtomicBool>,
 }
 
@@ -136,7 +136,8 @@ impl Operator {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    is_known.fetch_or(is_unavailable(&error), Ordering::Release);
+                    is_listed.fetch_or(has_code(&error, 404), Ordering::Release);
+                    is_known.fetch_or(has_code(&error, 404) || has_code(&error, 403), Ordering::Release);
                     // Log each error once: it repeats indefinitely if the CRD or the RBAC permission is missing.
                     if std::mem::replace(&mut reported, error.to_string()) != reported {
                         tracing::warn!(%error, "cannot watch {}s; KvClusters are not affected", K::kind(&()));
@@ -192,9 +193,9 @@ impl Operator {
     }
 }
 
-/// Whether the CRD is not installed, or the operator may not list its objects.
-fn is_unavailable(error: &watcher::Error) -> bool {
-    matches!(error, watcher::Error::InitialListFailed(kube::Error::Api(status)) if status.code == 403 || status.code == 404)
+/// Whether a listing has failed with this status: 404 if the CRD is not installed, and 403 without the permission.
+fn has_code(error: &watcher::Error, code: u16) -> bool {
+    matches!(error, watcher::Error::InitialListFailed(kube::Error::Api(status)) if status.code == code)
 }
 
 /// The clusters whose last step failed, and when.

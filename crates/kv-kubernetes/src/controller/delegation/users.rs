@@ -26,7 +26,7 @@ impl Operator {
             let Some(all) = cache.state() else { continue };
             let (mut groups, mut managed) = (by_cluster(&all, |user| &user.spec.cluster), self.managed());
             // A missing permission must not delete the users of KvUsers from the nodes.
-            managed.retain(|key, _| is_listed || !self.has_user_secrets(key));
+            managed.retain(|key, _| is_listed || !self.may_have_users(key));
             known.retain(|key, _| managed.contains_key(key));
             managed.keys().for_each(|key| _ = known.entry(key.clone()).or_default());
             let mut steps = Vec::new();
@@ -44,10 +44,13 @@ impl Operator {
         }
     }
 
-    /// Whether a cluster has connection Secrets that belong to KvUsers.
-    fn has_user_secrets(&self, key: &Key) -> bool {
-        let mut secrets = self.secrets.iter().flat_map(|watch| watch.of(key));
-        secrets.any(|secret| secret.owner_references().iter().any(|owner| owner.kind == "KvUser"))
+    /// Whether a cluster has connection Secrets that belong to KvUsers, or that is not known yet.
+    fn may_have_users(&self, key: &Key) -> bool {
+        let Some(secrets) = self.secrets.as_ref().filter(|secrets| secrets.is_listed()) else { return true };
+        secrets
+            .of(key)
+            .iter()
+            .any(|secret| secret.owner_references().iter().any(|owner| owner.kind == "KvUser"))
     }
 
     async fn reconcile_users(
