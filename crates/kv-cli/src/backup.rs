@@ -244,7 +244,7 @@ async fn contents(archive: &impl Archive) -> Result<(Contents, Report), Failure>
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let why = match archive.report().await {
-            Ok(mut report) => match (report.archive.take(), fault(&report)) {
+            Ok(report) => match (report.archive.clone(), fault(&report)) {
                 (Some(contents), _) => return Ok((contents, report)),
                 (None, Some(why)) => return Err(why),
                 (None, None) => "kv-backup has not read the store yet".into(),
