@@ -475,7 +475,7 @@ async fn play_kubelet() -> Result<(), String> {
     let nodes = fleet::Fleet::default();
     let kubelet = fleet::kubelet::Kubelet::new(client, nodes.clone());
     tokio::select! {
-        ended = kubelet.run() => ended.map_err(|error| error.to_string()),
+        () = kubelet.run() => Ok(()),
         read = alone(move || fleet::command::obey_all(&nodes)) => read,
     }
 }

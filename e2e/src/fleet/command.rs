@@ -10,7 +10,7 @@ use super::Fleet;
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// Executes commands from standard input until EOF: `end NODE...`, `freeze NODE...`, `thaw NODE...` and `count`.
-/// Stopping nodes prints the time of the slowest failover. `count` prints the number of requests served.
+/// Stopping nodes prints the slowest and the median failover time. `count` prints the number of requests served.
 ///
 /// # Errors
 /// If standard input cannot be read.
@@ -35,13 +35,18 @@ fn obey(fleet: &Fleet, line: &str) {
     let (mut waiting, began): (Vec<_>, _) = (names.split(' ').filter(is_master).collect(), Instant::now());
     let masters = waiting.len();
     names.split(' ').for_each(|name| stop(fleet, name));
+    let mut median = Duration::ZERO;
     while !waiting.is_empty() && began.elapsed() < WITHIN {
         std::thread::sleep(Duration::from_millis(10));
+        if waiting.len() > masters / 2 {
+            median = began.elapsed();
+        }
         waiting.retain(|name| fleet.leader(name).is_none());
     }
     println!(
-        "{} of {masters} masters were replaced after {} ms",
+        "{} of {masters} masters were replaced after {} ms, half of them after {} ms",
         masters - waiting.len(),
-        began.elapsed().as_millis()
+        began.elapsed().as_millis(),
+        median.as_millis()
     );
 }

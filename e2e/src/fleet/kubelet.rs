@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use futures::TryStreamExt;
+use futures::{Stream, StreamExt, future};
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
@@ -43,16 +43,13 @@ impl Kubelet {
         Self { client, fleet, pods: AtomicU32::new(0) }
     }
 
-    /// Runs until a watch ends.
-    ///
-    /// # Errors
-    /// If a watch fails.
-    pub async fn run(&self) -> Result<(), watcher::Error> {
-        tokio::try_join!(self.follow_sets(), self.replace_deleted_pods(), self.allow_evictions()).map(drop)
+    /// Runs forever.
+    pub async fn run(&self) {
+        tokio::join!(self.follow_sets(), self.replace_deleted_pods(), self.allow_evictions());
     }
 
     /// Gives every budget a status that allows evictions, so that rolling updates proceed.
-    async fn allow_evictions(&self) -> Result<(), watcher::Error> {
+    async fn allow_evictions(&self) {
         let budgets: Api<PodDisruptionBudget> = Api::all(self.client.clone());
         let changes = watcher(budgets, watcher::Config::default().labels(CLUSTER)).default_backoff();
         let allow = |budget: PodDisruptionBudget| async move {
@@ -68,12 +65,11 @@ impl Kubelet {
                     eprintln!("{name}: {error}");
                 }
             }
-            Ok(())
         };
-        changes.applied_objects().try_for_each_concurrent(AT_ONCE, allow).await
+        skip_errors(changes.applied_objects()).for_each_concurrent(AT_ONCE, allow).await;
     }
 
-    async fn replace_deleted_pods(&self) -> Result<(), watcher::Error> {
+    async fn replace_deleted_pods(&self) {
         let pods: Api<PartialObjectMeta<Pod>> = Api::all(self.client.clone());
         let events = watcher(pods, watcher::Config::default().labels(CLUSTER)).default_backoff();
         let replace = |event| async move {
@@ -82,9 +78,8 @@ impl Kubelet {
             {
                 eprintln!("{}: {error}", pod.name_any());
             }
-            Ok(())
         };
-        events.try_for_each_concurrent(AT_ONCE, replace).await
+        skip_errors(events).for_each_concurrent(AT_ONCE, replace).await;
     }
 
     async fn replace(&self, pod: &PartialObjectMeta<Pod>) -> Result<(), kube::Error> {
@@ -99,18 +94,15 @@ impl Kubelet {
         Ok(())
     }
 
-    async fn follow_sets(&self) -> Result<(), watcher::Error> {
+    async fn follow_sets(&self) {
         let sets: Api<StatefulSet> = Api::all(self.client.clone());
         let changes = watcher(sets, watcher::Config::default().labels(CLUSTER)).default_backoff();
-        changes
-            .applied_objects()
-            .try_for_each_concurrent(AT_ONCE, |set| async move {
-                if let Err(error) = self.reconcile(&set).await {
-                    eprintln!("{}: {error}", set.name_any());
-                }
-                Ok(())
-            })
-            .await
+        let reconcile = |set: StatefulSet| async move {
+            if let Err(error) = self.reconcile(&set).await {
+                eprintln!("{}: {error}", set.name_any());
+            }
+        };
+        skip_errors(changes.applied_objects()).for_each_concurrent(AT_ONCE, reconcile).await;
     }
 
     async fn reconcile(&self, set: &StatefulSet) -> Result<(), kube::Error> {
@@ -167,12 +159,10 @@ impl Kubelet {
             Err(error) => return Err(error),
         }
         let place = address(self.pods.fetch_add(1, Ordering::Relaxed), PORT);
-        if let Some(identity) = identity(&pod, name) {
-            let fleet = self.fleet.clone();
-            let started = tokio::task::spawn_blocking(move || fleet.start(identity, place)).await;
-            if let Ok(Err(error)) = started {
-                eprintln!("{name} cannot listen at {place}: {error}");
-            }
+        if let Some(identity) = identity(&pod, name)
+            && let Err(error) = self.fleet.start(identity, place).await
+        {
+            eprintln!("{name} cannot listen at {place}: {error}");
         }
         let now = k8s_openapi::jiff::Timestamp::now().to_string();
         let ready = json!([{ "type": "Ready", "status": "True", "lastTransitionTime": now }]);
@@ -188,6 +178,11 @@ impl Kubelet {
         pods.patch_status(name, &PatchParams::default(), &Patch::Merge(json!({ "status": status }))).await?;
         Ok(())
     }
+}
+
+/// Logs the errors of a watch, which restarts automatically.
+fn skip_errors<T>(watch: impl Stream<Item = watcher::Result<T>>) -> impl Stream<Item = T> {
+    watch.filter_map(|item| future::ready(item.inspect_err(|error| eprintln!("{error}")).ok()))
 }
 
 fn revision(set: &StatefulSet) -> String {

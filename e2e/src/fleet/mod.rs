@@ -3,24 +3,24 @@
 //! types and rules of `kv-protocol`.
 
 use std::collections::{BTreeMap, HashMap};
-use std::io::{self, BufRead, BufReader, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddrV4, TcpListener, TcpStream};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, Weak};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Instant;
 
 use kv_protocol::pulse;
 use kv_types::id::{Epoch, NodeId};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 pub mod command;
 pub mod kubelet;
 pub mod node;
 
 use node::{Identity, Node, Silence};
-
-/// Thread stack size. The node threads need very little.
-const STACK: usize = 128 << 10;
 
 /// Maximum argument length.
 const LONGEST: usize = 64 << 20;
@@ -36,11 +36,8 @@ pub struct Fleet {
 
 /// A simulated node and its network state.
 struct Place {
-    address: SocketAddrV4,
     node: Mutex<Node>,
-    silence: Mutex<Option<Silence>>,
-    thawed: Condvar,
-    connections: Mutex<Vec<Weak<TcpStream>>>,
+    silence: watch::Sender<Option<Silence>>,
 }
 
 fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -52,35 +49,22 @@ impl Fleet {
     ///
     /// # Errors
     /// If the address cannot be bound.
-    pub fn start(&self, identity: Identity, address: SocketAddrV4) -> io::Result<()> {
+    pub async fn start(&self, identity: Identity, address: SocketAddrV4) -> io::Result<()> {
         self.end(&identity.name);
-        let listener = listen(address)?;
+        let listener = TcpListener::bind(address).await?;
         let name = identity.name.clone();
         let node = Node::new(identity, Instant::now());
         let id = node.id();
-        let place = Arc::new(Place {
-            address,
-            node: Mutex::new(node),
-            silence: Mutex::default(),
-            thawed: Condvar::new(),
-            connections: Mutex::default(),
-        });
+        let place = Arc::new(Place { node: Mutex::new(node), silence: watch::Sender::new(None) });
         self.by_id.write().unwrap_or_else(PoisonError::into_inner).insert(id, Arc::clone(&place));
         self.by_name.write().unwrap_or_else(PoisonError::into_inner).insert(name, Arc::clone(&place));
-        let fleet = self.clone();
-        thread::Builder::new().stack_size(STACK).spawn(move || fleet.listen(&listener, &place))?;
+        tokio::spawn(self.clone().listen(listener, place));
         Ok(())
     }
 
     /// Simulates SIGKILL. The node's volume is lost.
     pub fn end(&self, name: &str) {
-        let Some(place) = self.place(name) else { return };
-        place.fall_silent(true);
-        place.thawed.notify_all();
-        let connections = std::mem::take(&mut *lock(&place.connections));
-        connections.iter().filter_map(Weak::upgrade).for_each(|stream| _ = stream.shutdown(Shutdown::Both));
-        // Wake the listener thread so that it exits.
-        let _ = TcpStream::connect(place.address);
+        self.place(name).iter().for_each(|place| place.fall_silent(true));
     }
 
     /// Simulates SIGSTOP: the node stops responding.
@@ -91,8 +75,7 @@ impl Fleet {
     /// Resumes a frozen node.
     pub fn thaw(&self, name: &str) {
         if let Some(place) = self.place(name) {
-            lock(&place.silence).take_if(|silence| !silence.ended);
-            place.thawed.notify_all();
+            place.silence.send_modify(|silence| *silence = silence.filter(|silence| silence.ended));
         }
     }
 
@@ -103,7 +86,7 @@ impl Fleet {
         let nodes = self.by_name.read().unwrap_or_else(PoisonError::into_inner);
         let prefix = format!("{shard}-");
         let others = nodes.range(prefix.clone()..).take_while(|(other, _)| other.starts_with(&prefix));
-        let leads = others.filter(|(_, place)| lock(&place.silence).is_none());
+        let leads = others.filter(|(_, place)| place.silence.borrow().is_none());
         leads
             .filter_map(|(name, place)| Some((name.clone(), lock(&place.node).leads()?)))
             .max_by_key(|found| found.1)
@@ -115,49 +98,46 @@ impl Fleet {
 
     fn silence(&self, id: NodeId) -> Option<Silence> {
         let places = self.by_id.read().unwrap_or_else(PoisonError::into_inner);
-        places.get(&id).and_then(|place| *lock(&place.silence))
+        places.get(&id).and_then(|place| *place.silence.borrow())
     }
 
-    fn listen(&self, listener: &TcpListener, place: &Arc<Place>) {
-        for stream in listener.incoming() {
-            if lock(&place.silence).is_some_and(|silence| silence.ended) {
-                return;
-            }
-            let Ok(stream) = stream.map(Arc::new) else { continue };
-            let mut connections = lock(&place.connections);
-            connections.retain(|open| open.strong_count() > 0);
-            connections.push(Arc::downgrade(&stream));
-            drop(connections);
-            let (fleet, place) = (self.clone(), Arc::clone(place));
-            // An error only means that the client disconnected or the node was killed.
-            let serve = move || _ = fleet.serve(&place, &stream);
-            if let Err(error) = thread::Builder::new().stack_size(STACK).spawn(serve) {
-                eprintln!("cannot serve a connection: {error}");
+    /// Serves a node's connections, and closes them when the node is killed.
+    async fn listen(self, listener: TcpListener, place: Arc<Place>) {
+        let (mut silence, mut connections) = (place.silence.subscribe(), JoinSet::new());
+        loop {
+            let accepted = tokio::select! {
+                _ = silence.wait_for(|silence| silence.is_some_and(|silence| silence.ended)) => break,
+                accepted = listener.accept() => accepted,
+            };
+            while connections.try_join_next().is_some() {}
+            match accepted {
+                Ok((stream, _)) => _ = connections.spawn(self.clone().serve(Arc::clone(&place), stream)),
+                Err(error) => eprintln!("cannot accept a connection: {error}"),
             }
         }
+        // A client that sees its connection close must not be able to reconnect.
+        drop(listener);
     }
 
-    fn serve(&self, place: &Place, stream: &TcpStream) -> io::Result<()> {
-        stream.set_nodelay(true)?;
-        let mut input = BufReader::with_capacity(1 << 10, stream);
-        while let Some(request) = request(&mut input)? {
-            if place.has_ended() {
-                return Ok(());
-            }
+    async fn serve(self, place: Arc<Place>, stream: TcpStream) -> io::Result<()> {
+        let (mut stream, mut silence) =
+            (BufReader::with_capacity(1 << 10, stream), place.silence.subscribe());
+        while let Some(request) = request(&mut stream).await? {
+            let _ = silence.wait_for(Option::is_none).await;
             let answer = match request.split_first() {
                 Some((command, arguments)) if command.eq_ignore_ascii_case(b"KV") => {
-                    self.answer(place, arguments)
+                    self.answer(&place, arguments)
                 }
                 Some((command, _)) if command.eq_ignore_ascii_case(b"AUTH") => Ok(Vec::new()),
                 _ => Err("ERR a node without data cannot do that".to_owned()),
             };
             self.answers.fetch_add(1, Ordering::Relaxed);
-            let mut output = stream;
-            output.write_all(&match answer {
+            let reply = match answer {
                 Ok(text) if text.is_empty() => b"+OK\r\n".to_vec(),
                 Ok(text) => [format!("${}\r\n", text.len()).as_bytes(), &text, b"\r\n"].concat(),
                 Err(text) => format!("-{text}\r\n").into_bytes(),
-            })?;
+            };
+            stream.write_all(&reply).await?;
         }
         Ok(())
     }
@@ -165,6 +145,9 @@ impl Fleet {
     fn answer(&self, place: &Place, arguments: &[Vec<u8>]) -> Result<Vec<u8>, String> {
         let silent = |id| self.silence(id);
         let mut node = lock(&place.node);
+        if let Some(reply) = node.query(arguments) {
+            return Ok(reply);
+        }
         node.obey(arguments, silent)?;
         let report = node.report(silent);
         drop(node);
@@ -177,48 +160,28 @@ impl Fleet {
 }
 
 impl Place {
-    /// Whether the node was killed. Blocks while it is frozen.
-    fn has_ended(&self) -> bool {
-        let frozen = |silence: &mut Option<Silence>| silence.is_some_and(|silence| !silence.ended);
-        let waited = self.thawed.wait_while(lock(&self.silence), frozen);
-        waited.unwrap_or_else(PoisonError::into_inner).is_some()
-    }
-
     fn fall_silent(&self, ended: bool) {
-        *lock(&self.silence) = Some(Silence { since: Instant::now(), ended });
-    }
-}
-
-/// Binds an address, retrying in case a recently killed node still holds it.
-fn listen(address: SocketAddrV4) -> io::Result<TcpListener> {
-    let deadline = Instant::now() + Duration::from_secs(2);
-    loop {
-        match TcpListener::bind(address) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
-                thread::sleep(Duration::from_millis(5));
-            }
-            outcome => return outcome,
-        }
+        self.silence.send_replace(Some(Silence { since: Instant::now(), ended }));
     }
 }
 
 /// Reads the next request, or returns `None` at EOF.
-fn request(input: &mut impl BufRead) -> io::Result<Option<Vec<Vec<u8>>>> {
-    let Some(count) = number(input, '*')? else { return Ok(None) };
+async fn request(input: &mut BufReader<TcpStream>) -> io::Result<Option<Vec<Vec<u8>>>> {
+    let Some(count) = number(input, '*').await? else { return Ok(None) };
     let mut words = Vec::new();
     for _ in 0..count {
-        let Some(length) = number(input, '$')? else { return Ok(None) };
+        let Some(length) = number(input, '$').await? else { return Ok(None) };
         let mut word = vec![0; length + 2];
-        input.read_exact(&mut word)?;
+        input.read_exact(&mut word).await?;
         word.truncate(length);
         words.push(word);
     }
     Ok(Some(words))
 }
 
-fn number(input: &mut impl BufRead, kind: char) -> io::Result<Option<usize>> {
+async fn number(input: &mut BufReader<TcpStream>, kind: char) -> io::Result<Option<usize>> {
     let mut line = String::new();
-    if input.read_line(&mut line)? == 0 {
+    if input.read_line(&mut line).await? == 0 {
         return Ok(None);
     }
     let number = line.trim_end().strip_prefix(kind).and_then(|digits| digits.parse().ok());
@@ -246,12 +209,12 @@ mod tests {
         Ok(pulse::Answer::read(text.as_bytes()).expect("a report"))
     }
 
-    #[test]
-    fn a_node_leads_when_it_is_told_to_and_refuses_connections_when_it_has_ended() {
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_node_leads_when_it_is_told_to_and_refuses_connections_when_it_has_ended() {
         let fleet = Fleet::default();
         let place = SocketAddrV4::new(Ipv4Addr::new(127, 1, 2, 3), 17379);
         let identity = Identity { name: "a-0-0".into(), uid: ClusterUid("u".into()), shard: 0 };
-        fleet.start(identity.clone(), place).expect("a free port");
+        fleet.start(identity.clone(), place).await.expect("a free port");
         let client = redis::Client::open(format!("redis://kv-operator:x@{place}")).expect("an address");
         let mut connection = client.get_connection().expect("a connection");
         let Ok(pulse::Answer::Report(report, _)) = query(&mut connection, &["REPORT"]) else {

@@ -7,9 +7,11 @@ use kv_protocol::control::{
     Consent, DataState, FedReplica, Link, LinkState, NodeReport, NodeState, STALE_EPOCH, STICKY, Usage,
     WRONG_CLUSTER,
 };
+use kv_protocol::heartbeat::Heartbeat;
 use kv_protocol::opinion::{Opinion, Trouble};
 use kv_protocol::shard::{Role, ShardConfig};
 use kv_protocol::standing::{Standing, Unaccepted};
+use kv_protocol::users::Table;
 use kv_types::digest::digest;
 use kv_types::id::{ClusterUid, Epoch, NodeId};
 
@@ -46,6 +48,8 @@ pub struct Node {
     paused_until: Option<Instant>,
     map_digest: String,
     config_digest: String,
+    users: Table,
+    users_digest: String,
 }
 
 impl Node {
@@ -70,6 +74,8 @@ impl Node {
             paused_until: None,
             map_digest: String::new(),
             config_digest: String::new(),
+            users: Table::default(),
+            users_digest: String::new(),
         }
     }
 
@@ -97,6 +103,21 @@ impl Node {
         !self.standing().is_fenced()
             && (config.master == self.id
                 || silent(config.master).is_none_or(|silence| silence.since.elapsed() < lease))
+    }
+
+    /// Answers a `KV` command whose reply is not a report. Returns `None` for other commands.
+    #[must_use]
+    pub fn query(&self, arguments: &[Vec<u8>]) -> Option<Vec<u8>> {
+        match arguments {
+            [command] if command == b"HEARTBEAT" => {
+                let mut heartbeat = Heartbeat::default();
+                (heartbeat.id, heartbeat.alive) = (self.id, true);
+                serde_json::to_vec(&heartbeat).ok()
+            }
+            [command] if command == b"USERS" => serde_json::to_vec(&self.users).ok(),
+            [command, word, _] if command == b"USERS" && word == b"CHECK" => Some(b"{}".to_vec()),
+            _ => None,
+        }
     }
 
     /// Executes a `KV` command, given the arguments after `KV`. `silent` reports which peers are
@@ -153,6 +174,11 @@ impl Node {
                 self.map_digest = digest(json(1));
                 Ok(())
             }
+            "USERS" => {
+                self.users.merge(serde_json::from_slice(json(1)).map_err(|error| format!("ERR {error}"))?);
+                self.users_digest = self.users.digest();
+                Ok(())
+            }
             "CONFIG" if text(1) != "SHARED" => {
                 self.config_digest = digest(json(1));
                 Ok(())
@@ -201,6 +227,7 @@ impl Node {
             paused: self.paused_until.is_some_and(|until| now < until),
             map_digest: self.map_digest.clone(),
             config_digest: self.config_digest.clone(),
+            users_digest: Some(self.users_digest.clone()),
             uptime_ms,
             sentinel_port: 26379,
             clock_ms: uptime_ms + 1_000_000,
