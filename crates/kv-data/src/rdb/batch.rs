@@ -168,6 +168,11 @@ impl Batch {
         Held::Object(self.objects.len() - 1)
     }
 
+    #[inline]
+    pub(super) fn keys(&self) -> usize {
+        self.entries.len()
+    }
+
     /// Whether the batch is sorted by slot and `slot` comes after the batch's last slot.
     #[inline]
     pub(super) fn ends_before(&self, db: usize, slot: Slot) -> bool {

@@ -28,6 +28,9 @@ const SMALLEST: usize = 256 * 1024;
 /// Keys in slot order do not need large batches. A sorted batch is cut at the first slot boundary after it
 /// reaches 1/`SORTED_DIVISOR` of the batch size.
 const SORTED_DIVISOR: usize = 4;
+/// Starting a thread takes too much of the time for a sorted batch with fewer keys, so such a batch grows three times as
+/// large.
+const FEW_KEYS: usize = 2048;
 
 /// The keyspace that is being loaded.
 pub(super) struct Inserter {
@@ -144,8 +147,8 @@ impl<'scope, 'env> Batches<'scope, 'env> {
         properties: Properties,
     ) -> Result<Room<'a>, RdbErrorKind> {
         let (slot, memory, size) = (self.groups.slot(key), self.filling.memory, self.size());
-        if memory > size || (memory > size / SORTED_DIVISOR && self.filling.ends_before(properties.db, slot))
-        {
+        let enough = size / SORTED_DIVISOR * if self.filling.keys() < FEW_KEYS { 3 } else { 1 };
+        if memory > size || (memory > enough && self.filling.ends_before(properties.db, slot)) {
             self.pass_on()?;
         }
         Ok(Room { batch: &mut self.filling, slot, key, properties })

@@ -42,6 +42,15 @@ pub struct RawChunk<'a> {
     saved: u64,
 }
 
+impl<'a> RawChunk<'a> {
+    fn whole(header: KeyHeader<'a>, dot: Option<Dot>, bytes: &'a [u8]) -> Self {
+        let KeyHeader { db, key, expire_at, usage, aux, kind, version } = header;
+        let dialect = fields::is_expiring(kind, version).then(|| Dialect::of(version));
+        let (is_first, is_last, saved) = (true, true, 0);
+        Self { db, key, expire_at, usage, aux, kind, dialect, bytes, is_first, is_last, dot, version, saved }
+    }
+}
+
 impl RawChunk<'_> {
     /// Whether the value is neither a string nor a module value.
     #[must_use]
@@ -105,6 +114,11 @@ pub fn read_raw(
 ) -> Result<AuxFields, RdbError> {
     let mut buffer = Vec::new();
     read_stored_headers(input, |source, header, SiteMetadata { dot, .. }| {
+        if let Some(bytes) = buffered_string(source.peek(), header) {
+            let (count, outcome) = (bytes.len(), visit(RawChunk::whole(header, dot, bytes)));
+            source.skip(count);
+            return outcome.map_err(|kind| source.error(kind));
+        }
         let copy = |source: &mut _, sink: Sink<'_>| copy_value(source, header, sink);
         visit_chunks(source, (header, dot), &mut buffer, copy, &mut visit)
     })
@@ -140,29 +154,13 @@ fn visit_chunks<R: BufRead>(
     copy: impl FnOnce(&mut Source<R>, Sink<'_>) -> Result<u64, RdbError>,
     mut visit: impl FnMut(RawChunk<'_>) -> Result<(), RdbErrorKind>,
 ) -> Result<(), RdbError> {
-    let KeyHeader { db, key, expire_at, usage, aux, kind, version } = header;
-    let dialect = fields::is_expiring(kind, version).then(|| Dialect::of(version));
     let mut sent = 0;
     let mut send = |bytes: &mut Vec<u8>, size: Option<u64>| {
         let (is_first, is_last) = (sent == 0, size.is_some());
         sent += bytes.len() as u64;
         // The size is not verified, because nothing was decompressed.
         let saved = size.map_or(0, |size| size.min(sent.saturating_mul(lzf::RATIO)).saturating_sub(sent));
-        visit(RawChunk {
-            db,
-            key,
-            expire_at,
-            usage,
-            aux,
-            kind,
-            dialect,
-            bytes,
-            is_first,
-            is_last,
-            dot,
-            version,
-            saved,
-        })?;
+        visit(RawChunk { is_first, is_last, saved, ..RawChunk::whole(header, dot, bytes) })?;
         bytes.clear();
         Ok(())
     };
@@ -182,13 +180,9 @@ pub(crate) fn copy_value<R: BufRead>(
     header: KeyHeader<'_>,
     sink: Sink<'_>,
 ) -> Result<u64, RdbError> {
-    // Most values are short strings that are already buffered.
-    let ready = source.peek();
-    if header.kind == kind::STRING
-        && let Some((_, rest)) = split_plain(ready).filter(|(text, _)| text.len() < CHUNK)
-    {
-        let count = ready.len() - rest.len();
-        sink(ready.get(..count).unwrap_or_default()).map_err(|kind| source.error(kind))?;
+    if let Some(bytes) = buffered_string(source.peek(), header) {
+        let count = bytes.len();
+        sink(bytes).map_err(|kind| source.error(kind))?;
         source.skip(count);
         return Ok(count as u64);
     }
@@ -197,6 +191,13 @@ pub(crate) fn copy_value<R: BufRead>(
     let size = skip_value(&mut inner, header).map(|strings| strings.max(inner.offset()));
     inner.settle();
     tee.failure.map_or(size.map_err(|error| error.kind), Err).map_err(|kind| source.error(kind))
+}
+
+/// Returns the encoded value if it is a short string at the start of `ready`, as most values are.
+fn buffered_string<'a>(ready: &'a [u8], header: KeyHeader<'_>) -> Option<&'a [u8]> {
+    let (_, rest) =
+        split_plain(ready).filter(|(text, _)| header.kind == kind::STRING && text.len() < CHUNK)?;
+    ready.get(..ready.len() - rest.len())
 }
 
 /// An input that passes all consumed bytes to a sink.

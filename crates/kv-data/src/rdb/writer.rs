@@ -430,6 +430,12 @@ impl RdbWriter {
         self.out.bytes.len()
     }
 
+    /// Allocates memory for `bytes` more bytes of output, which saves copying the buffer as it grows.
+    #[doc(hidden)]
+    pub fn reserve(&mut self, bytes: usize) {
+        self.out.bytes.reserve(bytes);
+    }
+
     /// Sends the output to `sink`. Use [`RdbWriter::flush`] instead of [`RdbWriter::take`] from then on.
     #[must_use]
     #[doc(hidden)]
