@@ -114,13 +114,23 @@ impl Archive {
 
     async fn read(&self, object: String) -> Result<Vec<u8>> {
         let bytes = self.store.get(&self.name(&object)).await?;
-        self.open(object, bytes, Vec::new()).await
+        self.open(object, bytes).await
     }
 
-    async fn open(&self, object: String, bytes: Vec<u8>, buffer: Vec<u8>) -> Result<Vec<u8>> {
+    async fn open(&self, object: String, bytes: Vec<u8>) -> Result<Vec<u8>> {
+        self.open_into(object, bytes, Vec::new()).await.map(|(content, _)| content)
+    }
+
+    /// Decodes an object into `buffer`. Also returns `bytes`, whose allocation can be reused.
+    async fn open_into(
+        &self,
+        object: String,
+        mut bytes: Vec<u8>,
+        buffer: Vec<u8>,
+    ) -> Result<(Vec<u8>, Vec<u8>)> {
         let (keys, url) = (Arc::clone(&self.store.keys), self.object_url(&object));
         let cluster = self.cluster.clone();
-        spawn_blocking(move || keys.open(&cluster, &object, &url, bytes, buffer)).await?
+        spawn_blocking(move || Ok((keys.open(&cluster, &object, &url, &mut bytes, buffer)?, bytes))).await?
     }
 
     async fn create(&self, object: String, pieces: Vec<Vec<u8>>) -> Result<()> {
@@ -150,11 +160,18 @@ impl Archive {
         self.create(part_name(snapshot, part.into()), vec![bytes]).await
     }
 
-    /// Reads a part into `buffer`, whose contents are replaced.
-    pub(crate) async fn part(&self, snapshot: &Snapshot, part: u32, buffer: Vec<u8>) -> Result<Vec<u8>> {
+    /// Reads a part into `buffer`, whose contents are replaced. `download` is a buffer for the stored object, and is
+    /// returned after the part.
+    pub(crate) async fn part(
+        &self,
+        snapshot: &Snapshot,
+        part: u32,
+        buffer: Vec<u8>,
+        download: Vec<u8>,
+    ) -> Result<(Vec<u8>, Vec<u8>)> {
         let object = part_name(snapshot, part.into());
-        let bytes = self.store.get(&self.name(&object)).await?;
-        self.open(object, bytes, buffer).await
+        let bytes = self.store.get_into(&self.name(&object), download).await?;
+        self.open_into(object, bytes, buffer).await
     }
 
     pub(crate) async fn put_manifest(&self, manifest: &Manifest) -> Result<()> {

@@ -117,11 +117,11 @@ impl Keys {
         cluster: &str,
         name: &str,
         shown: &str,
-        mut object: Vec<u8>,
+        mut object: impl AsMut<[u8]>,
         buffer: Vec<u8>,
     ) -> Result<Vec<u8>> {
         let short = || Error::damaged(shown, "the object is truncated");
-        let (rest, sum) = object.split_last_chunk_mut::<8>().ok_or_else(short)?;
+        let (rest, sum) = object.as_mut().split_last_chunk_mut::<8>().ok_or_else(short)?;
         if *sum != checksum(name, rest) {
             return Err(Error::damaged(shown, "its checksum does not match"));
         }

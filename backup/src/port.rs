@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
+use tokio_rustls::server::TlsStream;
 
 use crate::restore::source::{feed, info};
 use crate::state::State;
@@ -41,8 +42,20 @@ const HANDSHAKE: u8 = 0x16;
 
 const NOT_READY: &str = "LOADING kv-backup is reading the archive";
 
-pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {
+    /// The connection, unless it uses TLS.
+    fn plaintext(&self) -> Option<&TcpStream> {
+        None
+    }
+}
+
+impl Socket for TcpStream {
+    fn plaintext(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+}
+
+impl Socket for TlsStream<TcpStream> {}
 
 enum User {
     Nobody {
@@ -113,7 +126,7 @@ async fn converse(stream: TcpStream, state: Arc<State>, place: OwnedSemaphorePer
         if let Some((source, shard)) = source.zip(shard.as_ref()).filter(|_| args.is(0, "psync")) {
             // If the files are replaced, disconnect so that the node syncs again.
             return tokio::select! {
-                ended = feed(&mut socket, &state, &source, shard, args) => ended,
+                ended = feed(&mut *socket, &state, &source, shard, args) => ended,
                 _ = sources.changed() => Ok(()),
             };
         }

@@ -28,7 +28,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) struct State {
     pub settings: Settings,
     pub orders: watch::Sender<Orders>,
-    /// The files of a restore, once they are ready.
+    /// The files of a restore, once the masters may ask for them.
     pub source: watch::Sender<Option<Arc<Source>>>,
     pub sites: kv_sites::Reports,
     pub migrator: Arc<kv_migrate::Migrator>,

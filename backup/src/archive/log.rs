@@ -288,8 +288,7 @@ impl<'a> LogReader<'a> {
     async fn decode_next(&mut self) -> Result<()> {
         self.start_downloads();
         let Some((object, download)) = self.downloads.pop_front() else { return Ok(()) };
-        let content =
-            async { self.archive.open(object.listed.name.clone(), download.await?, Vec::new()).await }.await;
+        let content = async { self.archive.open(object.listed.name.clone(), download.await?).await }.await;
         self.downloading_bytes -= object.listed.bytes;
         let segments = content.and_then(|content| match object.is_pack() {
             true => self.archive.unpack(&object, &content),

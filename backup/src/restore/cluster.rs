@@ -15,6 +15,7 @@ use super::choose::{Optional, Outcome, find};
 use super::files::Layout;
 use super::find::{Found, Target};
 use super::import::Import;
+use super::preload::Preload;
 use super::scratch::Scratch;
 use super::source::{Content, Source};
 use super::staging::Staging;
@@ -99,12 +100,13 @@ pub(super) fn notify(state: &State, change: impl FnOnce(&mut RestoreReport)) {
     }));
 }
 
-async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: &Step) {
+async fn insist(state: &State, nodes: &Arc<Nodes>, settings: &RestoreSettings, step: &Step) {
     state.facts().report.restore = None;
     if *step == Step::Nothing {
         return;
     }
-    let mut pause = PAUSES.0;
+    // Only the first attempt preloads, because a node waits longer after each snapshot that is aborted.
+    let (mut pause, mut start) = (PAUSES.0, Start::WhileReading);
     loop {
         let attempt = async {
             let stores = Stores::open(state, settings)?;
@@ -119,7 +121,7 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
                         notify(state, |report| report.origin = Some(origin.clone()));
                         let archive = stores.archive(&origin.cluster).await?;
                         let found = Found::at(archive, origin.segment, origin.time_ms).await?;
-                        write(state, nodes, settings, Input::Archive(found), origin, order).await
+                        write(state, nodes, settings, Input::Archive(found), start, origin, order).await
                     }
                 }
             };
@@ -130,6 +132,7 @@ async fn insist(state: &State, nodes: &Nodes, settings: &RestoreSettings, step: 
         };
         let outcome = attempt.await;
         let Err(error) = outcome else { return notify(state, |report| report.problem = None) };
+        start = Start::WhenVerified;
         tracing::warn!("the restore failed and will be retried: {error}");
         let problem = error.problem();
         let has_stable_message = matches!(error, Error::NotRestorable(_) | Error::RdbFilesMissing(_));
@@ -214,7 +217,7 @@ async fn look_up(state: &State, stores: &Stores, settings: &RestoreSettings, own
 /// Restores RDB files. Files that cannot be imported are not downloaded again until one of them changes.
 async fn import(
     state: &State,
-    nodes: &Nodes,
+    nodes: &Arc<Nodes>,
     settings: &RestoreSettings,
     store: &Arc<Store>,
     origin: &Origin,
@@ -226,7 +229,8 @@ async fn import(
         serve(state, settings, origin, order, Content::Unavailable);
     }
     let import = import?;
-    let error = match write(state, nodes, settings, Input::RdbFiles(import.clone()), origin, order).await {
+    let input = Input::RdbFiles(import.clone());
+    let error = match write(state, nodes, settings, input, Start::WhenVerified, origin, order).await {
         Err(error @ (Error::RdbFileInvalid { .. } | Error::RdbFilesRejected(_))) => error,
         outcome => return outcome,
     };
@@ -240,11 +244,19 @@ async fn import(
     }
 }
 
+/// When the masters start to load their files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Start {
+    WhileReading,
+    WhenVerified,
+}
+
 async fn write(
     state: &State,
-    nodes: &Nodes,
+    nodes: &Arc<Nodes>,
     settings: &RestoreSettings,
     input: Input,
+    start: Start,
     origin: &Origin,
     order: &RestoreOrder,
 ) -> Result<()> {
@@ -267,13 +279,23 @@ async fn write(
         max_bytes: Some(scratch.staging_bytes),
         ..Layout::default()
     };
+    let mut first_pass = layout.clone();
+    let preload = Arc::new(Preload::new(Arc::clone(nodes), &mut first_pass));
+    let offer = || serve(state, settings, origin, order, Content::Staged(Arc::clone(&preload)));
+    match start {
+        Start::WhileReading => offer(),
+        Start::WhenVerified => withdraw(state),
+    }
     let written =
-        input.write(layout.clone(), &scratch, |now| notify(state, |report| report.progress = now)).await?;
+        input.write(first_pass, &scratch, |now| notify(state, |report| report.progress = now)).await;
+    let written = written.inspect_err(|_| withdraw(state))?;
     prepare_masters(state, nodes, &written).await;
     let (keys, counts, warnings) = (written.keys(), written.counts(), written.warnings.clone());
     tracing::info!("{keys} keys are ready to be loaded by the masters");
-    let content = Content::Staged(Box::new(Staging::new(input, layout, written, scratch, folder)));
-    serve(state, settings, origin, order, content);
+    preload.release(Staging::new(input, layout, written, scratch, folder));
+    if state.source.borrow().is_none() {
+        offer();
+    }
     notify(state, |report| {
         (report.keys, report.counts, report.warnings) = (Some(keys), Some(counts), warnings)
     });
@@ -294,6 +316,11 @@ fn serve(state: &State, settings: &RestoreSettings, origin: &Origin, order: &Res
     state.source.send_replace(Some(Arc::new(Source { password: order.password.clone(), replids, content })));
 }
 
+/// Disconnects the masters, which discard what they have preloaded.
+fn withdraw(state: &State) {
+    state.source.send_if_modified(|source| source.take().is_some());
+}
+
 /// Waits until every shard has a master with enough memory for its file, then restores the ACL users. The
 /// files are kept while waiting for memory to be added.
 async fn prepare_masters(state: &State, nodes: &Nodes, written: &Written) {
@@ -312,6 +339,7 @@ async fn prepare_masters(state: &State, nodes: &Nodes, written: &Written) {
         let may_pass = matches!(error, Error::Node { .. });
         since = may_pass.then(|| since.unwrap_or_else(Instant::now));
         if since.is_none_or(|since| since.elapsed() >= GRACE) {
+            withdraw(state);
             notify(state, |report| report.problem = Some(error.problem()));
         }
         sleep(PAUSES.0).await;

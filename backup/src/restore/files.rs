@@ -14,6 +14,8 @@ use kv_data::value::ValueRef;
 use kv_protocol::backup::catalog::Moment;
 use kv_types::key_groups::KeyGroups;
 use kv_types::slot::{SLOT_COUNT, SlotSet};
+use rustix::fs::{FallocateFlags, fallocate};
+use tokio::sync::watch;
 
 use super::footprint::Footprint;
 use super::libraries::Libraries;
@@ -23,6 +25,12 @@ use crate::time::now_ms;
 /// The maximum size of one file's write buffer, and of all write buffers together.
 const PIECE: usize = 128 * 1024;
 const ALL_PIECES: usize = 4 << 20;
+
+/// The most disk space that is allocated beyond the end of a growing file.
+const MAX_PREALLOCATED: u64 = 4 << 20;
+
+/// A file's [`Extent`] is published whenever it has grown by this many bytes.
+const EXTENT_STEP: u64 = 1 << 20;
 
 /// Describes the files to generate from a recovery point.
 #[derive(Clone, Default)]
@@ -40,6 +48,23 @@ pub(crate) struct Layout {
     /// While the files exceed this many bytes, the last one is deleted, and its share is only measured. The first file
     /// is always kept.
     pub max_bytes: Option<u64>,
+    /// Receive the extent of each file as it grows, or `None` once it is deleted. May be empty.
+    pub extents: Vec<watch::Sender<Option<Extent>>>,
+}
+
+/// The start of a file that is still being written. It never includes the file's EOF opcode and checksum.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Extent {
+    pub bytes: u64,
+    /// The estimated memory that the keys in these bytes need on a node.
+    pub memory: u64,
+}
+
+impl Extent {
+    /// Whether the keys fit in `maxmemory`, where 0 means no limit.
+    pub(super) fn fits(self, maxmemory: u64) -> bool {
+        maxmemory == 0 || self.memory <= maxmemory
+    }
 }
 
 /// Summary of one file's contents.
@@ -77,6 +102,8 @@ impl Share {
 struct Output {
     path: PathBuf,
     file: Option<File>,
+    /// The bytes of disk space that were requested for the file.
+    allocated: u64,
     writer: RdbWriter,
     finisher: Finisher,
     share: Share,
@@ -86,7 +113,13 @@ impl Output {
     /// Writes the buffer to the file.
     fn flush(&mut self) -> Result<()> {
         let bytes = self.finisher.finish(self.writer.take(), true);
+        let start = self.share.file_bytes;
         self.share.file_bytes += bytes.len() as u64;
+        if let Some(file) = self.file.as_ref().filter(|_| self.share.file_bytes > self.allocated) {
+            self.allocated = self.share.file_bytes + (start / 16).min(MAX_PREALLOCATED);
+            // This makes writing cheaper. If it fails, the write allocates the space or reports the error.
+            let _ = fallocate(file, FallocateFlags::KEEP_SIZE, start, self.allocated - start);
+        }
         self.file.iter_mut().try_for_each(|file| file.write_all(&bytes)).map_err(Error::file(&self.path))
     }
 }
@@ -118,6 +151,7 @@ impl Files {
             outputs.push(Output {
                 path: path.clone(),
                 file: Some(file.map_err(Error::file(path))?),
+                allocated: 0,
                 writer: RdbWriter::new(&aux, Tracking::default())
                     .in_dialect(layout.dialect, has_expiring_fields),
                 finisher: Finisher::new(Format { compress: false, checksum: true }),
@@ -156,6 +190,15 @@ impl Files {
         let result = fill(output);
         if output.writer.pending() >= piece {
             output.flush()?;
+            output.writer.reserve(piece + piece / 4);
+            let Share { file_bytes, footprint, .. } = &output.share;
+            let now = Extent { bytes: *file_bytes, memory: footprint.total + self.raw_bytes as u64 };
+            if let Some(extent) = self.layout.extents.get(index) {
+                extent.send_if_modified(|known| {
+                    let due = known.as_mut().filter(|known| now.bytes >= known.bytes + EXTENT_STEP);
+                    due.map(|known| *known = now).is_some()
+                });
+            }
             self.delete_excess()?;
         }
         Ok(result)
@@ -167,6 +210,7 @@ impl Files {
             bytes += output.share.file_bytes;
             if index > 0 && bytes > max_bytes && output.file.take().is_some() {
                 output.share.is_deleted = true;
+                self.layout.extents.get(index).into_iter().for_each(|extent| _ = extent.send_replace(None));
                 std::fs::remove_file(&output.path).map_err(Error::file(&output.path))?;
             }
         }
@@ -229,7 +273,11 @@ impl Files {
             output.writer.finish();
             output.flush()?;
             if let Some(mut file) = output.file {
-                file.write_all(&output.finisher.end()).map_err(Error::file(&output.path))?;
+                let checksum = output.finisher.end();
+                file.write_all(&checksum).map_err(Error::file(&output.path))?;
+                // Frees the space that was allocated beyond the end.
+                file.set_len(output.share.file_bytes + checksum.len() as u64)
+                    .map_err(Error::file(&output.path))?;
             }
             Ok(output.share)
         };

@@ -16,6 +16,7 @@ mod links;
 pub(crate) mod partial;
 mod partition;
 mod parts;
+mod preload;
 mod replay;
 #[cfg(test)]
 mod replay_tests;
@@ -28,6 +29,7 @@ mod staging;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -97,7 +99,7 @@ impl Input {
 /// files.
 pub(crate) async fn write(
     found: &Found,
-    layout: Layout,
+    mut layout: Layout,
     scratch: &Scratch,
     notify: impl Fn(Progress),
 ) -> Result<Written> {
@@ -105,6 +107,7 @@ pub(crate) async fn write(
         Err(error) if error.is_damage() => error,
         outcome => return outcome,
     };
+    layout.extents.drain(..).for_each(|extent| _ = extent.send_replace(None));
     for (path, _) in layout.shares.iter().filter(|(path, _)| path.exists()) {
         std::fs::remove_file(path).map_err(Error::file(path))?;
     }

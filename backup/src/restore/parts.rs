@@ -43,9 +43,15 @@ pub(super) async fn fetch(
     sender: Option<Sender>,
     count: impl FnMut(u64),
 ) -> Result<()> {
+    let free = FreeBuffers::default();
     let download = |part, buffer| {
-        let (archive, snapshot) = (archive.clone(), snapshot.clone());
-        async move { archive.part(&snapshot, part, buffer).await }
+        let (archive, snapshot, free) = (archive.clone(), snapshot.clone(), Arc::clone(&free));
+        let download = lock(&free).pop().unwrap_or_default();
+        async move {
+            let (part, download) = archive.part(&snapshot, part, buffer, download).await?;
+            lock(&free).push(download);
+            Ok(part)
+        }
     };
     fetch_each(0..snapshot.parts, download, downloads, sender, count).await
 }

@@ -13,11 +13,19 @@ use crate::error::{Error, Result};
 /// Fails if a shard's data exceeds the limits that its master reports.
 pub(super) async fn check(nodes: &Nodes, shares: &[Share]) -> Result<()> {
     for (shard, share) in (0..).zip(shares) {
-        let report = Command::new("KV REPORT");
-        let (capacity, maxmemory) = Master::new(shard).call(nodes, &report, read_limits).await?;
+        let (capacity, maxmemory) = limits(nodes, shard).await?;
         compare(shard, &share.footprint, capacity, maxmemory)?;
     }
     Ok(())
+}
+
+/// The `maxmemory` of a shard's master, or 0 if there is no limit.
+pub(super) async fn maxmemory(nodes: &Nodes, shard: u16) -> Result<u64> {
+    limits(nodes, shard).await.map(|(_, maxmemory)| maxmemory)
+}
+
+async fn limits(nodes: &Nodes, shard: u16) -> Result<(u64, u64)> {
+    Ok(Master::new(shard).call(nodes, &Command::new("KV REPORT"), read_limits).await?)
 }
 
 /// Returns a master's capacity and `maxmemory`. Earlier releases report only the capacity, which then stands for both.

@@ -1,29 +1,20 @@
 //! Serves RDB files to nodes in the same way that a master sends a snapshot to its replicas.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::Arc;
 
 use kv_archive::restore_user;
 use kv_data::command::Args;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::task::block_in_place;
 use tokio::time::{interval, timeout};
 
 use super::cluster::notify;
-use super::staging::Staging;
+use super::preload::Preload;
+use super::transfer::{PING, SILENCE, send_range};
 use crate::port::Socket;
 use crate::state::State;
-
-/// Number of bytes to send at a time. Small enough to fit in the CPU cache.
-const PIECE: usize = 256 * 1024;
-
-/// Interval between keepalive pings to a node.
-const PING: Duration = Duration::from_secs(1);
-
-/// Timeout for an unresponsive node. After loading its file, a node sends an acknowledgement every second.
-const SILENCE: Duration = Duration::from_secs(300);
 
 /// The data for a cluster's shards.
 pub(crate) struct Source {
@@ -37,7 +28,7 @@ pub(crate) struct Source {
 pub(crate) enum Content {
     /// The RDB file of the only shard that is restored.
     File(PathBuf),
-    Staged(Box<Staging>),
+    Staged(Arc<Preload>),
     /// The data can no longer be read. Masters that have already loaded it can still be cut over.
     Unavailable,
 }
@@ -59,7 +50,7 @@ pub(crate) fn info(replid: &str) -> String {
 /// Handles `PSYNC`, and returns when the node disconnects. A node that already has the replication ID is up
 /// to date, because the stream carries no data.
 pub(crate) async fn feed(
-    socket: &mut Box<dyn Socket>,
+    socket: &mut dyn Socket,
     state: &State,
     source: &Source,
     (shard, replid): &(usize, String),
@@ -67,52 +58,69 @@ pub(crate) async fn feed(
 ) -> io::Result<()> {
     if args.at(1) == replid.as_bytes() {
         socket.write_all(format!("+CONTINUE {replid}\r\n").as_bytes()).await?;
-        if let Content::Staged(staging) = &source.content {
-            staging.claim(*shard);
-        }
     } else {
         socket.write_all(format!("+FULLRESYNC {replid} 0\r\n").as_bytes()).await?;
         match &source.content {
             Content::Unavailable => return Ok(()),
-            Content::File(path) => send(socket, File::open(path)?).await?,
-            Content::Staged(staging) => {
-                let opened = tokio::select! {
-                    biased;
-                    opened = staging.open(*shard) => opened,
-                    ended = keep_alive(socket, b"\n") => return ended,
-                };
-                let opened =
-                    opened.inspect_err(|error| tracing::warn!("cannot restore shard {shard}: {error}"));
-                notify(state, |report| report.problem = opened.as_ref().err().map(|error| error.problem()));
-                let (file, _in_use) = opened.map_err(io::Error::other)?;
-                send(socket, file).await?;
-            }
+            Content::File(path) => send(socket, &File::open(path)?).await?,
+            Content::Staged(preload) => send_staged(socket, state, preload, *shard).await?,
         }
     }
     let (mut reader, mut writer) = tokio::io::split(socket);
+    let claim = async {
+        if let Content::Staged(preload) = &source.content {
+            preload.released().await.claim(*shard);
+        }
+        std::future::pending().await
+    };
     let listen = async {
         let mut room = [0; 1024];
         while timeout(SILENCE, reader.read(&mut room)).await?? > 0 {}
         Ok(())
     };
     tokio::select! {
+        ended = claim => ended,
         ended = listen => ended,
         ended = keep_alive(&mut writer, b"*1\r\n$4\r\nPING\r\n") => ended,
     }
 }
 
-async fn send(socket: &mut Box<dyn Socket>, mut file: File) -> io::Result<()> {
-    let mut piece = vec![0; PIECE];
-    socket.write_all(format!("${}\r\n", file.metadata()?.len()).as_bytes()).await?;
-    // `tokio::fs` would make an extra copy of each piece.
-    while let count @ 1.. = block_in_place(|| file.read(&mut piece))? {
-        timeout(SILENCE, socket.write_all(piece.get(..count).unwrap_or_default())).await??;
+async fn send_staged(
+    socket: &mut dyn Socket,
+    state: &State,
+    preload: &Preload,
+    shard: usize,
+) -> io::Result<()> {
+    let open = async {
+        let opened = preload.released().await.open(shard).await;
+        let opened = opened.inspect_err(|error| tracing::warn!("cannot restore shard {shard}: {error}"));
+        notify(state, |report| report.problem = opened.as_ref().err().map(|error| error.problem()));
+        opened.map_err(io::Error::other)
+    };
+    if let Some(growing) = before_snapshot(socket, preload.open(shard)).await? {
+        return growing.send(socket, open).await;
     }
-    Ok(())
+    let (file, _in_use) = before_snapshot(socket, open).await??;
+    send(socket, &file).await
+}
+
+async fn send(socket: &mut dyn Socket, file: &File) -> io::Result<()> {
+    let length = file.metadata()?.len();
+    socket.write_all(format!("${length}\r\n").as_bytes()).await?;
+    send_range(socket, file, 0..length).await
+}
+
+/// Runs `work` while the node waits for the start of its snapshot.
+async fn before_snapshot<T>(socket: &mut dyn Socket, work: impl Future<Output = T>) -> io::Result<T> {
+    tokio::select! {
+        biased;
+        outcome = work => Ok(outcome),
+        Err(error) = keep_alive(socket, b"\n") => Err(error),
+    }
 }
 
 /// Sends `message` periodically, until that fails.
-async fn keep_alive(writer: &mut (impl AsyncWriteExt + Unpin), message: &[u8]) -> io::Result<()> {
+async fn keep_alive(writer: &mut (impl AsyncWriteExt + Unpin + ?Sized), message: &[u8]) -> io::Result<()> {
     let mut period = interval(PING);
     loop {
         period.tick().await;

@@ -18,13 +18,17 @@ const SLOW_TO_SPILL: usize = 16 * 1024;
 const MAX_PREFIXES: usize = 64;
 
 /// A Bloom filter of key hashes, with one bit per key.
-pub(super) struct Filter(Vec<u64>);
+pub(super) struct Filter {
+    words: Vec<u64>,
+    /// One bit for each word that is not zero. It fits in the CPU cache, and answers most queries if there are few keys.
+    summary: Vec<u64>,
+}
 
 impl Filter {
     const WORDS: usize = 1 << 18;
 
     pub(super) fn new() -> Self {
-        Self(vec![0; Self::WORDS])
+        Self { words: vec![0; Self::WORDS], summary: vec![0; Self::WORDS / 64] }
     }
 
     fn position(hash: u64) -> (usize, u64) {
@@ -34,12 +38,14 @@ impl Filter {
     /// Returns whether the hash is new.
     pub(super) fn insert(&mut self, hash: u64) -> bool {
         let (index, bit) = Self::position(hash);
-        self.0.get_mut(index).is_some_and(|word| std::mem::replace(word, *word | bit) & bit == 0)
+        self.summary.get_mut(index / 64).into_iter().for_each(|used| *used |= 1 << (index % 64));
+        self.words.get_mut(index).is_some_and(|word| std::mem::replace(word, *word | bit) & bit == 0)
     }
 
     pub(super) fn contains(&self, hash: u64) -> bool {
         let (index, bit) = Self::position(hash);
-        self.0.get(index).is_some_and(|word| word & bit != 0)
+        self.summary.get(index / 64).is_some_and(|used| used & 1 << (index % 64) != 0)
+            && self.words.get(index).is_some_and(|word| word & bit != 0)
     }
 }
 

@@ -12,13 +12,18 @@ use super::failure;
 const MAX_PREALLOCATED: usize = 64 << 20;
 
 /// What the attempts so far have received.
-#[derive(Default)]
 pub(super) struct Download {
     pub bytes: Vec<u8>,
     of: Option<ObjectMeta>,
 }
 
 impl Download {
+    /// Reuses the allocation of `buffer`.
+    pub(super) fn new(mut buffer: Vec<u8>) -> Self {
+        buffer.clear();
+        Self { bytes: buffer, of: None }
+    }
+
     /// Receives the rest of the object. Returns false instead if it is larger than `max` bytes.
     pub(super) async fn attempt(
         &mut self,
@@ -30,7 +35,8 @@ impl Download {
             Some(rest) => rest,
             None => {
                 let whole = client.get(path).await?;
-                *self = Self { bytes: Vec::new(), of: Some(whole.meta.clone()) };
+                self.bytes.clear();
+                self.of = Some(whole.meta.clone());
                 whole
             }
         };

@@ -142,13 +142,22 @@ impl Store {
     }
 
     pub(crate) async fn get(&self, name: &str) -> Result<Vec<u8>> {
-        Ok(self.get_if_small(name, usize::MAX).await?.unwrap_or_default())
+        self.get_into(name, Vec::new()).await
+    }
+
+    /// Like [`Store::get`], but reuses the allocation of `buffer`.
+    pub(crate) async fn get_into(&self, name: &str, buffer: Vec<u8>) -> Result<Vec<u8>> {
+        Ok(self.download(name, usize::MAX, buffer).await?.unwrap_or_default())
     }
 
     /// Like [`Store::get`], but returns `None` if the object is larger than `max` bytes.
     pub(crate) async fn get_if_small(&self, name: &str, max: usize) -> Result<Option<Vec<u8>>> {
+        self.download(name, max, Vec::new()).await
+    }
+
+    async fn download(&self, name: &str, max: usize, buffer: Vec<u8>) -> Result<Option<Vec<u8>>> {
         let (mut request, path) = (self.requests.begin(READ, self.url(name)), self.path(name));
-        let (mut download, mut furthest) = (Download::default(), 0);
+        let (mut download, mut furthest) = (Download::new(buffer), 0);
         loop {
             let client = self.client();
             if let Some(is_small) = request.attempt(download.attempt(&*client, &path, max)).await? {

@@ -4,4 +4,5 @@ mod gameday;
 mod preview;
 pub mod restore;
 mod restore_limits;
+mod restore_preload;
 mod tiering;
