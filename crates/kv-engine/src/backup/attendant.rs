@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use super::percent;
 use super::restorable::{BACKUP_NOT_RUNNING, MAX_LAG_MS};
+use super::restore::restore_report;
 use super::sites::LastReport;
 use crate::client::NodeClient;
 use crate::dialer::Dialer;
@@ -27,7 +28,7 @@ use crate::provider::Platform;
 const PERIOD: Duration = Duration::from_secs(1);
 
 /// Minimum and maximum polling interval during a restore, when clients are waiting. Most results arrive right
-/// after a new request.
+/// after a new request, or soon after the last progress.
 const SOON: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(200));
 
 /// How long `kv-backup` may be unresponsive before that is reported as a failure. Allows for pod scheduling
@@ -198,6 +199,10 @@ async fn attend<P: Platform + 'static>(
                 (freshness.sites, freshness.sites_at) = (last.sites.clone(), answered);
             }
         });
+        let known = heard.borrow().as_ref().and_then(|(_, known)| restore_progress(known));
+        if restore_progress(&now) != known {
+            ordered = Instant::now();
+        }
         let is_cutting_over = desired
             .migration
             .as_ref()
@@ -221,6 +226,10 @@ async fn attend<P: Platform + 'static>(
             Err(_) => {}
         }
     }
+}
+
+fn restore_progress(heard: &PollResult) -> Option<Progress> {
+    restore_report(heard).map(|report| report.progress)
 }
 
 /// Builds the instructions for `kv-backup`. Schedules continue from the `last` report, so missed runs result in

@@ -120,6 +120,8 @@ pub(super) struct Backups {
     sites_since: Option<Instant>,
     primary_start: PrimaryStart,
     archive_check: ArchiveCheck,
+    /// Whether `kv-backup` had read all data of the restore at the last pass.
+    is_read: bool,
     /// When the masters started failing to load data from `kv-backup`.
     failing_since: Option<Instant>,
     /// The last reported warning that the cluster started without the data of an earlier archive.
@@ -291,8 +293,14 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                 self.sight.prober.hurry();
             }
             let report = restore_report(&heard);
-            let fails = report.is_some_and(|report| report.keys.is_some())
-                && restored::of_masters(observed).is_some();
+            let is_read = report.is_some_and(|report| report.keys.is_some());
+            if is_read && !self.backups.is_read {
+                // The masters have preloaded their data, so they are about to finish.
+                (0..restoring.shards)
+                    .for_each(|shard| self.sight.prober.note_migration_step(shard, Instant::now()));
+            }
+            self.backups.is_read = is_read;
+            let fails = is_read && restored::of_masters(observed).is_some();
             let since = &mut self.backups.failing_since;
             *since = fails.then_some(since.unwrap_or_else(Instant::now));
             let is_overdue = since.is_some_and(|since| since.elapsed() >= CONNECTING);
@@ -427,7 +435,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             Some((record, all)) => {
                 _ = self.start_swap(Job::Restore, &all, ANNOTATION.to_owned(), Some(record.text()))
             }
-            None => _ = self.reporter.failures.remove(&Job::Restore),
+            None => {
+                // The last write has been observed, so the next step need not wait.
+                self.jobs.resume(Job::Restore);
+                self.reporter.failures.remove(&Job::Restore);
+            }
         }
     }
 
