@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 
+use super::contention::Contention;
 use super::link::encode;
 use super::servers::{Program, Server};
 use super::stats::percentile;
@@ -26,6 +27,8 @@ const VALUE: usize = 1024;
 const WITHIN: Duration = Duration::from_secs(10);
 /// The first 1/`WARM_UP` of the requests are not measured.
 const WARM_UP: usize = 10;
+/// How often a schedule runs at most on a busy host.
+const ATTEMPTS: usize = 4;
 
 /// Alternating SETs and GETs at half of the peer's maximum rate.
 #[derive(Default)]
@@ -121,7 +124,7 @@ struct Client {
     waiting: VecDeque<Waiting>,
 }
 
-/// A schedule of `count` requests, sent at a fixed `interval`.
+/// A schedule of `count` requests, sent at a fixed `interval`. It can run repeatedly.
 pub(super) struct Schedule {
     clients: Vec<Client>,
     epoll: Epoll,
@@ -136,6 +139,7 @@ pub(super) struct Schedule {
     random: Rng,
     /// The scheduled time and latency of each completed request.
     answered: Vec<(Instant, Duration)>,
+    contention: Option<Contention>,
 }
 
 impl Schedule {
@@ -168,6 +172,7 @@ impl Schedule {
             traffic: Traffic::Mixed,
             random: Rng::new(),
             answered: Vec::new(),
+            contention: None,
         })
     }
 
@@ -180,20 +185,42 @@ impl Schedule {
         Self { warm_up: self.count / WARM_UP, ..self }
     }
 
-    /// Sends requests and reads replies in a busy loop, since this thread has its own core. Stops when all
-    /// replies have arrived or `ended` is set. Returns the latencies in milliseconds.
-    pub(super) fn run_until(mut self, ended: &AtomicBool) -> Result<Vec<f64>> {
+    /// Stops when all replies have arrived or `ended` is set. Returns the latencies in milliseconds.
+    pub(super) fn run_until(&mut self, ended: &AtomicBool) -> Result<Vec<f64>> {
+        Ok(self.measure(ended)?.times(&self.answered))
+    }
+
+    /// Like [`Self::run_until`], without the requests for which another process delayed the client or the server `pid`.
+    /// The schedule is repeated if that applies to most requests.
+    pub(super) fn run_uncontended(&mut self, pid: u32) -> Result<Vec<f64>> {
+        let mut attempts = 0;
+        loop {
+            self.contention = Some(Contention::around(pid)?);
+            let mut steal = self.measure(&AtomicBool::new(false))?;
+            steal.exclude(self.contention.take().map(Contention::into_intervals).unwrap_or_default());
+            attempts += 1;
+            if attempts == ATTEMPTS || steal.without(&self.answered).is_ok() {
+                return Ok(steal.times(&self.answered));
+            }
+        }
+    }
+
+    /// Sends requests and reads replies in a busy loop, since this thread has its own core.
+    fn measure(&mut self, ended: &AtomicBool) -> Result<Steal> {
+        self.answered.clear();
+        let mut steal = Steal::new(Instant::now());
         let began = Instant::now();
         let interval = self.interval;
         let due = |number: usize| began + interval.mul_f64(number as f64);
         let deadline = due(self.count) + WITHIN;
         let counted = self.count - self.warm_up;
-        let (mut next, mut steal) = (0, Steal::new(began));
+        let mut next = 0;
         while self.answered.len() < counted && !ended.load(Ordering::Relaxed) {
             let now = Instant::now();
             steal.sample(now);
             while next < self.count && due(next) <= now {
                 self.send(next, due(next))?;
+                self.note_progress()?;
                 next += 1;
             }
             self.receive()?;
@@ -203,7 +230,14 @@ impl Schedule {
             }
         }
         steal.sample(Instant::now());
-        Ok(steal.times(&self.answered))
+        if let Traffic::Inserts { first, .. } = &mut self.traffic {
+            *first += self.count;
+        }
+        Ok(steal)
+    }
+
+    fn note_progress(&mut self) -> Result<()> {
+        Ok(self.contention.as_mut().map_or(Ok(()), Contention::note_progress)?)
     }
 
     fn send(&mut self, number: usize, due: Instant) -> Result<()> {
@@ -227,6 +261,7 @@ impl Schedule {
     fn receive(&mut self) -> Result<()> {
         let mut events = [EpollEvent::empty(); CONNECTIONS];
         let ready = self.epoll.wait(&mut events, EpollTimeout::ZERO).map_err(std::io::Error::from)?;
+        self.note_progress()?;
         for event in events.iter().take(ready) {
             let Some(client) = self.clients.get_mut(event.data() as usize) else { continue };
             let mut misses = Vec::new();
@@ -238,8 +273,13 @@ impl Schedule {
                 return Err(Error::Unexpected("a key is missing".into()));
             }
             misses.into_iter().for_each(|key| client.set(key, &self.value, &[], None));
+            self.note_progress()?;
         }
-        self.clients.iter_mut().filter(|client| !client.unsent.is_empty()).try_for_each(Client::flush)
+        for client in self.clients.iter_mut().filter(|client| !client.unsent.is_empty()) {
+            client.flush()?;
+            self.contention.as_mut().map_or(Ok(()), Contention::note_progress)?;
+        }
+        Ok(())
     }
 }
 

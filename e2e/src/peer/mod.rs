@@ -21,6 +21,7 @@ mod client;
 mod commands;
 mod connections;
 mod container;
+mod contention;
 mod deployed;
 mod figures;
 mod fill;

@@ -142,8 +142,10 @@ fn introduction(group: Group, rows: &[&Figures]) -> String {
             "Steady states\n\n\
              The first row of each state is in requests per server CPU-second, at pipeline depth 16. The cache-aside \
              clients read skewed keys that need four times `maxmemory`, and write those that are missing. Latency is \
-             measured from the time at which each request was due, for {RATE} `SET` requests with new keys per second. \
+             measured from the time at which each request was due, at {RATE} requests per second. \
              Resident memory includes the server's binary.\n\n\
+             Full caches without a replica alternate in short latency windows, and are stopped between their turns. Their \
+             percentiles cover all windows of a run, except for requests that another process delayed.\n\n\
              A replica runs on the clients' core. In those states, if `maxmemory` is set, kv-node also \
              has a container limit of 1.25 times that."
         ),

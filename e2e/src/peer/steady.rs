@@ -5,8 +5,11 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use fastrand::Rng;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::container::Container;
+use super::figures::Side;
 use super::latency::{Schedule, Traffic, skewed};
 use super::link::{Link, encode};
 use super::process::{self, Clock};
@@ -22,6 +25,9 @@ const PIPELINE: usize = 16;
 
 /// The request rate at which latency is measured.
 pub(super) const RATE: f64 = 30_000.0;
+
+/// The new keys of the latency windows are numbered from here, beyond those of the pipelines.
+const FIRST_TIMED_KEY: usize = 100_000_000_000;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Workload {
@@ -105,6 +111,19 @@ impl State {
         }
     }
 
+    /// Whether the server is stopped between its turns, so that it can neither use idle time for background work nor
+    /// delay the other servers. TTLs, replicas and AOF rewrites would not wait for it.
+    fn is_isolated(self) -> bool {
+        self.workload != Workload::Expiring && !self.is_deployed
+    }
+
+    /// The number of latency windows in a run, and the number of requests in each. The servers alternate after each
+    /// window, because the speed of a virtual machine changes within seconds.
+    fn windows(self, scale: Scale) -> (usize, usize) {
+        let (windows, divisor) = if self.is_isolated() { (4, 25.0) } else { (1, 3.0) };
+        (windows, (RATE * scale.latency.as_secs_f64() / divisor) as usize)
+    }
+
     /// The approximate number of keys that fit in memory.
     fn capacity(self) -> usize {
         (self.megabytes << 20) / (self.bytes + 30)
@@ -115,6 +134,7 @@ impl State {
 struct Loaded {
     state: State,
     links: Vec<BufReader<Link>>,
+    schedule: Schedule,
     random: Rng,
     value: String,
     /// The number of the next new key.
@@ -126,7 +146,7 @@ struct Loaded {
 
 impl Loaded {
     /// Starts a server and fills it. A deployed server is limited to 1.25 times `maxmemory` if `is_limited`.
-    fn new(program: &Program, state: State, is_limited: bool) -> Result<Self> {
+    fn new(program: &Program, state: State, scale: Scale, is_limited: bool) -> Result<Self> {
         let (maxmemory, aof) =
             (format!("{}mb", state.megabytes), if state.is_deployed { "yes" } else { "no" });
         let settings = [
@@ -156,8 +176,25 @@ impl Loaded {
         }
         let links = (0..CONNECTIONS).map(|_| server.link().map(BufReader::new)).collect::<Result<_>>()?;
         let (random, value, next_key) = (Rng::with_seed(1), client::value(state.bytes), 4 * state.capacity());
-        let mut loaded =
-            Self { state, links, random, value, next_key, server, _replica: replica, _container: container };
+        let (keys, interval) = (4 * state.capacity().max(1), Duration::from_secs_f64(1.0 / RATE));
+        let schedule = Schedule::of(server.address, (keys, state.bytes), interval, state.windows(scale).1)?;
+        let schedule = schedule.with(match state.workload {
+            Workload::CacheAside => Traffic::CacheAside,
+            _ => Traffic::Inserts { first: FIRST_TIMED_KEY, options: state.options() },
+        });
+        // A stopped server runs its overdue timers when it continues, and a warm-up would hide them.
+        let schedule = if state.is_isolated() { schedule } else { schedule.warmed_up() };
+        let mut loaded = Self {
+            state,
+            links,
+            schedule,
+            random,
+            value,
+            next_key,
+            server,
+            _replica: replica,
+            _container: container,
+        };
         loaded.run(Workload::Inserts, state.capacity() * 3 / 2)?;
         if state.workload == Workload::CacheAside {
             loaded.run(state.workload, state.capacity())?;
@@ -166,6 +203,7 @@ impl Loaded {
         if state.megabytes > 0 && evicted == Some(0) {
             return Err(Error::Unexpected("the cache is not full".into()));
         }
+        loaded.signal(Signal::SIGSTOP)?;
         Ok(loaded)
     }
 
@@ -232,40 +270,76 @@ impl Loaded {
         until(&mut link, "INFO persistence", |info| info.contains("aof_rewrite_in_progress:0"))
     }
 
-    /// Returns a value for each of the state's rows.
-    fn measure(&mut self, scale: Scale) -> Result<Vec<f64>> {
+    /// Runs `work` while the server is running. An isolated server is stopped afterwards.
+    fn during_turn<T>(&mut self, work: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        self.signal(Signal::SIGCONT)?;
+        let result = work(self)?;
+        self.signal(Signal::SIGSTOP)?;
+        Ok(result)
+    }
+
+    fn signal(&self, signal: Signal) -> Result<()> {
+        if self.state.is_isolated() {
+            kill(Pid::from_raw(self.server.pid().cast_signed()), signal).map_err(std::io::Error::from)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the requests per CPU-second, and the resident memory in megabytes.
+    fn throughput(&mut self, scale: Scale) -> Result<(f64, f64)> {
         let clock = Clock::Process(self.server.pid());
         let before_s = clock.seconds()?;
         let requests = self.run(self.state.workload, scale.requests)?;
         let resident = process::rss(self.server.pid())?;
         self.rest()?;
-        let per_cpu_s = requests as f64 / (clock.seconds()? - before_s);
-        let count = (RATE * scale.latency.as_secs_f64() / 3.0) as usize;
-        let schedule = Schedule::of(
-            self.server.address,
-            (4 * self.state.capacity().max(1), self.state.bytes),
-            Duration::from_secs_f64(1.0 / RATE),
-            count,
-        )?;
-        let traffic = match self.state.workload {
-            Workload::CacheAside => Traffic::CacheAside,
-            _ => Traffic::Inserts { first: self.next_key, options: self.state.options() },
-        };
-        let mut times = schedule.with(traffic).warmed_up().run_until(&AtomicBool::new(false))?;
-        self.next_key += count;
-        self.rest()?;
-        times.sort_by(f64::total_cmp);
-        Ok(vec![per_cpu_s, percentile(&times, 99.0), percentile(&times, 99.9), resident / 1e6])
+        Ok((requests as f64 / (clock.seconds()? - before_s), resident / 1e6))
     }
+
+    /// Returns the latencies of one window, in milliseconds.
+    fn window(&mut self) -> Result<Vec<f64>> {
+        let times = match self.state.is_isolated() {
+            true => self.schedule.run_uncontended(self.server.pid())?,
+            false => self.schedule.run_until(&AtomicBool::new(false))?,
+        };
+        self.rest()?;
+        Ok(times)
+    }
+}
+
+/// Returns a value for each of the state's rows, for each server. The percentiles are those of all windows together,
+/// so that a pause counts even if most windows have none.
+fn round(sides: &mut [(Side, Loaded)], state: State, scale: Scale) -> Result<Vec<Vec<f64>>> {
+    let mut results = Vec::new();
+    for (_, loaded) in &mut *sides {
+        // The first window follows directly, and sees any work that the pipelines have left.
+        results.push(loaded.during_turn(|it| Ok((it.throughput(scale)?, it.window()?)))?);
+    }
+    for _ in 1..state.windows(scale).0 {
+        for ((_, loaded), (_, times)) in sides.iter_mut().zip(&mut results) {
+            times.extend(loaded.during_turn(Loaded::window)?);
+        }
+    }
+    let values = |((per_cpu_s, resident), mut times): (_, Vec<f64>)| {
+        times.sort_by(f64::total_cmp);
+        vec![per_cpu_s, percentile(&times, 99.0), percentile(&times, 99.9), resident]
+    };
+    Ok(results.into_iter().map(values).collect())
 }
 
 pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
     for state in states(bench.scale) {
         report.attempt(&state.rows(), |report| {
             // The peers fork to rewrite their AOF, and would not survive the limit.
+            let is_limited = |program: &Program| std::ptr::eq(program, &bench.ours);
             let mut sides =
-                bench.each(|program| Loaded::new(program, state, std::ptr::eq(program, &bench.ours)))?;
-            report.turns(&state.rows(), rounds, &mut sides, |loaded| loaded.measure(bench.scale));
+                bench.each(|program| Loaded::new(program, state, bench.scale, is_limited(program)))?;
+            let mut runs = Vec::from_iter(sides.iter().map(|(side, _)| (*side, Vec::new())));
+            for _ in 0..rounds {
+                for ((_, runs), values) in runs.iter_mut().zip(round(&mut sides, state, bench.scale)?) {
+                    runs.push(values);
+                }
+            }
+            report.turns(&state.rows(), rounds, &mut runs, |runs| Ok(runs.pop().unwrap_or_default()));
             Ok(())
         });
     }

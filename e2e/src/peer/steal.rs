@@ -2,6 +2,7 @@
 //! server and client. These pauses would dominate tail latencies, so requests that overlap them are excluded.
 
 use std::fs;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Error, Result};
@@ -36,6 +37,19 @@ impl Steal {
         (self.ticks, self.looked) = (ticks, now);
     }
 
+    /// Also excludes the requests that overlap these intervals.
+    pub(super) fn exclude(&mut self, intervals: Vec<Range<Instant>>) {
+        self.moments.extend(intervals.into_iter().map(|interval| (interval.start, interval.end)));
+        self.moments.sort_unstable();
+        self.moments.dedup_by(|later, earlier| {
+            let overlaps = later.0 <= earlier.1;
+            if overlaps {
+                earlier.1 = earlier.1.max(later.1);
+            }
+            overlaps
+        });
+    }
+
     /// Request latencies in milliseconds, filtered by [`without`](Self::without). If too few remain, prints a
     /// warning and returns all of them.
     pub(super) fn times(&self, requests: &[(Instant, Duration)]) -> Vec<f64> {
@@ -50,7 +64,7 @@ impl Steal {
     ///
     /// # Errors
     /// If fewer than half remain, which means that the host is too busy for benchmarking.
-    fn without(&self, requests: &[(Instant, Duration)]) -> Result<Vec<f64>> {
+    pub(super) fn without(&self, requests: &[(Instant, Duration)]) -> Result<Vec<f64>> {
         let is_whole = |&&(due, took): &&(Instant, Duration)| {
             let after = self.moments.partition_point(|(_, until)| *until < due);
             self.moments.get(after).is_none_or(|(from, _)| due + took < *from)
@@ -58,7 +72,7 @@ impl Steal {
         let times: Vec<_> =
             requests.iter().filter(is_whole).map(|(_, took)| took.as_secs_f64() * 1e3).collect();
         if times.len() * 2 < requests.len() {
-            let why = "the hypervisor gives this machine's cores to others more than half of the time";
+            let why = "other workloads have delayed more than half of the requests";
             return Err(Error::Unexpected(why.into()));
         }
         Ok(times)
@@ -93,6 +107,18 @@ mod tests {
         assert_eq!(steal.without(&requests).unwrap(), [1.0, 2.0, 3.0]);
         assert!(steal.without(&[at(100, 1), at(110, 1), at(10, 1)]).is_err());
         assert_eq!(steal.times(&[at(100, 3), at(110, 2), at(10, 1)]), [3.0, 2.0, 1.0]);
+    }
+
+    #[test]
+    fn other_intervals_may_be_nested_and_unordered() {
+        let began = Instant::now();
+        let mut steal = Steal { ticks: 0, looked: began, moments: vec![(began + 20 * MS, began + 60 * MS)] };
+        steal.exclude(
+            [(30, 31), (32, 33), (5, 6)].map(|(from, to)| began + from * MS..began + to * MS).into(),
+        );
+        let requests =
+            [(1, 1), (4, 3), (10, 2), (50, 5), (70, 4)].map(|(at, took)| (began + at * MS, took * MS));
+        assert_eq!(steal.without(&requests).unwrap(), [1.0, 2.0, 4.0]);
     }
 
     #[test]

@@ -88,7 +88,7 @@ impl FullSync {
     /// Runs the load for `time` or until `ended` is set. Returns the sorted latencies in milliseconds.
     fn load(&self, server: &Server, time: Duration, ended: &AtomicBool) -> Result<Vec<f64>> {
         let count = (RATE * time.as_secs_f64()) as usize;
-        let schedule =
+        let mut schedule =
             Schedule::of(server.address, (self.keys, VALUE), Duration::from_secs_f64(1.0 / RATE), count)?;
         let mut times = schedule.run_until(ended)?;
         times.sort_by(f64::total_cmp);

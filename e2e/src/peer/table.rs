@@ -38,7 +38,7 @@ impl Unit {
         match self {
             Self::PerSecond => format!("{:.0}k/s", value / 1000.0),
             Self::Micros => format!("{value:.2} µs"),
-            Self::Millis if value > 0.0 && value < 0.1 => format!("{value:.2} ms"),
+            Self::Millis if value > 0.0 && value < 0.9995 => format!("{:.0} µs", value * 1000.0),
             Self::Millis => format!("{value:.1} ms"),
             Self::Seconds => format!("{value:.2} s"),
             Self::Bytes => format!("{value:.1} B"),
