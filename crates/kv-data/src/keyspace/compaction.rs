@@ -52,6 +52,7 @@ impl Keyspace {
                 if slot != pass.slot {
                     (pass.slot, pass.at) = (slot, Cursor::default());
                 }
+                db.warm_slots_after(slot);
                 db.compact(slot, &mut pass.at, &mut mover)?;
                 (pass.slot, pass.at) = (slot + 1, Cursor::default());
             }

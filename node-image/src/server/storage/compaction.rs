@@ -1,16 +1,18 @@
 //! Keeps resident memory close to used memory by returning free pages to the OS (a purge) and by
 //! defragmenting the heap (`compaction` in identifiers). Both run in time slices between commands. Near a
-//! memory limit, they also run in proportion to what commands allocate, so that no workload can outpace them.
+//! memory limit, they also keep up with what commands allocate, so that no workload can outpace them.
+
+mod pace;
 
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kv_heap::{HEAP, Plan};
 use kv_protocol::control::LinkState;
+use pace::Pace;
 
 use super::footprint::Footprint;
 use super::replica_limit::ReplicaLimit;
-use super::rest::Rest;
 use super::tiering::Tiering;
 use crate::config::Tunables;
 use crate::keyspace::{self, Keyspace};
@@ -20,11 +22,11 @@ use crate::server::write_log::Log;
 use crate::server::{Clients, Clock, Routing, Server, Stats};
 
 /// Bytes of data visited between clock checks.
-const STEP: usize = 128 * 1024;
-/// Defragmentation time slice per tick.
-const SLICE: Duration = Duration::from_micros(200);
-/// Pause after each slice, if any clients are active.
-const REST: Duration = Duration::from_micros(600);
+const STEP: u64 = 16 * 1024;
+/// Purging a slab counts as visiting this many bytes.
+const PURGE_STEP: u64 = 128 * 1024;
+/// The least heap growth between two memory checks, in bytes.
+const CHECK_INTERVAL: u64 = 128 * 1024;
 /// How long after the last write the node counts as idle for defragmentation.
 const CALM: Duration = Duration::from_millis(200);
 /// Maximum time that defragmentation may delay a command.
@@ -71,7 +73,7 @@ pub(crate) struct Compaction {
     due: u64,
     /// The change counter and the time it last changed.
     written: Option<(u64, Instant)>,
-    rest: Rest,
+    pace: Pace,
     /// When unused spare buffers were last freed.
     trimmed: Option<Instant>,
     /// The container's free memory at the last check during which no snapshot was running.
@@ -150,10 +152,9 @@ impl Compaction {
         self.limit_spares(node, &now);
         self.begin_job(node, &now);
         let growth = HEAP.grown() - self.grown;
-        if self.has_job() && now.is_tight() {
-            // This rate completes a full pass before the heap grows by the amount that triggers defragmentation.
-            let bytes = growth.saturating_mul(now.used / now.tolerance() + 1);
-            self.compact(node, bytes.div_ceil(STEP as u64), LONGEST);
+        let bytes = if self.has_job() && now.is_tight() { self.pace.charge(growth, &now) } else { 0 };
+        if bytes > 0 {
+            self.compact(node, bytes, LONGEST);
             now = self.read_memory(node);
         }
         if !node.is_snapshotting {
@@ -172,7 +173,8 @@ impl Compaction {
         self.ceiling = self.replica_limit.map(ReplicaLimit::bytes).into_iter().chain(self.ceiling).min();
         self.grown = HEAP.grown();
         let interval = if self.job.is_some() { 0 } else { now.tolerance() / 8 };
-        self.due = if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(STEP as u64, 4 << 20) };
+        self.due =
+            if now.can_fill_unseen() { 0 } else { self.grown + interval.clamp(CHECK_INTERVAL, 4 << 20) };
     }
 
     /// Whether the running snapshot could get the process OOM-killed. A replica cannot reject writes, and its master
@@ -270,14 +272,15 @@ impl Compaction {
         self.job.is_some()
     }
 
-    /// Runs up to `steps` steps of the current job and any follow-up job.
-    fn compact(&mut self, node: &mut Context<'_>, steps: u64, longest: Duration) {
-        let began = Instant::now();
-        for _ in 0..steps {
+    /// Advances the current job and any follow-up job by about `bytes`. Returns the bytes that were visited.
+    fn compact(&mut self, node: &mut Context<'_>, bytes: u64, longest: Duration) -> u64 {
+        let (began, mut visited) = (Instant::now(), 0);
+        while visited < bytes {
+            visited += if self.is_running() { STEP } else { PURGE_STEP };
             match &mut self.job {
                 None => break,
                 Some(Job::Compact { plan, pass }) => {
-                    if node.keyspace.compact(pass, STEP, &|address| plan.moves(address)) {
+                    if node.keyspace.compact(pass, STEP as usize, &|address| plan.moves(address)) {
                         self.moved += pass.moved();
                         self.job = Some(Job::purge(Some(pass.gained())));
                     }
@@ -300,6 +303,7 @@ impl Compaction {
         }
         self.time += began.elapsed();
         node.counters.note_delay(node.tunables, "active-defrag-cycle", began.elapsed(), node.clock);
+        visited
     }
 
     /// Returns the free pages between the largest blocks to the OS, using a separate thread if there are
@@ -323,16 +327,19 @@ impl Compaction {
         // Start immediately. Otherwise, continuous writes would trigger the next purge before defragmentation
         // could start.
         self.begin_job(node, &now);
+        if !self.has_job() {
+            self.pace = Pace::default();
+        }
     }
 
     /// Runs one time slice of the current job.
-    fn step(&mut self, node: &mut Context<'_>) {
+    fn step(&mut self, node: &mut Context<'_>, slice: Duration) {
         let grown = HEAP.grown();
-        self.compact(node, u64::MAX, SLICE);
-        self.rest.begin(node.stats.commands, REST);
+        let visited = self.compact(node, u64::MAX, slice);
+        self.pace.repay(visited);
         // Allocations made by defragmentation itself must not make it speed up.
         self.grown += HEAP.grown() - grown;
-        self.due = self.due.min(self.grown + STEP as u64);
+        self.due = self.due.min(self.grown + CHECK_INTERVAL);
     }
 }
 
@@ -388,20 +395,23 @@ impl Server {
         compaction.has_job() && (compaction.is_tight || self.shard.moves.is_idle())
     }
 
-    /// Whether the next time slice of that work is due.
+    /// Whether the data thread can advance that work.
     pub(in crate::server) fn can_compact(&self) -> bool {
-        self.is_compacting() && self.storage.compaction.rest.is_over(self.clock.instant)
+        self.is_compacting()
+            && !matches!(&self.storage.compaction.job, Some(Job::Trim { thread, .. }) if !thread.is_finished())
     }
 
     /// Runs one tick's worth of purging or defragmentation.
     pub(in crate::server) fn step_compaction(&mut self) {
         self.watch_memory();
-        if self.can_compact() {
-            self.with_compaction(Compaction::step);
+        if self.can_compact()
+            && let Some(slice) = self.storage.compaction.pace.slice(self.stats.commands, Instant::now())
+        {
+            self.with_compaction(|compaction, node| compaction.step(node, slice));
         }
     }
 
-    fn with_compaction(&mut self, work: fn(&mut Compaction, &mut Context<'_>)) {
+    fn with_compaction(&mut self, work: impl FnOnce(&mut Compaction, &mut Context<'_>)) {
         let node = &mut Context {
             spills: self.storage.spills(),
             is_snapshotting: self.is_walking(),
