@@ -58,7 +58,7 @@ struct PageAt {
 }
 
 /// The pages that one hand has yet to visit in this round.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Hand {
     next: PageAt,
     end: PageAt,
@@ -76,6 +76,19 @@ struct Candidate {
     lot: u16,
     at: PageAt,
     index: u16,
+}
+
+// Both orders are single integers, because comparing those needs no branches.
+impl Candidate {
+    fn rank(&self) -> u128 {
+        u128::from(self.score) << 16 | u128::from(self.lot)
+    }
+
+    fn position(&self) -> u128 {
+        let PageAt { db, slot, page } = self.at;
+        u128::from(db) << 64
+            | u128::from(u64::from(slot) << 48 | u64::from(page) << 16 | u64::from(self.index))
+    }
 }
 
 /// A key that was selected for eviction, and its current location.
@@ -167,6 +180,10 @@ impl Keyspace {
                 self.select((policy, filter), samples, now, pool);
                 continue;
             };
+            // Each of the last candidates prefetches a part of the next batch, or one command would wait for all of it.
+            if let Some(hand) = pool.hands.get(pool.candidates.len()) {
+                self.warm_step(policy, hand.clone(), pool.progress() + STEP as f64);
+            }
             let page =
                 self.page_at(at).filter(|page| usize::from(index) < page.len() && !self.is_staged(at.slot));
             let is_still_due = |entry: &Entry<'_>| {
@@ -276,16 +293,16 @@ impl Keyspace {
         let Some(kept) = count.checked_sub((count / samples).max(1)) else { return };
         // Neighbors are compared with a lower cutoff, or few pages would have a key that qualifies.
         let wider = kept.min(count.saturating_sub(count * 5 / 2 / samples));
-        let wider_cutoff = candidates.select_nth_unstable_by_key(wider, |it| (it.score, it.lot)).1.score;
+        let wider_cutoff = candidates.select_nth_unstable_by_key(wider, Candidate::rank).1.score;
         candidates.drain(..wider);
-        pool.cutoff = candidates.select_nth_unstable_by_key(kept - wider, |it| (it.score, it.lot)).1.score;
+        pool.cutoff = candidates.select_nth_unstable_by_key(kept - wider, Candidate::rank).1.score;
         candidates.drain(..kept - wider);
         // Under LFU, a much lower score belongs to a key with more hits.
         pool.neighbors.above = wider_cutoff.max(pool.cutoff / 4 * 3);
         pool.neighbors.left = if rules.0.by == By::Chance { RANDOM_NEIGHBORS * count } else { count };
         pool.neighbors.until_ms = now + BATCH_LIFETIME_MS;
         // Removing an entry changes only the index of its page's last entry, so the highest index goes first.
-        candidates.sort_unstable_by_key(|it| (it.at, it.index));
+        candidates.sort_unstable_by_key(Candidate::position);
         for (Candidate { score, at, index, .. }, access) in aged {
             if let Some(db) = self.db_mut(at.db as usize).filter(|_| score < pool.cutoff) {
                 db.set_access(at.slot, Place { page: at.page as usize, index: index.into() }, access);
@@ -321,7 +338,7 @@ impl Keyspace {
             }
             // The hands keep in step whatever the size of their pages, so that they finish the round together.
             let goal = pool.progress() + STEP as f64;
-            pool.hands.retain(|hand| self.advance(policy, hand, goal, &mut pages));
+            pool.hands.retain(|hand| self.advance(policy, hand, goal, |at, page| pages.push((at, page))));
             pages.iter().for_each(|(_, page)| page.warm_heads());
             for (at, page) in pages.drain(..) {
                 visited += page.len().max(1);
@@ -371,13 +388,20 @@ impl Keyspace {
         pool.next_round = (total / HANDS * 7 / 8).saturating_sub(STEP) as f64;
     }
 
-    /// Appends pages until the hand has visited `goal` evictable keys. Returns false if the hand has finished its range.
+    /// Prefetches the keys that the hand will visit next into the CPU cache.
+    fn warm_step(&self, policy: Policy, mut hand: Hand, goal: f64) {
+        let mut pages = ArrayVec::<&Page, STEP>::new();
+        self.advance(policy, &mut hand, goal, |_, page| _ = pages.try_push(page));
+        pages.into_iter().for_each(Page::warm_heads);
+    }
+
+    /// Visits pages until the hand has passed `goal` evictable keys. Returns false if the hand has finished its range.
     fn advance<'a>(
         &'a self,
         policy: Policy,
         hand: &mut Hand,
         goal: f64,
-        pages: &mut Vec<(PageAt, &'a Page)>,
+        mut visit: impl FnMut(PageAt, &'a Page),
     ) -> bool {
         let mut step = 0;
         while hand.visited < goal && step < LONGEST_STEP && hand.next < hand.end {
@@ -393,7 +417,7 @@ impl Keyspace {
                     if policy.volatile { table.expiring as f64 / table.len().max(1) as f64 } else { 1.0 };
                 hand.visited += found.len() as f64 * share;
                 step += found.len().max(1);
-                pages.push((hand.next, found));
+                visit(hand.next, found);
                 hand.next.page = page + 1;
             } else {
                 let next = slots.and_then(|slots| slots.next(slot + 1));
