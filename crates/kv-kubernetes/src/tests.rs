@@ -280,6 +280,14 @@ async fn a_pod_without_its_labels_is_seen_and_gets_them_back() {
 }
 
 #[tokio::test]
+async fn a_pod_that_the_watch_shows_during_its_lookup_is_one_node() {
+    let (server, pod) = (Server::start(|_, _| None).await, pod(0, &labels("new"), "True"));
+    let looked_up = [Arc::new(serde_json::from_value(pod.clone()).unwrap())];
+    let provider = provider(&server, &[set()], &[pod]);
+    assert_eq!(view::inventory(&provider.stores, "market", "shop", &looked_up).nodes.len(), 1);
+}
+
+#[tokio::test]
 async fn a_shard_without_its_labels_is_fixed_and_not_deleted() {
     let server = Server::start(|_, _| None).await;
     let mut cut = set();
