@@ -14,6 +14,7 @@ use kv_protocol::control::{Consent, NodeReport};
 use kv_protocol::heartbeat::BUSY_AFTER;
 use kv_protocol::max_lag::{MAX_LAG, MAX_LAG_TIMEOUT};
 use kv_protocol::sites::Mode;
+use kv_types::digest::digest;
 use kv_types::directive::AVAILABILITY_ZONE;
 use kv_types::id::NodeId;
 use kv_types::source::{Source, Sources};
@@ -453,12 +454,10 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     fn stepped(&mut self, job: Job, action: &Action, reason: &Reason) {
         let Job::Shard(shard) = job else { return };
         self.switchovers.record(shard, action, Instant::now());
-        let (last, times) = self.steps.entry(shard).or_insert_with(|| (action.clone(), 0));
-        if last == action {
-            *times += 1;
-        } else {
-            (*last, *times) = (action.clone(), 1);
-        }
+        let step = digest(format!("{action:?}").as_bytes());
+        let (last, times) = self.steps.entry(shard).or_default();
+        *times = if *last == step { *times + 1 } else { 1 };
+        *last = step;
         let times = *times;
         if times > REPEATS {
             self.jobs.pause(job, SLOW_DOWN);

@@ -25,7 +25,7 @@ use kv_api::lifecycle::Lifecycle;
 use kv_api::sizing::Sizing;
 use kv_api::{Access, KvClusterStatus};
 use kv_plan::spec::PlannerSpec;
-use kv_plan::{Action, Observed, Plan, Problem};
+use kv_plan::{Observed, Plan, Problem};
 use kv_types::digest::digest;
 use kv_types::id::{ClusterUid, NodeId};
 use kv_types::source::Source;
@@ -186,8 +186,8 @@ pub struct ClusterEngine<P: Platform + 'static> {
     sent_maps: BTreeMap<NodeId, String>,
     /// The remaining [`MAP_BYTES`] budget.
     map_bytes: Arc<Semaphore>,
-    /// Each shard's last step, and how many times in a row it ran.
-    steps: BTreeMap<u16, (Action, u32)>,
+    /// The digest of each shard's last step, and how many times in a row it ran.
+    steps: BTreeMap<u16, (String, u32)>,
     switchovers: switchovers::Switchovers,
     temporary_nodes: temporary_nodes::TemporaryNodes,
     /// Tracks quorum loss and the permission to force a failover.

@@ -188,8 +188,9 @@ impl NodeHandle {
         lock(&self.seen).refuses_heartbeats
     }
 
-    /// Polls for reports, and for heartbeats through the second client.
-    async fn watch(self, second: NodeClient) {
+    /// Polls for reports, and for heartbeats through the second client. The loops box their requests, so that the task
+    /// takes little memory between them.
+    async fn watch(self, second: Box<NodeClient>) {
         tokio::join!(
             self.probe_forever(),
             self.beat_forever(&second),
@@ -236,7 +237,7 @@ impl NodeHandle {
         let mut fastest_ms = u64::MAX;
         loop {
             let sent = Instant::now();
-            let mut outcome = client.heartbeat().await;
+            let mut outcome = Box::pin(client.heartbeat()).await;
             if let Ok(Some(Heartbeat { strain: Some(strain), .. })) = &mut outcome {
                 strain.check_link(millis(sent.elapsed()), &mut fastest_ms);
             }
@@ -269,18 +270,22 @@ impl NodeHandle {
         std::future::pending().await
     }
 
+    async fn probe(&self, began: Instant) {
+        let request = lock(&self.seen).request(began);
+        // `call` records the outcome.
+        tokio::select! {
+            biased;
+            _ = self.call(&request) => {}
+            _ = self.mind_silence(began) => {}
+        }
+    }
+
     async fn probe_forever(&self) {
         // Stagger the probes of nodes that were discovered at the same time.
         let mut early = PERIOD.mul_f64(share(self.client.address()));
         loop {
             let began = Instant::now();
-            let request = lock(&self.seen).request(began);
-            // `call` records the outcome.
-            tokio::select! {
-                biased;
-                _ = self.call(&request) => {}
-                _ = self.mind_silence(began) => {}
-            }
+            Box::pin(self.probe(began)).await;
             if lock(&self.seen).has_combined_keys() {
                 self.combines.notify_one();
             }
@@ -333,6 +338,9 @@ impl Drop for Tracked {
     }
 }
 
+/// The nodes of a shard, by name. They are boxed because a map reserves space for 11 entries.
+type Nodes = BTreeMap<String, Box<Tracked>>;
+
 /// Probes the nodes of one cluster.
 #[derive(Default)]
 pub struct Prober {
@@ -343,8 +351,7 @@ pub struct Prober {
     pub dialer: Dialer,
     wake: Arc<Notify>,
     tenure: Option<Arc<Tenure>>,
-    /// The nodes of each shard, by name.
-    shards: BTreeMap<u16, BTreeMap<String, Tracked>>,
+    shards: BTreeMap<u16, Nodes>,
     /// The last known shard and name of each node.
     places: Mutex<BTreeMap<NodeId, (u16, String)>>,
     /// Last lease grant to each node that has since disappeared, by shard. These nodes may still be running.
@@ -378,11 +385,13 @@ impl Prober {
         }
         for node in sighted {
             let nodes = self.shards.entry(node.shard).or_default();
-            let tracked = nodes.entry(node.name.clone()).or_insert_with(|| Tracked {
-                incarnation: node.incarnation.clone(),
-                handle: None,
-                seen: Arc::new(Mutex::new(Seen::new(Instant::now(), self.tenure.clone()))),
-                task: None,
+            let tracked = nodes.entry(node.name.clone()).or_insert_with(|| {
+                Box::new(Tracked {
+                    incarnation: node.incarnation.clone(),
+                    handle: None,
+                    seen: Arc::new(Mutex::new(Seen::new(Instant::now(), self.tenure.clone()))),
+                    task: None,
+                })
             });
             let wanted = node.address.as_ref().filter(|_| node.presence != Presence::Exited);
             if tracked.handle.as_ref().map(|handle| handle.client.address()) == wanted {
@@ -408,7 +417,7 @@ impl Prober {
                     combines: Arc::default(),
                     suspected: Arc::default(),
                 };
-                tracked.task = Some(tokio::spawn(handle.clone().watch(client())));
+                tracked.task = Some(tokio::spawn(handle.clone().watch(Box::new(client()))));
                 tracked.handle = Some(handle);
             }
         }
@@ -419,7 +428,7 @@ impl Prober {
     pub fn log_in_with(&mut self, password: &str) {
         self.passwords.insert(0, password.to_owned());
         self.passwords.truncate(2);
-        self.shards.values_mut().flat_map(BTreeMap::values_mut).for_each(Tracked::stop);
+        self.shards.values_mut().flat_map(BTreeMap::values_mut).for_each(|tracked| tracked.stop());
     }
 
     /// Combines what the provider sees of a node with what the node reported.
@@ -452,23 +461,22 @@ impl Prober {
     }
 
     fn all(&self) -> impl Iterator<Item = &Tracked> {
-        self.shards.values().flat_map(BTreeMap::values)
+        self.shards.values().flat_map(BTreeMap::values).map(Box::as_ref)
     }
 
     /// Returns a handle for the node with this ID, if it has ever replied and is still being probed.
     #[must_use]
     pub fn node(&self, id: NodeId) -> Option<NodeHandle> {
         let mut places = lock(&self.places);
-        let at = |(shard, name): &(u16, String)| self.shards.get(shard)?.get(name);
+        let at = |(shard, name): &(u16, String)| self.shards.get(shard)?.get(name).map(Box::as_ref);
         let is_there = |node: &&Tracked| lock(&node.seen).id() == Some(id);
         if let Some(node) = places.get(&id).and_then(at).filter(is_there) {
             return node.handle.clone();
         }
         let named = self.shards.iter().flat_map(|(shard, nodes)| nodes.iter().map(move |node| (shard, node)));
-        let place = |(shard, (name, node)): (&u16, (&String, &Tracked))| {
-            Some((lock(&node.seen).id()?, (*shard, name.clone())))
-        };
-        *places = named.filter_map(place).collect();
+        *places = named
+            .filter_map(|(shard, (name, node))| Some((lock(&node.seen).id()?, (*shard, name.clone()))))
+            .collect();
         places.get(&id).and_then(at)?.handle.clone()
     }
 
@@ -618,7 +626,7 @@ impl Prober {
 
 /// Returns the provider's view of a node, except that a running process is considered exited if it refuses
 /// connections and no other responsive node in the shard disagrees.
-fn presence(shard: &BTreeMap<String, Tracked>, node: &Tracked, record_probe: Presence) -> Presence {
+fn presence(shard: &Nodes, node: &Tracked, record_probe: Presence) -> Presence {
     let refuses = lock(&node.seen).refuses().filter(|_| record_probe == Presence::Running);
     let Some(id) = refuses else { return record_probe };
     match shard.values().any(|other| lock(&other.seen).contradicts(id)) {
