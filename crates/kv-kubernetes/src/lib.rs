@@ -19,9 +19,9 @@
 //! - `apply` writes objects, and `retries` schedules retries of failed writes.
 //! - `removal` removes pods for restarts and rebuilds, and `evict` does so within disruption budgets.
 //! - `object` reads and annotates the KvCluster, and publishes its events.
-//! - `stores` caches watched objects, `machines` caches Kubernetes nodes, and `hidden` finds pods that the
-//!   watches miss.
-//! - `witness` stores the operator's votes, and `lease` implements leader election.
+//! - `stores` caches watched objects in the format of `packed`, `machines` caches Kubernetes nodes, and `hidden`
+//!   finds pods that the watches miss.
+//! - `witness` stores the operator's votes, `priority` lets them go first, and `lease` implements leader election.
 //! - `tls` stores certificates, and `certificate` requests them from cert-manager.
 //! - `own_secrets` maintains the generated Secrets, including `recovery` and `connection`.
 //! - `pod_ids` detects OpenShift, which assigns the pods' user and group IDs.
@@ -97,9 +97,11 @@ pub mod names;
 mod object;
 pub mod orphans;
 mod own_secrets;
+mod packed;
 mod placement;
 pub mod pod_ids;
 pub mod preview;
+mod priority;
 mod proxies;
 mod reconcile;
 mod recovery;
@@ -137,6 +139,7 @@ use hidden::Hidden;
 use lease::Held;
 use orphans::Inheritance;
 use own_secrets::OwnSecrets;
+use priority::VOTES;
 use reconcile::Fingerprint;
 use refused::Attempts;
 use retired::Retired;
@@ -456,7 +459,9 @@ impl Capacity for KubernetesProvider {
 
 impl VoteStore for KubernetesProvider {
     async fn vote(&self, shard: u16, vote: Vote) -> Result<(), Error> {
-        Ok(self.witness.store_vote(&self.client, &self.desired(), shard, vote).await?)
+        let cluster = self.desired();
+        let cached = self.stores.set(&cluster.namespace, &names::shard(&cluster.name, shard));
+        Ok(VOTES.run(self.witness.store_vote(&self.client, &cluster, shard, vote, cached)).await?)
     }
 
     fn leadership_term(&self) -> Option<Arc<Tenure>> {

@@ -33,6 +33,9 @@ use super::{Error, KubernetesProvider, names, recovery, view};
 /// allow watching them.
 const PERIOD: Duration = Duration::from_secs(60);
 
+/// The same interval while the watch shows all the Secrets. It matters only if the watch stops working.
+const WATCHED_PERIOD: Duration = Duration::from_secs(600);
+
 /// The provider's cached Secret state, apart from the passwords.
 pub(super) struct OwnSecrets {
     pub watch: Option<SecretWatch>,
@@ -103,6 +106,15 @@ impl OwnSecrets {
         self.writes += 1;
     }
 
+    fn period(&self, facts: &Facts) -> Duration {
+        let is_watched = |name: &String| facts.versions.iter().any(|(watched, _)| watched == name);
+        let are_watched = !facts.versions.is_empty()
+            && self.copies.keys().all(is_watched)
+            && self.taken.is_empty()
+            && facts.cluster.spec.password_secret().is_none();
+        if are_watched { WATCHED_PERIOD } else { PERIOD }
+    }
+
     /// Returns the warnings to report to users.
     pub fn advice(&mut self) -> Vec<Problem> {
         self.restored.drain(..).chain(self.taken.values().cloned()).collect()
@@ -135,7 +147,7 @@ impl KubernetesProvider {
             || (cluster.proxy().is_some() && known.proxy.is_none());
         let is_due = {
             let secrets = lock(&self.secrets);
-            secrets.checked.is_none_or(|at| at.elapsed() >= PERIOD)
+            secrets.checked.is_none_or(|at| at.elapsed() >= secrets.period(&facts))
                 || secrets.facts.as_ref().is_some_and(|before| *before != facts)
         };
         if !is_new && !is_due {
@@ -511,4 +523,33 @@ fn is_generated(meta: &ObjectMeta) -> bool {
         .as_ref()
         .and_then(|labels| labels.get(names::MANAGED_BY))
         .is_some_and(|by| by == names::MANAGER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_reread_seldom_only_if_the_watch_shows_them_all() {
+        let cases: [(&str, &[&str], Duration); 4] = [
+            ("replicasPerShard: 1", &["shop-auth", "shop-control"], WATCHED_PERIOD),
+            ("replicasPerShard: 1", &["shop-auth"], PERIOD),
+            ("replicasPerShard: 1", &[], PERIOD),
+            ("auth: {secretRef: {name: own}}", &["shop-auth", "shop-control"], PERIOD),
+        ];
+        let mut secrets = OwnSecrets::new();
+        secrets.wrote("shop-auth", &SecretValues::new());
+        secrets.wrote("shop-control", &SecretValues::new());
+        for (spec, watched, period) in cases {
+            let facts = Facts {
+                cluster: Arc::new(crate::tests::shop(kv_api::testing::cluster(spec))),
+                versions: watched.iter().map(|name| ((*name).to_owned(), None)).collect(),
+                writes: 0,
+                accepted: None,
+                has_ready_proxy: false,
+                claims: Vec::new(),
+            };
+            assert_eq!(secrets.period(&facts), period, "{spec}, {watched:?}");
+        }
+    }
 }

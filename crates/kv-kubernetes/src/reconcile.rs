@@ -15,6 +15,7 @@ use kv_types::digest::digest;
 
 use super::apply::{self, Change};
 use super::build::{DesiredCluster, Kind};
+use super::priority::VOTES;
 use super::resize::{self, Resize};
 use super::retries::Object;
 use super::storage::{Operation, Storage};
@@ -38,6 +39,8 @@ pub(super) struct Fingerprint {
 impl KubernetesProvider {
     /// Reconciles the objects with the spec and the `wanted` workloads.
     pub(super) async fn reconcile(&self, wanted: &[Workload]) -> Applied<Error> {
+        // Each vote changes a StatefulSet, and comparing the objects again takes CPU time from the remaining failovers.
+        VOTES.give_way().await;
         let admitted = self.admission.admit(&self.client, self.fitting(), wanted, &self.stores).await;
         let (cluster, wanted) = (admitted.cluster, admitted.workloads.as_slice());
         let secrets: Object = ("Secret", String::new());
@@ -113,6 +116,8 @@ impl KubernetesProvider {
                 && !has_other_work)
                 .then_some(fingerprint);
             applied.failures.extend(refused);
+        } else {
+            lock(&self.memory).retries.forget_settled(Instant::now());
         }
         let relabellings = lock(&self.memory).relabellings.clone();
         for change in &relabellings {
@@ -288,6 +293,7 @@ impl KubernetesProvider {
             return None;
         }
         let _turn = WRITERS.acquire().await;
+        VOTES.give_way().await;
         let (outcome, done) = match work().await {
             Ok(done) => (Ok(()), Some(done)),
             Err(error) => (Err(error), None),

@@ -8,6 +8,7 @@ use kv_plan::Template;
 
 use super::build::DesiredCluster;
 use super::evict::Outcome;
+use super::priority::VOTES;
 use super::storage::Storage;
 use super::{Error, KubernetesProvider, apply, claims, hidden, names, view, volumes};
 
@@ -23,6 +24,7 @@ impl KubernetesProvider {
         seen: Template,
         replaces_storage: bool,
     ) -> Result<bool, Error> {
+        VOTES.give_way().await;
         let cluster = self.with_applicable_storage();
         let sets = self.stores.sets_of(&(cluster.namespace.clone(), cluster.name.clone()));
         let Some(pod) = hidden::shown(&self.stores, &cluster.namespace, node) else { return Ok(true) };

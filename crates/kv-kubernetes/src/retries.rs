@@ -101,6 +101,12 @@ impl<E: Clone> Retries<E> {
         });
     }
 
+    /// Forgets the writes that have settled, like [`Self::keep`] when the needed changes are the same as before.
+    pub(crate) fn forget_settled(&mut self, now: Instant) {
+        let written = std::mem::take(&mut self.written).into_iter();
+        self.written = written.filter(|(_, done)| done.needed || now < done.not_before + SETTLED).collect();
+    }
+
     /// Returns the errors to report, sorted by object: failed writes, then changes that keep being reverted.
     pub fn errors(&self, now: Instant) -> Vec<E> {
         let undone = |done: &&Written<E>| done.undone >= CONTEST && now < done.not_before + SETTLED;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
-use futures::{StreamExt, TryStreamExt, future};
+use futures::{StreamExt, future};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{ConfigMap, Container, PersistentVolumeClaim, Pod, Secret, Service};
@@ -17,6 +17,7 @@ use kube::runtime::reflector::{ObjectRef, Store};
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, Resource, ResourceExt};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -27,6 +28,7 @@ use super::hidden::UID_FLAG;
 use super::machines::Machines;
 use super::names;
 use super::orphans::HOSTNAME_FLAG;
+use super::packed::Packed;
 use super::settling::keep_address_time;
 
 /// Namespace and name of a KvCluster.
@@ -71,7 +73,9 @@ impl Wakers {
 /// Cached objects of one kind that have a cluster label. They are indexed by cluster, because each of many
 /// clusters looks up its objects in every reconciliation pass.
 pub struct Objects<K: Resource<DynamicType = ()> + 'static> {
+    /// Signals readiness. It has the objects only if `packed` is `None`.
     pub(crate) store: Store<K>,
+    packed: Option<Arc<Packed<K>>>,
     names: Arc<RwLock<Names>>,
     /// The label that names the cluster.
     label: &'static str,
@@ -79,7 +83,8 @@ pub struct Objects<K: Resource<DynamicType = ()> + 'static> {
 
 impl<K: Resource<DynamicType = ()> + Clone + 'static> Clone for Objects<K> {
     fn clone(&self) -> Self {
-        Self { store: self.store.clone(), names: Arc::clone(&self.names), label: self.label }
+        let (store, packed) = (self.store.clone(), self.packed.clone());
+        Self { store, packed, names: Arc::clone(&self.names), label: self.label }
     }
 }
 
@@ -96,7 +101,7 @@ struct Names {
 impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
     /// Wraps a store whose objects have their cluster name in `label`.
     pub fn new(store: Store<K>, label: &'static str) -> Self {
-        Self { store, names: Arc::default(), label }
+        Self { store, packed: None, names: Arc::default(), label }
     }
 
     /// Updates the index for a watch event. Must be called before the store applies the event, so that the
@@ -129,7 +134,10 @@ impl<K: Resource<DynamicType = ()> + Clone + 'static> Objects<K> {
     /// Looks up an object by name.
     #[must_use]
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
-        self.store.get(&ObjectRef::new(name).within(namespace))
+        match &self.packed {
+            Some(packed) => packed.get(namespace, name),
+            None => self.store.get(&ObjectRef::new(name).within(namespace)),
+        }
     }
 
     /// Returns a cluster's objects, sorted by name.
@@ -342,7 +350,7 @@ where
 
 fn json<K>(objects: &Objects<K>, namespace: &str, name: &str) -> Option<Value>
 where
-    K: Resource<DynamicType = ()> + Clone + serde::Serialize + 'static,
+    K: Resource<DynamicType = ()> + Clone + Serialize + 'static,
 {
     serde_json::to_value(&*objects.get(namespace, name)?).ok()
 }
@@ -430,8 +438,7 @@ pub(super) fn containers(pod: &Pod) -> Vec<Container> {
 /// real Kubernetes keys.
 const FOLDED: &str = "kept as text";
 
-/// Serializes the pod template, which cuts its memory usage to a fifth. It is only needed when something
-/// changes.
+/// Serializes the pod template, so that it is parsed only when something changes.
 fn fold(set: &mut StatefulSet) {
     let Some(template) = set.spec.as_mut().map(|spec| &mut spec.template) else { return };
     if let Some(Ok(text)) = template.spec.take().map(|spec| serde_json::to_string(&spec)) {
@@ -475,7 +482,7 @@ impl<K> Namespaced for K where
 {
 }
 
-fn watch<K: Namespaced>(
+fn watch<K: Namespaced + Serialize>(
     label: &'static str,
     client: &Client,
     namespace: Option<&str>,
@@ -487,29 +494,35 @@ fn watch<K: Namespaced>(
         Some(namespace) => Api::namespaced(client.clone(), namespace),
         None => Api::all(client.clone()),
     };
-    let (reader, writer): (Store<K>, Writer<K>) = reflector::store();
-    let objects = Objects::new(reader, label);
+    let (reader, mut writer): (Store<K>, Writer<K>) = reflector::store();
+    let packed = Arc::new(Packed::new(label));
+    let objects = Objects { packed: Some(Arc::clone(&packed)), ..Objects::new(reader, label) };
     let (wakers, known) = (wakers.clone(), objects.clone());
-    let events = watcher::watcher(api, watch_config().labels(label))
-        .default_backoff()
-        .modify(move |object| {
+    let events =
+        watcher::watcher(api, watch_config().labels(label)).default_backoff().modify(move |object| {
             trim(object);
             object.meta_mut().managed_fields = None;
-        })
-        .inspect_ok(move |event| known.note(event))
-        .reflect(writer);
-    tasks.spawn(async move {
-        let kind = K::kind(&());
-        events
-            .inspect_err(|error| tracing::warn!(%kind, %error, "a watch was interrupted; restarting it"))
-            .for_each(|event| {
-                if let Ok(Event::Apply(object) | Event::Delete(object) | Event::InitApply(object)) = event {
-                    wakers.wake(label, &object);
-                }
-                future::ready(())
-            })
-            .await;
-    });
+        });
+    let mut apply = move |event: Event<K>| {
+        // The objects must be there when the index reports that the listing is complete.
+        packed.apply(&event);
+        known.note(&event);
+        match &event {
+            Event::Apply(object) | Event::Delete(object) | Event::InitApply(object) => {
+                wakers.wake(label, object)
+            }
+            Event::Init | Event::InitDone => writer.apply_watcher_event(&event),
+        }
+    };
+    tasks.spawn(events.for_each(move |event| {
+        match event {
+            Ok(event) => apply(event),
+            Err(error) => {
+                tracing::warn!(kind = %K::kind(&()), %error, "a watch was interrupted; restarting it")
+            }
+        }
+        future::ready(())
+    }));
     objects
 }
 

@@ -135,7 +135,8 @@ impl Witness {
         change
     }
 
-    /// Stores a vote and confirms that this operator is still the leader.
+    /// Stores a vote and confirms that this operator is still the leader. `cached` is the shard's StatefulSet from
+    /// the watch, which saves a request unless it is stale.
     ///
     /// # Errors
     /// Fails if the vote cannot be stored, or if another operator has voted in this or a later epoch or has
@@ -146,8 +147,9 @@ impl Witness {
         cluster: &DesiredCluster,
         shard: u16,
         vote: Vote,
+        cached: Option<Arc<StatefulSet>>,
     ) -> Result<(), WitnessError> {
-        self.keep(client, cluster, shard, vote).await?;
+        self.keep(client, cluster, shard, vote, cached).await?;
         // The next plan must see the vote, even if an earlier attempt stored it and the watch is lagging.
         self.votes.lock().await.get_or_insert_default().insert(shard, vote);
         let Some(lease) = &self.lease else { return Ok(()) };
@@ -162,6 +164,7 @@ impl Witness {
         cluster: &DesiredCluster,
         shard: u16,
         vote: Vote,
+        cached: Option<Arc<StatefulSet>>,
     ) -> Result<(), WitnessError> {
         let api: Api<StatefulSet> = Api::namespaced(client.clone(), &cluster.namespace);
         let name = names::shard(&cluster.name, shard);
@@ -169,9 +172,18 @@ impl Witness {
             let name = name.clone();
             move |source| apply::failed(verb, "StatefulSet", &name, source)
         };
+        // The cache may only lead to a write, because the API server then checks the version.
+        let mut cached = cached.filter(|set| {
+            set.metadata.resource_version.is_some()
+                && set.metadata.deletion_timestamp.is_none()
+                && vote_of(&**set).is_none_or(|kept| kept.epoch < vote.epoch)
+        });
         for _ in 0..TRIES {
-            let set = api.get(&name).await.map_err(fail("get"))?;
-            match vote_of(&set) {
+            let set = match cached.take() {
+                Some(set) => set,
+                None => Arc::new(api.get(&name).await.map_err(fail("get"))?),
+            };
+            match vote_of(&*set) {
                 // The vote would be deleted with the StatefulSet.
                 _ if set.metadata.deletion_timestamp.is_some() => break,
                 Some(kept) if kept == vote => return Ok(()),

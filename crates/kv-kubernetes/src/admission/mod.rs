@@ -52,7 +52,7 @@ struct Cached {
     limits: Arc<NamespaceLimits>,
     limits_read_at: Option<Instant>,
     /// `None` while nothing changes.
-    decision: Option<Decision>,
+    decision: Option<Box<Decision>>,
     /// When the decision's provisional refusals are reported.
     report_at: Option<Instant>,
 }
@@ -70,11 +70,11 @@ impl Cached {
             Some(at) if !self.limits.may_count_removed_pods() => at,
             _ => now + QUOTA_LAG,
         });
-        self.decision = decision;
+        self.decision = decision.map(Box::new);
     }
 
     fn refusals(&self, now: Instant) -> Vec<Refusal> {
-        let Some(Decision { admitted, .. }) = &self.decision else { return Vec::new() };
+        let Some(Decision { admitted, .. }) = self.decision.as_deref() else { return Vec::new() };
         let is_due = self.report_at.is_some_and(|at| now >= at);
         admitted.refusals.iter().chain(admitted.provisional.iter().filter(|_| is_due)).cloned().collect()
     }
@@ -104,7 +104,7 @@ impl Admission {
         let (cached, are_limits_old) = {
             let cached = lock(&self.0);
             (
-                cached.decision.as_ref().filter(is_current).map(|decision| decision.admitted.clone()),
+                cached.decision.as_deref().filter(is_current).map(|decision| decision.admitted.clone()),
                 cached.limits_read_at.is_none_or(|at| at.elapsed() >= LIMITS_CACHED),
             )
         };
@@ -150,7 +150,7 @@ impl Admission {
         let is_withheld = |Decision { changes, admitted, .. }: &Decision| {
             !changes::pod_fields(&changes.cluster, &admitted.cluster).is_empty()
         };
-        lock(&self.0).decision.as_ref().is_some_and(is_withheld)
+        lock(&self.0).decision.as_deref().is_some_and(is_withheld)
     }
 
     /// Returns the cluster with its present storage if new storage has not been admitted.
@@ -160,7 +160,7 @@ impl Admission {
         stores: &Stores,
     ) -> Arc<DesiredCluster> {
         let is_admitted = |decision: &Decision| decision.admitted.cluster.volume() == cluster.volume();
-        if lock(&self.0).decision.as_ref().is_some_and(is_admitted) {
+        if lock(&self.0).decision.as_deref().is_some_and(is_admitted) {
             return cluster;
         }
         Storage::of(&cluster, stores).before_change().map_or(cluster, Arc::new)

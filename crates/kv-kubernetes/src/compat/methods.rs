@@ -104,7 +104,7 @@ impl Witness {
         shard: u16,
         vote: Vote,
     ) -> Result<(), WitnessError> {
-        self.store_vote(client, &cluster.clone().into(), shard, vote).await
+        self.store_vote(client, &cluster.clone().into(), shard, vote, None).await
     }
 }
 

@@ -2,7 +2,7 @@
 //! stops it when the KvCluster is deleted. Kubernetes then garbage-collects the cluster's objects, whether or
 //! not an operator is running.
 //!
-//! - `publish` writes the status and events, and `size` limits the size of the status.
+//! - `publish` writes the status and events, `recorders` detects repeated events, and `size` limits the size of the status.
 //! - `charge` ensures that only one operator installation manages a cluster.
 //! - `unattended` sets Ready to Unknown when the last operator stops.
 //! - `backups` reconciles KvBackups, and `delegation` reconciles KvUsers and KvOperations.
@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{Api, ApiResource, DynamicObject, Patch, PatchParams};
-use kube::runtime::controller::{Action, Controller};
+use kube::runtime::controller::{Action, Config, Controller};
 use kube::runtime::reflector::{ObjectRef, Store};
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Client, Resource, ResourceExt};
@@ -58,6 +58,7 @@ mod kept;
 mod kstatus;
 mod pause;
 pub mod publish;
+mod recorders;
 pub mod size;
 #[cfg(test)]
 mod tests;
@@ -66,6 +67,7 @@ pub mod unknown;
 
 use charge::Charges;
 use publish::{KubernetesPublisher, patch_status};
+use recorders::Recorders;
 
 /// How often to check for deleted KvClusters.
 const GONE_PERIOD: Duration = Duration::from_millis(500);
@@ -78,6 +80,13 @@ const LEFTOVERS: Duration = Duration::from_millis(500);
 
 /// Retry delay after an engine fails to start.
 const RETRY: Duration = Duration::from_secs(3);
+
+/// Number of KvClusters in a page of the initial listing. Each takes over 100 kB until its field managers are dropped.
+const PAGE_SIZE: u32 = 50;
+
+/// Maximum number of KvClusters that are reconciled concurrently. An engine needs a connection to the API server while it
+/// starts, and a new operator starts all engines.
+const CONCURRENCY: u16 = 64;
 
 /// Condition reason for a KvCluster whose engine cannot start. The rest of its status is stale.
 pub const CANNOT_START: &str = "CannotStart";
@@ -129,6 +138,7 @@ pub struct Operator {
     backup_pods: Option<Objects<Pod>>,
     /// Whether KvClusters may set `externalIPs` on their Services.
     allows_external_ips: bool,
+    recorders: Recorders,
     engines: Mutex<BTreeMap<Key, Running>>,
 }
 
@@ -178,6 +188,7 @@ impl Operator {
             secrets: None,
             backup_pods: None,
             allows_external_ips: false,
+            recorders: Recorders::default(),
             engines,
         }
     }
@@ -213,13 +224,14 @@ impl Operator {
         let (clusters, writer) = reflector::store();
         let cache = clusters.clone();
         self.metrics.export(move || cache.state());
-        let changed = watcher(api, watch_config())
+        let changed = watcher(api, watch_config().page_size(PAGE_SIZE))
             // The list of field managers takes more memory than the rest of a KvCluster.
             .modify(|object| object.meta_mut().managed_fields = None)
             .try_filter_map(|event| std::future::ready(Ok(unknown::event(event))))
             .reflect(writer)
             .applied_objects();
-        let controller = Controller::for_stream(changed, clusters.clone());
+        let controller = Controller::for_stream(changed, clusters.clone())
+            .with_config(Config::default().concurrency(CONCURRENCY));
         let mut watches = JoinSet::new();
         let secrets = Some(watch_secrets(&self.client, namespace, &self.wakers, &mut watches));
         let backup_pods = Some(watch_backup_pods(&self.client, namespace, &self.wakers, &mut watches));
@@ -371,12 +383,14 @@ impl Operator {
 
     /// Returns the KvCluster with the sizes in effect. If their record was lost, its running engine or its
     /// objects have a copy.
-    fn sized(&self, key: &Key, object: &KvCluster) -> Arc<KvCluster> {
+    fn sized(&self, key: &Key, object: &Arc<KvCluster>) -> Arc<KvCluster> {
         let engines = lock(&self.engines);
         let running = engines.get(key).filter(|running| Some(&running.uid) == object.uid().as_ref());
         let last = running.and_then(|running| Some(running.wanted.borrow().sizing.as_ref()?.record.clone()));
         let last = last.or_else(|| crate::storage::copied_sizes(&self.stores, key));
-        Arc::new(object.sized_or(last.as_ref().filter(|record| !record.is_empty())))
+        let sized = object.sized_or(last.as_ref().filter(|record| !record.is_empty()));
+        // The engine keeps the result, and can usually share the cached object.
+        if sized == **object { Arc::clone(object) } else { Arc::new(sized) }
     }
 
     /// Validates a spec, including against this operator's `externalIPs` policy. A cluster's last valid spec
@@ -491,7 +505,8 @@ impl Operator {
             move || Arc::clone(&lock(&latest)),
             self.instance.clone(),
             self.hook.clone(),
-        );
+        )
+        .with_recorders(self.recorders.clone());
         let wake = Arc::new(Notify::new());
         self.wakers.insert(key.clone(), Arc::clone(&wake));
         let (wanted, wanted_rx) = watch::channel(wanted);

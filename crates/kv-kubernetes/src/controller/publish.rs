@@ -18,9 +18,11 @@ use serde_json::json;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
+use super::recorders::Recorders;
 use super::{kstatus, size};
 use crate::external::ExternalAccess;
 use crate::hook::Hook;
+use crate::priority::VOTES;
 use crate::{KubernetesProvider, claims, names, volumes};
 
 /// Minimum interval between status updates that only change messages.
@@ -39,14 +41,6 @@ const RATE: u64 = 100;
 
 /// Minimum interval between status updates that only change offsets and load.
 const OFFSETS_AGE: Duration = Duration::from_secs(30);
-
-/// Maximum number of cached event recorders. Each message needs its own, because a recorder treats events
-/// with the same reason as repeats and shows only the first message.
-const RECORDERS: usize = 64;
-
-/// After this time, a repeated event is recorded as a new one. Recorders cache whole events, which would use
-/// a lot of memory with many clusters.
-const REPEATED: Duration = Duration::from_secs(60);
 
 /// Limits how many bytes of status are written per second, since etcd keeps old versions for minutes.
 const BYTES_PER_SECOND: f64 = 128e3;
@@ -88,8 +82,7 @@ pub struct KubernetesPublisher {
     due: Mutex<Option<Instant>>,
     /// When the next status write began to wait for [`STATUS_WRITERS`].
     waiting_since: Mutex<Option<Instant>>,
-    /// Event recorders by text, and when each was last used.
-    recorders: Mutex<BTreeMap<String, (Recorder, Instant)>>,
+    recorders: Recorders,
     instance: String,
     hook: Option<Hook>,
 }
@@ -120,10 +113,15 @@ impl KubernetesPublisher {
             published,
             due,
             waiting_since,
-            recorders: Mutex::default(),
+            recorders: Recorders::default(),
             instance,
             hook,
         }
+    }
+
+    /// Shares the event recorders with other clusters.
+    pub(super) fn with_recorders(self, recorders: Recorders) -> Self {
+        Self { recorders, ..self }
     }
 
     async fn label_roles(&self, status: &KvClusterStatus) -> Result<(), kube::Error> {
@@ -153,16 +151,9 @@ impl KubernetesPublisher {
         refused.map_or(Ok(()), Err)
     }
 
-    fn recorder(&self, text: &str) -> Recorder {
-        let mut recorders = lock(&self.recorders);
-        if recorders.len() >= RECORDERS && !recorders.contains_key(text) {
-            recorders.clear();
-        }
+    fn recorder(&self, uid: &str, text: &str) -> Recorder {
         let reporter = || Reporter { controller: CONTROLLER.into(), instance: Some(self.instance.clone()) };
-        let new = || (Recorder::new(self.client.clone(), reporter()), Instant::now());
-        let (recorder, used) = recorders.entry(text.to_owned()).or_insert_with(new);
-        *used = Instant::now();
-        recorder.clone()
+        self.recorders.get(uid, text, || Recorder::new(self.client.clone(), reporter()))
     }
 }
 
@@ -170,7 +161,7 @@ impl StatusSink for KubernetesPublisher {
     type Error = kube::Error;
 
     async fn status(&self, update: &StatusReport) -> Result<(), kube::Error> {
-        lock(&self.recorders).retain(|_, (_, used)| used.elapsed() < REPEATED);
+        VOTES.give_way().await;
         let object = (self.object)();
         let published = lock(&self.published).clone();
         let before = published.as_ref().map(|published| &published.status);
@@ -246,7 +237,9 @@ impl StatusSink for KubernetesPublisher {
             secondary: None,
         };
         let _permit = timeout(PERMIT_WAIT, EVENT_WRITERS.acquire()).await;
-        if let Err(error) = self.recorder(&text).publish(&event, &object.object_ref(&())).await {
+        VOTES.give_way().await;
+        if let Err(error) = self.recorder(&cluster.uid, &text).publish(&event, &object.object_ref(&())).await
+        {
             tracing::warn!(%error, "an event could not be published");
         }
     }

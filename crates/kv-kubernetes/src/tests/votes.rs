@@ -40,6 +40,31 @@ async fn a_vote_is_kept_once_and_an_older_one_is_refused() {
     assert_eq!(server.count(&Method::PATCH, "statefulsets/shop-0"), 2);
 }
 
+#[tokio::test]
+async fn a_vote_takes_one_request_and_a_stale_cache_decides_nothing() {
+    let vote = |epoch: u64| Vote { epoch: Epoch(epoch), master: NodeId::from_bytes([1; 20]) };
+    let set_with = move |epoch: u64| {
+        let mut set = set();
+        set["metadata"]["resourceVersion"] = json!(epoch.to_string());
+        set["metadata"]["annotations"] =
+            json!({ "kvcluster.io/witness-vote": json!(vote(epoch)).to_string() });
+        set
+    };
+    // The epochs in the cache and on the server, whether a vote for epoch 5 counts, and the number of requests.
+    for (cached, live, counts, requests) in
+        [(4, 4, true, 1), (3, 4, true, 3), (4, 6, false, 2), (5, 6, false, 1)]
+    {
+        let server = Server::start_with(move |method, _, body| {
+            let is_stale =
+                *method == Method::PATCH && body["metadata"]["resourceVersion"] != live.to_string().as_str();
+            Some(if is_stale { refusal(409, "changed") } else { (200, set_with(live)) })
+        })
+        .await;
+        let outcome = provider(&server, &[set_with(cached)], &[]).vote(0, vote(5)).await;
+        assert_eq!((outcome.is_ok(), lock(&server.requests).len()), (counts, requests), "{cached}, {live}");
+    }
+}
+
 /// Users delete a StatefulSet with `--cascade=orphan` to change an immutable field.
 #[tokio::test]
 async fn a_vote_is_in_the_stateful_set_that_is_made_again_and_stays_there() {

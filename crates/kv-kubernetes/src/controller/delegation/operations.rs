@@ -1,6 +1,6 @@
 //! The KvOperation controller.
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, Preconditions};
@@ -32,20 +32,19 @@ impl Operator {
             let all = cache.store.state();
             let (mut groups, managed) =
                 (by_cluster(&all, |operation| &operation.spec.cluster), self.managed());
-            let mut steps = Vec::new();
             // A cluster without operations may have the request of a deleted one.
-            for (key, cluster) in &managed {
-                let (operations, cached) = (groups.remove(key).unwrap_or_default(), cached(clusters, key));
-                let Some(cached) = cached else { continue };
+            let steps = stream::iter(&managed).map(|(key, cluster)| {
+                let operations = groups.remove(key).unwrap_or_default();
                 let step = async move {
+                    let Some(cached) = cached(clusters, key) else { return Ok(()) };
                     if self.is_due(key, cluster, &operations, &cached) {
                         self.advance(key, Some(cluster), &operations).await?;
                     }
                     self.delete_expired(key, &operations).await
                 };
-                steps.push(failures.attempt(key, "the KvOperations", step));
-            }
-            stream::iter(steps).buffer_unordered(CONCURRENCY).count().await;
+                failures.attempt(key, "the KvOperations", step)
+            });
+            steps.buffer_unordered(CONCURRENCY).count().boxed().await;
         }
     }
 

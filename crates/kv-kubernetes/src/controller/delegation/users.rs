@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
@@ -39,13 +39,16 @@ impl Operator {
             });
             known.retain(|key, _| managed.contains_key(key));
             managed.keys().for_each(|key| _ = known.entry(key.clone()).or_default());
-            let mut steps = Vec::new();
-            for ((key, cluster), known) in managed.iter().zip(known.values_mut()) {
-                let step =
-                    self.reconcile_users(cluster, groups.remove(key).unwrap_or_default(), known, clusters);
-                steps.push(failures.attempt(key, "the KvUsers", step));
-            }
-            stream::iter(steps).buffer_unordered(CONCURRENCY).count().await;
+            let steps =
+                stream::iter(managed.iter().zip(known.values_mut())).map(|((key, cluster), known)| {
+                    let users = groups.remove(key).unwrap_or_default();
+                    failures.attempt(
+                        key,
+                        "the KvUsers",
+                        self.reconcile_users(cluster, users, known, clusters),
+                    )
+                });
+            steps.buffer_unordered(CONCURRENCY).count().boxed().await;
         }
     }
 
