@@ -438,6 +438,7 @@ fn paired<'a>(ctx: &Ctx<'_>, words: &[&'a [u8]]) -> Result<Vec<Pair<'a>>, Comman
 
 fn mset(ctx: &mut Ctx<'_>, args: Args<'_>) -> CommandResult {
     let (at, pairs) = (ctx.at(), pairs(ctx, args)?);
+    ctx.keyspace.reserve_strings(at, &pairs);
     ctx.keyspace.for_each_key(
         at.db,
         &pairs,

@@ -1,12 +1,18 @@
 //! Inserts keys loaded from a file or received from a master, without checking for expiry.
 
+use std::ops::RangeInclusive;
+
 use kv_types::slot::Slot;
 use kv_value::page::access::Generation;
-use kv_value::page::entry::{Head, KEY_MAX, Meta};
+use kv_value::page::entry::{Head, KEY_MAX, Meta, STRING_MAX};
 use kv_value::page::{NewValue, Room};
 
 use super::{At, Keyspace, Tracking, Usage, address_of};
 use crate::value::Value;
+
+/// The numbers of keys for which [`Keyspace::reserve_strings`] preallocates. The upper limit bounds the pages that stay
+/// empty if keys are repeated.
+const RESERVED_STRINGS: RangeInclusive<usize> = 16..=1024;
 
 /// A key that is about to be loaded.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +52,24 @@ impl Keyspace {
             db.reserve(seen, slot, keys.map(|coming| (coming.key, coming.room(coming.meta(clock, at.now)))));
         }
         is_empty
+    }
+
+    /// Like [`Keyspace::reserve`] for keys and strings that are set next, if they all belong to one slot, as they do in a
+    /// slot migration.
+    pub(crate) fn reserve_strings(&mut self, at: At, pairs: &[(&[u8], &[u8])]) {
+        let Some((first, _)) = pairs.first().filter(|_| RESERVED_STRINGS.contains(&pairs.len())) else {
+            return;
+        };
+        let slot = self.groups.slot(first);
+        if self.slot_len(at.db, slot) == 0 && pairs.iter().all(|(key, _)| self.groups.slot(key) == slot) {
+            let keys = pairs.iter().map(|&(key, value)| Coming {
+                key,
+                value: Some(value).filter(|value| value.len() <= STRING_MAX),
+                expire_at: 0,
+                usage: None,
+            });
+            self.reserve(at, slot, keys);
+        }
     }
 
     /// Loads strings into the space reserved for them and returns the number loaded. Stops at the first key
@@ -98,5 +122,48 @@ impl Keyspace {
         let address = address_of(noted, found, key);
         let place = found.find(address, key).map(|(place, _)| place);
         found.insert(seen, address, place, key, NewValue::string(text), Meta { expire_at, access });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyspace::{Expire, KeyGroups};
+
+    const AT: At = At { db: 0, now: 1 };
+
+    /// Sets the keys, and returns the memory used after the reservation and at the end.
+    fn set_all(keyspace: &mut Keyspace, keys: &[String]) -> (usize, usize) {
+        let pairs: Vec<_> = keys.iter().map(|key| (key.as_bytes(), &[7; 500][..])).collect();
+        let memory = |keyspace: &Keyspace| keyspace.slot_memory(0, keyspace.groups.slot(b"{a}"));
+        keyspace.reserve_strings(AT, &pairs);
+        let reserved = memory(keyspace);
+        pairs.iter().for_each(|(key, value)| keyspace.set_str(AT, key, value, Expire::Never));
+        for (key, value) in pairs {
+            assert_eq!(keyspace.read_str(AT, key).unwrap(), Some(value));
+        }
+        (reserved, memory(keyspace))
+    }
+
+    #[test]
+    fn the_pages_of_an_empty_slot_are_allocated_once() {
+        let keys: Vec<_> = (0..90).map(|number| format!("{{a}}{number}")).collect();
+        let (reserved, used) = set_all(&mut Keyspace::new(1), &keys);
+        assert_eq!(reserved, used);
+    }
+
+    #[test]
+    fn nothing_is_reserved_for_keys_of_several_slots() {
+        let keys: Vec<_> = (0..90).map(|number| format!("{{a}}{number}")).chain(["b".into()]).collect();
+        assert_eq!(set_all(&mut Keyspace::new(1), &keys).0, 0);
+    }
+
+    #[test]
+    fn the_pages_for_a_repeated_key_are_freed_with_it() {
+        let (mut keyspace, slot) = (Keyspace::new(1), KeyGroups::default().slot(b"{a}"));
+        set_all(&mut keyspace, &vec!["{a}".to_owned(); 1024]);
+        assert_eq!(keyspace.random_key(AT, &mut fastrand::Rng::with_seed(1)), Some(&b"{a}"[..]));
+        keyspace.remove(AT, b"{a}");
+        assert_eq!((keyspace.len(0), keyspace.slot_memory(0, slot)), (0, 0));
     }
 }

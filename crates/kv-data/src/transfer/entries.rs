@@ -11,8 +11,10 @@ use crate::rdb::payload::{LONGEST_REPEATED_KEY, dump};
 use crate::resp::{Protocol, Reply, encode, format_float};
 use crate::value::{Element, ValueRef};
 
-/// Approximate number of string bytes per command, small enough for the target to receive in one read.
-const STRINGS: usize = 12 * 1024;
+/// Approximate limits on the bytes and arguments of a command with many keys. The target allocates a slot's pages once for
+/// all keys of the first command, and blocks its clients while it applies one.
+const BATCH_BYTES: usize = 48 * 1024;
+const BATCH_WORDS: usize = 1024;
 
 /// A batch of keys from one slot. Strings without a TTL are combined into one command, and LRU/LFU metadata
 /// into another.
@@ -39,6 +41,10 @@ impl Words {
         let mut reply = Reply::new(&mut self.body, Protocol::Resp2);
         words.iter().for_each(|word| reply.bulk(word));
         self.count += words.len();
+    }
+
+    fn is_full(&self) -> bool {
+        self.body.len() >= BATCH_BYTES || self.count >= BATCH_WORDS
     }
 
     /// Appends a command that begins with `first`, unless there are no arguments for it.
@@ -88,7 +94,7 @@ impl Batch {
             };
             self.usages.add(&[entry.key, itoa::Buffer::new().format(number).as_bytes()]);
         }
-        if self.strings.body.len() >= STRINGS || self.usages.body.len() >= STRINGS {
+        if self.strings.is_full() || self.usages.is_full() {
             self.end(out);
         }
     }

@@ -527,7 +527,10 @@ impl Client {
             // If the client never reads everything, the buffer would grow forever.
             self.output.drain(..self.written);
             self.written = 0;
-            self.output.shrink_to(self.output.len() * 2);
+            // A slot migration refills its buffer immediately.
+            if !matches!(self.kind, Kind::Export) || self.output.len() < self.output.capacity() / 8 {
+                self.output.shrink_to(self.output.len() * 2);
+            }
         }
     }
 

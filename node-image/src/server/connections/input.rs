@@ -28,6 +28,8 @@ const LARGE_CHUNK: usize = 1024 * 1024;
 /// An incomplete request up to this size is copied back into the shared buffer before the next read. A longer
 /// one stays in the client's buffer until it is complete.
 const BEGUN: usize = READ_CHUNK / 2;
+/// [`BEGUN`] for the upstream or a slot migration source, which send migrating keys in commands of up to this size.
+const NODE_BEGUN: usize = NODE_CHUNK;
 /// How much input to buffer from a client that is paused on output. Many libraries send a whole pipeline
 /// before reading any reply, so not reading would deadlock.
 const AHEAD: usize = 64 * 1024 * 1024;
@@ -86,6 +88,11 @@ impl Client {
             (false, true) => NODE_CHUNK,
             (false, false) => READ_CHUNK,
         }
+    }
+
+    /// The longest incomplete request that is copied back into the shared buffer.
+    fn max_begun(&self, is_walking: bool) -> usize {
+        if self.is_applied() { NODE_BEGUN.min(self.chunk(is_walking) / 2) } else { BEGUN }
     }
 
     /// The size of the next read. It grows with the data actually received, not with the length that the
@@ -192,7 +199,7 @@ impl Server {
                     break;
                 }
             }
-            if !self.is_to_be_read(key) {
+            if !self.is_to_be_read(key, began.is_some()) {
                 continue;
             }
             let max = self
@@ -236,7 +243,7 @@ impl Server {
 
     /// Whether to read from this client into the shared buffer. Clients with a long incomplete request are served here
     /// instead.
-    fn is_to_be_read(&mut self, key: ClientKey) -> bool {
+    fn is_to_be_read(&mut self, key: ClientKey, is_walking: bool) -> bool {
         let throttles = self.storage.throttles_streams();
         let Some(client) = self.clients.get_mut(key) else { return false };
         if !std::mem::take(&mut client.woken) || client.doomed || client.closing {
@@ -255,7 +262,7 @@ impl Server {
             self.read_on(key);
             return false;
         }
-        if client.readable && client.input.len() <= BEGUN && !client.stopped {
+        if client.readable && client.input.len() <= client.max_begun(is_walking) && !client.stopped {
             return true;
         }
         // Waiting requests run before more is read. Otherwise the input would grow with every reply that the client
