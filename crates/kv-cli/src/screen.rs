@@ -24,6 +24,11 @@ impl Screen {
         Self { terminal: os::prepare_terminal(), shown: Mutex::default() }
     }
 
+    /// Whether tables are drawn.
+    pub(crate) fn shows_tables(&self) -> bool {
+        self.terminal
+    }
+
     /// Prints a line.
     pub fn line(&self, text: &str) {
         self.draw(Some(text), None);

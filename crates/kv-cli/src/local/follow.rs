@@ -25,7 +25,7 @@ use super::Failure;
 use super::output::LocalPublisher;
 
 /// How often to check the KvCluster for changes.
-const PERIOD: Duration = Duration::from_millis(200);
+const PERIOD: Duration = Duration::from_millis(25);
 
 /// The components of a running `up` that must be notified of changes.
 pub struct Follower<'a> {

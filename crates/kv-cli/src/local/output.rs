@@ -1,22 +1,27 @@
 //! The output of `up`: a line for each event, and a live table below them on a terminal.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use kv_api::{KvCluster, KvClusterStatus, ProxyStatus, State};
 use kv_engine::certificates::{CA, ca_secret};
 use kv_engine::quote::quoted_path;
-use kv_engine::{Event, StatusReport, StatusSink, build_status};
+use kv_engine::{Event, StatusReport, StatusSink, build_status, lock};
 use kv_local::admit::now;
 use kv_local::layout::{Layout, LayoutError, Settings, StatusFile};
 use kv_local::{node_name, proxy};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::processes::{ProcessRow, node_columns, processes};
 use crate::hook::Hook;
 use crate::overview::{Watched, overview};
 use crate::screen::Screen;
+
+/// Minimum interval between status writes during a slot migration, whose progress changes in every pass.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes the status and events of a local cluster.
 pub struct LocalPublisher {
@@ -27,6 +32,30 @@ pub struct LocalPublisher {
     screen: Arc<Screen>,
     said_ready: AtomicBool,
     hook: Option<Hook>,
+    pace: Mutex<Pace>,
+}
+
+/// Spaces out the status writes during a slot migration.
+#[derive(Default)]
+struct Pace {
+    /// The earliest time of the next write, if the last one showed a slot migration.
+    next: Option<Instant>,
+    is_deferred: bool,
+}
+
+impl Pace {
+    /// Whether to write a status now. The first and the last status of a slot migration are never deferred.
+    fn admits(&mut self, is_migrating: bool, now: Instant) -> bool {
+        self.is_deferred = is_migrating && self.next.is_some_and(|next| now < next);
+        if !self.is_deferred {
+            self.next = is_migrating.then(|| now + PROGRESS_INTERVAL);
+        }
+        !self.is_deferred
+    }
+
+    fn due(&self) -> Option<Instant> {
+        self.next.filter(|_| self.is_deferred)
+    }
 }
 
 impl LocalPublisher {
@@ -46,6 +75,7 @@ impl LocalPublisher {
             screen: Arc::clone(screen),
             said_ready: AtomicBool::new(false),
             hook,
+            pace: Mutex::default(),
         }
     }
 }
@@ -64,21 +94,26 @@ impl LocalPublisher {
 impl StatusSink for LocalPublisher {
     type Error = LayoutError;
 
-    fn due(&self) -> Option<tokio::time::Instant> {
-        None
+    fn due(&self) -> Option<Instant> {
+        lock(&self.pace).due()
     }
 
     async fn status(&self, update: &StatusReport) -> Result<(), LayoutError> {
+        if !lock(&self.pace).admits(update.moved.is_some(), Instant::now()) {
+            return Ok(());
+        }
         let mut cluster = self.cluster.borrow().clone();
         let before = self.layout.load_status().ok().flatten();
         let status = build_status(&cluster, before.as_ref().map(|file| &file.status), update, now());
         let saved = self.save(before.as_ref(), &status);
         let ready = status.state == Some(State::Ready);
         cluster.status = Some(status);
-        let rows = all_processes(&self.layout, &cluster, self.base_port);
-        self.screen.table(overview(&cluster, &node_columns(&rows), false, Watched::Yes, now()));
+        let rows = || all_processes(&self.layout, &cluster, self.base_port);
+        if self.screen.shows_tables() {
+            self.screen.table(overview(&cluster, &node_columns(&rows()), false, Watched::Yes, now()));
+        }
         if ready && !self.said_ready.swap(true, Ordering::Relaxed) {
-            self.screen.line(&how_to_connect(&self.layout, &cluster, "is ready", &rows, self.bind));
+            self.screen.line(&how_to_connect(&self.layout, &cluster, "is ready", &rows(), self.bind));
         }
         saved
     }
@@ -170,5 +205,22 @@ fn how_to_use_proxy(layout: &Layout, status: &ProxyStatus, options: &str) -> Str
     match problem.filter(|_| proxy::recorded(layout).is_none()) {
         None => format!("\nNon-cluster-aware clients use the proxy: redis-cli -p {port}{options}"),
         Some(problem) => format!("\nThere is no proxy on port {port}: {problem}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_progress_of_a_slot_migration_is_deferred() {
+        let (mut pace, now) = (Pace::default(), Instant::now());
+        assert!(pace.admits(false, now) && pace.admits(true, now));
+        assert_eq!(pace.due(), None);
+        assert!(!pace.admits(true, now + PROGRESS_INTERVAL / 2));
+        let due = pace.due().unwrap();
+        assert!(pace.admits(true, due) && !pace.admits(true, due));
+        assert!(pace.admits(false, due) && pace.admits(false, due));
+        assert_eq!(pace.due(), None);
     }
 }
