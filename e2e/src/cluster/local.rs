@@ -180,13 +180,12 @@ impl Local {
     /// # Errors
     /// If a binary cannot be started.
     pub fn beside(&self, manifest: &Value) -> Result<Self> {
-        Self::start(
-            manifest,
-            self.programs.clone(),
-            self.variables.clone(),
-            self.alone.clone(),
-            self.containers.clone(),
-        )
+        self.beside_from(manifest, self.programs.clone())
+    }
+
+    /// Like [`Local::beside`], with other binaries.
+    pub(crate) fn beside_from(&self, manifest: &Value, programs: Programs) -> Result<Self> {
+        Self::start(manifest, programs, self.variables.clone(), self.alone.clone(), self.containers.clone())
     }
 
     fn start(

@@ -133,9 +133,13 @@ fn costs(bench: &Bench, mode: Mode, has_tls: bool, rounds: usize, report: &mut R
     report.attempt(&rows, |report| {
         let (tls, mut ours, mut peers) =
             (has_tls.then(Tls::new).transpose()?, Operated::new()?, Alike::default());
-        let mut shards = vec![(Side::Ours, ours.start(mode, mode.replicas(), tls.as_ref())?)];
-        for (side, program) in bench.peers() {
-            shards.push((side, peers.start(program, mode.replicas(), tls.as_ref())?));
+        let mut shards = Vec::new();
+        for (side, program) in bench.programs() {
+            let shard = match program.installation() {
+                Some(programs) => ours.start(programs, mode, mode.replicas(), tls.as_ref())?,
+                None => peers.start(program, mode.replicas(), tls.as_ref())?,
+            };
+            shards.push((side, shard));
         }
         for (Case { load, through_proxy, .. }, row) in cases.iter().zip(rows.chunks(1)) {
             report.attempt(row, |report| {
@@ -165,11 +169,16 @@ fn waiting(bench: &Bench, rounds: usize, report: &mut Report) {
         let (load, mut ours, mut peers) = (writes(bench.scale), Operated::new()?, Alike::default());
         let [plain, with_wait] = [false, true].map(|waits| Script::new(&load, waits));
         let loaded = |shard: &Shard| Loaded::new(shard, &load, false);
-        let (quick, safe) = (ours.start(Mode::Async, 2, None)?, ours.start(Mode::Quorum, 2, None)?);
-        let mut sides = vec![(Side::Ours, (loaded(&quick)?, loaded(&safe)?, &plain))];
-        for (side, program) in bench.peers() {
-            let shard = peers.start(program, 2, None)?;
-            sides.push((side, (loaded(&shard)?, loaded(&shard)?, &with_wait)));
+        let mut sides = Vec::new();
+        for (side, program) in bench.programs() {
+            if let Some(programs) = program.installation() {
+                let quick = ours.start(programs.clone(), Mode::Async, 2, None)?;
+                let safe = ours.start(programs, Mode::Quorum, 2, None)?;
+                sides.push((side, (loaded(&quick)?, loaded(&safe)?, &plain)));
+            } else {
+                let shard = peers.start(program, 2, None)?;
+                sides.push((side, (loaded(&shard)?, loaded(&shard)?, &with_wait)));
+            }
         }
         report.turns(&rows, rounds, &mut sides, |(quick, safe, script)| {
             let (quick, safe) = (quick.rate(&plain)?, safe.rate(script)?);

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::link::Link;
 use super::{ALL_CORES, SERVER_CORE, process};
-use crate::cluster::{Error, Result};
+use crate::cluster::{Error, Programs, Result};
 
 /// Startup timeout, which allows for loading a large snapshot.
 const START_WITHIN: Duration = Duration::from_secs(120);
@@ -54,6 +54,12 @@ impl Program {
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let version = version(&text).ok_or_else(|| failed(&path, &format!("no version in {text:?}")))?;
         Ok(Self { path, io_threads: 1, cores: &[SERVER_CORE], version })
+    }
+
+    /// For any release of our node, the directory that also contains its operator.
+    pub(super) fn installation(&self) -> Option<Programs> {
+        let directory = self.path.parent().filter(|_| self.version.starts_with("kv-node"))?;
+        Some(Programs(directory.to_owned()))
     }
 
     /// Returns a copy that runs on all cores.

@@ -330,7 +330,7 @@ pub(super) fn measure(bench: &Bench, rounds: usize, report: &mut Report) {
     for state in states(bench.scale) {
         report.attempt(&state.rows(), |report| {
             // The peers fork to rewrite their AOF, and would not survive the limit.
-            let is_limited = |program: &Program| std::ptr::eq(program, &bench.ours);
+            let is_limited = |program: &Program| program.installation().is_some();
             let mut sides =
                 bench.each(|program| Loaded::new(program, state, bench.scale, is_limited(program)))?;
             let mut runs = Vec::from_iter(sides.iter().map(|(side, _)| (*side, Vec::new())));

@@ -8,7 +8,7 @@ use tokio::runtime::{Builder, Runtime};
 use super::Mode;
 use super::shard::{PASSWORD, Shard};
 use crate::cluster::local::Local;
-use crate::cluster::{Result, patient_manifest};
+use crate::cluster::{Programs, Result, patient_manifest};
 use crate::peer::SERVER_CORE;
 use crate::peer::servers::{loopback, move_to};
 use crate::peer::throughput::Target;
@@ -28,12 +28,18 @@ impl Operated {
     }
 
     /// Starts a single-shard cluster. All processes except the master stay on this thread's core.
-    pub(super) fn start(&mut self, mode: Mode, replicas: usize, tls: Option<&Tls>) -> Result<Shard> {
+    pub(super) fn start(
+        &mut self,
+        programs: Programs,
+        mode: Mode,
+        replicas: usize,
+        tls: Option<&Tls>,
+    ) -> Result<Shard> {
         let manifest = manifest(mode, replicas, tls)?;
         self.runtime.block_on(async {
             let local = match self.clusters.first() {
-                Some(first) => first.beside(&manifest)?,
-                None => Local::up(&manifest).await?,
+                Some(first) => first.beside_from(&manifest, programs)?,
+                None => Local::up_from(&manifest, programs).await?,
             };
             let view = settled(&local, Size { shards: 1, nodes: replicas + 1 }).await?;
             let master = local.process(view.master(0).unwrap_or_default()).await?;

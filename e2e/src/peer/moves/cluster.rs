@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::super::servers::{Program, Server, until};
 use super::Setup;
 use crate::cluster::local::Local;
-use crate::cluster::{Cluster as _, Error, Result, manifest};
+use crate::cluster::{Cluster as _, Error, Programs, Result, manifest};
 use crate::scenario::SETTLE_WITHIN;
 
 /// Connection and reply timeout.
@@ -45,8 +45,8 @@ pub(super) trait Cluster {
 
 /// Starts a cluster from this binary.
 pub(super) fn start(program: &Program, setup: Setup) -> Result<Box<dyn Cluster>> {
-    if program.version.starts_with("kv-node") {
-        return Ok(Box::new(Operated::start(setup)?));
+    if let Some(programs) = program.installation() {
+        return Ok(Box::new(Operated::start(programs, setup)?));
     }
     Ok(Box::new(Plain::start(program, setup)?))
 }
@@ -71,10 +71,10 @@ impl Operated {
         manifest("moves", shards.into(), setup.replicas, &spec)
     }
 
-    fn start(setup: Setup) -> Result<Self> {
+    fn start(programs: Programs, setup: Setup) -> Result<Self> {
         let (runtime, (before, after)) = (tokio::runtime::Runtime::new()?, setup.shards);
         let (local, masters) = runtime.block_on(async {
-            let mut local = Local::up(&Self::spec(setup, before, false)).await?;
+            let mut local = Local::up_from(&Self::spec(setup, before, false), programs).await?;
             local
                 .wait("the first shards", SETTLE_WITHIN, |view| {
                     view.settled(before.into(), setup.replicas + 1)
