@@ -229,7 +229,8 @@ bench: tools micromamba dist ## Compare with Valkey and Redis, and write docs/re
 	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/reference/benchmarks.md)
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
 	$(if $(QUICK),,scripts/bench/proxy $(BIN))
-	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-migration bench-tiering)
+	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-backup bench-migration bench-tiering)
+	$(if $(QUICK),,e2e/kind/cluster prepare && PROGRAMS=$(BIN) e2e/kind/fleet $(COUNT) </dev/null)
 
 .PHONY: bench-proxy
 bench-proxy: tools build ## Compare the proxy with Twemproxy, Envoy (KV_ENVOY) and predixy (KV_PREDIXY)
