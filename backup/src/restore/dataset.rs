@@ -64,7 +64,8 @@ impl Dataset {
     /// Spills values whenever the data exceeds `memory` bytes.
     pub(super) fn spill_above(&mut self, memory: usize) -> Result<()> {
         let dir = tempfile::tempdir_in(&self.scratch.dir).map_err(Error::file(&self.scratch.dir))?;
-        let store = Store::open(dir.path(), || {}).map_err(|error| disk_error(&self.scratch, error))?;
+        let store =
+            Store::open_unsynced(dir.path(), || {}).map_err(|error| disk_error(&self.scratch, error))?;
         store.keep_nothing();
         let parts = ChunkTable::new(Arc::clone(&store));
         self.keyspace.set_tier(Tier { store: Arc::clone(&store), budget: Some(memory), parts });

@@ -111,6 +111,20 @@ impl Store {
         let failed = |source| OpenError::Io { path: dir.to_path_buf(), source };
         std::fs::create_dir_all(dir).map_err(failed)?;
         File::open(dir.join("..")).and_then(|parent| parent.sync_all()).map_err(failed)?;
+        Self::open_unsynced(dir, notify)
+    }
+
+    /// Like [`Store::open`], for an existing directory that need not survive a crash. Saves a sync, which can take
+    /// seconds on a busy disk.
+    ///
+    /// # Errors
+    /// If [`Store::open`] would fail, or the directory does not exist.
+    #[doc(hidden)]
+    pub fn open_unsynced(
+        dir: &Path,
+        notify: impl Fn() + Send + Sync + 'static,
+    ) -> Result<Arc<Self>, OpenError> {
+        let failed = |source| OpenError::Io { path: dir.to_path_buf(), source };
         let folder = File::open(dir).map_err(failed)?;
         folder.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => OpenError::Taken(dir.to_path_buf()),
