@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use foldhash::HashSet;
 use kv_types::slot::Slot;
 use kv_value::page::access::Generation;
 use kv_value::page::entry::{Head, KEY_MAX, Meta, STRING_MAX};
@@ -10,8 +11,8 @@ use kv_value::page::{NewValue, Room};
 use super::{At, Keyspace, Tracking, Usage, address_of};
 use crate::value::Value;
 
-/// The numbers of keys for which [`Keyspace::reserve_strings`] preallocates. The upper limit bounds the pages that stay
-/// empty if keys are repeated.
+/// The numbers of keys for which [`Keyspace::reserve_strings`] preallocates. The upper limit bounds its temporary
+/// memory.
 const RESERVED_STRINGS: RangeInclusive<usize> = 16..=1024;
 
 /// A key that is about to be loaded.
@@ -54,14 +55,17 @@ impl Keyspace {
         is_empty
     }
 
-    /// Like [`Keyspace::reserve`] for keys and strings that are set next, if they all belong to one slot, as they do in a
-    /// slot migration.
+    /// Like [`Keyspace::reserve`] for keys and strings that are set next, if they are distinct and belong to one slot,
+    /// as in a slot migration.
     pub(crate) fn reserve_strings(&mut self, at: At, pairs: &[(&[u8], &[u8])]) {
         let Some((first, _)) = pairs.first().filter(|_| RESERVED_STRINGS.contains(&pairs.len())) else {
             return;
         };
         let slot = self.groups.slot(first);
-        if self.slot_len(at.db, slot) == 0 && pairs.iter().all(|(key, _)| self.groups.slot(key) == slot) {
+        if self.slot_len(at.db, slot) > 0 || pairs.iter().any(|(key, _)| self.groups.slot(key) != slot) {
+            return;
+        }
+        if pairs.iter().map(|(key, _)| key).collect::<HashSet<_>>().len() == pairs.len() {
             let keys = pairs.iter().map(|&(key, value)| Coming {
                 key,
                 value: Some(value).filter(|value| value.len() <= STRING_MAX),
@@ -128,7 +132,7 @@ impl Keyspace {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::keyspace::{Expire, KeyGroups};
+    use crate::keyspace::Expire;
 
     const AT: At = At { db: 0, now: 1 };
 
@@ -153,17 +157,10 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_reserved_for_keys_of_several_slots() {
-        let keys: Vec<_> = (0..90).map(|number| format!("{{a}}{number}")).chain(["b".into()]).collect();
-        assert_eq!(set_all(&mut Keyspace::new(1), &keys).0, 0);
-    }
-
-    #[test]
-    fn the_pages_for_a_repeated_key_are_freed_with_it() {
-        let (mut keyspace, slot) = (Keyspace::new(1), KeyGroups::default().slot(b"{a}"));
-        set_all(&mut keyspace, &vec!["{a}".to_owned(); 1024]);
-        assert_eq!(keyspace.random_key(AT, &mut fastrand::Rng::with_seed(1)), Some(&b"{a}"[..]));
-        keyspace.remove(AT, b"{a}");
-        assert_eq!((keyspace.len(0), keyspace.slot_memory(0, slot)), (0, 0));
+    fn nothing_is_reserved_for_a_repeated_key_or_for_several_slots() {
+        for last in ["{a}0", "b"] {
+            let keys: Vec<_> = (0..90).map(|number| format!("{{a}}{number}")).chain([last.into()]).collect();
+            assert_eq!(set_all(&mut Keyspace::new(1), &keys).0, 0, "{last}");
+        }
     }
 }
