@@ -27,6 +27,9 @@ use super::output::LocalPublisher;
 /// How often to check the KvCluster for changes.
 const PERIOD: Duration = Duration::from_millis(25);
 
+/// How long to wait before a rejected KvCluster is read again.
+const RETRY: Duration = Duration::from_millis(200);
+
 /// The components of a running `up` that must be notified of changes.
 pub struct Follower<'a> {
     /// The cluster directory.
@@ -66,7 +69,10 @@ impl Follower<'_> {
                 // Never remember the file as missing: it was just restored, and may be removed again before
                 // the next poll.
                 Ok(()) => last = now.filter(|(file, _)| file.is_some()),
-                Err(error) => self.refuse(error.to_string()).await,
+                Err(error) => {
+                    self.refuse(error.to_string()).await;
+                    ticks.reset_after(RETRY);
+                }
             }
         }
     }
