@@ -28,6 +28,10 @@ const EOF_MARK: &str = "kv-backup-kv-backup-kv-backup-kv-backup-";
 /// whenever the connection has been idle for [`PING`]. They last for 18 hours.
 const KEEPALIVE_BYTES: u64 = 64 * 1024;
 
+/// The most bytes that are sent between two checks for the release. Until a transfer has seen the release, its file may be
+/// replaced by that of another shard.
+const MAX_RANGE: u64 = 4 << 20;
+
 /// Poll interval while a shard has no master that reports its `maxmemory`.
 const POLL: Duration = Duration::from_millis(50);
 
@@ -72,9 +76,8 @@ impl Preload {
                     Err(_) => sleep(POLL).await,
                 }
             };
-            let fits = extent.borrow().is_some_and(|extent| extent.fits(maxmemory));
-            let file = File::open(path).ok().filter(|_| fits)?;
-            Some(GrowingFile { file, extent, maxmemory })
+            let available = extent.borrow().filter(|extent| extent.fits(maxmemory))?.bytes;
+            Some(GrowingFile { file: File::open(path).ok()?, extent, available, maxmemory })
         };
         tokio::select! {
             biased;
@@ -88,6 +91,8 @@ impl Preload {
 pub(super) struct GrowingFile {
     file: File,
     extent: watch::Receiver<Option<Extent>>,
+    /// The size of an extent that was known to fit when the file was opened.
+    available: u64,
     /// Until the release, the master receives no more data than fits in this many bytes. 0 means no limit.
     maxmemory: u64,
 }
@@ -102,15 +107,16 @@ impl GrowingFile {
         let deleted = || io::Error::other("the file was deleted before it was complete");
         socket.write_all(format!("$EOF:{EOF_MARK}\r\n").as_bytes()).await?;
         let mut release = std::pin::pin!(release);
-        let (mut sent, mut available, mut is_idle) = (0, 0_u64, false);
+        let (mut sent, mut available, mut is_idle) = (0, self.available, false);
         let _in_use = loop {
             let extent = self.extent.borrow().ok_or_else(deleted)?;
             if extent.fits(self.maxmemory) {
                 available = extent.bytes;
             }
             let end = available.saturating_sub(KEEPALIVE_BYTES).max(sent + u64::from(is_idle)).min(available);
-            send_range(socket, &self.file, sent..end).await?;
-            sent = end;
+            let range = sent..end.min(sent + MAX_RANGE);
+            sent = range.end;
+            send_range(socket, &self.file, range).await?;
             let has_news = |now: &Option<Extent>| {
                 now.is_none_or(|now| now.bytes > available && now.fits(self.maxmemory))
             };
@@ -118,6 +124,7 @@ impl GrowingFile {
             is_idle = tokio::select! {
                 biased;
                 released = &mut release => break released?,
+                () = std::future::ready(()), if sent < end => false,
                 true = self.extent.wait_for(has_news).map(|news| news.is_ok()) => false,
                 () = sleep(PING) => true,
             };
@@ -160,7 +167,7 @@ mod tests {
             file.write_all(&content).unwrap();
             let (extent, receiver) = watch::channel(Some(Extent { bytes, memory: MAXMEMORY }));
             let ((mut socket, mut node), (release, released)) = (tokio::io::duplex(4096), oneshot::channel());
-            let growing = GrowingFile { file, extent: receiver, maxmemory: MAXMEMORY };
+            let growing = GrowingFile { file, extent: receiver, available: bytes, maxmemory: MAXMEMORY };
             let released = released.map(|outcome| outcome.map_err(io::Error::other));
             let task = tokio::spawn(async move { growing.send(&mut socket, released).await });
             let rest = content.split_off((bytes - KEEPALIVE_BYTES) as usize);
