@@ -13,8 +13,11 @@ const VOTERS: usize = 8;
 /// Other writes wait once this many votes are pending, until none is. A single failover thus delays nothing.
 const BACKLOG: usize = 4;
 
-/// The longest time that a request waits for votes, which may be hanging.
+/// The longest time that a request waits for votes.
 const MAX_WAIT: Duration = Duration::from_secs(2);
+
+/// A vote that takes longer than this may be hanging, for example in a webhook. Nothing waits for it any longer.
+const SLOW: Duration = Duration::from_millis(500);
 
 /// The votes of all clusters.
 pub(crate) static VOTES: LazyLock<Votes> = LazyLock::new(Votes::new);
@@ -41,8 +44,14 @@ impl Votes {
             pending.count += 1;
             pending.is_backlog |= pending.count >= BACKLOG;
         });
-        let _counted = Counted(self);
-        let _turn = timeout(MAX_WAIT, self.turns.acquire()).await;
+        let mut vote = std::pin::pin!(vote);
+        {
+            let _counted = Counted(self);
+            let _turn = timeout(MAX_WAIT, self.turns.acquire()).await;
+            if let Ok(outcome) = timeout(SLOW, &mut vote).await {
+                return outcome;
+            }
+        }
         vote.await
     }
 
@@ -94,8 +103,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn hanging_votes_do_not_block_other_requests() {
-        assert_eq!(delay(VOTERS, 10 * MAX_WAIT, Votes::give_way).await, MAX_WAIT);
-        assert_eq!(delay(VOTERS, 10 * MAX_WAIT, async |votes| votes.run(async {}).await).await, MAX_WAIT);
+        assert_eq!(delay(VOTERS, 10 * MAX_WAIT, Votes::give_way).await, SLOW);
+        assert_eq!(delay(VOTERS, 10 * MAX_WAIT, async |votes| votes.run(async {}).await).await, SLOW);
+        assert_eq!(delay(100 * VOTERS, 10 * MAX_WAIT, Votes::give_way).await, MAX_WAIT);
     }
 
     #[tokio::test(start_paused = true)]

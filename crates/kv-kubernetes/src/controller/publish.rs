@@ -161,7 +161,6 @@ impl StatusSink for KubernetesPublisher {
     type Error = kube::Error;
 
     async fn status(&self, update: &StatusReport) -> Result<(), kube::Error> {
-        VOTES.give_way().await;
         let object = (self.object)();
         let published = lock(&self.published).clone();
         let before = published.as_ref().map(|published| &published.status);
@@ -195,7 +194,11 @@ impl StatusSink for KubernetesPublisher {
         *lock(&self.due) = due.filter(|_| !is_due);
         if is_due {
             let waiting_since = *lock(&self.waiting_since).get_or_insert_with(Instant::now);
-            let permit = timeout(PERMIT_WAIT, STATUS_WRITERS.acquire()).await;
+            let turn = async {
+                VOTES.give_way().await;
+                STATUS_WRITERS.acquire().await
+            };
+            let permit = timeout(PERMIT_WAIT, turn).await;
             if permit.is_err() && waiting_since.elapsed() < MAX_STATUS_DELAY {
                 *lock(&self.due) = Some(Instant::now());
                 return labelled;
