@@ -395,8 +395,12 @@ impl Server {
         compaction.has_job() && (compaction.is_tight || self.shard.moves.is_idle())
     }
 
-    /// Whether the data thread can advance that work.
+    /// Whether that work is waiting for idle time.
     pub(in crate::server) fn can_compact(&self) -> bool {
+        self.can_advance_compaction() && !self.storage.compaction.pace.is_resting(self.clock.instant)
+    }
+
+    fn can_advance_compaction(&self) -> bool {
         self.is_compacting()
             && !matches!(&self.storage.compaction.job, Some(Job::Trim { thread, .. }) if !thread.is_finished())
     }
@@ -404,7 +408,7 @@ impl Server {
     /// Runs one tick's worth of purging or defragmentation.
     pub(in crate::server) fn step_compaction(&mut self) {
         self.watch_memory();
-        if self.can_compact()
+        if self.can_advance_compaction()
             && let Some(slice) = self.storage.compaction.pace.slice(self.stats.commands, Instant::now())
         {
             self.with_compaction(|compaction, node| compaction.step(node, slice));

@@ -4,12 +4,15 @@
 use std::time::{Duration, Instant};
 
 use crate::memory::Reading;
+use crate::server::storage::rest::Rest;
 
 /// The time slice in a tick without commands. A request that arrives meanwhile waits this long.
 const IDLE_SLICE: Duration = Duration::from_micros(8);
 /// The time slice after commands have kept the node busy for [`PATIENCE`].
 const BUSY_SLICE: Duration = Duration::from_micros(200);
 const PATIENCE: Duration = Duration::from_micros(600);
+/// While clients are active, idle slices pause for [`PATIENCE`] after this many. They would otherwise use up a CPU limit.
+const IDLE_SLICES: u32 = 25;
 
 /// Divisor of the used memory that gives the work that may be left for idle time. It exceeds the work that becomes
 /// due between two memory checks.
@@ -23,20 +26,39 @@ pub(super) struct Pace {
     busy_since: Option<Instant>,
     /// The bytes that defragmentation must visit to keep up with the heap's growth.
     debt: u64,
+    /// The number of idle slices since the last pause.
+    idle_slices: u32,
+    rest: Rest,
 }
 
 impl Pace {
     /// The time slice for this tick, given the total number of `commands` so far.
     pub(super) fn slice(&mut self, commands: u64, now: Instant) -> Option<Duration> {
         let slice = if std::mem::replace(&mut self.commands, commands) == commands {
-            IDLE_SLICE
+            self.idle_slice(now)
         } else if now >= *self.busy_since.get_or_insert(now) + PATIENCE {
-            BUSY_SLICE
+            Some(BUSY_SLICE)
         } else {
             return None;
         };
         self.busy_since = None;
-        Some(slice)
+        slice
+    }
+
+    fn idle_slice(&mut self, now: Instant) -> Option<Duration> {
+        if self.is_resting(now) {
+            return None;
+        }
+        self.idle_slices = (self.idle_slices + 1) % IDLE_SLICES;
+        if self.idle_slices == 0 {
+            self.rest.begin(self.commands, PATIENCE);
+        }
+        Some(IDLE_SLICE)
+    }
+
+    /// Whether idle time is left unused. Work that commands would otherwise have to do does not wait.
+    pub(super) fn is_resting(&self, now: Instant) -> bool {
+        self.debt == 0 && !self.rest.is_over(now)
     }
 
     /// Records `growth` of the heap near a memory limit, and returns the bytes that must be visited immediately.
@@ -75,6 +97,17 @@ mod tests {
         }
         let saturated = [20, 21, 22, 23, 24, 25].map(|number| tick(number.into(), number));
         assert_eq!(saturated, [None, None, Some(BUSY_SLICE), None, None, Some(BUSY_SLICE)]);
+    }
+
+    #[test]
+    fn idle_slices_pause_while_clients_are_active_unless_work_is_due() {
+        let (mut pace, now) = (Pace::default(), Instant::now());
+        let slices = |pace: &mut Pace, commands| (0..100).filter_map(|_| pace.slice(commands, now)).count();
+        assert_eq!(slices(&mut pace, 0), 100);
+        assert_eq!(slices(&mut pace, 1), IDLE_SLICES as usize);
+        assert!(pace.is_resting(now) && !pace.is_resting(Instant::now() + PATIENCE));
+        pace.charge(1, &full());
+        assert_eq!(slices(&mut pace, 1), 100);
     }
 
     #[test]
