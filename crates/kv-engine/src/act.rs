@@ -18,7 +18,7 @@ use kv_types::digest::digest;
 use kv_types::directive::AVAILABILITY_ZONE;
 use kv_types::id::NodeId;
 use kv_types::source::{Source, Sources};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::client::{ClientError, Request};
 use super::jobs::{Done, Finished, Job, JobError};
@@ -97,8 +97,9 @@ impl<P: Platform + 'static> ClusterEngine<P> {
     }
 
     /// Starts the next step for every shard that has none in progress. While a master has paused writes, its
-    /// shard is probed continuously, so that the switchover proceeds as soon as the successor has caught up.
+    /// shard is probed often, so that the switchover proceeds as soon as the successor has caught up.
     fn start_steps(&mut self, spec: &PlannerSpec, plan: &Plan, observed: &Observed) {
+        self.fast_polls.retain(|index| plan.shards.iter().any(|it| it.index == index && is_pressing(it)));
         for shard in &plan.shards {
             let job = Job::Shard(shard.index);
             if let Step::Do(action, reason) = &shard.step {
@@ -151,9 +152,13 @@ impl<P: Platform + 'static> ClusterEngine<P> {
                         Err(error) => Err(JobError::Step { reason: reason.into(), error }),
                     }
                 });
-            } else if matches!(&shard.step, Step::Wait(reason) if reason.is_pressing()) {
+            } else if is_pressing(shard) {
                 let nodes = self.sight.answering(shard.index, observed);
+                let delay = self.fast_polls.delay(shard.index, Instant::now());
                 self.jobs.start(job, async move {
+                    if let Some(delay) = delay {
+                        sleep(delay).await;
+                    }
                     execute::probe_all(nodes, HASTY).await;
                     Ok(Done::Notified)
                 });
@@ -474,6 +479,11 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             self.reporter.step(shard, reason);
         }
     }
+}
+
+/// Whether a shard's clients are waiting for something that only its nodes' reports show.
+fn is_pressing(shard: &ShardPlan) -> bool {
+    matches!(&shard.step, Step::Wait(reason) if reason.is_pressing())
 }
 
 /// The operator's witness vote, if the step needs one. It must be persisted before the step runs.

@@ -52,6 +52,7 @@ pub mod delegation;
 pub mod dialer;
 mod execute;
 mod failing_work;
+mod fast_polls;
 mod groups;
 mod health;
 mod hosts;
@@ -189,6 +190,7 @@ pub struct ClusterEngine<P: Platform + 'static> {
     /// The digest of each shard's last step, and how many times in a row it ran.
     steps: BTreeMap<u16, (String, u32)>,
     switchovers: switchovers::Switchovers,
+    fast_polls: fast_polls::FastPolls,
     temporary_nodes: temporary_nodes::TemporaryNodes,
     /// Tracks quorum loss and the permission to force a failover.
     lost: Lost,
@@ -277,6 +279,7 @@ impl<P: Platform + 'static> ClusterEngine<P> {
             map_bytes: Arc::new(Semaphore::new(MAP_BYTES)),
             steps: BTreeMap::new(),
             switchovers: switchovers::Switchovers::default(),
+            fast_polls: fast_polls::FastPolls::default(),
             temporary_nodes: temporary_nodes::TemporaryNodes::default(),
             lost: Lost::default(),
             login: None,
