@@ -1,6 +1,7 @@
 //! A simulated node without data. It takes part in elections and reports its state like a real node that is in sync
 //! with its shard.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use kv_protocol::control::{
@@ -193,7 +194,9 @@ impl Node {
         let (state, now) = (standing.state(), Instant::now());
         let uptime_ms = millis(now - self.started);
         // Simulate the pings that an idle master adds to the stream.
-        let offset = uptime_ms / 10_000 * 14;
+        // All nodes have the same offset, so that a restarted replica can take over from its master.
+        static FIRST_REPORT: LazyLock<Instant> = LazyLock::new(Instant::now);
+        let offset = FIRST_REPORT.elapsed().as_secs() / 10 * 14;
         let members = || config.into_iter().flat_map(|config| &config.members);
         let parent = members().find(|member| member.id == self.id).and_then(|member| member.parent);
         let link = |parent: NodeId| Link {
