@@ -122,3 +122,13 @@ pub fn missing_labels(cluster: &DesiredCluster, pod: &Pod) -> Option<Value> {
 pub fn shown(stores: &Stores, namespace: &str, name: &str) -> Option<Arc<Pod>> {
     stores.pods.get(namespace, name)
 }
+
+/// Adds the hidden pods to the watched ones. A pod is listed once, even if the watch has shown it since its lookup.
+pub(crate) fn merge(mut watched: Vec<Arc<Pod>>, hidden: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    for pod in hidden {
+        if watched.iter().all(|other| other.metadata.name != pod.metadata.name) {
+            watched.push(Arc::clone(pod));
+        }
+    }
+    watched
+}

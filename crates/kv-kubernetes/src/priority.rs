@@ -5,9 +5,10 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
-/// Maximum number of concurrent votes. Each needs its own connection, and a TLS handshake costs more than a vote.
+/// Number of votes that are stored concurrently, unless some are [`SLOW`]. Each needs its own connection, and a TLS
+/// handshake costs more than a vote.
 const VOTERS: usize = 8;
 
 /// Other writes wait once this many votes are pending, until none is. A single failover thus delays nothing.
@@ -57,7 +58,12 @@ impl Votes {
 
     /// Waits while there is a backlog of votes, for at most [`MAX_WAIT`].
     pub(crate) async fn give_way(&self) {
-        let _ = timeout(MAX_WAIT, self.pending.subscribe().wait_for(|pending| !pending.is_backlog)).await;
+        self.give_way_since(Instant::now()).await;
+    }
+
+    /// Like [`Self::give_way`], for a write that has been waiting since `began`.
+    pub(crate) async fn give_way_since(&self, began: Instant) {
+        let _ = timeout_at(began + MAX_WAIT, self.pending.subscribe().wait_for(|it| !it.is_backlog)).await;
     }
 }
 
@@ -78,7 +84,7 @@ mod tests {
     use std::future::pending;
 
     use futures::future::join_all;
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
 
@@ -106,6 +112,16 @@ mod tests {
         assert_eq!(delay(VOTERS, 10 * MAX_WAIT, Votes::give_way).await, SLOW);
         assert_eq!(delay(VOTERS, 10 * MAX_WAIT, async |votes| votes.run(async {}).await).await, SLOW);
         assert_eq!(delay(100 * VOTERS, 10 * MAX_WAIT, Votes::give_way).await, MAX_WAIT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_interrupted_wait_does_not_start_again() {
+        let resumed = async |votes: &Votes| {
+            let began = Instant::now();
+            let _ = timeout(MAX_WAIT / 2, votes.give_way_since(began)).await;
+            votes.give_way_since(began).await;
+        };
+        assert_eq!(delay(100 * VOTERS, 10 * MAX_WAIT, resumed).await, MAX_WAIT);
     }
 
     #[tokio::test(start_paused = true)]

@@ -226,14 +226,7 @@ pub fn presence(pod: &Pod, container: Option<&ContainerStatus>) -> Presence {
 #[must_use]
 pub fn inventory(stores: &Stores, namespace: &str, cluster: &str, hidden: &[Arc<Pod>]) -> Inventory {
     let key = (namespace.to_owned(), cluster.to_owned());
-    let mut pods = stores.pods_of(&key);
-    // The watch may have caught up since the lookup. A shard would be bootstrapped with such a node as two members.
-    let unwatched: Vec<_> = hidden
-        .iter()
-        .filter(|pod| pods.iter().all(|watched| watched.metadata.name != pod.metadata.name))
-        .cloned()
-        .collect();
-    pods.extend(unwatched);
+    let pods = crate::hidden::merge(stores.pods_of(&key), hidden);
     let sets = stores.sets_of(&key);
     Inventory {
         workloads: sets.iter().filter_map(|set| workload(cluster, set)).collect(),

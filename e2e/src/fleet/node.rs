@@ -156,6 +156,7 @@ impl Node {
             "ACCEPT" => {
                 let config: ShardConfig =
                     serde_json::from_slice(json(1)).map_err(|error| format!("ERR {error}"))?;
+                config.validate().map_err(|error| format!("ERR {error}"))?;
                 let new = self.standing().accept(&config).map_err(|refusal| match refusal {
                     Unaccepted::Stale(epoch) | Unaccepted::Conflict(epoch) => stale(epoch),
                     Unaccepted::Unasked(promise) => stale(promise.epoch),

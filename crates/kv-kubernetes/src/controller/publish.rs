@@ -195,7 +195,7 @@ impl StatusSink for KubernetesPublisher {
         if is_due {
             let waiting_since = *lock(&self.waiting_since).get_or_insert_with(Instant::now);
             let turn = async {
-                VOTES.give_way().await;
+                VOTES.give_way_since(waiting_since).await;
                 STATUS_WRITERS.acquire().await
             };
             let permit = timeout(PERMIT_WAIT, turn).await;

@@ -88,8 +88,7 @@ pub fn diagnose(
     now: Timestamp,
 ) -> Findings {
     let key: Key = (cluster.namespace.clone(), cluster.name.clone());
-    let mut pods = stores.pods_of(&key);
-    pods.extend(hidden.iter().cloned());
+    let pods = crate::hidden::merge(stores.pods_of(&key), hidden);
     let (sets, claims) = (stores.sets_of(&key), stores.claims_of(&key));
     Scene { cluster, pods, sets, claims, without_volume_access, answers, now }.findings()
 }
