@@ -196,6 +196,21 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
+    async fn a_slow_master_sees_the_release_before_it_has_read_the_whole_extent() {
+        let (file, bytes) = (tempfile::tempfile().unwrap(), 3 * MAX_RANGE);
+        file.set_len(bytes).unwrap();
+        // The file has outgrown `maxmemory` since it was opened.
+        let (_extent, extent) = watch::channel(Some(Extent { bytes, memory: MAXMEMORY + 1 }));
+        let growing = GrowingFile { file, extent, available: bytes, maxmemory: MAXMEMORY };
+        let (mut socket, mut node) = tokio::io::duplex(bytes as usize);
+        let refused = std::future::ready(Err::<(), _>(io::Error::other("released")));
+        growing.send(&mut socket, refused).await.unwrap_err();
+        drop(socket);
+        let received = node.read_to_end(&mut Vec::new()).await.unwrap();
+        assert_eq!(received - format!("$EOF:{EOF_MARK}\r\n").len(), MAX_RANGE as usize);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
     async fn a_deleted_file_is_never_completed() {
         let transfer = Transfer::start(100_000).await;
         transfer.extent.send_replace(None);
