@@ -230,7 +230,7 @@ bench: tools micromamba dist ## Compare with Valkey and Redis, and write docs/re
 	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
 	$(if $(QUICK),,scripts/bench/proxy $(BIN))
 	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-backup bench-migration bench-tiering)
-	$(if $(QUICK),,e2e/kind/cluster prepare && PROGRAMS=$(BIN) e2e/kind/fleet $(COUNT) </dev/null)
+	$(if $(QUICK),,e2e/kind/cluster prepare && e2e/kind/build-node-image && PROGRAMS=$(BIN) e2e/kind/fleet $(COUNT) </dev/null)
 
 .PHONY: bench-proxy
 bench-proxy: tools build ## Compare the proxy with Twemproxy, Envoy (KV_ENVOY) and predixy (KV_PREDIXY)
