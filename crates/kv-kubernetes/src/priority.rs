@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 /// Number of votes that are stored concurrently, unless some are [`SLOW`]. Each needs its own connection, and a TLS
 /// handshake costs more than a vote.
@@ -58,12 +58,12 @@ impl Votes {
 
     /// Waits while there is a backlog of votes, for at most [`MAX_WAIT`].
     pub(crate) async fn give_way(&self) {
-        self.give_way_since(Instant::now()).await;
+        let _ = timeout(MAX_WAIT, self.pending.subscribe().wait_for(|pending| !pending.is_backlog)).await;
     }
 
-    /// Like [`Self::give_way`], for a write that has been waiting since `began`.
-    pub(crate) async fn give_way_since(&self, began: Instant) {
-        let _ = timeout_at(began + MAX_WAIT, self.pending.subscribe().wait_for(|it| !it.is_backlog)).await;
+    /// Whether [`Self::give_way`] would wait.
+    pub(crate) fn is_backlog(&self) -> bool {
+        self.pending.borrow().is_backlog
     }
 }
 
@@ -84,7 +84,7 @@ mod tests {
     use std::future::pending;
 
     use futures::future::join_all;
-    use tokio::time::sleep;
+    use tokio::time::{Instant, sleep};
 
     use super::*;
 
@@ -112,16 +112,6 @@ mod tests {
         assert_eq!(delay(VOTERS, 10 * MAX_WAIT, Votes::give_way).await, SLOW);
         assert_eq!(delay(VOTERS, 10 * MAX_WAIT, async |votes| votes.run(async {}).await).await, SLOW);
         assert_eq!(delay(100 * VOTERS, 10 * MAX_WAIT, Votes::give_way).await, MAX_WAIT);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_interrupted_wait_does_not_start_again() {
-        let resumed = async |votes: &Votes| {
-            let began = Instant::now();
-            let _ = timeout(MAX_WAIT / 2, votes.give_way_since(began)).await;
-            votes.give_way_since(began).await;
-        };
-        assert_eq!(delay(100 * VOTERS, 10 * MAX_WAIT, resumed).await, MAX_WAIT);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,6 +1,7 @@
 //! Publishes the status of a KvCluster, events, and the role labels of pods.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -82,6 +83,8 @@ pub struct KubernetesPublisher {
     due: Mutex<Option<Instant>>,
     /// When the next status write began to wait for [`STATUS_WRITERS`].
     waiting_since: Mutex<Option<Instant>>,
+    /// Whether the last status was deferred in favor of witness votes.
+    has_given_way: AtomicBool,
     recorders: Recorders,
     instance: String,
     hook: Option<Hook>,
@@ -113,6 +116,7 @@ impl KubernetesPublisher {
             published,
             due,
             waiting_since,
+            has_given_way: AtomicBool::new(false),
             recorders: Recorders::default(),
             instance,
             hook,
@@ -161,6 +165,13 @@ impl StatusSink for KubernetesPublisher {
     type Error = kube::Error;
 
     async fn status(&self, update: &StatusReport) -> Result<(), kube::Error> {
+        if !self.has_given_way.swap(false, Relaxed) && VOTES.is_backlog() {
+            VOTES.give_way().await;
+            // A new master may have been elected meanwhile, so the latest status is written instead, without another wait.
+            self.has_given_way.store(true, Relaxed);
+            *lock(&self.due) = Some(Instant::now());
+            return Ok(());
+        }
         let object = (self.object)();
         let published = lock(&self.published).clone();
         let before = published.as_ref().map(|published| &published.status);
@@ -194,11 +205,7 @@ impl StatusSink for KubernetesPublisher {
         *lock(&self.due) = due.filter(|_| !is_due);
         if is_due {
             let waiting_since = *lock(&self.waiting_since).get_or_insert_with(Instant::now);
-            let turn = async {
-                VOTES.give_way_since(waiting_since).await;
-                STATUS_WRITERS.acquire().await
-            };
-            let permit = timeout(PERMIT_WAIT, turn).await;
+            let permit = timeout(PERMIT_WAIT, STATUS_WRITERS.acquire()).await;
             if permit.is_err() && waiting_since.elapsed() < MAX_STATUS_DELAY {
                 *lock(&self.due) = Some(Instant::now());
                 return labelled;
