@@ -105,6 +105,15 @@ impl Backlog {
         }
     }
 
+    /// The bytes from `position` to the end, in non-empty pieces. There are none if the position is out of range.
+    pub(crate) fn pieces(&self, mut position: u64) -> impl Iterator<Item = &[u8]> {
+        std::iter::from_fn(move || {
+            let piece = self.read(position).filter(|piece| !piece.is_empty())?;
+            position += piece.len() as u64;
+            Some(piece)
+        })
+    }
+
     /// Drops whole blocks that are not required by the configured size or by a reader at position `needed`.
     pub fn trim(&mut self, needed: u64) {
         while let Some(block) = self.blocks.front() {
@@ -131,14 +140,8 @@ impl Backlog {
 mod tests {
     use super::*;
 
-    fn tail(backlog: &Backlog, mut position: u64) -> Vec<u8> {
-        let mut all = Vec::new();
-        while position < backlog.end() {
-            let piece = backlog.read(position).unwrap();
-            all.extend_from_slice(piece);
-            position += piece.len() as u64;
-        }
-        all
+    fn tail(backlog: &Backlog, position: u64) -> Vec<u8> {
+        backlog.pieces(position).collect::<Vec<_>>().concat()
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! A client socket, with or without TLS. Encryption runs on the thread that serves the socket, so TLS adds no
 //! system calls per request.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 
@@ -85,6 +85,15 @@ impl Write for Socket {
             None => self.tcp.write(bytes),
             Some(session) => session.write(&self.tcp, bytes),
         }
+    }
+
+    /// With TLS, only the first non-empty buffer is written.
+    #[inline]
+    fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
+        if buffers.len() > 1 && self.session.is_none() {
+            return self.tcp.write_vectored(buffers);
+        }
+        self.write(buffers.iter().find(|buffer| !buffer.is_empty()).map_or(&[], |buffer| &**buffer))
     }
 
     fn flush(&mut self) -> io::Result<()> {

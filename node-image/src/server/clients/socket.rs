@@ -1,6 +1,6 @@
 //! The socket of a client. It belongs either to the data thread or to an I/O thread.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsRawFd, RawFd};
 
@@ -62,6 +62,13 @@ impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
             Self::Own(stream) => stream.write(bytes),
+            Self::Lent(_) => Err(ErrorKind::WouldBlock.into()),
+        }
+    }
+
+    fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
+        match self {
+            Self::Own(stream) => stream.write_vectored(buffers),
             Self::Lent(_) => Err(ErrorKind::WouldBlock.into()),
         }
     }

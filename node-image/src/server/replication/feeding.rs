@@ -1,6 +1,6 @@
 //! Serves replicas: answers PSYNC and sends snapshots and the replication stream.
 
-use std::io::{ErrorKind, Write};
+use std::io::{ErrorKind, IoSlice, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,9 @@ const MAX_KEPT: u64 = 256 * 1024 * 1024;
 
 /// Divisor of the dataset size that gives the maximum retained backlog for large datasets.
 const PART_KEPT: u64 = 16;
+
+/// Maximum number of backlog blocks per system call. Each call ends with a partly filled packet.
+const BLOCKS_PER_WRITE: usize = 16;
 
 fn is_node_without_snapshot((_, feed): (&crate::server::Client, &Feed)) -> bool {
     feed.node.is_some() && matches!(feed.state, FeedState::WaitingForSnapshot { .. })
@@ -497,14 +500,16 @@ impl Server {
         }
         let mut blocked = false;
         while feed.position < self.log.history().backlog.end() {
-            let Some(bytes) = self.log.history().backlog.read(feed.position) else {
+            let pieces = self.log.history().backlog.pieces(feed.position).take(BLOCKS_PER_WRITE);
+            let pieces: SmallVec<[_; BLOCKS_PER_WRITE]> = pieces.map(IoSlice::new).collect();
+            if pieces.is_empty() {
                 warning!(
                     "Replica {} needs data that is no longer in the backlog: closing its connection.",
                     client.peer
                 );
                 return self.clients.doom(key);
-            };
-            match client.stream.write(bytes) {
+            }
+            match client.stream.write_vectored(&pieces) {
                 Ok(count) => {
                     feed.position += count as u64;
                     self.stats.replication_bytes += count as u64;
