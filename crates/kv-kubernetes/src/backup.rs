@@ -1,8 +1,9 @@
 //! Tracks the `kv-backup` pod: its assigned work, its address or the reason it is not running, and its latest
 //! report.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -33,6 +34,9 @@ const REPLICATOR: Program = Program { memory_field: "spec.sites.resources.limits
 /// Seconds that a pod may wait for its volumes before the operator looks up the cause.
 const TIMEOUT_SECONDS: i64 = 30;
 
+/// How long `kv-backup` may take to report a backup that it started just before the request was withdrawn.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
+
 /// The provider's state for `kv-backup`.
 #[derive(Default)]
 pub(super) struct Backups {
@@ -41,6 +45,8 @@ pub(super) struct Backups {
     work: Option<BackupWork>,
     /// The names of the KvBackups that are running.
     pub requested: Vec<String>,
+    /// When each name was last requested, until a report is certain to show the result.
+    last_requested: BTreeMap<String, Instant>,
     /// The latest report and when it was received.
     report: Option<(Arc<Report>, Instant)>,
     /// The error from the last attempt to fetch a report, if it failed.
@@ -59,6 +65,7 @@ impl Backups {
         self.silence = report.err().map(str::to_owned);
         if let Ok(report) = report {
             self.report = Some((Arc::new(report.clone()), Instant::now()));
+            self.last_requested.retain(|_, time| time.elapsed() < REPORT_DELAY);
         }
     }
 }
@@ -73,6 +80,8 @@ pub(crate) struct BackupState {
     pub report: Option<(Arc<Report>, Instant)>,
     /// The error from the last attempt to fetch a report, if it failed.
     pub silence: Option<String>,
+    /// Backups that were requested so recently that the report may not show them yet.
+    pub recently_requested: Vec<String>,
 }
 
 /// The state reported by the cross-site replicator of a cluster with `spec.sites`.
@@ -161,6 +170,7 @@ impl KubernetesProvider {
             spec,
             report,
             silence: backups.silence.clone(),
+            recently_requested: backups.last_requested.keys().cloned().collect(),
         })
     }
 
@@ -173,7 +183,9 @@ impl KubernetesProvider {
 
     /// Replaces the list of requested backups.
     pub(crate) fn request_backups(&self, names: Vec<String>) {
-        lock(&self.backups).requested = names;
+        let mut backups = lock(&self.backups);
+        backups.last_requested.extend(names.iter().map(|name| (name.clone(), Instant::now())));
+        backups.requested = names;
     }
 
     /// Returns the `kv-backup` pods that are not being deleted, newest first. Empty if `kv-backup` should not

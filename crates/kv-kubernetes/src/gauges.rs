@@ -280,6 +280,7 @@ mod tests {
             spec: testing::cluster(spec).spec.backup.unwrap(),
             report: Some((Arc::new(report), Instant::now() - Duration::from_secs(10))),
             silence: Some("no answer".into()),
+            recently_requested: Vec::new(),
         }));
         assert!(samples[&LAG] >= 12);
         let found = [BACKUP_UP, LAST_BACKUP, NEXT_BACKUP, NEXT_DRILL, GOOD_DRILL]

@@ -1,8 +1,8 @@
 //! Computes the status of a KvBackup from its previous status and the `kv-backup` report, without I/O.
 //!
 //! A backup is requested only after its KvBackup has been stored as Running, and it becomes Running only if
-//! the store has no backup with that name. Any backup that later appears under the name must therefore be
-//! this one, so no timestamps need to be compared.
+//! the store has no backup with that name, and a deleted KvBackup has not just requested one. Any backup that later
+//! appears under the name must therefore be this one, so no timestamps need to be compared.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::jiff::Timestamp;
@@ -103,10 +103,10 @@ fn unfinished(backup: &KvBackup, target: &Target, status: &mut KvBackupStatus) -
             let time = time(former).map(|time| format!(", taken at {}", time.0)).unwrap_or_default();
             fails("NameInUse", format!("the store already has a backup {name}{time}; choose another name"))
         }
-        (Phase::Pending, None, Some(_)) => {
+        (Phase::Pending, None, _) if progress.is_some() || state.recently_requested.contains(&name) => {
             waits("NameInUse", format!("an earlier backup named {name} is in progress"))
         }
-        (Phase::Pending, None, None) => {
+        (Phase::Pending, None, _) => {
             status.cluster = Some(state.cluster.clone());
             (Phase::Running, "Queued".to_owned(), QUEUED.to_owned())
         }
@@ -171,6 +171,7 @@ mod tests {
             spec: testing::cluster("backup: {store: {url: 'file:///b'}}").spec.backup.unwrap(),
             report: Some((Arc::new(serde_json::from_value(report).unwrap()), Instant::now())),
             silence: None,
+            recently_requested: Vec::new(),
         }))
     }
 
@@ -222,6 +223,16 @@ mod tests {
         .into_iter()
         .unzip();
         assert_eq!(course(&targets), expected);
+    }
+
+    #[test]
+    fn a_recreated_request_waits_for_the_result_of_the_deleted_one() {
+        let outdated = || {
+            let Target::Archived(state) = empty() else { unreachable!() };
+            Target::Archived(Box::new(BackupState { recently_requested: vec!["monday".into()], ..*state }))
+        };
+        assert_eq!(course(&[outdated(), having(1500)]), ["Pending NameInUse", "Failed NameInUse Failed"]);
+        assert_eq!(course(&[outdated(), empty()]), ["Pending NameInUse", "Running Queued"]);
     }
 
     #[test]
