@@ -210,6 +210,13 @@ impl TermHistory {
         between().chain([latest]).map(|term| term.start.offset).min()
     }
 
+    /// Whether the latest term started with a restart that may have lost writes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_lossy_restart(&self) -> bool {
+        self.0.last().is_some_and(|term| term.is_restart && self.loss_at(term) != DataLoss::None)
+    }
+
     /// The data lost at the start of a term, relative to the previous term in this history.
     #[must_use]
     pub fn loss_at(&self, term: &Term) -> DataLoss {

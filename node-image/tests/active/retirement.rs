@@ -4,7 +4,7 @@ use kv_crdt::floor::Prefix;
 use kv_crdt::{Context, Wire as _};
 use kv_testkit::content::{assert_same, content};
 use kv_testkit::shard::{Shard, accept, config, send_map};
-use kv_testkit::{CLOCK, until};
+use kv_testkit::{CLOCK, Process, until};
 use kv_types::id::Epoch;
 use kv_types::slot::{Slot, SlotSet, key_slot};
 
@@ -39,9 +39,17 @@ fn writes_with_prefix(master: Master<'_>) -> bool {
     Prefix::of(master.state().origin.unwrap()) == Prefix::of_cluster("uid")
 }
 
-/// Kills the only node of a shard, and makes it the master again.
-fn restart(shard: &mut Shard, site: &str) {
-    shard.nodes[0].kill();
+/// A random ID has the prefix by chance once in 65,536 times, so this tries two IDs.
+fn omits_prefix(master: Master<'_>) -> bool {
+    (0..2).any(|_| {
+        master.query::<String>("KV SITE RELEASE", &[]).unwrap();
+        !writes_with_prefix(master)
+    })
+}
+
+/// Ends the only node of a shard with `end`, and makes it the master again.
+fn restart(shard: &mut Shard, site: &str, end: fn(&mut Process)) {
+    end(&mut shard.nodes[0]);
     shard.nodes[0].restart();
     shard.config.epoch = Epoch(shard.config.epoch.0 + 1);
     shard.master().control(&["PREPARE", "uid", "0", &shard.config.epoch.0.to_string(), "ENDED"]).unwrap();
@@ -63,23 +71,30 @@ fn a_promoted_replica_chooses_an_id_that_can_be_retired() {
     assert!(writes_with_prefix(new) && new.state().origin != origin);
 }
 
-/// A random ID has the prefix by chance once in 65,536 times, so this tries two IDs.
 #[test]
 fn a_master_omits_the_prefix_if_it_has_lost_its_data_or_a_site_is_not_upgraded() {
-    let omits_prefix = |master: Master<'_>| {
-        (0..2).any(|_| {
-            master.query::<String>("KV SITE RELEASE", &[]).unwrap();
-            !writes_with_prefix(master)
-        })
-    };
     let mut eu = site("eu", &[], 0);
-    restart(&mut eu, "eu");
+    restart(&mut eu, "eu", Process::kill);
     let master = Master(eu.master(), 0);
     assert!(omits_prefix(master));
     master.hear(1);
     assert!(!omits_prefix(master));
     master.set_upgraded(false);
     assert!(omits_prefix(master));
+}
+
+/// The other site may have writes from an ID that was chosen after the files were written.
+#[test]
+fn a_master_omits_the_prefix_after_a_crash_but_not_after_a_clean_restart() {
+    let mut eu = site("eu", &["--appendonly", "yes"], 0);
+    assert!(writes_with_prefix(Master(eu.master(), 0)));
+    restart(&mut eu, "eu", Process::stop);
+    assert!(!omits_prefix(Master(eu.master(), 0)));
+    restart(&mut eu, "eu", Process::kill);
+    let master = Master(eu.master(), 0);
+    assert!(omits_prefix(master));
+    master.hear(1);
+    assert!(!omits_prefix(master));
 }
 
 #[test]
@@ -102,9 +117,8 @@ fn a_snapshot_keeps_the_floors_under_an_opcode_that_earlier_releases_reject() {
     until("the IDs are retired", || entries(master) == 1);
     assert_eq!(opcode(save()), Some(229));
     let before = context(master);
-    restart(&mut eu, "eu");
-    let master = Master(eu.master(), 0);
-    assert!(context(master) == before && writes_with_prefix(master));
+    restart(&mut eu, "eu", Process::kill);
+    assert_eq!(context(Master(eu.master(), 0)), before);
 }
 
 mod slow {

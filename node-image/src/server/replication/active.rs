@@ -10,6 +10,7 @@ use kv_crdt::protocol::COMMAND;
 use kv_data::active::{self, Site, Updates};
 use kv_data::command::row::{Details, Merge};
 use kv_protocol::sites::{ACTIVE_ACTIVE, DIRECTIVES, MODE_DIRECTIVE, PEERS_DIRECTIVE};
+use kv_protocol::terms::TermHistory;
 use kv_script::Ready;
 use kv_types::directive::Settings;
 use kv_types::slot::SlotSet;
@@ -74,6 +75,8 @@ pub(crate) struct ActiveActive {
     /// Whether this node has switched an empty keyspace to active-active mode, so that no data was written by an
     /// earlier release.
     is_new: bool,
+    /// Whether this master has restarted from files that may lack its last writes, and has not heard from all peers since.
+    may_lack_own_writes: bool,
     /// Whether the shard has replicated from `spec.source`, which may be an active-active site.
     had_source: bool,
     pub(super) merged_slots: u64,
@@ -139,11 +142,19 @@ impl ActiveActive {
         self.had_source && !has_source && !self.is_configured
     }
 
+    /// Called when this node becomes the master with data from its files. The other sites may know a writer ID that the
+    /// files lack. Reusing that ID would make them delete its writes, and the IDs with a prefix are too few to risk that.
+    pub(in crate::server) fn note_restart(&mut self, terms: &TermHistory) {
+        self.may_lack_own_writes = terms.is_lossy_restart();
+    }
+
     fn review_caught_up(&mut self, keyspace: &Keyspace, routing: &Routing) {
+        self.may_lack_own_writes &= !self.has_heard_all(!keyspace.is_empty());
         let is_behind = slots_to_catch_up(keyspace, routing).is_some();
         self.writer.awaits_peers = !self.peers.is_empty() && is_behind;
-        // Otherwise, this shard may have lost its data, and other sites may have writer IDs that it does not know.
-        let knows_writers = !is_behind && (self.writer.awaits_primary || !self.peers.is_empty());
+        // Otherwise, this shard may have lost data, and other sites may have writer IDs that it does not know.
+        let knows_writers =
+            !is_behind && !self.may_lack_own_writes && (self.writer.awaits_primary || !self.peers.is_empty());
         self.writer.prefix = own_prefix(routing).filter(|_| knows_writers);
     }
 

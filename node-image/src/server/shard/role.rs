@@ -104,6 +104,9 @@ impl Server {
                 self.routing.set_data(DataState::Live);
                 self.shard.combined.inherit_across_slots(&self.shard.consensus.peers, self.clock.instant);
                 self.begin_epoch();
+                if is_restart {
+                    self.replication.active.note_restart(self.shard.terms());
+                }
                 self.replication.lead_active_site(
                     &mut self.keyspace,
                     &self.log,
