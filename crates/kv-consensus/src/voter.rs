@@ -91,7 +91,9 @@ impl Voter {
         };
         let is_listening = self.stall.is_some_and(|stall| cx.now < stall.until);
         let revocation = self.active_revocation(cx);
-        let is_draining = revocation.is_some_and(|it| it.is_draining(cx.now, config.failover));
+        // A replica that has promised a newer epoch receives nothing more, even if the master's stream grows.
+        let is_draining =
+            !cx.standing.is_fenced() && revocation.is_some_and(|it| it.is_draining(cx.now, config.failover));
         let is_released = revocation.and_then(|it| it.released).is_some_and(|after| self.granted(cx) < after);
         let is_leased = silent_ms < config.failover.lease_ms && !is_released;
         (is_leased || is_listening || is_draining).then_some(Bound { silent_ms })

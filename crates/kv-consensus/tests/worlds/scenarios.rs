@@ -10,6 +10,7 @@ use kv_types::policy::{Acknowledge, Home, Preferred};
 use kv_types::rebalance::Rebalance;
 use kv_types::topology::Topology;
 
+use crate::data::{Entry, Key};
 use crate::faults::Climate;
 use crate::liveness::{self, Fault};
 use crate::network::Channel;
@@ -439,11 +440,28 @@ fn a_master_that_gives_up_its_lease_is_replaced_before_the_lease_would_expire() 
             world.advance_by(60);
             Fault::NoNewConnections.inject(world, 0);
             world.until("the lease is revoked", |world| world.ledger.revoked > 0);
-            world.within(1000, "a replica acknowledges a write", |world| {
+            world.within(world.spec.failover.lease_ms, "a replica acknowledges a write", |world| {
                 world.nodes[1..].iter().any(|node| node.last_acked.is_some())
             });
         });
     }
+}
+
+/// A master without a lease still deletes expired keys. A replica that has voted no longer receives those deletions.
+#[test]
+fn a_replica_that_has_voted_does_not_wait_for_more_of_the_stream() {
+    run(2, Acknowledge::Async, |world| {
+        world.advance_by(60);
+        Fault::NoNewConnections.inject(world, 0);
+        world.until("the replica has voted", |world| world.nodes[1].state() == NodeState::Fenced);
+        world.operators.clear();
+        world.nodes[0].write(Entry::Delete(Key::new(world.next_key)));
+        for _ in 0..30 {
+            world.tick();
+            assert!(!world.nodes[1].report(&world.uid, world.now).bound, "{}", world.history());
+        }
+        world.restart_operator();
+    });
 }
 
 #[test]
