@@ -41,8 +41,8 @@ free_port() {
   echo "$port"
 }
 
-# in_container IMAGE SCRIPT [OPTION...]: runs SCRIPT in a container that has /backup-restore and no network
+# in_container IMAGE SCRIPT [OPTION...]: runs SCRIPT in a container that has /local-cluster and no network
 in_container() {
-  install -m 755 e2e/release/backup-restore "$work"
-  docker run --rm --network none --volume "$work/backup-restore:/backup-restore:ro" --entrypoint bash "${@:3}" "$1" -euc "$2"
+  install -m 755 e2e/release/local-cluster "$work"
+  docker run --rm --network none --volume "$work/local-cluster:/local-cluster:ro" --entrypoint bash "${@:3}" "$1" -euc "$2"
 }
