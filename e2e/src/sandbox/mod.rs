@@ -8,7 +8,7 @@
 pub(crate) mod cpu;
 pub(crate) mod dns;
 mod fault;
-mod network;
+pub(crate) mod network;
 
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};

@@ -50,6 +50,6 @@ pub(super) fn from_proxy(host: &Host) -> String {
 }
 
 /// A random share of the packets.
-pub(super) fn random(percent: u8) -> String {
+pub(crate) fn random(percent: u8) -> String {
     format!("-m statistic --mode random --probability {}", f64::from(percent) / 100.0)
 }

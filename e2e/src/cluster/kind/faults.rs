@@ -6,6 +6,7 @@ use tokio::process::Command;
 
 use crate::cluster::local::output;
 use crate::cluster::{Error, Result};
+use crate::sandbox::network;
 
 pub(super) async fn docker(arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("docker");
@@ -294,6 +295,15 @@ impl Fault {
     /// If a pod has no address, or docker or iptables fails.
     pub async fn cut_path(from: &Pod, to: &Pod) -> Result<Self> {
         Self::drop_packets(from, &[format!("-s {} -d {}", address(from)?, address(to)?)]).await
+    }
+
+    /// Drops this percentage of the packets between a pod and all other pods.
+    ///
+    /// # Errors
+    /// If the pod has no address, or docker or iptables fails.
+    pub async fn packet_loss(pod: &Pod, percent: u8) -> Result<Self> {
+        let (ip, random) = (address(pod)?, network::random(percent));
+        Self::drop_packets(pod, &[format!("-s {ip} {random}"), format!("-d {ip} {random}")]).await
     }
 
     /// Drops packets that match any of these iptables filters on the pod's Kubernetes node.

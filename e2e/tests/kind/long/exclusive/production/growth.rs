@@ -17,7 +17,7 @@ const RESOURCES: [(&str, &str, u64); 5] = [
 ];
 
 /// The fewest samples that show a trend.
-const MIN_SAMPLES: usize = 6;
+pub const MIN_SAMPLES: usize = 6;
 
 /// The samples of each process, by its name and container ID.
 #[derive(Default)]

@@ -1,4 +1,4 @@
-//! Repeats a cycle of faults and autoscaling steps under writes, for `KV_E2E_SOAK_MINUTES`.
+//! Repeats a cycle of crashes, partial failures and autoscaling steps under writes, for `KV_E2E_SOAK_MINUTES` and at least six times.
 //!
 //! Each cycle ends with the same data and size, so resource usage must level off. A restart would hide a leak.
 //! The nodes of shard 0 are therefore never restarted, and the other components only in the first cycle.
@@ -15,7 +15,7 @@ use kv_e2e::scenario::{self, SETTLE_WITHIN};
 use serde_json::{Value, json};
 
 use super::Production;
-use super::growth::History;
+use super::growth::{History, MIN_SAMPLES};
 use crate::long::backup::plugin;
 use crate::plain::Clients;
 
@@ -26,6 +26,9 @@ const CLEAN_UP: &str = "#!lua flags=allow-cross-slot-keys
         if key:find('^ledger%-') or key:find('^plain:') then redis.call('UNLINK', key) end
     end
     return page[1]";
+
+/// How long each partial failure lasts.
+const PARTIAL_FAILURE: Duration = Duration::from_secs(25);
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -39,18 +42,28 @@ enum Step {
     ScaleIn,
     KillStandbyNode,
     Drill,
+    SlowMaster,
+    MasterAcceptsNoConnections,
+    FailMasterDisk,
+    StallReplica,
+    LosePackets,
 }
 
-const CYCLE: [Step; 9] = {
+const CYCLE: [Step; 14] = {
     use Step::*;
     [
         KillMaster,
+        SlowMaster,
         FreezeMaster,
         ScaleOut,
+        FailMasterDisk,
         PartitionMaster,
+        StallReplica,
         ForceDeleteMaster,
         FreezeStore,
+        MasterAcceptsNoConnections,
         ScaleIn,
+        LosePackets,
         KillStandbyNode,
         Drill,
     ]
@@ -64,6 +77,21 @@ fn bounds(shards: usize, memory: &str) -> Value {
 async fn failover(kind: &Kind, before: &View, shard: usize) -> Result<()> {
     let is_replaced = |view: &View| view.master(shard).is_some() && view.epoch(shard) > before.epoch(shard);
     kind.wait("a failover", SETTLE_WITHIN, is_replaced).await.map(drop)
+}
+
+/// Waits out a partial failure in a shard. Repeated failovers back off, so the cluster may only report the failure.
+async fn endure(kind: &Kind, before: &View, shard: usize) -> Result<()> {
+    let end = tokio::time::sleep(PARTIAL_FAILURE);
+    let has_reacted = |view: &View| view.master(shard) != before.master(shard) || view.holds("Degraded");
+    kind.wait("a failover or a report", PARTIAL_FAILURE, has_reacted).await?;
+    end.await;
+    Ok(())
+}
+
+/// Has a node inject a partial failure into itself, and waits until the failure has ended.
+async fn impair(kind: &Kind, before: &View, (shard, node): (usize, &str), fault: &str) -> Result<()> {
+    kind.query(node, &["KVFAULT", fault, &PARTIAL_FAILURE.as_millis().to_string()]).await?;
+    endure(kind, before, shard).await
 }
 
 /// Returns once the step has had its effect, and any fault has ended.
@@ -98,6 +126,17 @@ async fn take(step: Step, production: &mut Production) -> Result<()> {
         Step::ForceDeleteMaster => {
             kind.delete_pod(master(1), Some(0)).await?;
             failover(kind, &before, 1).await
+        }
+        Step::SlowMaster => impair(kind, &before, (0, master(0)), "SLOW").await,
+        Step::MasterAcceptsNoConnections => impair(kind, &before, (1, master(1)), "NOACCEPT").await,
+        Step::FailMasterDisk => impair(kind, &before, (1, master(1)), "DISK").await,
+        Step::StallReplica => {
+            let replica = before.status.shards[0].nodes.iter().find(|node| node.name != master(0)).unwrap();
+            impair(kind, &before, (0, &replica.name), "STALL").await
+        }
+        Step::LosePackets => {
+            let _loss = Fault::packet_loss(&kind.pod(master(0)).await?, 40).await?;
+            endure(kind, &before, 0).await
         }
         Step::FreezeStore => {
             let _outage = Fault::frozen_machine(production.s3.container()).await?;
@@ -150,13 +189,17 @@ async fn cycle(production: &mut Production, steps: impl Iterator<Item = Step>) -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_faults_lose_no_write_and_leak_nothing() -> Result<()> {
-    let duration = Duration::from_secs(60 * scenario::number("KV_E2E_SOAK_MINUTES", 120)?);
-    let fields = json!({"resources": {"limits": {"memory": "96Mi"}}, "autoscaling": bounds(2, "96Mi")});
+    let duration = Duration::from_secs(60 * scenario::number("KV_E2E_SOAK_MINUTES", 90)?);
+    let fields = json!({
+        "resources": {"limits": {"memory": "96Mi"}},
+        "autoscaling": bounds(2, "96Mi"),
+        "failover": {"gameDays": "Allowed"},
+    });
     let mut production = Production::start("soak", 240, &fields).await?;
     let operators = Api::<Pod>::namespaced(production.primary.kind.client(), OPERATOR_NAMESPACE);
     let (began, mut history) = (Instant::now(), History::default());
     let mut once = Some(Step::RestartServices);
-    while began.elapsed() < duration {
+    for _ in (0..).take_while(|cycles| *cycles < MIN_SAMPLES || began.elapsed() < duration) {
         // A panic prints the status, events and logs.
         cycle(&mut production, once.take().into_iter().chain(CYCLE)).await.unwrap();
         production.healthy().await?;
