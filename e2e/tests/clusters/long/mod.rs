@@ -9,3 +9,4 @@ mod frameworks;
 mod large_data;
 mod outage;
 mod peer;
+mod released_data;

@@ -1,4 +1,4 @@
-//! An upgrade from release 0.2.0, a rollback and a second upgrade, under writes.
+//! An upgrade from an earlier release, a rollback and a second upgrade, under writes.
 
 use std::path::Path;
 use std::time::Instant;
@@ -12,7 +12,6 @@ use crate::long::backup::archived;
 use crate::long::chart::release::Release;
 use crate::long::chart::{CHART, earlier};
 
-const OLD: &str = "e1374a1e";
 const NEW: &str = env!("CARGO_PKG_VERSION");
 
 /// Waits until all pods run the image with this tag, and checks that every feature works.
@@ -38,10 +37,19 @@ async fn runs(production: &Production, ledger: &mut Ledger, tag: &str) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgrade_a_rollback_and_another_upgrade_lose_no_write() -> Result<()> {
-    let old_chart = earlier(OLD, &["operator", "node"])?;
+async fn upgrades_from_release_0_2_and_a_rollback_lose_no_write() -> Result<()> {
+    upgrade_and_roll_back("e1374a1e").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn upgrades_from_release_0_3_and_a_rollback_lose_no_write() -> Result<()> {
+    upgrade_and_roll_back("b2b35d62").await
+}
+
+async fn upgrade_and_roll_back(commit: &str) -> Result<()> {
+    let old_chart = earlier(commit, &["operator", "node"])?;
     let _release = Release::new()?;
-    let old = Release::upgrade(&old_chart, "--reset-values", OLD)?;
+    let old = Release::upgrade(&old_chart, "--reset-values", commit)?;
     let passwords = json!([{"secretRef": {"name": "shop-auth"}}]);
     let fields = json!({
         "config": {"maxmemory": "24mb"},
@@ -59,7 +67,7 @@ async fn an_upgrade_a_rollback_and_another_upgrade_lose_no_write() -> Result<()>
     Release::upgrade(Path::new(CHART), "--reuse-values", NEW)?;
     runs(&production, &mut ledger, NEW).await?;
     Release::roll_back(&old)?;
-    runs(&production, &mut ledger, OLD).await?;
+    runs(&production, &mut ledger, commit).await?;
     Release::upgrade(Path::new(CHART), "--reuse-values", NEW)?;
     runs(&production, &mut ledger, NEW).await?;
 
