@@ -109,26 +109,14 @@ test-monitoring: deployed ## Test the chart's alerts and dashboards with a Prome
 
 .PHONY: test-long
 test-long: export KV_TEST_LONG = 1
-test-long: toolchain ## Run every test at full size, including those on kind
+test-long: toolchain ## Run every test at full size, including those on kind (STAGES=PATTERN, RESUME=1)
 	$(call tools_env,$(TOOLS) lua5.1 nutcracker prometheus php-cli php-laravel-framework php-redis ruby-sidekiq)
 	$(MAKE) micromamba
-	KV_PEER=$$(scripts/install/peer)
-	export KV_PEER
-	scripts/install/peer redis >/dev/null
-	cargo check --locked -p kv-node # with no other crate's features
-	RUSTFLAGS='--cfg fuzzing' cargo check --locked --manifest-path fuzz/Cargo.toml
-	$(MAKE) lint-portability
-	SEEDS=20000 KV_PARTITIONS=12 KV_PEER_KEYS=20000 scripts/test/run long
-	SEEDS=1000000 cargo test --locked --release -p kv-data --test rules
-	$(MAKE) swarm SEED=1 SEEDS=100
-	$(MAKE) swarm SEED=101 SEEDS=12 UPGRADE_FROM=e1374a1e
-	scripts/test/memcheck
-	e2e/olm/validate
-	$(MAKE) deployed
-	$(KIND_ENV)
-	scripts/nextest long-kind
-	$(MAKE) test-ip-families
-	$(MAKE) test-first-steps
+	scripts/release/stages test-long
+
+.PHONY: stages
+stages: ## Show the last result of each stage of test-long, test-release, soak and bench
+	@scripts/release/stages
 
 .PHONY: test-first-steps
 test-first-steps: ## Run the commands of the README and the quickstart in a fresh clone; needs root
@@ -142,16 +130,9 @@ test-ip-families: toolchain ## Test failover, resharding and backups on temporar
 	scripts/test/ip-families dual long::families::
 
 .PHONY: test-release
-test-release: export KV_KIND_NAME = kvcluster-release
 test-release: export KV_PROFILE ?= dev
 test-release: toolchain ## Push a trial release to a local registry, and test every installation method; needs root
-	trap 'e2e/kind/cluster down' EXIT
-	e2e/kind/cluster up
-	e2e/release/test
-	e2e/kind/cluster down
-	e2e/release/packages
-	e2e/release/cargo-install
-	e2e/release/dockerfile
+	scripts/release/stages test-release
 
 .PHONY: test-all
 test-all: test-long # former name
@@ -211,9 +192,8 @@ swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and fa
 .PHONY: soak
 soak: export KV_PROFILE ?= dist
 soak: export KV_E2E_PACE_MS ?= 10
-soak: micromamba deployed ## Run the shipped binaries on kind under faults, and check for leaks (KV_E2E_SOAK_MINUTES=120)
-	$(KIND_ENV)
-	scripts/nextest soak --no-capture
+soak: toolchain micromamba ## Run the shipped binaries on kind under faults, and check for leaks (KV_E2E_SOAK_MINUTES=90)
+	scripts/release/stages soak
 
 .PHONY: fuzz
 fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
@@ -223,14 +203,11 @@ fuzz: ## Run each fuzzer for FUZZ_SECONDS (600); needs a nightly toolchain
 bench: BIN = $${CARGO_TARGET_DIR:-target}/dist
 bench: tools micromamba dist ## Compare with Valkey and Redis, and write docs/reference/benchmarks.md (QUICK=1: short run, print only)
 	$(call tools_env,$(TOOLS) jq nutcracker)
+	[ -n "$(QUICK)" ] || exec scripts/release/stages bench
 	KV_PEER=$$(scripts/install/peer)
 	KV_PEER_REDIS=$$(scripts/install/peer redis)
 	export KV_PEER KV_PEER_REDIS
-	$(BIN)/kv-e2e bench peer $(if $(QUICK),--quick,--write docs/reference/benchmarks.md)
-	$(if $(QUICK),,$(BIN)/kv-e2e bench cache)
-	$(if $(QUICK),,scripts/bench/proxy $(BIN))
-	$(if $(QUICK),,$(MAKE) --assume-old=build BIN=$(BIN) bench-active-active bench-backup bench-migration bench-tiering)
-	$(if $(QUICK),,e2e/kind/cluster prepare && e2e/kind/build-node-image && PROGRAMS=$(BIN) e2e/kind/fleet $(COUNT) </dev/null)
+	$(BIN)/kv-e2e bench peer --quick
 
 .PHONY: bench-proxy
 bench-proxy: tools build ## Compare the proxy with Twemproxy, Envoy (KV_ENVOY) and predixy (KV_PREDIXY)

@@ -234,15 +234,25 @@ mod long {
         assert!(failures.is_empty(), "{failures:#?}");
     }
 
-    #[test]
-    fn no_command_kills_a_process_at_scale() {
-        let mut all = Vec::new();
-        for memory in [Memory::Full, Memory::HalfFull, Memory::Tiered] {
-            for shape in [Shape::MediumElements, Shape::HugeElement, Shape::TinyElements] {
-                all.extend(failures(Setup { shape, memory }, &WAYS, false));
-            }
-        }
+    fn assert_no_command_kills_a_process(shape: Shape, ways: &[&str]) {
+        let setups = [Memory::Full, Memory::HalfFull, Memory::Tiered].map(|memory| Setup { shape, memory });
+        let all = setups.map(|setup| failures(setup, ways, false)).concat();
         assert!(all.is_empty(), "{all:#?}");
+    }
+
+    #[test]
+    fn no_command_on_tiny_elements_kills_a_process_at_scale() {
+        assert_no_command_kills_a_process(Shape::TinyElements, &WAYS);
+    }
+
+    #[test]
+    fn no_command_on_medium_elements_kills_a_process_at_scale() {
+        assert_no_command_kills_a_process(Shape::MediumElements, &WAYS);
+    }
+
+    #[test]
+    fn no_command_on_a_huge_element_kills_a_process_at_scale() {
+        assert_no_command_kills_a_process(Shape::HugeElement, &WAYS);
     }
 
     #[test]
@@ -301,9 +311,6 @@ mod long {
 
     #[test]
     fn snapshots_survive_every_command_on_a_huge_element_at_scale() {
-        let setups = [Memory::Full, Memory::HalfFull, Memory::Tiered]
-            .map(|memory| Setup { shape: Shape::HugeElement, memory });
-        let all = setups.map(|setup| failures(setup, &[DURING_SNAPSHOT], false)).concat();
-        assert!(all.is_empty(), "{all:#?}");
+        assert_no_command_kills_a_process(Shape::HugeElement, &[DURING_SNAPSHOT]);
     }
 }
