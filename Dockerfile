@@ -1,7 +1,7 @@
 # Builds the kvcluster images. Both targets share one build stage.
 #
-#   docker build --target operator -t kvcluster/operator:0.3.0 .
-#   docker build --target node     -t kvcluster/node:0.3.0 .
+#   docker build --target operator -t kvcluster/operator:0.4.0 .
+#   docker build --target node     -t kvcluster/node:0.4.0 .
 #
 # If no image registry is available, e2e/kind/images builds the binaries on the host and passes them
 # as a named build context that overrides the `build` stage. It also uses a locally built base

@@ -25,6 +25,6 @@
   admissionPolicy: true
   allowExternalIPs: false
   leaseReaders: []
-"4": # the release after 0.3.0
+"4": # 0.4.0
   watchNamespaces: []
   monitoring.rules.runbookUrl: docs/operating/runbooks.md

@@ -59,7 +59,7 @@ pub(crate) fn second_shard_note(cluster: &KvCluster, release: Release) -> String
              clients keep their addresses, and reconnect once{}.",
             if spec.proxy.is_none() { "starts proxies if none are running, and " } else { "" },
             if release == Release::Unknown {
-                ", if the nodes and proxies run a release after 0.3.0"
+                ", if the nodes and proxies run release 0.4.0 or later"
             } else {
                 ""
             },
@@ -194,7 +194,7 @@ mod tests {
             (sites("primary: eu"), sites("primary: us"), sites("primary: eu, forceEpoch: 2"));
         for (old, new, addresses, expected) in [
             ("shards: 1", "shards: 2", direct, "and reconnect once. No slots"),
-            ("shards: 1", "shards: 2, image: other", direct, "a release after 0.3.0"),
+            ("shards: 1", "shards: 2, image: other", direct, "release 0.4.0 or later"),
             ("shards: 1", "shards: 2", old_nodes, "because the nodes' image is too old"),
             ("shards: 4", "shards: 1", routed, "return from the proxies"),
             ("shards: 4", "shards: 1", direct, ""),

@@ -135,7 +135,7 @@ impl Follower {
 
     /// The slots that a full standby must copy to make progress. They have shrunk at the primary, but the deletions
     /// come after writes in the stream that the standby has no memory for.
-    /// Both sites need a release after 0.3.0 for this.
+    /// Both sites need release 0.4.0 or later for this.
     async fn shrunk_slots(&mut self, source: &Status, standby: &[Status]) -> Result<SlotSet> {
         let (mut shrunk, now) = (SlotSet::default(), Instant::now());
         if !self.is_standby_full || now < self.next_size_check.max(self.next_copy.0) {
