@@ -210,11 +210,12 @@ impl TermHistory {
         between().chain([latest]).map(|term| term.start.offset).min()
     }
 
-    /// Whether the latest term started with a restart that may have lost writes.
+    /// Whether a restart at or after this Unix time in milliseconds may have lost writes.
     #[doc(hidden)]
     #[must_use]
-    pub fn is_lossy_restart(&self) -> bool {
-        self.0.last().is_some_and(|term| term.is_restart && self.loss_at(term) != DataLoss::None)
+    pub fn has_lossy_restart_since(&self, since_ms: u64) -> bool {
+        let restarts = self.0.iter().filter(|term| term.is_restart && term.predecessor.is_some());
+        restarts.filter(|term| term.started_ms >= since_ms).any(|term| self.loss_at(term) != DataLoss::None)
     }
 
     /// The data lost at the start of a term, relative to the previous term in this history.

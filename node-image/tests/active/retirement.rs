@@ -85,14 +85,16 @@ fn a_master_omits_the_prefix_if_it_has_lost_its_data_or_a_site_is_not_upgraded()
 
 /// The other site may have writes from an ID that was chosen after the files were written.
 #[test]
-fn a_master_omits_the_prefix_after_a_crash_but_not_after_a_clean_restart() {
+fn a_master_omits_the_prefix_between_a_crash_and_contact_with_the_other_site() {
     let mut eu = site("eu", &["--appendonly", "yes"], 0);
     assert!(writes_with_prefix(Master(eu.master(), 0)));
     restart(&mut eu, "eu", Process::stop);
     assert!(!omits_prefix(Master(eu.master(), 0)));
-    restart(&mut eu, "eu", Process::kill);
+    for end in [Process::kill, Process::stop] {
+        restart(&mut eu, "eu", end);
+        assert!(omits_prefix(Master(eu.master(), 0)));
+    }
     let master = Master(eu.master(), 0);
-    assert!(omits_prefix(master));
     master.hear(1);
     assert!(!omits_prefix(master));
 }

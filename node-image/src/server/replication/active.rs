@@ -75,7 +75,7 @@ pub(crate) struct ActiveActive {
     /// Whether this node has switched an empty keyspace to active-active mode, so that no data was written by an
     /// earlier release.
     is_new: bool,
-    /// Whether this master has restarted from files that may lack its last writes, and has not heard from all peers since.
+    /// Whether the shard has recently lost writes in a restart, and this master has not heard from all peers yet.
     may_lack_own_writes: bool,
     /// Whether the shard has replicated from `spec.source`, which may be an active-active site.
     had_source: bool,
@@ -142,10 +142,10 @@ impl ActiveActive {
         self.had_source && !has_source && !self.is_configured
     }
 
-    /// Called when this node becomes the master with data from its files. The other sites may know a writer ID that the
-    /// files lack. Reusing that ID would make them delete its writes, and the IDs with a prefix are too few to risk that.
-    pub(in crate::server) fn note_restart(&mut self, terms: &TermHistory) {
-        self.may_lack_own_writes = terms.is_lossy_restart();
+    /// Called when this node becomes the master. After a restart from old files, the other sites may know a writer ID that
+    /// this shard does not. Reusing that ID would make them delete its writes, and too few IDs have the prefix to risk that.
+    pub(in crate::server) fn on_promotion(&mut self, terms: &TermHistory, now_ms: u64) {
+        self.may_lack_own_writes = terms.has_lossy_restart_since(now_ms.saturating_sub(LONGEST_WAIT_MS));
     }
 
     fn review_caught_up(&mut self, keyspace: &Keyspace, routing: &Routing) {

@@ -104,8 +104,8 @@ impl Server {
                 self.routing.set_data(DataState::Live);
                 self.shard.combined.inherit_across_slots(&self.shard.consensus.peers, self.clock.instant);
                 self.begin_epoch();
-                if is_restart {
-                    self.replication.active.note_restart(self.shard.terms());
+                if !was_master {
+                    self.replication.active.on_promotion(self.shard.terms(), self.clock.unix_ms);
                 }
                 self.replication.lead_active_site(
                     &mut self.keyspace,
