@@ -440,7 +440,7 @@ fn a_master_that_gives_up_its_lease_is_replaced_before_the_lease_would_expire() 
             world.advance_by(60);
             Fault::NoNewConnections.inject(world, 0);
             world.until("the lease is revoked", |world| world.ledger.revoked > 0);
-            world.within(world.spec.failover.lease_ms, "a replica acknowledges a write", |world| {
+            world.within(1000, "a replica acknowledges a write", |world| {
                 world.nodes[1..].iter().any(|node| node.last_acked.is_some())
             });
         });

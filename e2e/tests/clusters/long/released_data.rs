@@ -1,4 +1,5 @@
-//! The current binaries open the files of every earlier release. Each release writes all the formats that it has.
+//! The current binaries open a cluster that an earlier release has stopped: its AOFs, node state, users, certificates, tiered
+//! values and backup archive. The tests in `sites` do the same for the data of sites.
 
 use kv_e2e::cluster::local::Local;
 use kv_e2e::cluster::restore::Restore;
@@ -69,6 +70,13 @@ fn features(release: Release) -> impl Iterator<Item = (&'static str, &'static st
     FEATURES.into_iter().filter(move |(since, ..)| *since <= release).map(|(_, write, read)| (write, read))
 }
 
+async fn rewrite_aof(local: &Local, node: &str) {
+    until("a rewrite", async || local.run(node, &["BGREWRITEAOF"]).await.is_ok()).await;
+    let is_idle =
+        |info: String| info.contains("aof_rewrite_in_progress:0") && info.contains("aof_rewrite_scheduled:0");
+    until("the end of the rewrite", async || local.info(node).await.is_ok_and(is_idle)).await;
+}
+
 async fn fill(local: &Local, release: Release) -> Result<()> {
     let master = first_master(local).await?;
     let writes = |round| features(release).map(move |(write, _)| write.replace('#', round));
@@ -84,10 +92,9 @@ async fn fill(local: &Local, release: Release) -> Result<()> {
         }
         assert!(info_number(&local.info(&master).await?, "tiering_cold_bytes") > Some(0));
     }
-    until("a rewrite", async || local.run(&master, &["BGREWRITEAOF"]).await.is_ok()).await;
-    let is_idle =
-        |info: String| info.contains("aof_rewrite_in_progress:0") && info.contains("aof_rewrite_scheduled:0");
-    until("the end of the rewrite", async || local.info(&master).await.is_ok_and(is_idle)).await;
+    for node in ["shop-0-0", "shop-0-1"] {
+        rewrite_aof(local, node).await;
+    }
     run_all(local, writes(ROUNDS[1])).await.map(drop)
 }
 

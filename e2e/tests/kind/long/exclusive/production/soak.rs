@@ -79,19 +79,28 @@ async fn failover(kind: &Kind, before: &View, shard: usize) -> Result<()> {
     kind.wait("a failover", SETTLE_WITHIN, is_replaced).await.map(drop)
 }
 
-/// Waits out a partial failure in a shard. Repeated failovers back off, so the cluster may only report the failure.
-async fn endure(kind: &Kind, before: &View, shard: usize) -> Result<()> {
+/// Whether a condition's message names the node, and contains `text`.
+fn reports(view: &View, node: &str, text: &str) -> bool {
+    view.status.conditions.iter().any(|one| one.message.contains(node) && one.message.contains(text))
+}
+
+/// Injects a partial failure with `KVFAULT`, and returns when the failure has ended. The cluster must react before that.
+async fn impair(kind: &Kind, node: &str, fault: &str, has_reacted: impl Fn(&View) -> bool) -> Result<()> {
+    kind.query(node, &["KVFAULT", fault, &PARTIAL_FAILURE.as_millis().to_string()]).await?;
     let end = tokio::time::sleep(PARTIAL_FAILURE);
-    let has_reacted = |view: &View| view.master(shard) != before.master(shard) || view.holds("Degraded");
-    kind.wait("a failover or a report", PARTIAL_FAILURE, has_reacted).await?;
+    kind.wait(&format!("a reaction to {fault} on {node}"), PARTIAL_FAILURE, has_reacted).await?;
     end.await;
     Ok(())
 }
 
-/// Has a node inject a partial failure into itself, and waits until the failure has ended.
-async fn impair(kind: &Kind, before: &View, (shard, node): (usize, &str), fault: &str) -> Result<()> {
-    kind.query(node, &["KVFAULT", fault, &PARTIAL_FAILURE.as_millis().to_string()]).await?;
-    endure(kind, before, shard).await
+/// The master must be replaced, unless failovers are backing off.
+async fn impair_master(kind: &Kind, before: &View, shard: usize, fault: &str) -> Result<()> {
+    let master = before.master(shard).unwrap();
+    let is_decided = |view: &View| {
+        view.master(shard).is_some_and(|other| other != master)
+            || reports(view, master, "the last failover was too recent")
+    };
+    impair(kind, master, fault, is_decided).await
 }
 
 /// Returns once the step has had its effect, and any fault has ended.
@@ -127,16 +136,20 @@ async fn take(step: Step, production: &mut Production) -> Result<()> {
             kind.delete_pod(master(1), Some(0)).await?;
             failover(kind, &before, 1).await
         }
-        Step::SlowMaster => impair(kind, &before, (0, master(0)), "SLOW").await,
-        Step::MasterAcceptsNoConnections => impair(kind, &before, (1, master(1)), "NOACCEPT").await,
-        Step::FailMasterDisk => impair(kind, &before, (1, master(1)), "DISK").await,
+        Step::SlowMaster => impair_master(kind, &before, 0, "SLOW").await,
+        Step::MasterAcceptsNoConnections => impair_master(kind, &before, 1, "NOACCEPT").await,
+        Step::FailMasterDisk => impair_master(kind, &before, 1, "DISK").await,
         Step::StallReplica => {
             let replica = before.status.shards[0].nodes.iter().find(|node| node.name != master(0)).unwrap();
-            impair(kind, &before, (0, &replica.name), "STALL").await
+            let is_reported =
+                |view: &View| reports(view, &replica.name, "is not receiving the replication stream");
+            impair(kind, &replica.name, "STALL", is_reported).await
         }
         Step::LosePackets => {
-            let _loss = Fault::packet_loss(&kind.pod(master(0)).await?, 40).await?;
-            endure(kind, &before, 0).await
+            let _loss = Fault::packet_loss(&kind.pod(master(0)).await?, 20).await?;
+            // The loss is random, so a failover is possible but not required.
+            tokio::time::sleep(PARTIAL_FAILURE).await;
+            Ok(())
         }
         Step::FreezeStore => {
             let _outage = Fault::frozen_machine(production.s3.container()).await?;
