@@ -19,6 +19,13 @@ fn goal(issued: &Issued) -> Goal {
     Goal { mode: Some(Mode::Require), issued: issued.clone(), clients: None, grace: 3600 }
 }
 
+/// The key type is the default of rcgen, which an update could change.
+#[test]
+fn certificates_have_the_documented_key_type() {
+    let key = rcgen::KeyPair::from_pem(&new_ca().issued.key).unwrap();
+    assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P384_SHA384);
+}
+
 #[test]
 fn a_certificate_is_renewed_after_two_thirds_and_for_new_names() {
     let first = new_ca();
