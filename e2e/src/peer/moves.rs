@@ -178,7 +178,7 @@ impl Scenario for Moves {
         let longest = row("longest request for a migrating slot", Unit::Millis, Goal::Value(50.0));
         let meanwhile = row("p99 of requests meanwhile", Unit::Millis, Goal::Ratio(1.0));
         if !self.is_bulk {
-            let limit = row("the same bytes over a bare loopback connection", Unit::Seconds, Goal::None);
+            let limit = row("the same bytes over a loopback connection", Unit::Seconds, Goal::None);
             return vec![row("duration", Unit::Seconds, Goal::Ratio(0.5)), longest, meanwhile, limit];
         }
         vec![
