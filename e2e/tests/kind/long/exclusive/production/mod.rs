@@ -22,6 +22,10 @@ use crate::long::backup::{archived, query};
 
 const HEAL_WITHIN: Duration = Duration::from_secs(900);
 
+/// Messages of nodes that exit on purpose. A force-deleted pod can still hold the volume's lock when its replacement starts, and a
+/// master with a failed disk exits once it has been replaced.
+const EXPECTED_EXITS: [&str; 2] = ["another kv-node is using", "cannot store its new role"];
+
 /// A KvCluster in its own namespace, in which every container has a memory limit.
 struct Site {
     kind: Kind,
@@ -164,10 +168,12 @@ impl Production {
                 let statuses =
                     pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
                 for exit in statuses.filter_map(|status| status.last_state.as_ref()?.terminated.as_ref()) {
-                    // A force-deleted pod can still hold the volume's lock when its replacement starts.
-                    let was_locked_out =
-                        exit.message.as_ref().is_some_and(|log| log.contains("another kv-node is using"));
-                    assert!(exit.exit_code == 137 || was_locked_out, "{} crashed: {exit:?}", pod.name_any());
+                    let is_expected = |log: &String| EXPECTED_EXITS.iter().any(|reason| log.contains(reason));
+                    assert!(
+                        exit.exit_code == 137 || exit.message.as_ref().is_some_and(is_expected),
+                        "{} crashed: {exit:?}",
+                        pod.name_any()
+                    );
                 }
             }
         }

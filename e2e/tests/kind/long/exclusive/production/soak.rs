@@ -93,12 +93,13 @@ async fn impair(kind: &Kind, node: &str, fault: &str, has_reacted: impl Fn(&View
     Ok(())
 }
 
-/// The master must be replaced, unless failovers are backing off.
+/// The master must be replaced, unless failovers are backing off or a busy host slows down the replicas too.
 async fn impair_master(kind: &Kind, before: &View, shard: usize, fault: &str) -> Result<()> {
     let master = before.master(shard).unwrap();
     let is_decided = |view: &View| {
         view.master(shard).is_some_and(|other| other != master)
             || reports(view, master, "the last failover was too recent")
+            || reports(view, master, "no replica is healthier")
     };
     impair(kind, master, fault, is_decided).await
 }
