@@ -210,11 +210,13 @@ impl TermHistory {
         between().chain([latest]).map(|term| term.start.offset).min()
     }
 
-    /// Whether a restart at or after this Unix time in milliseconds may have lost writes.
+    /// Whether a recent restart at or after this Unix time in milliseconds may have lost writes.
     #[doc(hidden)]
     #[must_use]
     pub fn has_lossy_restart_since(&self, since_ms: u64) -> bool {
-        let restarts = self.0.iter().filter(|term| term.is_restart && term.predecessor.is_some());
+        // The loss of an older term would be unknown, because the term before it may have been dropped.
+        let recent = self.0.iter().rev().take(RECENT_TERMS - 1);
+        let restarts = recent.filter(|term| term.is_restart && term.predecessor.is_some());
         restarts.filter(|term| term.started_ms >= since_ms).any(|term| self.loss_at(term) != DataLoss::None)
     }
 

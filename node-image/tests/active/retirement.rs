@@ -2,6 +2,7 @@
 
 use kv_crdt::floor::Prefix;
 use kv_crdt::{Context, Wire as _};
+use kv_protocol::terms::RECENT_TERMS;
 use kv_testkit::content::{assert_same, content};
 use kv_testkit::shard::{Shard, accept, config, send_map};
 use kv_testkit::{CLOCK, Process, until};
@@ -88,8 +89,10 @@ fn a_master_omits_the_prefix_if_it_has_lost_its_data_or_a_site_is_not_upgraded()
 fn a_master_omits_the_prefix_between_a_crash_and_contact_with_the_other_site() {
     let mut eu = site("eu", &["--appendonly", "yes"], 0);
     assert!(writes_with_prefix(Master(eu.master(), 0)));
-    restart(&mut eu, "eu", Process::stop);
-    assert!(!omits_prefix(Master(eu.master(), 0)));
+    for _ in 0..RECENT_TERMS + 2 {
+        restart(&mut eu, "eu", Process::stop);
+        assert!(!omits_prefix(Master(eu.master(), 0)));
+    }
     for end in [Process::kill, Process::stop] {
         restart(&mut eu, "eu", end);
         assert!(omits_prefix(Master(eu.master(), 0)));

@@ -75,7 +75,7 @@ pub(crate) struct ActiveActive {
     /// Whether this node has switched an empty keyspace to active-active mode, so that no data was written by an
     /// earlier release.
     is_new: bool,
-    /// Whether the shard has recently lost writes in a restart, and this master has not heard from all peers yet.
+    /// Whether a recent restart may have lost writes, and this master has not heard from all peers yet.
     may_lack_own_writes: bool,
     /// Whether the shard has replicated from `spec.source`, which may be an active-active site.
     had_source: bool,
