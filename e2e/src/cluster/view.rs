@@ -175,6 +175,12 @@ impl View {
         self.condition(kind).is_some_and(|condition| condition.status == "True")
     }
 
+    /// Whether a condition's message names the node, and contains `text`.
+    #[must_use]
+    pub fn reports(&self, node: &str, text: &str) -> bool {
+        self.status.conditions.iter().any(|one| one.message.contains(node) && one.message.contains(text))
+    }
+
     /// Whether the Ready condition is True.
     #[must_use]
     pub fn ready(&self) -> bool {

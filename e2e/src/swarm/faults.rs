@@ -134,7 +134,7 @@ async fn impair_master(site: &Site, shard: &Shard, how: &str) -> Result<()> {
     let (mut client, port) = (Client::new(&site.endpoint, Route::Masters), site.endpoint.port(master)?);
     let is_decided = |view: &View| {
         view.master(shard.index.into()).is_some_and(|other| other != master)
-            || reports(view, master, "the last failover was too recent")
+            || view.reports(master, "the last failover was too recent")
     };
     eventually(&format!("a failover after KVFAULT {how}"), async || {
         client.query::<()>(port, 0, &["KVFAULT", how, "5000"]).await?;
@@ -150,15 +150,10 @@ async fn stall_replica(site: &Site, shard: &Shard) -> Result<()> {
     let replica = replica.map_or("", String::as_str);
     let (mut client, port) = (Client::new(&site.endpoint, Route::Masters), site.endpoint.port(replica)?);
     client.query::<()>(port, 0, &["KVFAULT", "STALL", "60000"]).await?;
-    let is_reported = |view: &View| reports(view, replica, "is not receiving the replication stream");
+    let is_reported = |view: &View| view.reports(replica, "is not receiving the replication stream");
     site.wait(&format!("a report that {replica} has stalled"), is_reported).await?;
     // A partial failure replaces the previous one.
     client.query(port, 0, &["KVFAULT", "SLOW", "0"]).await
-}
-
-/// Whether a condition's message names the node, and contains `text`.
-fn reports(view: &View, node: &str, text: &str) -> bool {
-    view.status.conditions.iter().any(|one| one.message.contains(node) && one.message.contains(text))
 }
 
 async fn freeze_shard(site: &Site, shard: &Shard) -> Result<()> {

@@ -79,11 +79,6 @@ async fn failover(kind: &Kind, before: &View, shard: usize) -> Result<()> {
     kind.wait("a failover", SETTLE_WITHIN, is_replaced).await.map(drop)
 }
 
-/// Whether a condition's message names the node, and contains `text`.
-fn reports(view: &View, node: &str, text: &str) -> bool {
-    view.status.conditions.iter().any(|one| one.message.contains(node) && one.message.contains(text))
-}
-
 /// Injects a partial failure with `KVFAULT`, and returns when the failure has ended. The cluster must react before that.
 async fn impair(kind: &Kind, node: &str, fault: &str, has_reacted: impl Fn(&View) -> bool) -> Result<()> {
     kind.query(node, &["KVFAULT", fault, &PARTIAL_FAILURE.as_millis().to_string()]).await?;
@@ -98,8 +93,8 @@ async fn impair_master(kind: &Kind, before: &View, shard: usize, fault: &str) ->
     let master = before.master(shard).unwrap();
     let is_decided = |view: &View| {
         view.master(shard).is_some_and(|other| other != master)
-            || reports(view, master, "the last failover was too recent")
-            || reports(view, master, "no replica is healthier")
+            || view.reports(master, "the last failover was too recent")
+            || view.reports(master, "no replica is healthier")
     };
     impair(kind, master, fault, is_decided).await
 }
@@ -143,7 +138,7 @@ async fn take(step: Step, production: &mut Production) -> Result<()> {
         Step::StallReplica => {
             let replica = before.status.shards[0].nodes.iter().find(|node| node.name != master(0)).unwrap();
             let is_reported =
-                |view: &View| reports(view, &replica.name, "is not receiving the replication stream");
+                |view: &View| view.reports(&replica.name, "is not receiving the replication stream");
             impair(kind, &replica.name, "STALL", is_reported).await
         }
         Step::LosePackets => {
