@@ -45,8 +45,8 @@ pub(super) struct Backups {
     work: Option<BackupWork>,
     /// The names of the KvBackups that are running.
     pub requested: Vec<String>,
-    /// When each name was last requested, until a report is certain to show the result.
-    last_requested: BTreeMap<String, Instant>,
+    /// When each earlier request was withdrawn, until a report is certain to show its result.
+    withdrawn: BTreeMap<String, Instant>,
     /// The latest report and when it was received.
     report: Option<(Arc<Report>, Instant)>,
     /// The error from the last attempt to fetch a report, if it failed.
@@ -65,8 +65,18 @@ impl Backups {
         self.silence = report.err().map(str::to_owned);
         if let Ok(report) = report {
             self.report = Some((Arc::new(report.clone()), Instant::now()));
-            self.last_requested.retain(|_, time| time.elapsed() < REPORT_DELAY);
+            self.withdrawn.retain(|_, time| time.elapsed() < REPORT_DELAY);
         }
+    }
+
+    fn request(&mut self, names: Vec<String>) {
+        let earlier = std::mem::replace(&mut self.requested, names);
+        let withdrawn = earlier.into_iter().filter(|name| !self.requested.contains(name));
+        self.withdrawn.extend(withdrawn.map(|name| (name, Instant::now())));
+    }
+
+    fn recently_requested(&self) -> Vec<String> {
+        self.requested.iter().chain(self.withdrawn.keys()).cloned().collect()
     }
 }
 
@@ -170,7 +180,7 @@ impl KubernetesProvider {
             spec,
             report,
             silence: backups.silence.clone(),
-            recently_requested: backups.last_requested.keys().cloned().collect(),
+            recently_requested: backups.recently_requested(),
         })
     }
 
@@ -183,9 +193,7 @@ impl KubernetesProvider {
 
     /// Replaces the list of requested backups.
     pub(crate) fn request_backups(&self, names: Vec<String>) {
-        let mut backups = lock(&self.backups);
-        backups.last_requested.extend(names.iter().map(|name| (name.clone(), Instant::now())));
-        backups.requested = names;
+        lock(&self.backups).request(names);
     }
 
     /// Returns the `kv-backup` pods that are not being deleted, newest first. Empty if `kv-backup` should not
@@ -284,4 +292,25 @@ fn eviction(pods: &[Arc<Pod>]) -> Option<String> {
         let remedy = "request enough ephemeral-storage and memory in spec.restore.resources, or set spec.restore.scratch";
         Some(format!("pod {} was evicted ({}); {remedy}", pod.name_any(), why.trim_end_matches([' ', '.'])))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_counts_as_requested_until_a_report_can_show_it() {
+        let mut backups = Backups::default();
+        let report_later = |backups: &mut Backups| {
+            backups.withdrawn.values_mut().for_each(|time| *time -= REPORT_DELAY);
+            backups.note(Ok(&Report::default()));
+            backups.recently_requested()
+        };
+        backups.request(vec!["monday".into()]);
+        assert_eq!(report_later(&mut backups), ["monday"]);
+        backups.request(Vec::new());
+        backups.note(Ok(&Report::default()));
+        assert_eq!(backups.recently_requested(), ["monday"]);
+        assert!(report_later(&mut backups).is_empty());
+    }
 }
