@@ -177,11 +177,20 @@ async fn pods_are_labelled_though_the_status_must_wait_or_is_refused() {
     };
     let update = StatusReport { generation: 1, overview, shards: 1, ..StatusReport::default() };
     let requested = || lock(&server.requests).drain(..).map(|(_, path, _)| path).collect::<Vec<_>>();
+    // These votes are not polled again, so the backlog lasts until they are dropped.
+    let vote = |_| crate::priority::VOTES.run(std::future::pending::<()>());
+    let mut votes = Box::pin(futures::future::join_all((0..4).map(vote)));
+    timeout(Duration::ZERO, &mut votes).await.unwrap_err();
+    tokio::time::pause();
+    publisher.status(&update).await.unwrap();
+    tokio::time::resume();
+    assert!(requested().is_empty() && publisher.due().is_some(), "votes go first");
+
     let other_clusters = publish::STATUS_WRITERS.acquire_many(4).await;
     publisher.status(&update).await.unwrap();
-    assert_eq!(requested(), ["pods/shop-0-1", "pods/shop-0-0"], "the new master first");
+    assert_eq!(requested(), ["pods/shop-0-1", "pods/shop-0-0"], "no second wait, and the new master first");
     assert!(publisher.due().is_some(), "the status is still to be written");
-    drop(other_clusters);
+    drop((votes, other_clusters));
     publisher.status(&update).await.unwrap_err();
     assert_eq!(requested(), ["pods/shop-0-1", "pods/shop-0-0", "kvclusters/shop/status"]);
 }
