@@ -99,6 +99,15 @@ fn a_cluster_that_is_made_again_has_the_data_of_its_volumes() {
     assert!(log.contains("WRONGCLUSTER"), "{log}");
 }
 
+/// Two nodes with one ID could both become master.
+#[test]
+fn a_node_rejects_a_copy_of_the_volume_of_another_member() {
+    let (mut a, _b) = shard();
+    a.stop();
+    let log = a.restart_in_vain_with(&["--kv-node-name", "s-0-1"]);
+    assert!(log.contains("The volume belongs to s-0-0") && log.contains("WRONGCLUSTER"), "{log}");
+}
+
 #[test]
 fn who_has_a_report_is_told_only_what_grew_until_something_changes() {
     let (master, replica) = shard();

@@ -176,7 +176,7 @@ impl Routing {
     /// and is accepted if this node had the same name in that cluster.
     ///
     /// # Errors
-    /// Fails if the directory belongs to a node in another cluster or shard, or cannot be written.
+    /// Fails if the directory belongs to another node, or cannot be written.
     pub fn new(
         mut file: NodeStateFile,
         identity: Option<Identity>,
@@ -188,7 +188,15 @@ impl Routing {
                 known.uid.as_ref().is_none_or(|uid| *uid == identity.uid),
                 known.shard.is_none_or(|shard| shard == identity.shard),
             );
-            if !same_shard || !(same_cluster || had_name(known.config.as_ref(), known.id, &identity.name)) {
+            // A copy of another member's volume has that member's ID, and would share its votes and its role.
+            if !same_shard || !had_name(known.config.as_ref(), known.id, &identity.name) {
+                if let Some(owner) = known.config.as_ref().and_then(|config| config.member(known.id)) {
+                    crate::warning!(
+                        "The volume belongs to {}. Attach it to that node, or give {} an empty volume",
+                        owner.name,
+                        identity.name
+                    );
+                }
                 let uid = known.uid.clone().unwrap_or(ClusterUid(String::new()));
                 return Err(Refusal::WrongCluster { uid, shard: known.shard.unwrap_or_default() });
             }
@@ -669,9 +677,9 @@ impl Routing {
     }
 }
 
-/// Whether the node had this name in the earlier cluster described by `config`. If the node is no longer a
-/// member, its name must match the members' names except for the ordinal. Without a configuration, there was
-/// no earlier cluster whose data could be adopted by mistake.
+/// Whether the node had this name in its stored configuration. If the node is no longer a member, its name must
+/// match the members' names except for the ordinal. Without a configuration, there is no data that could be
+/// adopted by mistake.
 fn had_name(config: Option<&ShardConfig>, id: NodeId, name: &str) -> bool {
     let shard = |name: &str| name.rsplit_once('-').map(|(shard, _)| shard.to_owned());
     let Some(config) = config else { return true };
