@@ -22,12 +22,21 @@ fn build_dir_of_test() -> Option<PathBuf> {
     Some(out.ancestors().nth(3).filter(|dir| dir.ends_with("build"))?.parent()?.to_owned())
 }
 
+/// The path of a binary of the package under test: in `KV_BIN_DIR` if set, or else in [`build_dir`].
+pub fn path(name: &str) -> PathBuf {
+    chosen_dir().unwrap_or_else(build_dir).join(name)
+}
+
+fn chosen_dir() -> Option<PathBuf> {
+    std::env::var_os("KV_BIN_DIR").map(|dir| std::path::absolute(dir).unwrap())
+}
+
 /// The directory that contains the `required` binaries: `KV_BIN_DIR` if set, or else [`build_dir`].
 ///
 /// # Errors
 /// If one of them is missing, or if a test would use a binary in the build directory that is older than its sources.
 pub fn find(required: &[&str]) -> Result<PathBuf, String> {
-    let chosen = std::env::var_os("KV_BIN_DIR").map(|dir| std::path::absolute(dir).unwrap());
+    let chosen = chosen_dir();
     let is_test = build_dir_of_test().is_some();
     // scripts/nextest has just built every binary, and edits during its run must not fail tests.
     let may_be_stale = is_test && chosen.is_none() && std::env::var_os("KV_WORKSPACE_IS_BUILT").is_none();

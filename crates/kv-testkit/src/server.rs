@@ -9,9 +9,9 @@ use tempfile::TempDir;
 
 use crate::{Child, binaries, cgroup, eventually, free_port, tiering, timeout, until};
 
-/// The node that Cargo builds for the tests of `kv-node`. `KV_TEST_IO_THREADS` sets the default `io-threads` for every node.
+/// The node under test. `KV_TEST_IO_THREADS` sets the default `io-threads` for every node.
 /// `KV_TEST_ALL_COLD` makes nodes spill each command's values to disk right after it runs.
-static NODE: LazyLock<String> = LazyLock::new(|| binaries::build_dir().join("kv-node").display().to_string());
+static NODE: LazyLock<String> = LazyLock::new(|| binaries::path("kv-node").display().to_string());
 
 /// Placeholder for a free port. Each occurrence gets a different one.
 pub const FREE: &str = "{free}";

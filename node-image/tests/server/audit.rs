@@ -209,7 +209,7 @@ mod slow {
     #[test]
     fn a_blocked_output_stalls_no_client_and_every_event_is_reported_later() {
         let (port, dir) = (free_port(), tempfile::tempdir().unwrap());
-        let mut command = Command::new(binaries::build_dir().join("kv-node"));
+        let mut command = Command::new(binaries::path("kv-node"));
         command.args(["--bind", "127.0.0.1", "--port", &port.to_string()]).current_dir(&dir);
         let mut node = Child::spawn(command.stdout(Stdio::piped())).unwrap();
         until("the node listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());

@@ -88,7 +88,7 @@ impl Cluster {
 
     /// Builds a command that uses `dir` instead of the cluster's directory.
     pub fn command_in(&self, dir: &Path, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kv-operator"));
+        let mut command = Command::new(kv_testkit::binaries::path("kv-operator"));
         command.args(["local", "--dir"]).arg(dir).args(args).env("KV_NODE", node_program());
         command.stdin(Stdio::null());
         command

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 pub use client::Client;
-use kv_testkit::{Child, free_port, until};
+use kv_testkit::{Child, binaries, free_port, until};
 use tempfile::TempDir;
 
 /// A redis-server.
@@ -124,7 +124,7 @@ impl Proxy {
     pub fn launch(ports: &[u16], settings: &str) -> Self {
         let folder = TempDir::new().unwrap();
         std::fs::write(folder.path().join("proxy.yaml"), settings).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_kv-proxy"));
+        let mut command = Command::new(binaries::path("kv-proxy"));
         command.args("--config proxy.yaml --listen 127.0.0.1:0 --health-listen 127.0.0.1:0".split(' '));
         command.args(ports.iter().map(|port| format!("127.0.0.1:{port}"))).env_remove("KV_PASSWORD");
         let mut process = Child::spawn(command.current_dir(&folder).stderr(Stdio::piped())).unwrap();
