@@ -87,7 +87,7 @@ async fn only_new_clusters_advertise_hostnames_by_default() {
             0 => before[0].clone(),
             _ => server.body(&Method::PATCH, path),
         };
-        let kind = config.remove(endpoints::DIRECTIVE).unwrap_or_default();
+        let kind = config.remove(crate::endpoints::DIRECTIVE).unwrap_or_default();
         (kind, written("configmaps/shop-config", configs), written("statefulsets/shop-0", sets))
     }
     let (kind, config, set) = apply("", &[], &[]).await;
