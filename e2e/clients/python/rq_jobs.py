@@ -22,6 +22,8 @@ def answer(number: int) -> int:
 
 def use(number: int) -> None:
     worker.supervise()
+    # On a slow host, late jobs would otherwise accumulate and delay all later ones.
+    rounds.until(lambda: all(queue.is_empty() for queue in queues))
     queue = queues[number % len(queues)]
     if number % 10 == 0:
         job = queue.enqueue_in(timedelta(seconds=1), "rq_jobs.answer", number)
