@@ -185,7 +185,7 @@ explore: toolchain ## Run the randomised tests of the node with a new seed (SEED
 	PROPTEST_RNG_SEED=$$SEED cargo test --locked --workspace --test node -- differential:: fuzz:: crash:: peers:: transactions:: partitions::
 
 .PHONY: swarm
-swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and faults on local clusters (SEED=1 SEEDS=1 JOBS=6 WITHOUT=FEATURE,... UPGRADE_FROM=COMMIT)
+swarm: $(if $(KV_BIN_DIR),,build) ## Test random combinations of features and faults on local clusters (SEED=1 SEEDS=1 JOBS=3 WITHOUT=FEATURE,... UPGRADE_FROM=COMMIT)
 	$(or $(KV_BIN_DIR),$(BIN))/kv-e2e swarm --logs $${CARGO_TARGET_DIR:-target}/swarm \
 	  $(SEED:%=--seed %) $(SEEDS:%=--seeds %) $(JOBS:%=--jobs %) $(WITHOUT:%=--without %) $(UPGRADE_FROM:%=--upgrade-from %)
 

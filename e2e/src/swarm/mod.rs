@@ -44,8 +44,8 @@ pub struct Options {
     /// exercise every allowed pair.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub seeds: u64,
-    /// Number of seeds that run concurrently.
-    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u8).range(1..=8))]
+    /// Number of seeds that run concurrently. The default saturates two cores.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=8))]
     pub jobs: u8,
     /// Features to switch off, separated by commas.
     #[arg(long, value_delimiter = ',')]
@@ -107,13 +107,17 @@ pub fn run(options: &Options) -> Result<()> {
         allowed.len()
     );
 
-    if let Some((plan, Err(failure))) = outcomes.iter().find(|(_, outcome)| outcome.is_err()) {
+    let has_failed = |outcome: &failure::Result<_>| !matches!(outcome, Ok(_) | Err(Failure::Interrupted));
+    if let Some((plan, Err(failure))) = outcomes.iter().find(|(_, outcome)| has_failed(outcome)) {
         let smallest = if options.no_shrink { (*plan).clone() } else { runner.shrink(plan, failure) };
         let (features, replay) = (feature::list(&smallest.features), smallest.replay());
         return Err(Error::Unexpected(format!(
             "seed {} fails with [{features}]; replay it with: {replay}",
             plan.seed
         )));
+    }
+    if exercised.len() < plans.len() {
+        return Err(Error::Unexpected(Failure::Interrupted.to_string()));
     }
     let is_full = options.seeds >= FULL_RUN && off.is_empty() && options.upgrade_from.is_none();
     let required = if is_full { allowed } else { feature::pairs(plans.iter().map(|plan| &plan.features)) };
