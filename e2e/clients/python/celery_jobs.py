@@ -59,5 +59,4 @@ else:
     for number, job in answered.items():
         if (kept := app.AsyncResult(job).result) != wanted(number):
             rounds.say(f"lost {number} {kept}")
-    worker.process.kill()
-    worker.process.wait()
+    worker.kill()

@@ -1,6 +1,7 @@
 """Argument parsing, the main loop and worker supervision shared by the framework clients. See ../README.md."""
 
 import ctypes
+import faulthandler
 import signal
 import subprocess
 import sys
@@ -34,6 +35,7 @@ def count(use: Callable[[int], None]) -> list[int]:
             name = type(error).__name__  # each library has its own timeout class
             say(f"{'late' if 'Timeout' in name else 'error'} {number} {name}: {error}")
         time.sleep(0.02)
+    faulthandler.dump_traceback_later(50)  # shows where a client hangs, before the test gives up on it
     return done
 
 
@@ -74,4 +76,8 @@ class Worker:
 
     def stop(self) -> None:
         self.process.terminate()
+        self.process.wait()
+
+    def kill(self) -> None:
+        self.process.kill()
         self.process.wait()

@@ -1,5 +1,6 @@
 """Runs jobs on an RQ worker until stdin is closed. See ../README.md for arguments and output."""
 
+import os
 import sys
 from datetime import timedelta
 
@@ -43,11 +44,12 @@ if __name__ == "__main__":
     if sys.argv[4:] == ["work"]:
         import rq_jobs  # noqa: F401 (avoids importing it for every job)
 
+        os.register_at_fork(after_in_child=rounds.end_with_parent)
         Worker(queues, connection=connection).work(with_scheduler=True, logging_level="CRITICAL")
         sys.exit()
     worker = rounds.Worker(*sys.argv, "work")
     done = set(rounds.count(use))
-    worker.stop()
+    worker.kill()  # RQ's graceful shutdown can take a minute, even with Redis
     for number, job in zip(taken, Job.fetch_many(taken.values(), connection=connection)):
         if job is None or (number in done and number % 10 and job.return_value() != number):
             rounds.say(f"lost {number} {job and job.get_status()}")
