@@ -112,6 +112,19 @@ fn standalone_clients_of_a_service_get_no_redirect_after_a_switchover() {
     assert_eq!(b.run::<String>(&["GET", "a"]).unwrap(), "2");
 }
 
+/// A client that gets no reply retries its request, and would repeat a write.
+#[test]
+fn a_forwarded_connection_stays_open_until_its_last_request_is_answered() {
+    let (a, b) = shard(&["--kv-linger", "3000", "--enable-debug-command", "yes"]);
+    switch_over(&a, &b);
+    let mut client = connect_from_elsewhere(&a);
+    client.write_all(b"DEBUG SLEEP 4\r\n").unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    let mut replies = String::new();
+    client.read_to_string(&mut replies).unwrap();
+    assert_eq!(replies, "+OK\r\n");
+}
+
 /// Connects from a source address other than the node's.
 fn connect_from_elsewhere(node: &Process) -> TcpStream {
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();

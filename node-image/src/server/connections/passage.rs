@@ -5,7 +5,7 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -33,6 +33,9 @@ const PEEKED: usize = 4096;
 
 /// During shutdown, a connection counts as idle after this long without traffic.
 const IDLE: Duration = Duration::from_millis(50);
+
+/// How long the master may take to answer the last request of a connection that is being closed.
+const LAST_REPLY: Duration = Duration::from_secs(10);
 
 /// All forwarded connections.
 #[derive(Debug, Default)]
@@ -193,8 +196,8 @@ impl Passage {
         }
     }
 
-    /// Relays data in both directions until either side closes. After the deadline, stops as soon as the
-    /// connection is idle.
+    /// Relays data in both directions until either side closes. After the deadline, stops forwarding requests as
+    /// soon as the client is idle. Replies are relayed until the master closes the connection.
     fn connect(&self, master: &TcpStream) -> io::Result<()> {
         for stream in [&self.client, master] {
             stream.set_nodelay(true)?;
@@ -205,15 +208,26 @@ impl Passage {
             requests = ReceiveBuffer::new(self.client.as_raw_fd(), &POOL);
             [&self.client, master].iter().for_each(|stream| sockets::limit_send_queue(stream.as_raw_fd()));
         }
+        let is_due = || Instant::now() >= self.until || self.place.0.state().is_ending;
+        let requests_ended = OnceLock::<Instant>::new();
+        let is_overdue = || requests_ended.get().is_some_and(|ended| ended.elapsed() >= LAST_REPLY);
         thread::scope(|scope| {
-            let there = thread::Builder::new().stack_size(256 * 1024);
-            there.spawn_scoped(scope, || self.carry(&self.client, master, requests))?;
-            self.carry(master, &self.client, ReceiveBuffer::default());
+            thread::Builder::new().stack_size(256 * 1024).spawn_scoped(scope, || {
+                Self::carry(&self.client, master, requests, is_due);
+                requests_ended.get_or_init(Instant::now);
+            })?;
+            Self::carry(master, &self.client, ReceiveBuffer::default(), is_overdue);
             Ok(())
         })
     }
 
-    fn carry(&self, mut from: &TcpStream, mut to: &TcpStream, mut receive_buffer: ReceiveBuffer) {
+    /// Copies data until `from` closes, or until it is idle and `may_stop` returns true.
+    fn carry(
+        mut from: &TcpStream,
+        mut to: &TcpStream,
+        mut receive_buffer: ReceiveBuffer,
+        may_stop: impl Fn() -> bool,
+    ) {
         let mut buffer = vec![0; 16 * 1024];
         loop {
             match from.read(&mut buffer) {
@@ -223,7 +237,7 @@ impl Passage {
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                    if Instant::now() >= self.until || self.place.0.state().is_ending {
+                    if may_stop() {
                         break;
                     }
                 }
