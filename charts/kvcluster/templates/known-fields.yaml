@@ -8,7 +8,7 @@ The arguments: value (an expression), its path and schema, and the paths of free
     {{- $inner := include "kvcluster.unknownFields" (dict "value" $item "path" (print .path "[]") "schema" .schema.items "freeForm" .freeForm) -}}
     {{- if $inner }}{{ .value }}.map({{ $item }}, {{ $inner }}).join(''){{ end -}}
   {{- else if and .schema.properties (not (has .path .freeForm)) -}}
-    {{ .value }}.map(key, !(key in {{ keys .schema.properties | sortAlpha | toJson }}), ',{{ .path }}.' + key).join('')
+    {{ include "kvcluster.unknownKeys" . }}
     {{- range $name, $schema := .schema.properties -}}
       {{- $value := printf "%s['%s']" $.value $name -}}
       {{- with include "kvcluster.unknownFields" (dict "value" $value "path" (print $.path "." $name) "schema" $schema "freeForm" $.freeForm) -}}
@@ -16,6 +16,11 @@ The arguments: value (an expression), its path and schema, and the paths of free
       {{- end -}}
     {{- end -}}
   {{- end -}}
+{{- end -}}
+
+{{- /* Like kvcluster.unknownFields, but only for the keys of the object itself. */ -}}
+{{- define "kvcluster.unknownKeys" -}}
+  {{ .value }}.map(key, !(key in {{ keys .schema.properties | sortAlpha | toJson }}), ',{{ .path }}.' + key).join('')
 {{- end -}}
 
 {{- if and .Values.crds.install .Values.crds.refuseUnknownFields }}
@@ -39,11 +44,25 @@ spec:
       apiVersions: ["*"]
       operations: [CREATE, UPDATE]
       resources: [kvclusters]
+  # Each variable up to `unknown` is a pair, for the new and the old object. Each top-level field has its own
+  # variable, because the time to compile an expression grows quadratically with its size.
   variables:
+  - name: specs
+    expression: "[dyn(object), dyn(oldObject)].map(cluster, cluster == null ? dyn({}) : cluster.spec)"
+  {{- $parts := list (include "kvcluster.unknownKeys" (dict "value" "variables.specs[i]" "path" "spec" "schema" $spec)) }}
+  {{- range $name, $schema := $spec.properties }}
+  {{- $value := printf "spec['%s']" $name }}
+  {{- with include "kvcluster.unknownFields" (dict "value" $value "path" (print "spec." $name) "schema" $schema "freeForm" $freeForm) }}
+  {{- $parts = append $parts (printf "variables.unknown_%s[i]" $name) }}
+  - name: unknown_{{ $name }}
+    expression: |
+      variables.specs.map(spec, !('{{ $name }}' in spec) || {{ $value }} == null ? '' :
+      {{- nindent 6 . }})
+  {{- end }}
+  {{- end }}
   - name: unknown
     expression: |
-      [dyn(object), dyn(oldObject)].map(cluster, cluster == null ? '' :
-      {{- include "kvcluster.unknownFields" (dict "value" "cluster.spec" "path" "spec" "schema" $spec "freeForm" $freeForm) | nindent 6 }})
+      [0, 1].map(i, [{{ join ", " $parts }}].join(''))
   - name: added
     expression: variables.unknown[0].split(',').filter(path, !(path in variables.unknown[1].split(',')))
   validations:
