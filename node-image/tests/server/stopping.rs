@@ -1,6 +1,6 @@
 //! Graceful shutdown tests: no data is lost, and no client is routed to a stopped node.
 
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
@@ -123,6 +123,45 @@ fn a_forwarded_connection_stays_open_until_its_last_request_is_answered() {
     let mut replies = String::new();
     client.read_to_string(&mut replies).unwrap();
     assert_eq!(replies, "+OK\r\n");
+}
+
+#[test]
+fn a_node_that_exits_relays_the_reply_to_every_request_that_it_has_forwarded() {
+    let (mut a, b) = shard(&["--kv-linger", LONG, "--enable-debug-command", "yes"]);
+    switch_over(&a, &b);
+    let mut client = connect_from_elsewhere(&a);
+    client.write_all(b"PING\r\n").unwrap();
+    assert_eq!(read(&mut client, 7), b"+PONG\r\n");
+    client.write_all(b"DEBUG SLEEP 2\r\n").unwrap();
+    let mut requests = client.try_clone().unwrap();
+    let replies = std::thread::scope(|scope| {
+        // This client is never idle.
+        scope.spawn(move || {
+            while requests.write_all(b"INCR n\r\n").is_ok() {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        });
+        a.signal(Signal::TERM);
+        until("it is shutting down", || a.report().leaving);
+        a.signal(Signal::TERM);
+        BufReader::new(&client).lines().map_while(Result::ok).collect::<Vec<_>>()
+    });
+    a.wait_until_gone();
+    let executed = b.run::<Option<usize>>(&["GET", "n"]).unwrap().unwrap_or(0);
+    assert_eq!(replies.len(), 1 + executed);
+}
+
+#[test]
+fn an_unresponsive_master_does_not_keep_a_forwarded_connection_open() {
+    let (a, b) = shard(&["--kv-linger", "3000"]);
+    switch_over(&a, &b);
+    let mut client = connect_from_elsewhere(&a);
+    client.write_all(b"PING\r\n").unwrap();
+    assert_eq!(read(&mut client, 7), b"+PONG\r\n");
+    b.signal(Signal::STOP);
+    client.write_all(b"PING\r\n").unwrap();
+    client.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.read_to_end(&mut Vec::new()).unwrap();
 }
 
 /// Connects from a source address other than the node's.

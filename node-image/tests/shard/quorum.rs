@@ -84,6 +84,50 @@ fn a_reply_waits_for_its_copies_and_only_its_own_connection_does() {
 }
 
 #[test]
+fn a_client_that_half_closes_its_connection_gets_its_held_replies() {
+    let shard = shard(1, quorum(2, LONG));
+    shard.nodes[1].signal(Signal::STOP);
+    let mut clients = [None, Some("BLPOP list 0")].map(|blocking| {
+        let mut client = Wire::connect(shard.master());
+        std::iter::once("SET a 1").chain(blocking).for_each(|line| client.send(&words(line)));
+        client.stop_sending();
+        client
+    });
+    until("both clients are closing", || {
+        let list: String = shard.master().run(&["CLIENT", "LIST"]).unwrap();
+        list.split(' ')
+            .filter(|field| field.strip_prefix("flags=").is_some_and(|flags| flags.contains('c')))
+            .count()
+            == 2
+    });
+    let mut pusher = Wire::connect(shard.master());
+    pusher.send(&words("RPUSH list element"));
+    until("the push waits too", || shard.master().info("kv_held_clients") == "3");
+
+    shard.nodes[1].signal(Signal::CONT);
+    for client in &mut clients {
+        assert_eq!(client.read(), "+OK");
+        assert!(client.is_closed());
+    }
+    assert_eq!(
+        [pusher.read(), pusher.run("LLEN list")],
+        [":1", ":1"],
+        "nothing is popped for a closing client"
+    );
+}
+
+#[test]
+fn disconnected_clients_with_held_replies_do_not_use_up_maxclients() {
+    let shard = shard_with(&["--maxclients", "30"], 1, quorum(2, LONG));
+    shard.nodes[1].signal(Signal::STOP);
+    for _ in 0..100 {
+        let mut client = Wire::connect(shard.master());
+        assert_eq!(client.run("PING"), "+PONG");
+        client.send(&words("SET a 1"));
+    }
+}
+
+#[test]
 fn a_reply_about_keys_waits_and_one_about_the_server_does_not() {
     let shard = shard_with(&["--enable-debug-command", "yes"], 1, quorum(2, LONG));
     shard.nodes[1].signal(Signal::STOP);

@@ -13,7 +13,7 @@ use super::read::{GATHERED, LINE, READ_CHUNK, ReadResult, read_once};
 use crate::memory::budget;
 use crate::resp::Reply;
 use crate::server::execution::busy::Behind;
-use crate::server::{Client, ClientKey, Clients, Server, User};
+use crate::server::{Client, ClientKey, Clients, Kind, Server, User};
 
 /// Maximum bytes per read from the upstream or a slot migration source.
 const NODE_CHUNK: usize = 2 * READ_CHUNK;
@@ -439,7 +439,8 @@ impl Server {
         self.clients.peaks.note_input(bytes);
     }
 
-    /// Called when a client has closed its connection. Its earlier requests still run.
+    /// Called when a client has stopped sending. Its earlier requests still run, and it gets their replies in case it has only
+    /// half-closed its connection, as a former master does with a forwarded connection.
     pub(super) fn end_input(&mut self, key: ClientKey) {
         self.clients.end_fetch_wait(key);
         while self.clients.get(key).is_some_and(|client| client.blocked.is_none()) {
@@ -448,7 +449,17 @@ impl Server {
                 break;
             }
         }
-        self.clients.doom(key);
+        let awaits_replies = self
+            .clients
+            .get(key)
+            .is_some_and(|client| matches!(client.kind, Kind::Normal) && !client.is_written());
+        // Clients that time out and reconnect must not use up `maxclients` while their replies are held.
+        let free_connections = self.tunables.maxclients.saturating_sub(self.clients.len());
+        if awaits_replies && self.gate.durability.held_clients() <= free_connections {
+            self.clients.close_when_answered(key);
+        } else {
+            self.clients.doom(key);
+        }
     }
 
     /// Runs all complete requests in the client's input.

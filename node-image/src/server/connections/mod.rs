@@ -18,7 +18,7 @@ pub(super) mod secure;
 pub(super) mod streaming;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use crate::server::clients::client::ClientKey;
 
@@ -74,8 +74,8 @@ impl Connections {
         self.listeners.clear();
     }
 
-    /// Closes the connections forwarded to the new master, waiting at most `within`.
-    pub(super) fn close_passages(&mut self, within: Duration) {
-        self.passages.close(within);
+    /// Closes the connections forwarded to the new master once their last requests are answered.
+    pub(super) fn close_passages(&mut self) {
+        self.passages.close();
     }
 }

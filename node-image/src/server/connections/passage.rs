@@ -31,11 +31,11 @@ const SILENCE: Duration = Duration::from_secs(5);
 /// operator.
 const PEEKED: usize = 4096;
 
-/// During shutdown, a connection counts as idle after this long without traffic.
+/// A connection counts as idle after this long without traffic.
 const IDLE: Duration = Duration::from_millis(50);
 
 /// How long the master may take to answer the last request of a connection that is being closed.
-const LAST_REPLY: Duration = Duration::from_secs(10);
+const LAST_REPLY: Duration = Duration::from_secs(5);
 
 /// All forwarded connections.
 #[derive(Debug, Default)]
@@ -46,11 +46,11 @@ pub(crate) struct Passages {
 }
 
 impl Passages {
-    /// Closes each connection once its last request is answered, waiting at most `timeout`.
-    pub(in crate::server) fn close(&self, timeout: Duration) {
+    /// Stops forwarding requests, and waits up to [`LAST_REPLY`] for the replies to those already forwarded.
+    pub(in crate::server) fn close(&self) {
         let mut state = self.open.state();
         state.is_ending = true;
-        let _ended = self.open.changed.wait_timeout_while(state, timeout, |state| state.count > 0);
+        let _ended = self.open.changed.wait_timeout_while(state, LAST_REPLY, |state| state.count > 0);
     }
 
     /// Records that another node has taken over as master.
@@ -174,13 +174,16 @@ impl Passage {
         let login = format!("*3\r\n$4\r\nAUTH\r\n${}\r\n{}\r\n", control::USER.len(), control::USER);
         let mut said = vec![0; PEEKED];
         self.client.set_nonblocking(false)?;
-        self.client.set_read_timeout(Some(SILENCE))?;
+        self.client.set_read_timeout(Some(IDLE))?;
         let end = Instant::now() + SILENCE;
-        loop {
-            let len = self.client.peek(&mut said)?;
+        while Instant::now() < end && !self.is_ending() {
+            let len = match self.client.peek(&mut said) {
+                Err(error) if is_idle(&error) => continue,
+                peeked => peeked?,
+            };
             let said = said.get(..len).unwrap_or_default();
             let is_of_cluster = match said.first() {
-                _ if len == 0 || Instant::now() >= end => return Err(ErrorKind::TimedOut.into()),
+                None => return Err(ErrorKind::UnexpectedEof.into()),
                 // All nodes serve the same certificate, so TLS traffic can be forwarded without decrypting
                 // it.
                 Some(&tls::HANDSHAKE) => tls::is_of_cluster(said).or((len == PEEKED).then_some(false)),
@@ -194,10 +197,17 @@ impl Passage {
                 None => thread::sleep(Duration::from_millis(1)), // wait for more bytes
             }
         }
+        Err(ErrorKind::TimedOut.into())
     }
 
-    /// Relays data in both directions until either side closes. After the deadline, stops forwarding requests as
-    /// soon as the client is idle. Replies are relayed until the master closes the connection.
+    /// Whether this node is about to exit.
+    fn is_ending(&self) -> bool {
+        self.place.0.state().is_ending
+    }
+
+    /// Relays data in both directions until either side closes. Stops forwarding requests once the client is idle after
+    /// the deadline, or immediately if this node exits. The master then answers the requests that it has received and
+    /// closes the connection, so the client can safely retry any unanswered request.
     fn connect(&self, master: &TcpStream) -> io::Result<()> {
         for stream in [&self.client, master] {
             stream.set_nodelay(true)?;
@@ -208,9 +218,10 @@ impl Passage {
             requests = ReceiveBuffer::new(self.client.as_raw_fd(), &POOL);
             [&self.client, master].iter().for_each(|stream| sockets::limit_send_queue(stream.as_raw_fd()));
         }
-        let is_due = || Instant::now() >= self.until || self.place.0.state().is_ending;
+        let is_due = |is_idle| (is_idle && Instant::now() >= self.until) || self.is_ending();
         let requests_ended = OnceLock::<Instant>::new();
-        let is_overdue = || requests_ended.get().is_some_and(|ended| ended.elapsed() >= LAST_REPLY);
+        let is_overdue =
+            |is_idle| is_idle && requests_ended.get().is_some_and(|ended| ended.elapsed() >= LAST_REPLY);
         thread::scope(|scope| {
             thread::Builder::new().stack_size(256 * 1024).spawn_scoped(scope, || {
                 Self::carry(&self.client, master, requests, is_due);
@@ -221,30 +232,34 @@ impl Passage {
         })
     }
 
-    /// Copies data until `from` closes, or until it is idle and `may_stop` returns true.
+    /// Copies data until `from` closes or `may_stop` returns true. Its argument says whether `from` is idle.
     fn carry(
         mut from: &TcpStream,
         mut to: &TcpStream,
         mut receive_buffer: ReceiveBuffer,
-        may_stop: impl Fn() -> bool,
+        may_stop: impl Fn(bool) -> bool,
     ) {
         let mut buffer = vec![0; 16 * 1024];
         loop {
-            match from.read(&mut buffer) {
+            let is_idle = match from.read(&mut buffer) {
                 Ok(0) => break,
                 Ok(len) if to.write_all(buffer.get(..len).unwrap_or_default()).is_ok() => {
                     receive_buffer.note_read(from.as_raw_fd(), len);
+                    false
                 }
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                    if may_stop() {
-                        break;
-                    }
-                }
+                Err(error) if is_idle(&error) => true,
                 Ok(_) | Err(_) => break,
+            };
+            if may_stop(is_idle) {
+                break;
             }
         }
         // The half-close eventually ends the other direction too, but lets in-flight replies arrive.
         let _ = to.shutdown(Shutdown::Write);
     }
+}
+
+/// Whether a read failed only because no data has arrived yet.
+fn is_idle(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
 }

@@ -16,9 +16,6 @@ use crate::server::write_log::{Log, Unfinished};
 use crate::server::{Blocked, Client, ClientKey, Clients, Ending, PauseReason, PauseScope, Routing, Server};
 use crate::{notice, service, warning};
 
-/// How long clients that are connected through this node may take to finish their requests.
-const CLOSING: Duration = Duration::from_millis(500);
-
 /// A failure to persist the data at shutdown.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EndError {
@@ -363,7 +360,7 @@ impl Server {
         self.storage.hibernation.write_marker(&self.config, &self.storage.persistence);
         self.log.close_aof(&mut self.keyspace);
         self.shard.end_term(&self.keyspace, &self.log, &self.routing, true);
-        self.connections.close_passages(CLOSING);
+        self.connections.close_passages();
         service::end(&self.config.settings);
         notice!("kv-node is now ready to exit, bye bye...");
     }

@@ -115,6 +115,10 @@ impl Server {
                 self.read_on(key);
             }
             News::Ended => self.end_input(key),
+            News::Broken => {
+                self.end_input(key);
+                self.clients.doom(key);
+            }
             News::GivenBack(stream) => self.clients.take_back(&self.poll, key, stream),
         }
     }

@@ -123,8 +123,10 @@ pub(super) enum News {
     Written,
     /// The peer closed its side. Buffered data can still be read.
     HungUp,
-    /// The connection is closed or broken.
+    /// The peer will send no more data.
     Ended,
+    /// No more data can be written.
+    Broken,
     /// The socket returns to the data thread.
     GivenBack(Socket),
 }
@@ -320,7 +322,7 @@ impl IoThread {
             leaves: false,
         };
         if registered.is_err() {
-            self.outbox.notify(key, &mut connection, News::Ended);
+            self.outbox.notify(key, &mut connection, News::Broken);
         }
         self.connections.insert(key, connection);
     }
@@ -347,7 +349,7 @@ impl IoThread {
     fn write(&mut self, key: ClientKey, piece: &[u8]) {
         let Some(connection) = self.connections.get_mut(&key) else { return };
         if connection.write(piece).is_err() {
-            self.outbox.notify(key, connection, News::Ended);
+            self.outbox.notify(key, connection, News::Broken);
         } else if !connection.rest.is_empty() {
             // Wait for a writable event.
         } else if connection.leaves {
