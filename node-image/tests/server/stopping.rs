@@ -1,7 +1,7 @@
 //! Graceful shutdown tests: no data is lost, and no client is routed to a stopped node.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use kv_protocol::control::{DataState, LinkState};
@@ -127,28 +127,49 @@ fn a_forwarded_connection_stays_open_until_its_last_request_is_answered() {
 
 #[test]
 fn a_node_that_exits_relays_the_reply_to_every_request_that_it_has_forwarded() {
-    let (mut a, b) = shard(&["--kv-linger", LONG, "--enable-debug-command", "yes"]);
+    let (mut a, b) = shard(&["--kv-linger", LONG]);
     switch_over(&a, &b);
+    let () = b.run(&["SET", "large", &"x".repeat(10_000)]).unwrap();
+    let executed = || b.run::<Option<usize>>(&["GET", "n"]).unwrap().unwrap_or(0);
+    // These replies do not fit into the client's receive buffer.
     let mut client = connect_from_elsewhere(&a);
-    client.write_all(b"PING\r\n").unwrap();
-    assert_eq!(read(&mut client, 7), b"+PONG\r\n");
-    client.write_all(b"DEBUG SLEEP 2\r\n").unwrap();
-    let mut requests = client.try_clone().unwrap();
-    let replies = std::thread::scope(|scope| {
-        // This client is never idle.
-        scope.spawn(move || {
-            while requests.write_all(b"INCR n\r\n").is_ok() {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-        });
-        a.signal(Signal::TERM);
-        until("it is shutting down", || a.report().leaving);
-        a.signal(Signal::TERM);
-        BufReader::new(&client).lines().map_while(Result::ok).collect::<Vec<_>>()
+    client.write_all(&b"GET large\r\nINCR n\r\n".repeat(60)).unwrap();
+    until("the pipeline has run", || executed() == 60);
+    a.signal(Signal::TERM);
+    until("it is shutting down", || a.report().leaving);
+    a.signal(Signal::TERM);
+    // The client is never idle, and starts to read only after the master has closed its connection.
+    until("the master has closed the connection", || {
+        client.write_all(b"INCR n\r\n").unwrap();
+        !b.run::<String>(&["CLIENT", "LIST"]).unwrap().contains("cmd=incr")
     });
+    client.write_all(b"INCR n\r\n").unwrap();
+    let mut replies = String::new();
+    client.read_to_string(&mut replies).unwrap();
+    assert_eq!(replies.matches(':').count(), executed());
     a.wait_until_gone();
-    let executed = b.run::<Option<usize>>(&["GET", "n"]).unwrap().unwrap_or(0);
-    assert_eq!(replies.len(), 1 + executed);
+}
+
+#[test]
+fn a_half_closed_connection_gets_a_streamed_reply_and_the_replies_after_it() {
+    const ELEMENTS: usize = 200_000;
+    for threads in ["1", "2"] {
+        let node = Process::node(&["--io-threads", threads]);
+        let element = "x".repeat(100);
+        let mut push = vec!["RPUSH", "list"];
+        push.resize(2 + ELEMENTS, &element);
+        let () = node.run(&push).unwrap();
+        let mut client = connect_from_elsewhere(&node);
+        client.write_all(b"PING\r\n").unwrap();
+        assert_eq!(read(&mut client, 7), b"+PONG\r\n");
+        client.write_all(b"LRANGE list 0 -1\r\nINCR n\r\n").unwrap();
+        client.peek(&mut [0]).unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        let mut replies = String::new();
+        client.read_to_string(&mut replies).unwrap();
+        assert_eq!(replies.matches('$').count(), ELEMENTS, "{threads} I/O threads");
+        assert!(replies.ends_with(":1\r\n"), "{threads} I/O threads");
+    }
 }
 
 #[test]

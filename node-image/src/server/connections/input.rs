@@ -443,23 +443,34 @@ impl Server {
     /// half-closed its connection, as a former master does with a forwarded connection.
     pub(super) fn end_input(&mut self, key: ClientKey) {
         self.clients.end_fetch_wait(key);
+        if self.clients.can_continue(key) {
+            self.execute_input(key);
+        }
+        // Clients that time out and reconnect must not use up `maxclients` while their replies are held.
+        let free_connections = self.tunables.maxclients.saturating_sub(self.clients.len());
+        let may_wait = self.gate.durability.held_clients() <= free_connections;
+        let Some(client) = self.clients.get_mut(key) else { return };
+        if !may_wait || !matches!(client.kind, Kind::Normal) || client.is_written() {
+            self.abandon_client(key);
+        } else if client.is_full() && client.blocked.is_none() {
+            // Its remaining requests run once it has read some replies. The end of its input is then read again.
+            client.readable = true;
+            self.clients.queue_write(key);
+        } else {
+            self.clients.close_when_answered(key);
+        }
+    }
+
+    /// Runs a client's remaining requests, and closes its connection without sending further replies.
+    pub(super) fn abandon_client(&mut self, key: ClientKey) {
+        self.clients.end_fetch_wait(key);
         while self.clients.get(key).is_some_and(|client| client.blocked.is_none()) {
             self.execute_input(key);
             if !self.clients.get_mut(key).is_some_and(Client::abandon_reply) {
                 break;
             }
         }
-        let awaits_replies = self
-            .clients
-            .get(key)
-            .is_some_and(|client| matches!(client.kind, Kind::Normal) && !client.is_written());
-        // Clients that time out and reconnect must not use up `maxclients` while their replies are held.
-        let free_connections = self.tunables.maxclients.saturating_sub(self.clients.len());
-        if awaits_replies && self.gate.durability.held_clients() <= free_connections {
-            self.clients.close_when_answered(key);
-        } else {
-            self.clients.doom(key);
-        }
+        self.clients.doom(key);
     }
 
     /// Runs all complete requests in the client's input.

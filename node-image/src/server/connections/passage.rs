@@ -34,8 +34,11 @@ const PEEKED: usize = 4096;
 /// A connection counts as idle after this long without traffic.
 const IDLE: Duration = Duration::from_millis(50);
 
-/// How long the master may take to answer the last request of a connection that is being closed.
+/// How long the last reply of a connection that is being closed may take, in addition to any wait for replicas.
 const LAST_REPLY: Duration = Duration::from_secs(5);
+
+/// How long an exiting node waits for the last replies. This must fit into the end of the termination grace period.
+const EXITING: Duration = Duration::from_secs(3);
 
 /// All forwarded connections.
 #[derive(Debug, Default)]
@@ -46,11 +49,11 @@ pub(crate) struct Passages {
 }
 
 impl Passages {
-    /// Stops forwarding requests, and waits up to [`LAST_REPLY`] for the replies to those already forwarded.
+    /// Stops forwarding requests, and waits up to [`EXITING`] for the replies to those already forwarded.
     pub(in crate::server) fn close(&self) {
         let mut state = self.open.state();
         state.is_ending = true;
-        let _ended = self.open.changed.wait_timeout_while(state, LAST_REPLY, |state| state.count > 0);
+        let _ended = self.open.changed.wait_timeout_while(state, EXITING, |state| state.count > 0);
     }
 
     /// Records that another node has taken over as master.
@@ -130,7 +133,9 @@ impl Server {
         let (client, mailbox) = (stream.into(), self.mailbox.clone());
         let until = self.clock.instant + self.tunables.patience.linger;
         let limits_queues = budget::socket_queues().is_some();
-        let passage = Passage { client, peer, master, mailbox, until, place, limits_queues };
+        let hold_ms = self.routing.config().and_then(|config| config.acknowledge.timeout_ms());
+        let reply_timeout = LAST_REPLY + Duration::from_millis(hold_ms.unwrap_or(0));
+        let passage = Passage { client, peer, master, mailbox, until, reply_timeout, place, limits_queues };
         // If the thread cannot be spawned, the connection is closed and the client retries.
         let begun =
             thread::Builder::new().name("kv-passage".into()).stack_size(256 * 1024).spawn(|| passage.begin());
@@ -150,6 +155,8 @@ struct Passage {
     /// After this time the connection is closed as soon as it is idle. By then the client can reach the
     /// master directly.
     until: Instant,
+    /// How long to wait for the master's last reply.
+    reply_timeout: Duration,
     place: Place,
     /// Whether the container is charged for socket queues.
     limits_queues: bool,
@@ -206,8 +213,8 @@ impl Passage {
     }
 
     /// Relays data in both directions until either side closes. Stops forwarding requests once the client is idle after
-    /// the deadline, or immediately if this node exits. The master then answers the requests that it has received and
-    /// closes the connection, so the client can safely retry any unanswered request.
+    /// the deadline, or immediately if this node exits. The master then answers the requests that it has completed,
+    /// and closes the connection.
     fn connect(&self, master: &TcpStream) -> io::Result<()> {
         for stream in [&self.client, master] {
             stream.set_nodelay(true)?;
@@ -219,17 +226,31 @@ impl Passage {
             [&self.client, master].iter().for_each(|stream| sockets::limit_send_queue(stream.as_raw_fd()));
         }
         let is_due = |is_idle| (is_idle && Instant::now() >= self.until) || self.is_ending();
-        let requests_ended = OnceLock::<Instant>::new();
-        let is_overdue =
-            |is_idle| is_idle && requests_ended.get().is_some_and(|ended| ended.elapsed() >= LAST_REPLY);
+        let (requests_ended, replies_ended) = (OnceLock::new(), OnceLock::new());
+        let is_overdue = |is_idle| is_idle && has_passed(&requests_ended, self.reply_timeout);
         thread::scope(|scope| {
             thread::Builder::new().stack_size(256 * 1024).spawn_scoped(scope, || {
                 Self::carry(&self.client, master, requests, is_due);
                 requests_ended.get_or_init(Instant::now);
+                self.discard_requests(&replies_ended);
             })?;
             Self::carry(master, &self.client, ReceiveBuffer::default(), is_overdue);
+            replies_ended.get_or_init(Instant::now);
             Ok(())
         })
+    }
+
+    /// Discards the client's input until it has received all replies. Closing the socket earlier could reset the connection,
+    /// which would drop the replies in the send queue.
+    fn discard_requests(&self, replies_ended: &OnceLock<Instant>) {
+        let is_delivered =
+            || replies_ended.get().is_some() && sockets::send_queue(self.client.as_raw_fd()) == 0;
+        let mut buffer = vec![0; 16 * 1024];
+        while !is_delivered() && !has_passed(replies_ended, LAST_REPLY) {
+            if !(&self.client).read(&mut buffer).map_or_else(|error| is_idle(&error), |len| len > 0) {
+                break;
+            }
+        }
     }
 
     /// Copies data until `from` closes or `may_stop` returns true. Its argument says whether `from` is idle.
@@ -262,4 +283,9 @@ impl Passage {
 /// Whether a read failed only because no data has arrived yet.
 fn is_idle(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::Interrupted)
+}
+
+/// Whether `event` happened at least `time` ago.
+fn has_passed(event: &OnceLock<Instant>, time: Duration) -> bool {
+    event.get().is_some_and(|at| at.elapsed() >= time)
 }

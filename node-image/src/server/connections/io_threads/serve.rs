@@ -114,11 +114,11 @@ impl Server {
                 client.hung_up = true;
                 self.read_on(key);
             }
-            News::Ended => self.end_input(key),
-            News::Broken => {
+            News::Ended => {
+                lent.has_read();
                 self.end_input(key);
-                self.clients.doom(key);
             }
+            News::Broken => self.abandon_client(key),
             News::GivenBack(stream) => self.clients.take_back(&self.poll, key, stream),
         }
     }
