@@ -270,6 +270,7 @@ fn clients_follow_the_master_that_they_waited_at() {
     let (mut knows, mut plain) = (Wire::connect(old), Wire::connect(old));
     knows.run("CLUSTER SLOTS");
     knows.send(&["BLPOP", "x", "0"]);
+    until("the first client waits", || blocked(old) == 1);
     plain.send(&["BLPOP", "x", "0"]);
     until("both wait", || blocked(old) == 2);
     // The master is unchanged, so the clients stay blocked.

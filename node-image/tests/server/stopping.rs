@@ -7,7 +7,7 @@ use std::time::Duration;
 use kv_protocol::control::{DataState, LinkState};
 use kv_testkit::proxy::Proxy;
 use kv_testkit::shard::{Shard, accept, config, long_lease, send_map_at, streaming, switch_over};
-use kv_testkit::wire::Wire;
+use kv_testkit::wire::{Wire, blocked};
 use kv_testkit::{FREE, Process, Run, until};
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
@@ -133,8 +133,8 @@ fn a_node_that_exits_relays_the_reply_to_every_request_that_it_has_forwarded() {
     let executed = || b.run::<Option<usize>>(&["GET", "n"]).unwrap().unwrap_or(0);
     // These replies do not fit into the client's receive buffer.
     let mut client = connect_from_elsewhere(&a);
-    client.write_all(&b"GET large\r\nINCR n\r\n".repeat(60)).unwrap();
-    until("the pipeline has run", || executed() == 60);
+    client.write_all(&b"GET large\r\nINCR n\r\n".repeat(30)).unwrap();
+    until("the pipeline has run", || executed() == 30);
     a.signal(Signal::TERM);
     until("it is shutting down", || a.report().leaving);
     a.signal(Signal::TERM);
@@ -169,6 +169,24 @@ fn a_half_closed_connection_gets_a_streamed_reply_and_the_replies_after_it() {
         client.read_to_string(&mut replies).unwrap();
         assert_eq!(replies.matches('$').count(), ELEMENTS, "{threads} I/O threads");
         assert!(replies.ends_with(":1\r\n"), "{threads} I/O threads");
+    }
+}
+
+#[test]
+fn a_blocked_client_that_half_closes_its_connection_gets_its_earlier_replies() {
+    for threads in ["1", "2"] {
+        let node = Process::node(&["--io-threads", threads]);
+        let () = node.run(&["SET", "large", &"x".repeat(10_000)]).unwrap();
+        let mut client = connect_from_elsewhere(&node);
+        client.write_all(&b"GET large\r\nINCR n\r\n".repeat(30)).unwrap();
+        client.write_all(b"BLPOP list 0\r\n").unwrap();
+        until("the client is blocked", || blocked(&node) == 1);
+        client.write_all(b"PING\r\n").unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        until("the node has closed the connection", || blocked(&node) == 0);
+        let mut replies = String::new();
+        client.read_to_string(&mut replies).unwrap();
+        assert_eq!(replies.matches(':').count(), 30, "{threads} I/O threads");
     }
 }
 

@@ -1,6 +1,6 @@
 //! Handles socket readiness events and writes output.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::time::Instant;
 
@@ -8,16 +8,13 @@ use mio::event::Event as Readiness;
 use mio::{Interest, Poll, Token};
 
 use super::io_threads::WAKER;
-use super::read::hung_up;
+use super::read::{discard_input, hung_up};
 use crate::server::clients::socket::{Stream, WRITE_BUDGET};
 use crate::server::{ClientKey, Clients, Kind, Server, Stats};
 
 /// Maximum bytes written per tick to a replica or slot migration target, so that bulk transfers do not starve
 /// other clients.
 const REPLICA_BUDGET: usize = 128 * 1024;
-
-/// Maximum bytes of unread requests that are discarded when a client is closed.
-const MAX_DISCARDED: u64 = 256 * 1024;
 
 /// The result of writing to a client.
 #[derive(Clone, Copy, Default)]
@@ -181,9 +178,8 @@ impl Server {
         self.charge_close(client.stream.as_raw_fd(), !client.closing || client.reserved);
         match &mut client.stream {
             Stream::Own(stream) => {
-                // Unread requests would make the kernel reset the connection, which Lettuce does not retry after.
-                if client.closing {
-                    let _ = io::copy(&mut (&stream.tcp).take(MAX_DISCARDED), &mut io::sink());
+                if client.closing || client.hung_up {
+                    discard_input(&stream.tcp);
                 }
                 drop(self.poll.registry().deregister(&mut stream.tcp));
             }

@@ -14,6 +14,9 @@ pub(super) const GATHERED: usize = 4 * READ_CHUNK;
 /// The size of a cache line in bytes.
 pub(super) const LINE: usize = 64;
 
+/// Maximum bytes of unread requests that are discarded when a client is closed.
+const MAX_DISCARDED: u64 = 256 * 1024;
+
 pub(in crate::server) enum ReadResult {
     Data(usize),
     Nothing,
@@ -30,6 +33,12 @@ pub(super) fn read_once(stream: &mut impl Read, room: &mut [u8]) -> ReadResult {
             Err(_) => return ReadResult::Closed,
         }
     }
+}
+
+/// Discards unread requests before a socket is closed. They would make the kernel reset the connection, which drops the replies
+/// in the send queue. Lettuce also does not retry after a reset.
+pub(super) fn discard_input(socket: impl Read) {
+    let _ = io::copy(&mut socket.take(MAX_DISCARDED), &mut io::sink());
 }
 
 /// Whether the peer closed its side, or the connection broke.

@@ -12,7 +12,7 @@ use mio::{Events, Interest, Poll, Token};
 
 use super::post::Post;
 use crate::server::ClientKey;
-use crate::server::connections::read::{GATHERED, LINE, ReadResult, hung_up, read_once};
+use crate::server::connections::read::{GATHERED, LINE, ReadResult, discard_input, hung_up, read_once};
 use crate::tls::Socket;
 
 /// Number of input batches per thread, which limits how far it can read ahead of the data thread.
@@ -297,7 +297,11 @@ impl IoThread {
                         self.write(key, &[]);
                     }
                 }
-                Order::Close(key) => drop(self.forget(key)),
+                Order::Close(key) => {
+                    if let Some(connection) = self.forget(key).filter(|connection| connection.hung_up) {
+                        discard_input(&connection.stream.tcp);
+                    }
+                }
                 Order::End => return false,
             }
         }
