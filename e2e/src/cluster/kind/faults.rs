@@ -297,6 +297,14 @@ impl Fault {
         Self::drop_packets(from, &[format!("-s {} -d {}", address(from)?, address(to)?)]).await
     }
 
+    /// Blocks new connections to a pod's client port. Established connections keep working.
+    ///
+    /// # Errors
+    /// If the pod has no address, or docker or iptables fails.
+    pub async fn no_new_connections(pod: &Pod) -> Result<Self> {
+        Self::drop_packets(pod, &[format!("-d {} -p tcp --dport 6379 --syn", address(pod)?)]).await
+    }
+
     /// Drops this percentage of the packets between a pod and all other pods.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Secret};
 use kube::api::{ListParams, PostParams};
 use kv_e2e::cluster::kind::Kind;
 use kv_e2e::cluster::kind::absent::NoOperator;
-use kv_e2e::cluster::kind::faults::Process;
+use kv_e2e::cluster::kind::faults::{Fault, Process};
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, eventually, manifest};
 use kv_e2e::scenario::SETTLE_WITHIN;
@@ -126,6 +126,14 @@ impl Watched {
         self.kind.thaw(&replica).await
     }
 
+    async fn a_replica_accepts_no_connections(&mut self) -> Result<()> {
+        let (_, replica) = self.healthy().await?;
+        let _fault = Fault::no_new_connections(&self.kind.pod(&replica).await?).await?;
+        self.has_values("ALERTS{alertname=\"KvNodeUnhealthy\", reason=\"ReplicaUnhealthy\"}").await?;
+        self.fired.insert("KvNodeUnhealthy");
+        self.prometheus.firing().await.map(drop) // checks the alert's text
+    }
+
     async fn the_master_is_killed(&mut self) -> Result<()> {
         let (master, _) = self.healthy().await?;
         self.kind.kill(&master).await?;
@@ -231,6 +239,14 @@ impl Watched {
         self.has_values(rule["expr"].as_str().unwrap()).await
     }
 
+    /// The shared operator watches all namespaces, so this only checks that the alert selects a series. The tests of
+    /// `watchNamespaces` check the metric's value.
+    async fn unmanaged_namespaces_are_counted(&self) -> Result<()> {
+        let objects = chart::render(&json!({"monitoring": {"rules": {"enabled": true}}})).unwrap();
+        let rule = chart::rules(&objects).find(|rule| rule["alert"] == "KvNamespaceUnmanaged").unwrap();
+        self.has_values(&rule["expr"].as_str().unwrap().replace("> 0", "== 0")).await
+    }
+
     async fn the_volume_fills_up_and_is_damaged(&mut self) -> Result<()> {
         let (master, _) = self.healthy().await?;
         tiering::fill(&self.kind, &master, 10_000).await?;
@@ -318,6 +334,7 @@ mod long {
                 "KvTieringNearlyFull": {"threshold": 0.3},
                 "KvValuesUnreadable": {"threshold": 15},
                 "KvVolumeNearlyFull": {"enabled": false}, // see `the_volume_is_measured`
+                "KvNamespaceUnmanaged": {"enabled": false}, // see `unmanaged_namespaces_are_counted`
             });
             let monitoring = json!({
                 "podMonitor": {"enabled": true},
@@ -335,6 +352,8 @@ mod long {
             watched.a_directive_is_misspelt().await?;
             watched.limits_are_reached().await?;
             watched.a_snapshot_cannot_be_written().await?;
+            watched.unmanaged_namespaces_are_counted().await?;
+            watched.a_replica_accepts_no_connections().await?;
             watched.nodes_freeze().await?;
             watched.the_master_is_killed().await?;
             let expressions = chart::expressions(&objects);
