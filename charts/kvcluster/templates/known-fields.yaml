@@ -45,7 +45,7 @@ spec:
       operations: [CREATE, UPDATE]
       resources: [kvclusters]
   # Each variable up to `unknown` is a pair, for the new and the old object. Each top-level field has its own
-  # variable, because the time to compile an expression grows quadratically with its size.
+  # variable, because the API server compiles one large expression several times slower.
   variables:
   - name: specs
     expression: "[dyn(object), dyn(oldObject)].map(cluster, cluster == null ? dyn({}) : cluster.spec)"
