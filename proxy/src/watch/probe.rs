@@ -49,6 +49,9 @@ const MAX_BYTES: usize = 64 << 20;
 /// The `ErrorKind` that marks an error reply from the node.
 const REFUSAL: io::ErrorKind = io::ErrorKind::PermissionDenied;
 
+/// The `ErrorKind` that marks a closed connection.
+const CLOSED: io::ErrorKind = io::ErrorKind::ConnectionAborted;
+
 /// Additional information that the watcher requests from a probe.
 #[derive(Debug, Default)]
 pub struct Orders {
@@ -95,11 +98,19 @@ pub async fn run(shared: Arc<Shared>, node: Arc<Node>, orders: Arc<Orders>, even
     }
 }
 
+/// Probes the node, on a new connection if necessary. A closed connection is not a failure, because a healthy node also
+/// closes connections, for example when it steps down.
 async fn query(shared: &Shared, node: &Node, orders: &Orders, line: &mut Option<Line>) -> io::Result<Sample> {
-    let line = match line {
-        Some(line) => line,
-        None => line.insert(Line::open(shared, node).await?),
-    };
+    if let Some(line) = line {
+        match take_sample(shared, node, orders, line).await {
+            Err(error) if error.kind() == CLOSED => {}
+            outcome => return outcome,
+        }
+    }
+    take_sample(shared, node, orders, line.insert(Line::open(shared, node).await?)).await
+}
+
+async fn take_sample(shared: &Shared, node: &Node, orders: &Orders, line: &mut Line) -> io::Result<Sample> {
     let sent_at = shared.now();
     let reply = if line.kind.is_managed {
         line.query(&[b"INFO", b"replication", b"cluster"]).await?
@@ -351,6 +362,7 @@ fn explain(command: &[u8], error: Error) -> io::Error {
         Error::Refused(text) => text,
         Error::ConnectTimeout(_) | Error::TlsTimeout(_) | Error::ReplyTimeout(_) => return silent(),
         Error::Tls(error) => return error,
+        Error::Ended(_) => return io::Error::new(CLOSED, error),
         error => return io::Error::other(error),
     };
     let why: String = match error.split(' ').next() {

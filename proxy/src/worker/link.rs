@@ -52,6 +52,11 @@ impl Lane {
     pub fn is_pooled(self) -> bool {
         matches!(self, Self::Master | Self::Publisher | Self::Replica)
     }
+
+    /// Whether the lane can carry writes.
+    pub fn may_write(self) -> bool {
+        matches!(self, Self::Master | Self::Publisher | Self::Own)
+    }
 }
 
 /// A worker has at most one link for each key.

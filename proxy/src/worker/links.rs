@@ -314,16 +314,14 @@ impl Hub {
             (identity.db != 0 && lane != Lane::Listener, &[b"SELECT", db.as_bytes()], required),
             (lane == Lane::Replica && kind.is_cluster, &[b"READONLY"], required),
             (
-                self.splits_for(identity)
-                    && kind.is_kv
-                    && matches!(lane, Lane::Master | Lane::Publisher | Lane::Own),
+                self.splits_for(identity) && kind.is_kv && lane.may_write(),
                 &[b"HELLO", protocol, b"CROSSSLOT"],
                 Expect::Setup { is_optional: true },
             ),
             (lane != Lane::Replica && kind.is_kv, &[b"HELLO", protocol, b"PROXY"], greeting),
             // After the greeting, a node accepts this request even while its notifications are disabled.
             (
-                identity.resp3 && kind.is_kv && matches!(lane, Lane::Master | Lane::Publisher | Lane::Own),
+                identity.resp3 && kind.is_kv && lane.may_write(),
                 &[b"CLIENT", b"MAINT_NOTIFICATIONS", b"ON"],
                 Expect::Setup { is_optional: true },
             ),

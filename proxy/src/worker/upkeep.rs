@@ -23,6 +23,10 @@ const SUSPECT: Micros = 200_000;
 /// master.
 const ABANDON: Micros = 300_000;
 
+/// Like [`ABANDON`], for a link whose writes would become `UNCERTAIN`. A switchover pauses writes, so a shorter silence
+/// is normal.
+const ABANDON_WRITES: Micros = SECOND;
+
 /// A former master redirects its pending requests promptly. Its link is dropped after this long without a response,
 /// even if the node answers probes.
 const REDIRECTING: Micros = 2 * SECOND;
@@ -66,7 +70,7 @@ fn timeout(node: &Node) -> Option<Micros> {
 /// Whether a link to a former master has been unresponsive for too long since the node was replaced.
 fn is_left_behind(link: &Link, now: Micros) -> bool {
     let replaced_at = link.node.replaced_at.load(Relaxed);
-    matches!(link.key.lane, Lane::Master | Lane::Publisher | Lane::Own)
+    link.key.lane.may_write()
         && replaced_at > 0
         && now.saturating_sub(replaced_at.max(link.heard)) > REDIRECTING
 }
@@ -142,7 +146,8 @@ impl Worker {
                 continue;
             }
             let is_needed = !link.is_idle() || link.key.lane == Lane::Listener;
-            if (is_replaced && is_needed && silence > ABANDON)
+            let patience = if link.key.lane.may_write() { ABANDON_WRITES } else { ABANDON };
+            if (is_replaced && is_needed && silence > patience)
                 || hub.leads_into_outage(link)
                 || is_slow_replica
                 || (is_expected && is_left_behind(link, hub.now))

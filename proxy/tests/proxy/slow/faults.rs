@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::{Duration, Instant};
 
 use kv_testkit::until;
 use rustix::process::Signal;
@@ -41,6 +42,43 @@ fn a_write_in_flight_is_never_sent_twice_and_a_read_is() {
     assert_eq!(worker.next(), "closed", "as when a single server dies");
     assert_eq!(subscriber.next(), "closed");
     assert_eq!(proxy.metric("errors_total", &["uncertain"]), Some(2.0));
+}
+
+/// A switchover can pause a write for longer than the proxy waits for a replica.
+#[test]
+fn a_write_waits_a_second_for_a_former_master_that_fails_probes() {
+    let master = Server::start("");
+    let replica = Server::replica_of(master.port);
+    let proxy = Proxy::start(&master, "maxWait: 1m");
+    let mut client = proxy.client();
+    client.expect("SET n 1\nWAIT 1 0\nGET n", "OK, 1, 1");
+    until("the proxy knows the replica", || proxy.metric("node_up", &["replica"]) == Some(1.0));
+    master.process.signal(Signal::STOP);
+    until("the master fails probes", || proxy.metric("node_up", &["master"]) == Some(0.0));
+
+    let sent = || proxy.metric("node_requests_total", &[&format!(":{}\"", master.port)]).unwrap();
+    let (before, started) = (sent(), Instant::now());
+    client.send("INCR n");
+    until("the request has left", || sent() > before);
+    replica.client().expect("REPLICAOF NO ONE", "OK");
+    let reply = client.next();
+    assert!(reply.starts_with("-UNCERTAIN ") && started.elapsed() >= Duration::from_secs(1), "{reply}");
+}
+
+/// A former master closes its non-cluster-aware clients, which can include the proxy's probe.
+#[test]
+fn a_node_that_closes_the_connection_of_the_probe_is_still_up() {
+    let server = Server::start("");
+    let proxy = Proxy::start(&server, "");
+    let (mut admin, started) = (server.client(), Instant::now());
+    admin.expect("CLIENT KILL TYPE normal", "1");
+    until("the probe has reconnected", || {
+        let is_back = admin.query("CLIENT LIST").lines().count() > 1;
+        let is_up = proxy.metric("node_up", &[]) == Some(1.0);
+        // On an overloaded host, a probe can also fail by taking a second.
+        assert!(is_up || started.elapsed() >= Duration::from_secs(1));
+        is_back
+    });
 }
 
 #[test]
