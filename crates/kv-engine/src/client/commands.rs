@@ -13,7 +13,7 @@ use kv_types::id::Epoch;
 use kv_types::key_groups::KeyGroups;
 use kv_types::key_groups::advice::Constraints;
 use kv_types::key_groups::protocol::{Count, Order, Report};
-use kv_wire::client::Error;
+use kv_wire::client::{Connector, Error};
 use kv_wire::{Command, Value};
 use serde::de::DeserializeOwned;
 
@@ -134,7 +134,7 @@ impl NodeClient {
 
     /// Whether the node rejects this password for the `default` user.
     pub(crate) async fn refuses_password(&self, password: &[u8]) -> bool {
-        let answer = self.connect(DEFAULT, password).await;
+        let answer = self.connect(&mut Connector::default(), DEFAULT, password).await;
         matches!(answer, Err(Error::Refused(text)) if text.starts_with("WRONGPASS"))
     }
 

@@ -8,14 +8,14 @@ use kv_protocol::control::{STALE_EPOCH, STICKY, USER, WRONG_CLUSTER};
 use kv_protocol::health::{Outcome, PAYLOAD};
 use kv_protocol::shard::NodeAddress;
 use kv_types::id::{ClusterUid, Epoch, NodeId};
-use kv_wire::client::{Client, Error, Options};
+use kv_wire::client::{Client, Connector, Error, Options};
 use kv_wire::{Command, Value};
 use tokio::sync::Mutex;
 
 use super::{ClientError, Request};
 use crate::dialer::{Dialer, any_name};
 
-/// Timeout for connecting, and for the subsequent AUTH.
+/// Timeout for each step of connecting: TCP, the TLS handshake and AUTH.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum reply size, so that an unknown process at a node's address cannot exhaust the operator's memory.
@@ -30,14 +30,21 @@ pub struct NodeClient {
     /// Passwords to try, most likely first. A node keeps the password that was valid when it started.
     passwords: Vec<String>,
     dialer: Dialer,
-    line: Mutex<Option<Arc<Client>>>,
+    line: Mutex<Line>,
+}
+
+/// A client's connection, if it has one, and the connector for the next one.
+#[derive(Default)]
+struct Line {
+    open: Option<Arc<Client>>,
+    connector: Connector,
 }
 
 impl NodeClient {
     /// A client that is not connected yet.
     #[must_use]
     pub fn new(uid: ClusterUid, name: String, address: NodeAddress, passwords: Vec<String>) -> Self {
-        Self { uid, name, address, user: USER, passwords, dialer: Dialer::default(), line: Mutex::new(None) }
+        Self { uid, name, address, user: USER, passwords, dialer: Dialer::default(), line: Mutex::default() }
     }
 
     /// Authenticates as `user` instead of the control protocol user.
@@ -100,24 +107,20 @@ impl NodeClient {
 
     /// Returns the connection if there is one, without connecting.
     pub(super) async fn open_line(&self) -> Option<Arc<Client>> {
-        self.line.lock().await.clone()
+        self.line.lock().await.open.clone()
     }
 
     /// Returns the connection, and whether it is new.
     pub(super) async fn line(&self) -> Result<(Arc<Client>, bool), ClientError> {
-        let mut slot = self.line.lock().await;
-        if let Some(line) = slot.as_ref().filter(|line| line.is_secured() || self.dialer.config().is_none()) {
+        let Line { open, connector } = &mut *self.line.lock().await;
+        if let Some(line) = open.as_ref().filter(|line| line.is_secured() || self.dialer.config().is_none()) {
             return Ok((Arc::clone(line), false));
         }
         let mut refusal = None;
         for password in &self.passwords {
             // Boxed, so that the tasks that probe nodes do not permanently reserve space for connecting.
-            match Box::pin(self.connect(self.user, password.as_bytes())).await {
-                Ok(line) => {
-                    let line = Arc::new(line);
-                    *slot = Some(Arc::clone(&line));
-                    return Ok((line, true));
-                }
+            match Box::pin(self.connect(connector, self.user, password.as_bytes())).await {
+                Ok(line) => return Ok((Arc::clone(open.insert(Arc::new(line))), true)),
                 Err(Error::Refused(text)) => refusal = Some(self.explain(Request::REPORT.name(), &text)),
                 Err(error) => return Err(self.no_connection(&error)),
             }
@@ -127,8 +130,13 @@ impl NodeClient {
     }
 
     /// Connects and authenticates.
-    pub(super) async fn connect(&self, user: &str, password: &[u8]) -> Result<Client, Error> {
-        let line = self.dial(CONNECT_TIMEOUT).await?;
+    pub(super) async fn connect(
+        &self,
+        connector: &mut Connector,
+        user: &str,
+        password: &[u8],
+    ) -> Result<Client, Error> {
+        let line = self.dial(connector, CONNECT_TIMEOUT).await?;
         line.log_in(user, password, CONNECT_TIMEOUT).await?;
         Ok(line)
     }
@@ -138,7 +146,7 @@ impl NodeClient {
         let mut command = Command::new("KV PROBE");
         command.arg(&self.uid.0).arg(shard).arg(id).bytes(PAYLOAD);
         let probe = async {
-            let line = self.dial(timeout).await?;
+            let line = self.dial(&mut Connector::default(), timeout).await?;
             line.log_in(self.user, self.passwords.first().map_or(&[][..], String::as_bytes), timeout).await?;
             line.call(&command.finish(), timeout).await
         };
@@ -151,14 +159,14 @@ impl NodeClient {
         }
     }
 
-    async fn dial(&self, timeout: Duration) -> Result<Client, Error> {
+    async fn dial(&self, connector: &mut Connector, timeout: Duration) -> Result<Client, Error> {
         let tls = self.dialer.config().map(|config| (config, any_name()));
         let options = Options { tls, timeout, most_bytes: MAX_BYTES };
-        Client::connect((self.address.ip.as_str(), self.address.port), options).await
+        connector.connect((self.address.ip.as_str(), self.address.port), options).await
     }
 
     pub(super) async fn disconnect(&self) {
-        *self.line.lock().await = None;
+        self.line.lock().await.open = None;
     }
 
     fn explain(&self, command: &'static str, error: &str) -> ClientError {

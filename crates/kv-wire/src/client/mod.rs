@@ -3,6 +3,7 @@
 //! The operator holds thousands of these connections, so they have no background task or permanent buffer.
 //! Instead, whichever task is waiting for a reply also reads on behalf of the others.
 
+mod connector;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -12,15 +13,15 @@ use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kv_tls::Session;
-use tokio::net::{TcpStream, ToSocketAddrs};
+use tokio::net::ToSocketAddrs;
 use tokio::sync::{Mutex as Turns, oneshot};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::{Reply, Scanner, Token, request};
+#[doc(hidden)]
+pub use connector::Connector;
 use stream::Stream;
 
 /// Read buffer size. Short replies fit in a single read.
@@ -94,25 +95,11 @@ impl Client {
     /// # Errors
     /// If connecting or the handshake fails or times out.
     pub async fn connect(address: impl ToSocketAddrs, options: Options) -> Result<Self, Error> {
-        let Options { tls, timeout: limit, most_bytes } = options;
-        let tcp =
-            timeout(limit, TcpStream::connect(address)).await.map_err(|_| Error::ConnectTimeout(limit))?;
-        let tcp = tcp.and_then(|tcp| tcp.set_nodelay(true).map(|()| tcp)).map_err(Error::Connect)?;
-        let stream = match tls {
-            None => Stream { tcp, session: None },
-            Some((config, name)) => {
-                // Boxed so that the TLS session does not inflate the futures of thousands of tasks.
-                let handshake = Box::pin(TlsConnector::from(config).connect(name, tcp));
-                let secured = timeout(limit, handshake).await.map_err(|_| Error::TlsTimeout(limit))?;
-                let (tcp, session) = secured.map_err(Error::Tls)?.into_inner();
-                Stream { tcp, session: Some(Box::new(Mutex::new(Session::new(session)))) }
-            }
-        };
-        Ok(Self {
-            stream,
-            turns: Turns::default(),
-            inbox: Mutex::new(Inbox { most_bytes, ..Inbox::default() }),
-        })
+        Connector::default().connect(address, options).await
+    }
+
+    fn new(stream: Stream, most_bytes: usize) -> Self {
+        Self { stream, turns: Turns::default(), inbox: Mutex::new(Inbox { most_bytes, ..Inbox::default() }) }
     }
 
     /// Whether the connection uses TLS.

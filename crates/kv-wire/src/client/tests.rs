@@ -1,6 +1,6 @@
 use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
@@ -163,4 +163,19 @@ async fn the_error_names_the_step_that_failed() {
     drop(listener);
     let outcome = Client::connect(address, PLAIN).await;
     assert!(matches!(outcome, Err(Error::Connect(error)) if error.kind() == ErrorKind::ConnectionRefused));
+}
+
+#[tokio::test]
+async fn a_handshake_that_timed_out_is_continued_by_the_next_attempt() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, (options, acceptor)) = (listener.local_addr().unwrap(), tls());
+    let (mut connector, hasty) =
+        (Connector::default(), Options { timeout: Duration::from_millis(200), ..options.clone() });
+    assert!(matches!(connector.connect(address, hasty).await, Err(Error::TlsTimeout(_))));
+
+    let (first, _) = listener.accept().await.unwrap();
+    drop(listener);
+    let (server, client) = tokio::join!(acceptor.accept(first), connector.connect(address, options.clone()));
+    assert!(server.is_ok() && client.unwrap().is_secured());
+    assert!(matches!(connector.connect(address, options).await, Err(Error::Connect(_))));
 }
