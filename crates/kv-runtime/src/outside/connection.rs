@@ -120,8 +120,11 @@ mod tests {
     use std::net::{Ipv4Addr, Shutdown, TcpListener};
     use std::thread::{self, JoinHandle};
 
+    use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
     use super::super::{Address, Login, connect};
     use super::*;
+    use crate::tls::{Identity, Member};
 
     const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -164,6 +167,24 @@ mod tests {
             connection.stream().shutdown(Shutdown::Write).unwrap();
             let error = connection.reply().unwrap_err();
             assert!(matches!(error, OutsideError::Unanswered(_)), "{answer:?}: {error:?}");
+        }
+    }
+
+    #[test]
+    fn a_server_that_accepts_but_does_not_answer_is_late_with_or_without_tls() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let hosts = vec![("127.0.0.1".to_owned(), listener.local_addr().unwrap().port())];
+        let config = ClientConfig::builder_with_provider(kv_tls::provider().into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(RootCertStore::empty())
+            .with_no_client_auth();
+        let identity = Identity { member: Some(Member::new(&config.into())), ..Identity::default() };
+        for tls in [None, Some(identity)] {
+            let login = Some(Login { user: None, password: "p".into() });
+            let address = Address { hosts: hosts.clone(), login, tls };
+            let error = connect(&address, Duration::from_millis(200)).unwrap_err();
+            assert!(matches!(error, OutsideError::Unanswered(_)) && error.is_late(), "{error:?}");
         }
     }
 

@@ -14,7 +14,8 @@ pub enum OutsideError {
     /// The connection failed or timed out before the request was sent.
     #[error(transparent)]
     Unsent(io::Error),
-    /// The connection failed or timed out before the whole reply arrived, or the reply was too long.
+    /// The connection failed or timed out before the whole reply arrived, the reply was too long, or the TLS handshake
+    /// timed out.
     #[error(transparent)]
     Unanswered(io::Error),
     /// The server rejected the request. Contains the reply, including an error's leading `-`.
@@ -41,11 +42,13 @@ impl OutsideError {
 impl From<DialError> for OutsideError {
     /// Omits the address, because callers name the server in their own messages.
     fn from(error: DialError) -> Self {
-        Self::Unreachable(match error {
+        match error {
             DialError::NoAddress | DialError::Resolve(..) => {
-                io::Error::new(io::ErrorKind::AddrNotAvailable, DialError::NoAddress)
+                Self::Unreachable(io::Error::new(io::ErrorKind::AddrNotAvailable, DialError::NoAddress))
             }
-            DialError::Connect(_, error) | DialError::Setup(error) => error,
-        })
+            // A busy server leaves the TLS handshake unanswered, as it would the first request without TLS.
+            DialError::Setup(error) if error.kind() == io::ErrorKind::TimedOut => Self::Unanswered(error),
+            DialError::Connect(_, error) | DialError::Setup(error) => Self::Unreachable(error),
+        }
     }
 }

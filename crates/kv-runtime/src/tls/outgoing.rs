@@ -30,11 +30,11 @@ const LAST_WORDS: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Fails if the certificates cannot be read, either side does not trust the other, or the server does not
-/// respond within `time`.
+/// respond within `time`. A timeout has the kind [`io::ErrorKind::TimedOut`].
 pub fn connect(stream: TcpStream, host: &str, identity: &Identity, time: Duration) -> io::Result<TcpStream> {
-    let failed = |error: &dyn std::fmt::Display| io::Error::other(format!("TLS with {host}: {error}"));
-    let connector = TlsConnector::from(identity.client().map_err(|error| failed(&error))?);
-    let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(&error))?;
+    let failed = |error: io::Error| io::Error::new(error.kind(), format!("TLS with {host}: {error}"));
+    let connector = TlsConnector::from(identity.client().map_err(io::Error::other).map_err(failed)?);
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other).map_err(failed)?;
     stream.set_nonblocking(true)?;
     let (runtime, (near, far)) = (runtime()?, UnixStream::pair()?);
     far.set_nonblocking(true)?;
@@ -42,7 +42,10 @@ pub fn connect(stream: TcpStream, host: &str, identity: &Identity, time: Duratio
     let carry = async move {
         let stream = tokio::net::TcpStream::from_std(stream)?;
         let far = tokio::net::UnixStream::from_std(far)?;
-        let stream = timeout(time, connector.connect(name, stream)).await?.map_err(kv_tls::explained)?;
+        let late =
+            |_| io::Error::new(io::ErrorKind::TimedOut, format!("the handshake timed out after {time:?}"));
+        let secured = timeout(time, connector.connect(name, stream)).await.map_err(late)?;
+        let stream = secured.map_err(kv_tls::explained)?;
         let _ = sender.send(());
         pass(stream, far).await;
         Ok::<_, io::Error>(())
@@ -52,7 +55,7 @@ pub fn connect(stream: TcpStream, host: &str, identity: &Identity, time: Duratio
         // The thread exited before the handshake completed.
         let outcome =
             thread.join().unwrap_or_else(|_| Err(io::Error::other("the connection thread panicked")));
-        return Err(outcome.err().map_or_else(|| failed(&"no connection"), |error| failed(&error)));
+        return Err(failed(outcome.err().unwrap_or_else(|| io::Error::other("no connection"))));
     }
     Ok(TcpStream::from(OwnedFd::from(near)))
 }
