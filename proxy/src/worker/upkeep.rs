@@ -23,7 +23,7 @@ const SUSPECT: Micros = 200_000;
 /// master.
 const ABANDON: Micros = 300_000;
 
-/// Like [`ABANDON`], for a link whose writes would become `UNCERTAIN`. A switchover pauses writes, so a shorter silence
+/// Like [`ABANDON`], for a link that can carry writes, which would become `UNCERTAIN`. A switchover pauses writes, so a shorter silence
 /// is normal.
 const ABANDON_WRITES: Micros = SECOND;
 

@@ -5,7 +5,7 @@ mod authority;
 mod issued;
 mod state;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::collections::BTreeSet;
 

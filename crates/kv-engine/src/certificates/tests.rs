@@ -19,6 +19,11 @@ fn goal(issued: &Issued) -> Goal {
     Goal { mode: Some(Mode::Require), issued: issued.clone(), clients: None, grace: 3600 }
 }
 
+/// The state of a new cluster that requires TLS.
+pub(crate) fn new_state() -> State {
+    State::first(goal(&new_ca().issued), true)
+}
+
 /// The key type is the default of rcgen, which an update could change.
 #[test]
 fn certificates_have_the_documented_key_type() {

@@ -224,6 +224,7 @@ fn newest_epoch(text: &str) -> Option<Epoch> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::certificates::tests::new_state;
     use kv_protocol::control::Consent;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
@@ -297,6 +298,24 @@ mod tests {
         client.passwords.push("before".into());
         let error = client.call(&PREPARE).await.unwrap_err().to_string();
         assert!(error.contains("ERR in"), "{error}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_to_a_stuck_node_share_a_tls_handshake_for_five_seconds() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let address = NodeAddress { ip: "127.0.0.1".into(), port, ..NodeAddress::default() };
+        let client = NodeClient::new(ClusterUid("u".into()), "a-0-0".into(), address, vec!["secret".into()])
+            .dialing(Dialer::of(Some(&new_state())));
+        let mut connections = Vec::new();
+        for (pause_seconds, expected) in [(0, 1), (1, 1), (5, 2)] {
+            tokio::time::sleep(Duration::from_secs(pause_seconds)).await;
+            let error = client.call(&Request::REPORT).await.unwrap_err();
+            assert!(matches!(error, ClientError::Stuck { .. }), "{error:?}");
+            connections.extend(listener.incoming().map_while(Result::ok));
+            assert_eq!(connections.len(), expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -11,19 +11,21 @@ use tokio_rustls::{Connect, TlsConnector};
 use super::stream::Stream;
 use super::{Client, Error, Options};
 
-/// How long after its start a handshake is still continued. A node waits twice as long.
+/// How long after its start a handshake is still continued.
 const HANDSHAKE_LIFETIME: Duration = Duration::from_secs(5);
+
+/// An unfinished handshake and its start. Boxed so that the TLS session does not inflate thousands of idle clients.
+type Handshake = (Instant, Box<Connect<TcpStream>>);
 
 /// Connects to one server repeatedly. If the TLS handshake times out, the next attempt continues it. New handshakes would
 /// add to the work of an overloaded server, which might then never finish one in time.
 #[derive(Default)]
 pub struct Connector {
-    /// The unfinished handshake and its start. Boxed so that the TLS session does not inflate thousands of idle clients.
-    handshake: Option<(Instant, Box<Connect<TcpStream>>)>,
+    handshake: Option<Handshake>,
 }
 
 impl Connector {
-    /// Connects without authenticating.
+    /// Connects without authenticating. A continued handshake keeps its address and TLS configuration.
     ///
     /// # Errors
     /// If connecting or the handshake fails or times out.
@@ -33,18 +35,24 @@ impl Connector {
         let Some((config, name)) = tls else {
             return Ok(Client::new(Stream { tcp: dial(address, limit).await?, session: None }, most_bytes));
         };
-        let (_, handshake) = self.handshake.insert(match unfinished {
-            Some(unfinished) => unfinished,
-            None => {
-                let tcp = dial(address, limit).await?;
-                (Instant::now(), Box::new(TlsConnector::from(config).connect(name, tcp)))
+        if let Some(handshake) = unfinished {
+            match self.finish(handshake, limit).await {
+                // The server may have exited in the meantime, which only a new connection shows.
+                Err(Error::Tls(_)) => {}
+                outcome => return Ok(Client::new(outcome?, most_bytes)),
             }
-        });
+        }
+        let handshake = Box::new(TlsConnector::from(config).connect(name, dial(address, limit).await?));
+        Ok(Client::new(self.finish((Instant::now(), handshake), limit).await?, most_bytes))
+    }
+
+    /// Waits for a handshake, and keeps it for the next attempt if that times out.
+    async fn finish(&mut self, handshake: Handshake, limit: Duration) -> Result<Stream, Error> {
+        let (_, handshake) = self.handshake.insert(handshake);
         let secured = timeout(limit, handshake).await.map_err(|_| Error::TlsTimeout(limit))?;
         self.handshake = None;
         let (tcp, session) = secured.map_err(Error::Tls)?.into_inner();
-        let session = Some(Box::new(Mutex::new(Session::new(session))));
-        Ok(Client::new(Stream { tcp, session }, most_bytes))
+        Ok(Stream { tcp, session: Some(Box::new(Mutex::new(Session::new(session)))) })
     }
 }
 

@@ -179,3 +179,13 @@ async fn a_handshake_that_timed_out_is_continued_by_the_next_attempt() {
     assert!(server.is_ok() && client.unwrap().is_secured());
     assert!(matches!(connector.connect(address, options).await, Err(Error::Connect(_))));
 }
+
+#[tokio::test]
+async fn a_server_that_exits_during_a_handshake_refuses_the_next_attempt() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, options, mut connector) = (listener.local_addr().unwrap(), tls().0, Connector::default());
+    let hasty = Options { timeout: Duration::from_millis(200), ..options.clone() };
+    assert!(matches!(connector.connect(address, hasty).await, Err(Error::TlsTimeout(_))));
+    drop(listener);
+    assert!(matches!(connector.connect(address, options).await, Err(Error::Connect(_))));
+}
