@@ -1,6 +1,6 @@
 //! A local single-shard cluster in a sandbox, accessed through its Sentinel ports.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::World;
 use super::writer::MASTER;
@@ -20,12 +20,17 @@ pub struct Ours {
 }
 
 impl Ours {
-    /// Starts the cluster, with the extra spec fields in `more`.
+    /// Starts the cluster, with the extra spec fields in `more`. If `KV_TEST_TLS` is set, all connections except those of
+    /// clients use TLS.
     ///
     /// # Errors
     /// If the cluster does not become ready.
     pub async fn start(sandbox: &Sandbox, replicas: usize, more: &Value) -> Result<Self> {
-        let local = Local::up_sandboxed(&manifest(MASTER, 1, replicas, more), sandbox)?;
+        let mut more = more.clone();
+        if let Some(spec) = more.as_object_mut().filter(|_| std::env::var_os("KV_TEST_TLS").is_some()) {
+            spec.insert("tls".into(), json!({"plaintext": "Allow"}));
+        }
+        let local = Local::up_sandboxed(&manifest(MASTER, 1, replicas, &more), sandbox)?;
         let size = Size { shards: 1, nodes: replicas + 1 };
         scenario::settled(&local, size).await?;
         let processes = local.processes().await?;
