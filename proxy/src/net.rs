@@ -143,6 +143,8 @@ impl Socket {
             }),
             Layer::Tls(tls) => tls.read(&mut self.tcp, room),
             Layer::Either(config) => match self.tcp.peek(room.get_mut(..1).unwrap_or_default()) {
+                // If clients time out and retry during a burst, their abandoned handshakes would delay all others.
+                Ok(1..) if self.has_hung_up && room.first() == Some(&HANDSHAKE) => Ok(0),
                 Ok(count) => {
                     self.layer = if count > 0 && room.first() == Some(&HANDSHAKE) {
                         Layer::of(ServerConnection::new(Arc::clone(config)).map_err(io::Error::other)?)

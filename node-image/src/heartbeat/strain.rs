@@ -1,5 +1,6 @@
 //! Measures how long the data thread keeps requests waiting, and whether it computes, waits for a CPU or sleeps
-//! in that time, and whether the node's traffic fills its link. Observers use this to tell load from a fault.
+//! in that time, and whether the node's traffic fills its link. Observers use this to tell load from a fault. A second
+//! meter measures the TLS handshake thread.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -108,6 +109,18 @@ impl StrainMeter {
         }
     }
 
+    /// Records how long a job has waited in the queue of the calling thread, which becomes the thread to measure. Waits
+    /// overlap, so they are not summed, and the thread is never reported as blocked.
+    pub fn on_wait(&self, length: Duration) {
+        if self.schedstat.get().is_none() {
+            self.watch_this_thread();
+        }
+        if length >= LONG_TICK {
+            let [_, current] = &mut *self.periods();
+            current.longest = current.longest.max(length);
+        }
+    }
+
     /// Records the total number of bytes that the node has received and sent.
     pub fn on_traffic(&self, total_bytes: u64) {
         let [_, current] = &mut *self.periods();
@@ -148,6 +161,19 @@ impl StrainMeter {
         let mut numbers = std::str::from_utf8(line.get(..length)?).ok()?.split(' ');
         let mut next = || numbers.next()?.parse().ok().map(Duration::from_nanos);
         Some(CpuTime { running: next()?, waiting: next()? }).filter(|cpu| !cpu.running.is_zero())
+    }
+}
+
+/// The strain of the data thread, or that of the TLS handshake thread if it keeps new clients waiting longer. A thread gets
+/// little CPU time if the other one uses up the container's quota, so the larger share counts.
+pub(super) fn of_slower_thread(data: Strain, handshakes: Strain) -> Strain {
+    if handshakes.longest_ms <= data.longest_ms {
+        return data;
+    }
+    Strain {
+        longest_ms: handshakes.longest_ms,
+        cpu_percent: data.cpu_percent.max(handshakes.cpu_percent),
+        ..data
     }
 }
 
@@ -192,6 +218,18 @@ mod tests {
             assert_eq!(throughput.may_fill_link(MB), expected, "{history:?}");
             assert!(!throughput.may_fill_link(MB / 4));
         }
+    }
+
+    #[test]
+    fn a_queue_of_handshakes_counts_as_load_unless_the_data_thread_is_slower() {
+        let handshakes = StrainMeter::default();
+        (0..100).for_each(|_| handshakes.on_wait(Duration::from_millis(700)));
+        let with_blocked_data_thread = |longest_ms| {
+            let data = Strain { longest_ms, cpu_percent: None, is_link_full: false };
+            let strain = of_slower_thread(data, handshakes.measure(Duration::ZERO));
+            (strain.longest_ms, strain.cpu_percent.is_some())
+        };
+        assert_eq!([30, 900].map(with_blocked_data_thread), [(700, true), (900, false)]);
     }
 
     #[test]

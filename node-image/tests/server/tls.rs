@@ -288,6 +288,13 @@ fn a_client_that_reads_late_gets_every_byte_and_a_clean_end() {
 }
 
 #[test]
+fn an_abandoned_handshake_is_skipped() {
+    let authority = Authority::new();
+    let (_node, port) = start(Process::node, &authority, "localhost", &[]);
+    assert!(!kv_testkit::tls::answers_abandoned_handshake(port));
+}
+
+#[test]
 fn clients_with_unread_requests_can_kill_each_other() {
     let authority = Authority::new();
     let (node, port) = start(Process::node, &authority, "localhost", &["--tls-auth-clients", "no"]);

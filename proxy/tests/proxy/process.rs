@@ -126,3 +126,12 @@ fn both_sides_speak_tls_and_a_new_certificate_needs_no_restart() {
     until("the new certificate is served", || connect(&renewed).query("PING") == "PONG");
     client.expect("STRLEN large", "5242880");
 }
+
+#[test]
+fn an_abandoned_handshake_is_skipped() {
+    let (server, folder) = (Server::start(""), tempfile::TempDir::new().unwrap());
+    let files = format!("{}/proxy", folder.path().display());
+    certificate(&files);
+    let proxy = Proxy::start(&server, &format!("tls: {{certFile: {files}.crt, keyFile: {files}.key}}"));
+    assert!(!kv_testkit::tls::answers_abandoned_handshake(proxy.port));
+}

@@ -11,6 +11,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mio::net::TcpStream;
+use tokio::io::Interest;
 use tokio::runtime::Builder;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::AbortHandle;
@@ -43,10 +44,13 @@ pub struct Guest {
     pub welcome: Box<dyn FnOnce(Socket, Vec<String>) + Send>,
 }
 
+/// Called on the handshake thread with the time that a connection has waited for that thread.
+type OnWait = Box<dyn FnOnce(Duration) + Send>;
+
 /// Handle to the handshake thread, which exits when the handle is dropped.
 #[derive(Debug)]
 pub struct Greeter {
-    guests: UnboundedSender<Guest>,
+    guests: UnboundedSender<(Guest, Instant, OnWait)>,
     /// The number of connections that the thread has not taken yet.
     waiting: Arc<AtomicUsize>,
 }
@@ -65,16 +69,17 @@ impl Greeter {
     /// Fails if the thread cannot be spawned.
     pub fn start(max: usize) -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (sender, mut guests) = unbounded_channel::<Guest>();
+        let (sender, mut guests) = unbounded_channel::<(Guest, Instant, OnWait)>();
         let waiting = Arc::new(AtomicUsize::new(0));
         let untaken = Arc::clone(&waiting);
         let serve = async move {
             let mut greeted = VecDeque::new();
-            while let Some(guest) = guests.recv().await {
+            while let Some((guest, queued, on_wait)) = guests.recv().await {
                 untaken.fetch_sub(1, Relaxed);
                 make_room(&mut greeted, max.min(max_for_memory()));
                 let peer = guest.peer;
                 let greeting = async move {
+                    on_wait(queued.elapsed());
                     greet(guest).await.map_err(|error| verbose!("TLS handshake with {peer} failed: {error}"))
                 };
                 greeted.push_back(tokio::spawn(greeting).abort_handle());
@@ -89,8 +94,14 @@ impl Greeter {
 
     /// Hands a new connection to the thread.
     pub fn greet(&self, guest: Guest) {
+        self.greet_timed(guest, drop);
+    }
+
+    /// Like [`Greeter::greet`]. The thread calls `on_wait` with the time that the connection has waited for it.
+    #[doc(hidden)]
+    pub fn greet_timed(&self, guest: Guest, on_wait: impl FnOnce(Duration) + Send + 'static) {
         self.waiting.fetch_add(1, Relaxed);
-        let _ = self.guests.send(guest);
+        let _ = self.guests.send((guest, Instant::now(), Box::new(on_wait)));
     }
 
     /// Whether further connections should stay in the listen backlog, where they use none of the container's memory.
@@ -135,6 +146,10 @@ async fn greet(Guest { stream, context, may_be_plain, welcome, .. }: Guest) -> i
         }
         welcome(Socket::plain(TcpStream::from_std(stream.into_std()?)), Vec::new());
         return Ok(());
+    }
+    // If clients time out and retry during a burst, their abandoned handshakes would keep the queue from shrinking.
+    if timeout(GREETING, stream.ready(Interest::READABLE)).await??.is_read_closed() {
+        return Err(io::Error::other("the client has closed the connection"));
     }
     let acceptor = TlsAcceptor::from(context.server.clone().ok_or(io::ErrorKind::Unsupported)?);
     let (stream, session) =

@@ -445,7 +445,8 @@ impl Server {
         let (mailbox, context) = (self.mailbox.clone(), Arc::clone(self.tls.context()));
         let welcome =
             Box::new(move |stream, users| mailbox.send(Event::Greeted(Box::new(newcomer(stream, users)))));
-        self.tls.greet(Guest { stream, peer, context, may_be_plain: !is_tls, welcome });
+        self.tls
+            .greet(Guest { stream, peer, context, may_be_plain: !is_tls, welcome }, &self.shared.heartbeats);
     }
 
     /// Creates a client for a connection, unless the client limit, the TLS requirement or protected mode

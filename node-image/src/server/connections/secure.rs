@@ -9,6 +9,7 @@ use kv_types::directive::Settings;
 
 use super::Connections;
 use crate::config::Config;
+use crate::heartbeat::Heartbeats;
 use crate::server::{ClientKey, Clients, Kind, Routing, Server};
 use crate::tls::{Context, Greeter, Guest, Identity, Member, Renewal, Setup, TlsError};
 use crate::{notice, warning};
@@ -73,9 +74,10 @@ impl Tls {
         self.context.cluster.as_ref().map(|cluster| cluster.mode)
     }
 
-    pub(in crate::server) fn greet(&self, guest: Guest) {
+    pub(in crate::server) fn greet(&self, guest: Guest, heartbeats: &Arc<Heartbeats>) {
         if let Some(greeter) = &self.greeter {
-            greeter.greet(guest);
+            let heartbeats = Arc::clone(heartbeats);
+            greeter.greet_timed(guest, move |wait| heartbeats.handshakes.on_wait(wait));
         }
     }
 

@@ -2,6 +2,9 @@
 //!
 //! `KV_E2E_STRESS_MINUTES` and `KV_E2E_STRESS_SHARDS` set the duration and size of the stress test.
 
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use kv_e2e::cluster::Result;
@@ -12,7 +15,11 @@ use kv_e2e::scenario::{SPIN, Size, number};
 use kv_e2e::sentinel::load::Load;
 use kv_e2e::sentinel::writer::{Workload, Writer};
 use kv_testkit::timeout;
+use kv_testkit::tls::client_hello;
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use super::Shard;
 
@@ -45,6 +52,35 @@ fn a_pipeline_that_outlasts_busy_after_causes_no_failover() -> Result<()> {
         assert_eq!(replies?, Vec::from_iter(1..=SCRIPTS));
         Ok(())
     })
+}
+
+/// The clients only send the first message, so that this host can keep the master's handshake thread busy.
+#[test]
+fn a_burst_of_tls_handshakes_causes_no_failover() -> Result<()> {
+    const CLIENTS: usize = 900;
+    Sandbox::test(async |sandbox| {
+        let shard = Shard::start(sandbox, 2, json!({"tls": {"plaintext": "Allow"}})).await?;
+        let (mut clients, answered) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+        for _ in 0..CLIENTS {
+            let (address, hello, answered) =
+                (shard.master().address(), client_hello(), Arc::clone(&answered));
+            clients.spawn(async move {
+                loop {
+                    let is_answered = begin_handshake(&address, &hello).await.is_ok();
+                    answered.fetch_add(is_answered.into(), Relaxed);
+                }
+            });
+        }
+        endure(&shard, clients).await?;
+        assert!(answered.load(Relaxed) > 2 * CLIENTS, "{answered:?}");
+        Ok(())
+    })
+}
+
+async fn begin_handshake(address: &str, hello: &[u8]) -> io::Result<u8> {
+    let mut stream = TcpStream::connect(address).await?;
+    stream.write_all(hello).await?;
+    stream.read_u8().await
 }
 
 /// Asserts that the shard keeps its master and loses no write while `faults` are in effect.
