@@ -117,6 +117,7 @@ fn no_partition_makes_two_masters_or_loses_what_was_acknowledged() {
     until("one leads and has all", || {
         let Some(leader) = shard.leader(&[0, 1, 2]) else { return false };
         let mut wire = Wire::connect(&shard.nodes[leader]);
+        wire.run("CLUSTER MYID"); // this may be a former master that has yet to step down
         let missing = acks.iter().filter(|ack| wire.run(&format!("SISMEMBER written {}", ack.value)) != ":1");
         missing.count() == 0
     });
