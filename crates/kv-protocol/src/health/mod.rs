@@ -168,7 +168,7 @@ pub struct HealthReport {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Strain {
-    /// The longest event loop iteration in the last second or two, in milliseconds.
+    /// The longest event loop iteration or wait for a TLS handshake in the last second or two, in milliseconds.
     pub longest_ms: u64,
     /// The share of a CPU that the thread got while it had work, or `None` if it was mostly asleep.
     pub cpu_percent: Option<u8>,
