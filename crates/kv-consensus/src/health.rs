@@ -124,6 +124,7 @@ impl Consensus {
             is_drained: self.voter.active_revocation(cx).is_some_and(|revocation| revocation.is_drained),
             revocation: self.revocation(cx),
             released_ms: cx.heartbeats.released(cx.now),
+            was_strained: cx.heartbeats.was_strained(cx.now),
         }
     }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kv_protocol::health::{Probe, Score, Strain, probe_timeout};
+use kv_protocol::health::{Probe, Score, Strain, probe_timeout, proxy_verdict_lifetime};
 use kv_protocol::heartbeat::{Addition, Busy, Heartbeat};
 use kv_protocol::quorum::Electorate;
 use kv_protocol::shard::ShardConfig;
@@ -57,6 +57,8 @@ pub struct HeartbeatState {
     unrevoked: u64,
     /// When this node last gave up its lease, and when the grants from before then have all expired.
     released: Option<(u64, u64)>,
+    /// When this node's own strain was last high enough to make probes time out.
+    strained: Option<u64>,
     /// See [`Standing::confirmed`].
     is_confirmed: bool,
     electorates: Vec<Electorate>,
@@ -215,6 +217,20 @@ impl HeartbeatState {
         if reply.granted {
             heard.granted = Some((epoch, sent));
         }
+    }
+
+    /// Records this node's own strain.
+    pub fn on_strain(&mut self, strain: Strain, now: u64) {
+        // Waits vary, so some probes already time out at this level.
+        if Duration::from_millis(strain.longest_ms) >= self.probe_timeout() / 2 {
+            self.strained = Some(now);
+        }
+    }
+
+    /// See [`HealthReport::was_strained`](kv_protocol::health::HealthReport::was_strained).
+    pub(crate) fn was_strained(&self, now: u64) -> bool {
+        let lifetime = proxy_verdict_lifetime(self.failover.down_after_ms);
+        self.strained.is_some_and(|at| Duration::from_millis(now.saturating_sub(at)) < lifetime)
     }
 
     /// The timeout for each step of a probe.

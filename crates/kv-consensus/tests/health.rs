@@ -5,7 +5,7 @@
 
 use kv_consensus::{Consensus, Context, HeartbeatState, LinkAction, Poll, Progress, RevokeError, Stream};
 use kv_protocol::control::{FedReplica, LinkState, NodeReport, NodeState};
-use kv_protocol::health::{HealthReport, ReplicationProblem, Revocation};
+use kv_protocol::health::{HealthReport, ReplicationProblem, Revocation, Strain};
 use kv_protocol::heartbeat::Addition;
 use kv_protocol::shard::{Member, ShardConfig};
 use kv_protocol::standing::Standing;
@@ -298,4 +298,15 @@ fn a_replica_bypasses_a_failing_relay_until_that_has_recovered_for_a_while() {
     assert!((0..200).all(|_| replica.poll(replica.report(1, 100), stalled).is_none()));
     let returned = (1..200).find(|_| replica.poll(replica.report(1, 100), None).is_some());
     assert_eq!((returned, upstream(&mut replica)), (Some(120), Some(id(1))));
+}
+
+#[test]
+fn strain_is_reported_until_the_verdicts_of_proxies_have_cleared() {
+    let mut node = Replica::with_upstream(0);
+    let reports = [(0, 400), (1000, 700), (4900, 0), (100, 0)].map(|(later_ms, longest_ms)| {
+        node.now += later_ms;
+        node.heartbeats.on_strain(Strain { longest_ms, ..Strain::default() }, node.now);
+        node.health().was_strained
+    });
+    assert_eq!(reports, [false, true, true, false]);
 }

@@ -3,22 +3,24 @@
 //! Proxies count only failed probes, not slow ones. Proxies of earlier releases send no probes, but count
 //! toward the total of which a majority is needed.
 
-use kv_protocol::health::{Verdict, probe_timeout};
+use kv_protocol::health::{Verdict, proxy_verdict_lifetime};
 use kv_types::id::NodeId;
 
 use crate::health::{self, Finding};
 use crate::view::View;
 
-/// Proxies receive no heartbeats, so they cannot tell a busy node from an unreachable one. Their verdicts count only
-/// if the node has answered the operator promptly for this many probe timeouts, in which an old verdict clears.
-const RESPONSIVE_FOR_TIMEOUTS: u32 = 5;
+/// Whether the node's load may have caused the proxies' current verdicts. Proxies receive no heartbeats, so they cannot
+/// tell a busy node from an unreachable one.
+fn was_busy(view: &View<'_>, id: NodeId) -> bool {
+    let lifetime = proxy_verdict_lifetime(view.spec.failover.down_after_ms);
+    view.node(id).is_none_or(|seen| u128::from(seen.node.site.heard_ms) < lifetime.as_millis())
+        || health::report_of(view, id).is_some_and(|report| report.was_strained)
+}
 
 /// The name and verdict of every proxy, or nothing if no verdict on the node `id` counts.
 fn verdicts<'a>(view: &View<'a>, id: NodeId) -> Vec<(&'a str, Verdict)> {
-    let needed = probe_timeout(view.spec.failover.down_after_ms) * RESPONSIVE_FOR_TIMEOUTS;
-    let is_responsive =
-        view.node(id).is_some_and(|seen| u128::from(seen.node.site.heard_ms) >= needed.as_millis());
-    let all = view.spec.health.get(&id).filter(|_| is_responsive).into_iter().flat_map(|it| &it.proxies);
+    let all =
+        view.spec.health.get(&id).filter(|_| !was_busy(view, id)).into_iter().flat_map(|it| &it.proxies);
     all.map(|(name, verdict)| (name.as_str(), *verdict)).collect()
 }
 

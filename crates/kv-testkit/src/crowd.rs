@@ -91,8 +91,7 @@ impl Behavior {
         tls: Option<&Arc<ClientConfig>>,
         mut check: impl FnMut(),
     ) -> usize {
-        let files = getrlimit(Resource::Nofile);
-        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+        raise_open_file_limit();
         let connect = |_| {
             let socket = match TcpStream::connect(("127.0.0.1", port)) {
                 Err(error) if error.kind() == ErrorKind::ConnectionReset => return None, // refused
@@ -119,4 +118,10 @@ impl Behavior {
         }
         clients.iter().filter(|client| client.is_open()).count()
     }
+}
+
+/// Lets this process open as many connections as its hard limit allows.
+pub fn raise_open_file_limit() {
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
 }

@@ -8,14 +8,14 @@
 
 mod activity;
 mod answer;
+mod handshakes;
 mod probe;
 mod send;
 mod strain;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 use kv_consensus::HeartbeatState;
 use kv_protocol::heartbeat::Heartbeat;
@@ -23,7 +23,7 @@ use kv_protocol::standing::Standing;
 use kv_types::id::{Epoch, NodeId};
 
 pub(crate) use activity::{Activity, Running, State};
-use strain::StrainMeter;
+pub(crate) use handshakes::Handshakes;
 
 use crate::peers::{Target, clock_ms};
 
@@ -50,8 +50,7 @@ struct Known {
 #[derive(Debug, Default)]
 pub(crate) struct Heartbeats {
     pub activity: Activity,
-    /// Measures the TLS handshake thread, which also delays probes.
-    pub handshakes: StrainMeter,
+    pub handshakes: Arc<Handshakes>,
     known: Mutex<Known>,
     /// Notified when the targets are set, or a probe is due earlier.
     changed: Condvar,
@@ -103,8 +102,9 @@ impl Heartbeats {
             State::Responsive | State::Blocked => None,
         };
         let strain = self.activity.strain.measure(self.activity.tick_length().unwrap_or_default());
-        let strain = strain::of_slower_thread(strain, self.handshakes.measure(Duration::ZERO));
+        let strain = handshakes::combine(strain, self.handshakes.measure());
         let mut known = self.known();
+        known.state.on_strain(strain, clock_ms());
         let mut reply = (!known.is_cut_off).then(|| known.state.reply(from, is_alive, busy, clock_ms()))?;
         (reply.strain, reply.offset) = (Some(strain), Some(self.activity.data_offset()));
         Some(reply)

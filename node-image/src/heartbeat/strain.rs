@@ -1,6 +1,5 @@
 //! Measures how long the data thread keeps requests waiting, and whether it computes, waits for a CPU or sleeps
-//! in that time, and whether the node's traffic fills its link. Observers use this to tell load from a fault. A second
-//! meter measures the TLS handshake thread.
+//! in that time, and whether the node's traffic fills its link. Observers use this to tell load from a fault.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -89,9 +88,11 @@ impl Default for StrainMeter {
 }
 
 impl StrainMeter {
-    /// Registers the calling thread as the thread to measure.
+    /// Registers the calling thread as the thread to measure, unless a thread is already registered.
     pub fn watch_this_thread(&self) {
-        if let Ok(file) = File::open("/proc/thread-self/schedstat") {
+        if self.schedstat.get().is_none()
+            && let Ok(file) = File::open("/proc/thread-self/schedstat")
+        {
             drop(self.schedstat.set(file));
         }
     }
@@ -109,12 +110,9 @@ impl StrainMeter {
         }
     }
 
-    /// Records how long a job has waited in the queue of the calling thread, which becomes the thread to measure. Waits
-    /// overlap, so they are not summed, and the thread is never reported as blocked.
-    pub fn on_wait(&self, length: Duration) {
-        if self.schedstat.get().is_none() {
-            self.watch_this_thread();
-        }
+    /// Records the time since the listen backlog was last empty. That time overlaps with the iterations, so it
+    /// is not added to their sum.
+    pub fn on_backlog(&self, length: Duration) {
         if length >= LONG_TICK {
             let [_, current] = &mut *self.periods();
             current.longest = current.longest.max(length);
@@ -164,19 +162,6 @@ impl StrainMeter {
     }
 }
 
-/// The strain of the data thread, or that of the TLS handshake thread if it keeps new clients waiting longer. A thread gets
-/// little CPU time if the other one uses up the container's quota, so the larger share counts.
-pub(super) fn of_slower_thread(data: Strain, handshakes: Strain) -> Strain {
-    if handshakes.longest_ms <= data.longest_ms {
-        return data;
-    }
-    Strain {
-        longest_ms: handshakes.longest_ms,
-        cpu_percent: data.cpu_percent.max(handshakes.cpu_percent),
-        ..data
-    }
-}
-
 /// The thread's share of a CPU, or `None` if it slept for most of the time that it `delayed` requests.
 fn cpu_percent(cpu: CpuTime, delayed: Duration) -> Option<u8> {
     let runnable = cpu.running + cpu.waiting;
@@ -221,15 +206,11 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_of_handshakes_counts_as_load_unless_the_data_thread_is_slower() {
-        let handshakes = StrainMeter::default();
-        (0..100).for_each(|_| handshakes.on_wait(Duration::from_millis(700)));
-        let with_blocked_data_thread = |longest_ms| {
-            let data = Strain { longest_ms, cpu_percent: None, is_link_full: false };
-            let strain = of_slower_thread(data, handshakes.measure(Duration::ZERO));
-            (strain.longest_ms, strain.cpu_percent.is_some())
-        };
-        assert_eq!([30, 900].map(with_blocked_data_thread), [(700, true), (900, false)]);
+    fn a_backlog_counts_although_each_iteration_is_short() {
+        let meter = StrainMeter::default();
+        meter.on_tick(Duration::from_millis(100));
+        meter.on_backlog(Duration::from_millis(1500));
+        assert_eq!(meter.measure(Duration::ZERO).longest_ms, 1500);
     }
 
     #[test]

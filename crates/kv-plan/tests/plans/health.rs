@@ -8,6 +8,7 @@
 //! | `health 1 replication=stalled age=4000` | its replication problem (`none`, `stalled`, `lagging`), and the age of its data |
 //! | `health 1 up-to-date=yes` | it has the writes that its master's heartbeats have announced |
 //! | `health 1 master-unusable=yes` | its master has long answered no probe |
+//! | `health 1 strained=yes` | it has recently kept requests or new connections waiting |
 //! | `health 1 revocation=active` | `allowed`, `active` or `backing-off` |
 
 use kv_plan::spec::PlannerSpec;
@@ -43,6 +44,7 @@ pub fn set(spec: &mut PlannerSpec, node: &str, words: &[&str]) {
             }
             ("up-to-date", _) => report.is_up_to_date = value == "yes",
             ("master-unusable", _) => report.is_master_unusable = value == "yes",
+            ("strained", _) => report.was_strained = value == "yes",
             ("age", _) => evidence.data_age_ms = Some(number(value)),
             ("replication", "none") => report.replication = None,
             ("replication", "stalled") => report.replication = Some(ReplicationProblem::Stalled),

@@ -162,13 +162,17 @@ pub struct HealthReport {
     /// When this master gave up its lease, on its own clock. It will not use any lease that started by then.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub released_ms: Option<u64>,
+    /// Whether the node's [`Strain`] could make probes time out, within the last [`proxy_verdict_lifetime`].
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_strained: bool,
 }
 
 /// How long a node's data thread has recently kept requests waiting, and why.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Strain {
-    /// The longest event loop iteration or wait for a TLS handshake in the last second or two, in milliseconds.
+    /// The longest event loop iteration in the last second or two, in milliseconds. The time since the listen backlog was
+    /// empty and the time since the TLS handshake thread was idle count too, because they bound a new connection's wait.
     pub longest_ms: u64,
     /// The share of a CPU that the thread got while it had work, or `None` if it was mostly asleep.
     pub cpu_percent: Option<u8>,
@@ -254,6 +258,12 @@ pub struct Probe {
 #[must_use]
 pub fn probe_timeout(down_after_ms: u64) -> Duration {
     Duration::from_millis(down_after_ms / 2).max(INTERVAL)
+}
+
+/// How long a proxy's verdict can outlast its cause.
+#[must_use]
+pub fn proxy_verdict_lifetime(down_after_ms: u64) -> Duration {
+    probe_timeout(down_after_ms) * 5
 }
 
 /// The points for a probe that took `extra_ms` longer than the fastest. One lost packet is enough to make a probe

@@ -44,13 +44,10 @@ pub struct Guest {
     pub welcome: Box<dyn FnOnce(Socket, Vec<String>) + Send>,
 }
 
-/// Called on the handshake thread with the time that a connection has waited for that thread.
-type OnWait = Box<dyn FnOnce(Duration) + Send>;
-
 /// Handle to the handshake thread, which exits when the handle is dropped.
 #[derive(Debug)]
 pub struct Greeter {
-    guests: UnboundedSender<(Guest, Instant, OnWait)>,
+    guests: UnboundedSender<Guest>,
     /// The number of connections that the thread has not taken yet.
     waiting: Arc<AtomicUsize>,
 }
@@ -68,18 +65,32 @@ impl Greeter {
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn start(max: usize) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let (sender, mut guests) = unbounded_channel::<(Guest, Instant, OnWait)>();
+        Self::start_observed(max, |_| {})
+    }
+
+    /// Like [`Greeter::start`]. The thread calls `set_busy` when it wakes up, and before it becomes idle or exits.
+    #[doc(hidden)]
+    pub fn start_observed(
+        max: usize,
+        set_busy: impl Fn(bool) + Clone + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let (on_park, on_unpark) = (set_busy.clone(), set_busy.clone());
+        let runtime = Builder::new_current_thread()
+            .enable_all()
+            .on_thread_park(move || on_park(false))
+            .on_thread_unpark(move || on_unpark(true))
+            .build()?;
+        let (sender, mut guests) = unbounded_channel::<Guest>();
         let waiting = Arc::new(AtomicUsize::new(0));
         let untaken = Arc::clone(&waiting);
         let serve = async move {
+            set_busy(true);
             let mut greeted = VecDeque::new();
-            while let Some((guest, queued, on_wait)) = guests.recv().await {
+            while let Some(guest) = guests.recv().await {
                 untaken.fetch_sub(1, Relaxed);
                 make_room(&mut greeted, max.min(max_for_memory()));
                 let peer = guest.peer;
                 let greeting = async move {
-                    on_wait(queued.elapsed());
                     greet(guest).await.map_err(|error| verbose!("TLS handshake with {peer} failed: {error}"))
                 };
                 greeted.push_back(tokio::spawn(greeting).abort_handle());
@@ -87,6 +98,7 @@ impl Greeter {
                 // evicted.
                 tokio::task::yield_now().await;
             }
+            set_busy(false);
         };
         thread::Builder::new().name("kv-tls-greeter".into()).spawn(move || runtime.block_on(serve))?;
         Ok(Self { guests: sender, waiting })
@@ -94,14 +106,8 @@ impl Greeter {
 
     /// Hands a new connection to the thread.
     pub fn greet(&self, guest: Guest) {
-        self.greet_timed(guest, drop);
-    }
-
-    /// Like [`Greeter::greet`]. The thread calls `on_wait` with the time that the connection has waited for it.
-    #[doc(hidden)]
-    pub fn greet_timed(&self, guest: Guest, on_wait: impl FnOnce(Duration) + Send + 'static) {
         self.waiting.fetch_add(1, Relaxed);
-        let _ = self.guests.send((guest, Instant::now(), Box::new(on_wait)));
+        let _ = self.guests.send(guest);
     }
 
     /// Whether further connections should stay in the listen backlog, where they use none of the container's memory.

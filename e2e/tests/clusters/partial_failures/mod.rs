@@ -2,6 +2,8 @@
 
 mod long;
 
+use std::time::{Duration, Instant};
+
 use kv_e2e::cluster::view::View;
 use kv_e2e::cluster::{Cluster, Result, eventually};
 use kv_e2e::sandbox::{Fault, Host, Injected, Sandbox};
@@ -67,6 +69,18 @@ impl Shard {
         drop(fault);
         self.cluster.nodes().await?;
         self.writer(Workload::POOLED).await.map(drop)
+    }
+
+    /// Asserts that no condition reports an unhealthy master for this long.
+    async fn assert_master_is_not_blamed(&self, duration: Duration) -> Result<()> {
+        let began = Instant::now();
+        while began.elapsed() < duration {
+            let conditions = self.cluster.local.view().await?.status.conditions;
+            let blame = conditions.iter().find(|condition| condition.reason == "MasterUnhealthy");
+            assert!(blame.is_none(), "{blame:?}\n{}", self.cluster.local.log());
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+        Ok(())
     }
 
     /// Asserts that the original master has kept its role throughout.

@@ -340,16 +340,22 @@ fn protected_from(config: &Config, users: &Users, peer: SocketAddr) -> bool {
 impl Server {
     /// Accepts pending connections in batches, so that existing clients are not starved.
     pub(in crate::server) fn accept(&mut self) {
-        let mut taken = 0;
-        self.connections.accepting = false;
-        if self.gate.is_impaired(Impairment::NoAccept) {
-            return;
+        let has_more = !self.gate.is_impaired(Impairment::NoAccept) && self.accept_batch();
+        let since = self.connections.accepting.take().unwrap_or(self.clock.instant);
+        if has_more {
+            self.connections.accepting = Some(since);
+            // A probe waits behind these connections, so health checks must count the delay as load.
+            self.shared.heartbeats.activity.strain.on_backlog(since.elapsed());
         }
+    }
+
+    /// Returns whether connections may still be pending.
+    fn accept_batch(&mut self) -> bool {
+        let mut taken = 0;
         for index in 0..self.connections.listeners.len() {
             while let Some(listener) = self.connections.listeners.get(index) {
                 if taken == ACCEPTS || self.tls.is_backlogged() {
-                    self.connections.accepting = true;
-                    return;
+                    return true;
                 }
                 let accepted = match listener {
                     &Listener::Port { ref socket, port } => {
@@ -382,12 +388,14 @@ impl Server {
                 }
             }
         }
+        false
     }
 
     /// Applies new addresses, ports and certificates without closing existing connections. If a port cannot
     /// be opened or the certificates are unusable, fails without changing anything.
     pub(crate) fn change_ports(&mut self, settings: &Settings) -> Result<(), ChangeError> {
-        let tls = self.tls.changed(settings, self.clock.unix_seconds())?;
+        let tls =
+            self.tls.changed(settings, self.clock.unix_seconds(), &self.shared.heartbeats.handshakes)?;
         if settings.words("bind") == self.config.settings.words("bind") {
             self.connections.open_other_ports(&self.config, &self.poll, settings)?;
         } else {
@@ -445,8 +453,7 @@ impl Server {
         let (mailbox, context) = (self.mailbox.clone(), Arc::clone(self.tls.context()));
         let welcome =
             Box::new(move |stream, users| mailbox.send(Event::Greeted(Box::new(newcomer(stream, users)))));
-        self.tls
-            .greet(Guest { stream, peer, context, may_be_plain: !is_tls, welcome }, &self.shared.heartbeats);
+        self.tls.greet(Guest { stream, peer, context, may_be_plain: !is_tls, welcome });
     }
 
     /// Creates a client for a connection, unless the client limit, the TLS requirement or protected mode

@@ -26,8 +26,8 @@ use crate::server::clients::client::ClientKey;
 #[derive(Default)]
 pub(crate) struct Connections {
     listeners: Vec<accept::Listener>,
-    /// More connections are pending after the last accept batch.
-    accepting: bool,
+    /// Since when every accept batch has left connections pending.
+    accepting: Option<Instant>,
     /// When the last warning about refusing clients for lack of memory was logged.
     last_refusal_warning: Option<Instant>,
     /// When connections were last closed for lack of memory.
@@ -56,7 +56,7 @@ impl Connections {
 
     #[inline]
     pub(super) fn accepting(&self) -> bool {
-        self.accepting
+        self.accepting.is_some()
     }
 
     #[inline]

@@ -9,7 +9,7 @@ use kv_types::directive::Settings;
 
 use super::Connections;
 use crate::config::Config;
-use crate::heartbeat::Heartbeats;
+use crate::heartbeat::Handshakes;
 use crate::server::{ClientKey, Clients, Kind, Routing, Server};
 use crate::tls::{Context, Greeter, Guest, Identity, Member, Renewal, Setup, TlsError};
 use crate::{notice, warning};
@@ -29,8 +29,12 @@ pub struct Tls {
 
 impl Tls {
     /// Loads the TLS state at startup. `now` is the Unix time in seconds.
-    pub(in crate::server) fn start(settings: &Settings, now: i64) -> Result<Self, TlsError> {
-        let tls = Self::default().with(Setup::new(settings), Setup::load)?;
+    pub(in crate::server) fn start(
+        settings: &Settings,
+        now: i64,
+        handshakes: &Arc<Handshakes>,
+    ) -> Result<Self, TlsError> {
+        let tls = Self::default().with(Setup::new(settings), handshakes, Setup::load)?;
         if let Err(error) = tls.context.check_dates(now) {
             warning!("{error}");
         }
@@ -38,21 +42,31 @@ impl Tls {
     }
 
     /// Builds the TLS state for new settings. Returns `None` if nothing changed.
-    pub(in crate::server) fn changed(&self, settings: &Settings, now: i64) -> Result<Option<Self>, TlsError> {
+    pub(in crate::server) fn changed(
+        &self,
+        settings: &Settings,
+        now: i64,
+        handshakes: &Arc<Handshakes>,
+    ) -> Result<Option<Self>, TlsError> {
         let setup = Setup::new(settings);
-        (setup != self.setup).then(|| self.with(setup, |setup| setup.reload(now))).transpose()
+        (setup != self.setup).then(|| self.with(setup, handshakes, |setup| setup.reload(now))).transpose()
     }
 
     fn with(
         &self,
         setup: Option<Setup>,
+        handshakes: &Arc<Handshakes>,
         load: impl Fn(&Setup) -> Result<Context, TlsError>,
     ) -> Result<Self, TlsError> {
         let Some(setup) = setup else { return Ok(Self::default()) };
         let renewal = Some(Renewal::watch(setup.clone())?);
         let context = Arc::new(load(&setup)?);
         let greeter = match &self.greeter {
-            None if setup.serves() => Some(Arc::new(Greeter::start(sockets::greeted_at_once())?)),
+            None if setup.serves() => {
+                let handshakes = Arc::clone(handshakes);
+                let set_busy = move |is_busy| handshakes.set_busy(is_busy);
+                Some(Arc::new(Greeter::start_observed(sockets::greeted_at_once(), set_busy)?))
+            }
             present => present.clone(),
         };
         let member = self.member.clone().or_else(|| Some(Member::new(&context.cluster.as_ref()?.client)));
@@ -74,10 +88,9 @@ impl Tls {
         self.context.cluster.as_ref().map(|cluster| cluster.mode)
     }
 
-    pub(in crate::server) fn greet(&self, guest: Guest, heartbeats: &Arc<Heartbeats>) {
+    pub(in crate::server) fn greet(&self, guest: Guest) {
         if let Some(greeter) = &self.greeter {
-            let heartbeats = Arc::clone(heartbeats);
-            greeter.greet_timed(guest, move |wait| heartbeats.handshakes.on_wait(wait));
+            greeter.greet(guest);
         }
     }
 

@@ -97,7 +97,8 @@ impl Server {
         names::rename(&config.settings)?;
         let file = config.settings.text("logfile").to_owned();
         log::start(Sink::open(file.as_ref()).map_err(|error| StartError::Log { file, error })?)?;
-        let tls = Tls::start(&config.settings, clock.unix_seconds())?;
+        let shared = Arc::new(Shared::default());
+        let tls = Tls::start(&config.settings, clock.unix_seconds(), &shared.heartbeats.handshakes)?;
         tunables.maxclients = allow_clients(tunables.maxclients, tls.serves());
         let port = u16::try_from(config.settings.number("port")).unwrap_or_default();
         greet(&config, port);
@@ -110,7 +111,6 @@ impl Server {
         let io_threads = IoThreads::start(&config.settings, &waker)?;
         let mailbox = Mailbox { sender, waker };
         watch_signals(mailbox.clone())?;
-        let shared = Arc::new(Shared::default());
         shared.heartbeats.activity.set_busy_after(config.settings.number(BUSY_AFTER));
         serve_health(&config, &shared)?;
         let mut routing = Routing::new(open_state(&config)?, identity(&config), tunables.cluster_enabled)?;

@@ -5,7 +5,7 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kv_e2e::cluster::Result;
 use kv_e2e::detection::{self, Trial};
@@ -13,7 +13,10 @@ use kv_e2e::ledger::route::Access;
 use kv_e2e::sandbox::{Fault, Host, Sandbox};
 use kv_e2e::scenario::{SPIN, Size, number};
 use kv_e2e::sentinel::load::Load;
+use kv_e2e::sentinel::ours::Ours;
 use kv_e2e::sentinel::writer::{Workload, Writer};
+use kv_testkit::cgroup::Group;
+use kv_testkit::crowd::raise_open_file_limit;
 use kv_testkit::timeout;
 use kv_testkit::tls::client_hello;
 use serde_json::json;
@@ -54,31 +57,79 @@ fn a_pipeline_that_outlasts_busy_after_causes_no_failover() -> Result<()> {
     })
 }
 
-/// The clients only send the first message, so that this host can keep the master's handshake thread busy.
 #[test]
-fn a_burst_of_tls_handshakes_causes_no_failover() -> Result<()> {
-    const CLIENTS: usize = 900;
+fn a_burst_of_tls_handshakes_counts_as_load() -> Result<()> {
     Sandbox::test(async |sandbox| {
-        let shard = Shard::start(sandbox, 2, json!({"tls": {"plaintext": "Allow"}})).await?;
-        let (mut clients, answered) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
-        for _ in 0..CLIENTS {
-            let (address, hello, answered) =
-                (shard.master().address(), client_hello(), Arc::clone(&answered));
-            clients.spawn(async move {
-                loop {
-                    let is_answered = begin_handshake(&address, &hello).await.is_ok();
-                    answered.fetch_add(is_answered.into(), Relaxed);
-                }
-            });
-        }
-        endure(&shard, clients).await?;
-        assert!(answered.load(Relaxed) > 2 * CLIENTS, "{answered:?}");
+        let shard = tls_shard(sandbox).await?;
+        let writer = shard.writer(Workload::POOLED).await?;
+        endure_handshakes(&shard).await?;
+        writer.wait_for_more(3).await?;
+        assert_eq!(writer.lost().await?, 0);
         Ok(())
     })
 }
 
-async fn begin_handshake(address: &str, hello: &[u8]) -> io::Result<u8> {
-    let mut stream = TcpStream::connect(address).await?;
+/// The node queues only a few handshakes, and leaves the other connections in the listen backlog. The handshakes use up
+/// its CPU limit.
+#[test]
+fn a_burst_of_tls_handshakes_at_a_full_master_counts_as_load() -> Result<()> {
+    let Some(container) = Group::with_memory(48 << 20) else { return Ok(()) };
+    Sandbox::test(async |sandbox| {
+        let (shard, value) = (tls_shard(sandbox).await?, "x".repeat(64 << 10));
+        container.take(shard.master().pid.unsigned_abs());
+        for key in 0.. {
+            if let Err(error) =
+                shard.cluster.local.run(shard.name(0), &["SET", &key.to_string(), &value]).await
+            {
+                assert!(error.to_string().contains("OOM"), "{error}");
+                break;
+            }
+        }
+        let limit = |(_, host): &(_, Host)| sandbox.inject(host, Fault::CpuLimit(25));
+        let _limits: Vec<_> = shard.nodes.iter().map(limit).collect::<Result<_>>()?;
+        endure_handshakes(&shard).await
+    })
+}
+
+async fn tls_shard(sandbox: &Sandbox) -> Result<Shard> {
+    let cluster = Ours::start(sandbox, 2, &json!({"tls": {"plaintext": "Allow"}})).await?;
+    Ok(Shard { nodes: cluster.nodes().await?, cluster })
+}
+
+/// Asserts that no observer, including the proxy, takes a burst for a fault. The clients only send the first message, so
+/// that this host can keep the master's handshake thread busy.
+async fn endure_handshakes(shard: &Shard) -> Result<()> {
+    const CLIENTS: usize = 2500;
+    raise_open_file_limit();
+    let (mut clients, answered_late) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
+    // The first messages arrive together, as they do from an application that fills its pool.
+    let mut pool = Vec::new();
+    for _ in 0..CLIENTS {
+        pool.push(TcpStream::connect(shard.master().address()).await?);
+    }
+    let hello = client_hello();
+    for mut first in pool {
+        let (address, hello, late) = (shard.master().address(), hello.clone(), Arc::clone(&answered_late));
+        clients.spawn(async move {
+            let _ = begin_handshake(&mut first, &hello).await;
+            drop(first);
+            loop {
+                let began = Instant::now();
+                let Ok(mut stream) = TcpStream::connect(&address).await else { continue };
+                let is_answered = begin_handshake(&mut stream, &hello).await.is_ok();
+                late.fetch_add((is_answered && began.elapsed() > Duration::from_secs(1)).into(), Relaxed);
+            }
+        });
+    }
+    shard.assert_master_is_not_blamed(ENDURE).await?;
+    drop(clients);
+    assert!(answered_late.load(Relaxed) > 100, "too few waits exceeded a probe's timeout: {answered_late:?}");
+    // Verdicts take a few seconds to clear.
+    shard.assert_master_is_not_blamed(Duration::from_secs(8)).await?;
+    shard.assert_no_failover().await
+}
+
+async fn begin_handshake(stream: &mut TcpStream, hello: &[u8]) -> io::Result<u8> {
     stream.write_all(hello).await?;
     stream.read_u8().await
 }

@@ -64,13 +64,6 @@ fn the_proxy_does_not_blame_a_master_for_client_pause() -> Result<()> {
         let shard = start(sandbox).await?;
         let local = &shard.cluster.local;
         local.run(shard.name(0), &["CLIENT", "PAUSE", "10000", "ALL"]).await?;
-        let paused = Instant::now();
-        while paused.elapsed() < Duration::from_secs(13) {
-            let view = local.view().await?;
-            let is_blamed = view.status.conditions.iter().any(|it| it.reason == "MasterUnhealthy");
-            assert!(!is_blamed, "{}", local.log());
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-        Ok(())
+        shard.assert_master_is_not_blamed(Duration::from_secs(13)).await
     })
 }
