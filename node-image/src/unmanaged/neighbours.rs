@@ -296,9 +296,7 @@ impl Server {
                 true => _ = linked.entry(id).or_insert(self.clock.unix_ms),
                 false => _ = linked.remove(&id),
             }
-        }
-        if let (Whom::Node(id), Err(error)) = (&whom, &answer) {
-            self.unmanaged.orders.note_unreachable(*id, error, self.clock.instant);
+            self.unmanaged.orders.note_exchange(id, answer.as_ref().err(), self.clock.instant);
         }
         let Ok(letter) = answer else { return };
         match &whom {

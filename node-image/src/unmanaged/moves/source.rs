@@ -55,6 +55,18 @@ struct Running {
     unrequested: Option<Instant>,
     /// Why and when the export stopped or failed to start.
     broken: Option<(String, Instant)>,
+    /// Why and since when the target has refused this node's gossip.
+    refused: Option<(String, Instant)>,
+}
+
+impl Running {
+    fn new(offer: Offer, now: Instant) -> Self {
+        Self { offer, unrequested: Some(now), broken: None, refused: None }
+    }
+
+    fn failure(&self) -> Option<&(String, Instant)> {
+        self.broken.as_ref().or(self.refused.as_ref())
+    }
 }
 
 /// The source's next action for an offer whose slots it still serves.
@@ -100,22 +112,27 @@ impl Orders {
         self.keeps = keeps;
     }
 
-    /// Handles a failed gossip exchange with node `to`. If that node refused the connection or the credentials,
-    /// migrations to that node fail, unless their slots have already been released.
-    pub(in crate::unmanaged) fn note_unreachable(&mut self, to: NodeId, error: &OutsideError, now: Instant) {
+    /// Handles the result of a gossip exchange with node `to`. If that node refused the connection or the credentials,
+    /// migrations to that node fail, unless their slots have already been released. A prompt success cancels the refusal,
+    /// which may be the late result of an exchange with an earlier password.
+    pub(in crate::unmanaged) fn note_exchange(
+        &mut self,
+        to: NodeId,
+        error: Option<&OutsideError>,
+        now: Instant,
+    ) {
         let why = match error {
-            OutsideError::Unreachable(error) if error.kind() == ErrorKind::ConnectionRefused => {
-                "Unable to connect to target node: Connection refused".to_owned()
+            None => None,
+            Some(OutsideError::Unreachable(error)) if error.kind() == ErrorKind::ConnectionRefused => {
+                Some("Unable to connect to target node: Connection refused".to_owned())
             }
-            OutsideError::Refused(text) if text.contains("WRONGPASS") || text.contains("NOAUTH") => {
-                format!("Failed to AUTH to target node: {text}")
+            Some(OutsideError::Refused(text)) if text.contains("WRONGPASS") || text.contains("NOAUTH") => {
+                Some(format!("Failed to AUTH to target node: {text}"))
             }
-            _ => return,
+            Some(_) => return,
         };
-        for running in &mut self.running {
-            if running.offer.to == to && running.broken.is_none() {
-                running.broken = Some((why.clone(), now));
-            }
+        for running in self.running.iter_mut().filter(|running| running.offer.to == to) {
+            running.refused = why.clone().map(|why| running.refused.take().unwrap_or((why, now)));
         }
     }
 }
@@ -246,7 +263,7 @@ impl Server {
         };
         let fail = |why: &str| Step::Fail(why.to_owned());
         let answer = roster.answer_to(offer);
-        match (answer, &running.broken) {
+        match (answer, running.failure()) {
             (Some(Taking::Failed(theirs)), Some((own, _))) if own != theirs => {
                 return Step::Fail(format!("{own}; at the target: {theirs}"));
             }
@@ -320,8 +337,7 @@ impl Server {
         let name = record.name.clone();
         let offer = Offer { name: name.clone(), to, slots: record.slots.clone(), stage: Giving::Offered };
         self.shard.moves.journal().add(record);
-        let unrequested = Some(self.clock.instant);
-        self.unmanaged.orders.running.push(Running { offer: offer.clone(), unrequested, broken: None });
+        self.unmanaged.orders.running.push(Running::new(offer.clone(), self.clock.instant));
         if !leads {
             self.end_order(&name, MoveState::Failed, NOT_OWNED);
         } else if let Err(error) = self.revise(|roster| roster.amend(|own| own.gives.push(offer))) {
@@ -348,5 +364,27 @@ impl Server {
             _ => {}
         }
         self.shard.moves.note_end(name, state, why, self.clock);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_fails_a_migration_unless_a_later_exchange_succeeds() {
+        let (to, now) = (NodeId::from_bytes([1; 20]), Instant::now());
+        let offer = Offer { name: "a".into(), to, slots: SlotSet::all(), stage: Giving::Offered };
+        let mut orders = Orders { running: vec![Running::new(offer, now)], ..Orders::default() };
+        let failing_since = |orders: &Orders| orders.running[0].failure().map(|(_, since)| *since);
+        let refusal = OutsideError::Refused("WRONGPASS".into());
+        orders.note_exchange(to, Some(&refusal), now);
+        orders.note_exchange(to, Some(&refusal), now + REASON);
+        assert_eq!(failing_since(&orders), Some(now));
+        orders.note_exchange(to, None, now);
+        assert_eq!(failing_since(&orders), None);
+        orders.note_broken_export("a", "reset", now);
+        orders.note_exchange(to, None, now);
+        assert_eq!(failing_since(&orders), Some(now));
     }
 }
