@@ -27,6 +27,12 @@ fn assert_refused(
         }
         pipeline.exec(&mut cluster.connect(&master(&status, shard))).unwrap();
     }
+    // With an older report, the operator would start with the empty slots and refuse only the next batch.
+    eventually("the operator knows the sizes", || {
+        let status = cluster.status()?;
+        let shards = status["cluster"]["status"]["shards"].as_array()?;
+        shards.iter().all(|shard| shard["usage"]["keys"] == keys).then_some(())
+    });
     let plan = String::from_utf8(cluster.run(&["plan", "--shards", "2"]).stdout).unwrap();
     assert!(plan.contains(figure), "{plan}");
 
