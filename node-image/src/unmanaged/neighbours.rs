@@ -32,6 +32,8 @@ pub(crate) struct Neighbours {
     meeting: BTreeMap<(String, u16), Instant>,
     /// The current outgoing gossip message.
     letter: Option<Letter>,
+    /// Whether directives have changed since the gossip threads got their credentials.
+    has_new_settings: bool,
     pub(super) echoes: Echoes,
     /// Slots lost to another node that still have keys on this node.
     lost: SlotSet,
@@ -158,6 +160,7 @@ impl Server {
     /// with the next exchange. `SETSLOT` state changes are urgent only for replicas.
     fn notify_neighbours(&mut self) {
         let Some(roster) = self.routing.roster() else { return };
+        self.unmanaged.neighbours.has_new_settings = false;
         let login = self.config.peer_login(&self.tunables);
         let known = roster.others().map(|id| (Whom::Node(id), self.routing.addresses(id)));
         let met = self.unmanaged.neighbours.meeting.keys();
@@ -279,6 +282,7 @@ impl Server {
     /// Applies changed directives, provided that gossip has started.
     pub(crate) fn retune_unmanaged(&mut self) {
         if self.unmanaged.neighbours.letter.is_some() {
+            self.unmanaged.neighbours.has_new_settings = true;
             self.update_record();
         }
     }
@@ -297,6 +301,10 @@ impl Server {
                 false => _ = linked.remove(&id),
             }
             self.unmanaged.orders.note_exchange(id, answer.as_ref().err(), self.clock.instant);
+        }
+        // New credentials close the open connections, and peers may not accept them yet, so they wait until they are needed.
+        if answer.is_err() && self.unmanaged.neighbours.has_new_settings {
+            self.notify_neighbours();
         }
         let Ok(letter) = answer else { return };
         match &whom {

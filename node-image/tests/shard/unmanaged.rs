@@ -244,6 +244,34 @@ fn managed_nodes_are_checked_and_say_what_to_change_instead() {
 }
 
 #[test]
+fn nodes_reconnect_with_a_password_that_was_set_at_runtime() {
+    let nodes = <[Process; 2]>::from(pair(&[]));
+    let mut clients = nodes.each_ref().map(Process::connect);
+    let views = |clients: &mut [Connection; 2]| {
+        clients.each_mut().map(|client| client.run::<String>(&["CLUSTER", "NODES"]).unwrap())
+    };
+    until("both are connected", || {
+        views(&mut clients).iter().all(|nodes| nodes.matches(" connected").count() == 2)
+    });
+    for client in &mut clients {
+        let () = client.run(&["CONFIG", "SET", "requirepass", "secret"]).unwrap();
+    }
+    for client in &mut clients {
+        let _: usize = client.run(&["CLIENT", "KILL", "TYPE", "normal"]).unwrap();
+    }
+    for client in &mut clients {
+        until("its peer has reconnected", || {
+            client
+                .run::<String>(&["CLIENT", "LIST"])
+                .unwrap()
+                .lines()
+                .any(|line| line.contains("cmd=cluster"))
+                && client.run::<String>(&["INFO", "commandstats"]).unwrap().contains("cmdstat_auth")
+        });
+    }
+}
+
+#[test]
 fn a_password_is_asked_for_and_a_replica_takes_over() {
     let secret = ["--requirepass", "secret", "--masterauth", "secret", "--cluster-node-timeout", "1000"];
     let nodes: Vec<Process> = (0..3).map(|_| start(&secret)).collect();
