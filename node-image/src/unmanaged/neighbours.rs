@@ -15,7 +15,7 @@ use super::roster::{MOST_NODES, NodeRecord, Roster};
 use super::switchover::Switchover;
 use crate::command::{CommandError, CommandResult};
 use crate::config::{Config, Tunables};
-use crate::outside::{Address, Login};
+use crate::outside::{Address, Login, OutsideError};
 use crate::persist::{StateError, random_node_id};
 use crate::server::{Blocked, Cause, ClientKey, Clients, Clock, Event, Routing, Server};
 use crate::{notice, warning};
@@ -303,7 +303,9 @@ impl Server {
             self.unmanaged.orders.note_exchange(id, answer.as_ref().err(), self.clock.instant);
         }
         // New credentials close the open connections, and peers may not accept them yet, so they wait until they are needed.
-        if answer.is_err() && self.unmanaged.neighbours.has_new_settings {
+        let may_need_them =
+            answer.as_ref().is_err_and(|error| !matches!(error, OutsideError::Unreachable(_)));
+        if may_need_them && self.unmanaged.neighbours.has_new_settings {
             self.notify_neighbours();
         }
         let Ok(letter) = answer else { return };
