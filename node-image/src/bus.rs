@@ -16,7 +16,7 @@ use std::time::Duration;
 use kv_types::id::NodeId;
 use mio::Waker;
 
-use crate::outside::{Address, Connection, connect};
+use crate::outside::{Address, Connection, Login, connect};
 
 /// Maximum number of bytes queued for one node. Further messages are dropped.
 const MAX: usize = 32 * 1024 * 1024;
@@ -62,6 +62,8 @@ enum Item {
     Command(Arc<[u8]>),
     /// Asks for the receipt with this number, and wakes the data thread afterwards.
     Receipt(u64, Arc<Waker>),
+    /// The credentials for the next connection.
+    Login(Option<Login>),
 }
 
 impl Bus {
@@ -76,9 +78,14 @@ impl Bus {
         self.is_current = false;
     }
 
-    /// Replaces the set of destination nodes.
+    /// Replaces the set of destination nodes. New credentials do not close an open connection, because its node may
+    /// not accept them yet.
     pub fn follow(&mut self, addresses: BTreeMap<NodeId, Address>) {
-        self.lines.retain(|id, line| addresses.get(id) == Some(&line.address));
+        self.lines.retain(|id, line| {
+            let Some(address) = addresses.get(id) else { return false };
+            line.set_login(address.login.as_ref());
+            line.address == *address
+        });
         for (id, address) in addresses {
             self.lines.entry(id).or_insert_with(|| Line {
                 address,
@@ -117,7 +124,7 @@ impl Bus {
                 None => {
                     let (sender, messages) = mpsc::channel();
                     let (address, progress) = (line.address.clone(), Arc::clone(&line.progress));
-                    let carry = move || carry(&address, &messages, &progress);
+                    let carry = move || carry(address, &messages, &progress);
                     thread::Builder::new().name("kv-bus".into()).stack_size(256 * 1024).spawn(carry)?;
                     line.thread.insert(sender)
                 }
@@ -154,13 +161,22 @@ impl Bus {
 }
 
 impl Line {
+    fn set_login(&mut self, login: Option<&Login>) {
+        if self.address.login.as_ref() != login {
+            self.address.login = login.cloned();
+            if let Some(thread) = &self.thread {
+                let _ = thread.send(Item::Login(login.cloned())); // the thread outlives the sender
+            }
+        }
+    }
+
     fn is_awaited(&self, receipt: u64) -> bool {
         let is_sound = self.thread.is_some() && !self.progress.has_failed.load(Ordering::Relaxed);
         is_sound && (self.overdue..receipt).contains(&self.progress.receipt.load(Ordering::Relaxed))
     }
 }
 
-fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
+fn carry(mut address: Address, items: &Receiver<Item>, progress: &Progress) {
     let mut connection: Option<Connection> = None;
     while let Ok(first) = items.recv() {
         let (mut bytes, mut taken, mut requested) = (Vec::new(), 0, None);
@@ -174,6 +190,7 @@ fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
                     requested = Some((receipt, waker));
                     taken += PING.len();
                 }
+                Item::Login(login) => address.login = login,
             }
             if taken >= TOGETHER {
                 break;
@@ -182,7 +199,7 @@ fn carry(address: &Address, items: &Receiver<Item>, progress: &Progress) {
         if requested.is_some() {
             bytes.extend_from_slice(PING);
         }
-        connection = connection.filter(is_open).or_else(|| connect(address, TIMEOUT).ok());
+        connection = connection.filter(is_open).or_else(|| connect(&address, TIMEOUT).ok());
         connection
             .take_if(|line| line.send(&bytes).is_err() || (requested.is_some() && line.reply().is_err()));
         progress.waiting.fetch_sub(taken, Ordering::Relaxed);

@@ -283,6 +283,7 @@ impl Server {
     pub(crate) fn retune_unmanaged(&mut self) {
         if self.unmanaged.neighbours.letter.is_some() {
             self.unmanaged.neighbours.has_new_settings = true;
+            self.execution.outdate_bus();
             self.update_record();
         }
     }

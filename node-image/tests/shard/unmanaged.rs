@@ -181,6 +181,25 @@ fn messages_reach_the_other_shards() {
 }
 
 #[test]
+fn messages_reach_the_other_shards_during_and_after_a_password_change() {
+    let (a, b) = pair(&[]);
+    let [mut publisher, mut admin, mut listener] = [&a, &b, &b].map(Wire::connect);
+    assert_eq!(listener.run("SUBSCRIBE news"), "*[\"subscribe\" \"news\" :1]");
+    let mut publish = |publisher: &mut Wire, message: &str| {
+        publisher.run(&format!("PUBLISH news {message}"));
+        assert_eq!(listener.read(), format!("*[\"message\" \"news\" \"{message}\"]"));
+    };
+    publish(&mut publisher, "before");
+    assert_eq!(admin.run("CONFIG SET requirepass first"), "+OK");
+    assert_eq!(publisher.run("CONFIG SET requirepass second"), "+OK");
+    publish(&mut publisher, "while-passwords-differ");
+    assert_eq!(admin.run("CONFIG SET requirepass second"), "+OK");
+    admin.run("CLIENT KILL TYPE normal");
+    assert_eq!(admin.run("PING"), "+PONG");
+    publish(&mut publisher, "after-reconnecting");
+}
+
+#[test]
 fn keys_of_a_slot_that_moves_are_found_where_they_are() {
     let (a, b) = pair(&[]);
     let (slot, port) = (key_slot(b"t").to_string(), b.port);

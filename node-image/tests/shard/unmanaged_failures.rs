@@ -3,7 +3,7 @@
 use kv_testkit::wire::Wire;
 use kv_testkit::{Process, eventually, until};
 
-use super::unmanaged::{id, owners, start};
+use super::unmanaged::{id, owners, pair, start};
 
 const QUICK: [&str; 4] = ["--cluster-node-timeout", "1000", "--repl-diskless-sync-delay", "0"];
 
@@ -100,4 +100,25 @@ mod exclusive {
         until("a minority takes no writes", || wire.run("SET a v").starts_with("-CLUSTERDOWN"));
         assert!(says(&nodes[2], "nodes_pfail:1"), "nobody confirms the second loss");
     }
+}
+
+#[test]
+fn a_node_that_is_down_does_not_make_its_peers_reconnect_with_a_new_password() {
+    let (a, b) = pair(&QUICK);
+    let mut c = start(&QUICK);
+    let () = a.run(&["CLUSTER", "MEET", "127.0.0.1", &c.port_text()]).unwrap();
+    until("all nodes have met", || [&a, &b, &c].iter().all(|node| says(node, "known_nodes:3")));
+    c.kill();
+    until("both report the failure", || says(&a, "nodes_fail:1") && says(&b, "nodes_fail:1"));
+    let () = a.run(&["CONFIG", "SET", "masterauth", "new"]).unwrap();
+    let replies = || -> u64 {
+        let info: String = a.run(&["CLUSTER", "INFO"]).unwrap();
+        let count = info.lines().find_map(|line| line.strip_prefix("cluster_stats_messages_received:"));
+        count.unwrap().parse().unwrap()
+    };
+    // Both peers are polled at the same interval, so several attempts to reach c fail in this time.
+    let before = replies();
+    until("b has replied eight times", || replies() >= before + 8);
+    let stats: String = b.run(&["INFO", "commandstats"]).unwrap();
+    assert!(!stats.contains("cmdstat_auth"), "a reconnected to b: {stats}");
 }
