@@ -2,6 +2,7 @@
 
 use kv_protocol::control::NodeState;
 use kv_protocol::shard::{Role, ShardConfig};
+use kv_types::id::Epoch;
 
 use crate::Context;
 
@@ -47,8 +48,12 @@ pub(crate) enum MasterHealth {
 #[derive(Clone, Debug, Default)]
 pub struct Candidacy {
     is_proposing: bool,
-    /// Earliest time at which this node may start another election.
-    not_before: u64,
+    /// Until when this node leaves all elections to the operator.
+    deferred_until: u64,
+    /// Earliest time at which this node may repeat an election.
+    retry_at: u64,
+    /// The newest configuration that this node has started an election to catch up with.
+    pursued: Option<Epoch>,
     /// The role that a user asked this node to give up, and when. A role change clears the request.
     request: Option<(Role, u64)>,
     /// When the master first reported that it is shutting down or has been asked to switch over.
@@ -132,15 +137,16 @@ impl Candidacy {
 
     /// Delays the next election, so that the operator can act first.
     pub(crate) fn defer(&mut self, now: u64) {
-        self.not_before = self.not_before.max(now + OPERATOR_WAIT_MS);
+        self.deferred_until = now + OPERATOR_WAIT_MS;
     }
 
-    /// Starts an election if one is due. Members with lower ordinals act earlier.
+    /// Starts an election if one is due. Members with lower ordinals act earlier. `newer` is the highest epoch among the
+    /// peers' configurations, if it is newer than `config`.
     pub(crate) fn start(
         &mut self,
         cx: Context<'_>,
         config: &ShardConfig,
-        is_outdated: bool,
+        newer: Option<Epoch>,
         unserved_ms: u64,
     ) -> bool {
         let Some(rank) = config.members.iter().position(|member| member.id == cx.standing.id) else {
@@ -157,11 +163,13 @@ impl Candidacy {
                 .flatten()
                 .any(|since| cx.since(since) >= OPERATOR_WAIT_MS + stagger);
         // A master starts an election too if another master was elected while it was frozen or partitioned.
-        let is_due = is_outdated || (needs_master && cx.standing.state() != NodeState::Master);
-        if !is_due || self.is_proposing || cx.now < self.not_before {
+        let is_due = newer.is_some() || (needs_master && cx.standing.state() != NodeState::Master);
+        // An outdated node's grants and acknowledgments do not count, so each new configuration gets an immediate attempt.
+        let may_start = cx.now >= self.retry_at || newer > self.pursued;
+        if !is_due || !may_start || self.is_proposing || cx.now < self.deferred_until {
             return false;
         }
-        (self.is_proposing, self.not_before) = (true, cx.now + timeout);
+        (self.is_proposing, self.retry_at, self.pursued) = (true, cx.now + timeout, self.pursued.max(newer));
         true
     }
 }

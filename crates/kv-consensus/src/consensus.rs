@@ -181,17 +181,18 @@ impl Consensus {
             self.voter.bind(cx.now);
         }
         let (config, newest) = cx.standing.config.zip(newest)?;
-        let mut configs = self.peers.reports().filter_map(|(report, _)| report.config.as_ref());
-        let is_outdated = configs.any(|other| other.epoch > config.epoch);
+        let epochs = self.peers.reports().filter_map(|(report, _)| Some(report.config.as_ref()?.epoch));
+        let newer = epochs.max().filter(|epoch| *epoch > config.epoch);
         let serving =
             self.peers.report_of(config.master).filter(|(report, _)| report.state == NodeState::Master);
         let unserved_ms = cx.since(self.voter.heard_master(cx).max(serving.map_or(0, |(_, sent)| *sent)));
         self.candidacy.on_master_health(self.master_health(cx, config), cx.now);
-        if !self.candidacy.start(cx, config, is_outdated, unserved_ms) {
+        if !self.candidacy.start(cx, config, newer, unserved_ms) {
             return None;
         }
         let voters: BTreeSet<_> = config.voters().chain(newest.voters()).map(|voter| voter.id).collect();
         let silent_ms = self.silent_ms(cx, &voters);
+        let is_outdated = newer.is_some();
         Some(Proposal { is_outdated, ..Proposal::new(config.clone(), voters, silent_ms, unserved_ms) })
     }
 

@@ -83,6 +83,21 @@ fn a_reply_waits_for_its_copies_and_only_its_own_connection_does() {
     assert_eq!(reader.read(), "\"2\"");
 }
 
+/// An operator that fails between two `KV ACCEPT` commands leaves the replica in an epoch whose acknowledgments do not count.
+#[test]
+fn writes_continue_each_time_that_only_the_master_gets_a_new_configuration() {
+    let mut shard = shard(1, quorum(2, LONG));
+    let mut writer = Wire::connect(shard.master());
+    for _ in 0..3 {
+        shard.config.epoch.0 += 1;
+        accept(shard.master(), &shard.config).unwrap();
+        until("the replica has caught up", || {
+            shard.nodes[1].report().config.is_some_and(|config| config.epoch == shard.config.epoch)
+        });
+        assert_eq!(writer.run("SET a 1"), "+OK");
+    }
+}
+
 #[test]
 fn a_client_that_half_closes_its_connection_gets_its_held_replies() {
     let shard = shard(1, quorum(2, LONG));
