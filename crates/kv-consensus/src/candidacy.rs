@@ -52,7 +52,7 @@ pub struct Candidacy {
     deferred_until: u64,
     /// Earliest time at which this node may repeat an election.
     retry_at: u64,
-    /// The newest configuration that this node has started an election to catch up with.
+    /// The newest configuration that this node has started an election to distribute.
     pursued: Option<Epoch>,
     /// The role that a user asked this node to give up, and when. A role change clears the request.
     request: Option<(Role, u64)>,
@@ -140,13 +140,14 @@ impl Candidacy {
         self.deferred_until = now + OPERATOR_WAIT_MS;
     }
 
-    /// Starts an election if one is due. Members with lower ordinals act earlier. `newer` is the highest epoch among the
-    /// peers' configurations, if it is newer than `config`.
+    /// Starts an election if one is due. Members with lower ordinals act earlier. `missed` is the epoch of a serving
+    /// master's configuration that some node lacks.
     pub(crate) fn start(
         &mut self,
         cx: Context<'_>,
         config: &ShardConfig,
-        newer: Option<Epoch>,
+        is_outdated: bool,
+        missed: Option<Epoch>,
         unserved_ms: u64,
     ) -> bool {
         let Some(rank) = config.members.iter().position(|member| member.id == cx.standing.id) else {
@@ -163,13 +164,14 @@ impl Candidacy {
                 .flatten()
                 .any(|since| cx.since(since) >= OPERATOR_WAIT_MS + stagger);
         // A master starts an election too if another master was elected while it was frozen or partitioned.
-        let is_due = newer.is_some() || (needs_master && cx.standing.state() != NodeState::Master);
-        // An outdated node's grants and acknowledgments do not count, so each new configuration gets an immediate attempt.
-        let may_start = cx.now >= self.retry_at || newer > self.pursued;
+        let is_due = is_outdated || (needs_master && cx.standing.state() != NodeState::Master);
+        // Writes may be waiting for the node that has missed a configuration, because its grants and acknowledgments do not count.
+        let may_start = cx.now >= self.retry_at || missed > self.pursued;
         if !is_due || !may_start || self.is_proposing || cx.now < self.deferred_until {
             return false;
         }
-        (self.is_proposing, self.retry_at, self.pursued) = (true, cx.now + timeout, self.pursued.max(newer));
+        self.retry_at = cx.now + if missed.is_some() { OPERATOR_WAIT_MS + stagger } else { timeout };
+        (self.is_proposing, self.pursued) = (true, self.pursued.max(missed));
         true
     }
 }

@@ -171,7 +171,7 @@ impl Consensus {
     }
 
     /// Called periodically. Returns a proposal if this node should start an election: because
-    /// a peer has a newer configuration (which the election will discover), the master is unresponsive or
+    /// a node has missed a configuration (which the election will send to it), the master is unresponsive or
     /// unhealthy, or the master wants to step down. Call [`Candidacy::on_election_end`] when that election is over.
     ///
     /// `newest` is the newest known configuration of the shard, accepted or not. Without it, no election starts.
@@ -181,19 +181,32 @@ impl Consensus {
             self.voter.bind(cx.now);
         }
         let (config, newest) = cx.standing.config.zip(newest)?;
-        let epochs = self.peers.reports().filter_map(|(report, _)| Some(report.config.as_ref()?.epoch));
-        let newer = epochs.max().filter(|epoch| *epoch > config.epoch);
+        let missed = self.missed_epoch(cx, config);
+        let mut configs = self.peers.reports().filter_map(|(report, _)| report.config.as_ref());
+        let is_outdated = missed.is_some() || configs.any(|other| other.epoch > config.epoch);
         let serving =
             self.peers.report_of(config.master).filter(|(report, _)| report.state == NodeState::Master);
         let unserved_ms = cx.since(self.voter.heard_master(cx).max(serving.map_or(0, |(_, sent)| *sent)));
         self.candidacy.on_master_health(self.master_health(cx, config), cx.now);
-        if !self.candidacy.start(cx, config, newer, unserved_ms) {
+        if !self.candidacy.start(cx, config, is_outdated, missed, unserved_ms) {
             return None;
         }
         let voters: BTreeSet<_> = config.voters().chain(newest.voters()).map(|voter| voter.id).collect();
         let silent_ms = self.silent_ms(cx, &voters);
-        let is_outdated = newer.is_some();
         Some(Proposal { is_outdated, ..Proposal::new(config.clone(), voters, silent_ms, unserved_ms) })
+    }
+
+    /// The epoch of a serving master's configuration, if this node has missed it, or if this node is that master and
+    /// needs a grant from a new member. A node without any configuration polls no peers, so it cannot catch up on its own.
+    fn missed_epoch(&self, cx: Context<'_>, config: &ShardConfig) -> Option<Epoch> {
+        let recent = self.peers.reports().filter(|(_, sent)| cx.since(*sent) < config.failover.lease_ms);
+        let missed = recent.filter_map(|(report, _)| match &report.config {
+            Some(other) => {
+                (report.state == NodeState::Master && other.epoch > config.epoch).then_some(other.epoch)
+            }
+            None => self.lease.is_lapsed().then_some(config.epoch),
+        });
+        missed.max()
     }
 
     /// The age of the last report of each of these nodes that has sent one.

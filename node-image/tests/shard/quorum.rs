@@ -99,6 +99,19 @@ fn writes_continue_each_time_that_only_the_master_gets_a_new_configuration() {
 }
 
 #[test]
+fn writes_continue_if_only_the_master_learns_of_its_first_replica() {
+    let shard = shard(0, Acknowledge::Async);
+    let (master, replica) = (shard.master(), Process::managed("s-0-1", &[]));
+    let mut grown = config(2, master, &[&replica]);
+    long_lease(&mut grown);
+    send_map(&[master, &replica], &grown);
+    accept(master, &grown).unwrap();
+    until("the replica has the configuration", || replica.report().config.is_some());
+    until("the master holds its lease", || master.report().takes_writes());
+    assert_eq!(Wire::connect(master).run("SET a 1"), "+OK");
+}
+
+#[test]
 fn a_client_that_half_closes_its_connection_gets_its_held_replies() {
     let shard = shard(1, quorum(2, LONG));
     shard.nodes[1].signal(Signal::STOP);

@@ -54,7 +54,7 @@ pub struct Proposal {
     pub silent_ms: BTreeMap<NodeId, u64>,
     /// Milliseconds since the master was last known to be serving.
     pub unserved_ms: u64,
-    /// Whether a peer has reported a newer configuration.
+    /// Whether the attempt is needed because a node has missed a configuration.
     pub is_outdated: bool,
     /// Whether the nodes persist their data, in which case an empty node is not elected after the data has been
     /// lost.

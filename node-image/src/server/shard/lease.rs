@@ -28,6 +28,8 @@ pub(super) struct Elections {
     pub last: Option<Box<Election>>,
     /// Why the last election could not proceed.
     waited_for: String,
+    /// Whether the last election was started because a node had missed a configuration. Sentinel clients are not told about it.
+    is_catch_up: bool,
 }
 
 /// Calls `run` with the heartbeat state locked.
@@ -229,10 +231,11 @@ impl Server {
         proposal.max_lag_ms = Some(self.config.settings.number(MAX_LAG)).filter(|ms| *ms > 0);
         let addresses = proposal.voters.iter().map(|id| (*id, self.address(*id))).collect();
         let by = self.routing.identity().map(|identity| identity.name.clone()).unwrap_or_default();
-        let (is_outdated, mailbox) = (proposal.is_outdated, self.mailbox());
+        self.shard.elections.is_catch_up = proposal.is_outdated;
+        let mailbox = self.mailbox();
         let notify = move |outcome, election| mailbox.send(Event::Proposed(outcome, election));
         match propose::spawn(proposal, addresses, by, notify) {
-            Ok(()) if is_outdated => {}
+            Ok(()) if self.shard.elections.is_catch_up => {}
             Ok(()) => self.announce_election(),
             Err(error) => {
                 self.shard.consensus.candidacy.on_election_end();
@@ -250,7 +253,9 @@ impl Server {
             Proposed::Waits(text) if text == self.shard.elections.waited_for => text,
             Proposed::Waits(text) => {
                 warning!("No election: {text}");
-                self.announce_no_election();
+                if !self.shard.elections.is_catch_up {
+                    self.announce_no_election();
+                }
                 text
             }
             Proposed::Acted(text) => {
